@@ -10,6 +10,7 @@ mod setting;
 mod slack;
 mod way;
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -39,6 +40,8 @@ pub struct Channel {
     /// Where links to the console begin; none where there is no console.
     console: Option<String>,
     failing: Mutex<Option<Failing>>,
+    taken: AtomicU64,
+    failed: AtomicU64,
 }
 
 /// Since when the oldest message that waits has failed, and why one failed last.
@@ -54,6 +57,8 @@ impl Channel {
             setting,
             console,
             failing: Mutex::default(),
+            taken: AtomicU64::new(0),
+            failed: AtomicU64::new(0),
         }
     }
 
@@ -77,24 +82,37 @@ impl Channel {
             .clone()
     }
 
+    /// How many deliveries went which way since this was last asked.
+    pub fn take_counts(&self) -> [(&'static str, u64); 2] {
+        [
+            ("taken", self.taken.swap(0, Ordering::Relaxed)),
+            ("failed", self.failed.swap(0, Ordering::Relaxed)),
+        ]
+    }
+
     fn is(&self, failing: Option<Failing>) {
         *self.failing.lock().unwrap_or_else(PoisonError::into_inner) = failing;
     }
 
     /// Tells the channel whenever this node leads.
     pub async fn tell(self: Arc<Self>, node: Node) {
+        // The newest entry from before it led: calls do not wait until a channel has begun.
+        let mut before = node.progress().head_sequence;
         loop {
+            let head = node.progress().head_sequence;
             if node.status().leads() {
-                self.lead(&node).await;
+                self.lead(&node, before).await;
                 self.is(None);
+            } else {
+                before = head;
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
 
     /// Goes on from where it was told to, until another node leads.
-    async fn lead(&self, node: &Node) {
-        let mut noted = match self.begin(node).await {
+    async fn lead(&self, node: &Node, before: u64) {
+        let mut noted = match self.begin(node, before).await {
             Ok(told_to) => told_to,
             Err(why) => return tracing::debug!(channel = self.name(), why, "not told yet"),
         };
@@ -110,17 +128,19 @@ impl Channel {
             if is_all && !sent {
                 tokio::time::sleep(LOOK_EVERY).await;
             }
+            // A long log without news has nothing else to wait for.
+            tokio::task::yield_now().await;
         }
     }
 
-    /// Where to go on. A channel that is new hears of what happens from now on.
-    async fn begin(&self, node: &Node) -> Result<u64, String> {
+    /// Where to go on. A channel that is new hears of what follows `head`.
+    async fn begin(&self, node: &Node, head: u64) -> Result<u64, String> {
         let before = node.reader().row::<Told>(&self.setting.name);
         if let Some(told) = before.map_err(|error| error.to_string())? {
             return Ok(told.told_to);
         }
         let chain = node.reader().chain().map_err(|error| error.to_string())?;
-        let head = chain.ok_or("there is no cluster yet")?.head.sequence;
+        chain.ok_or("there is no cluster yet")?;
         match self.note(node, head).await {
             true => Ok(head),
             false => Err("the cluster does not take it".to_owned()),
@@ -175,10 +195,12 @@ impl Channel {
         };
         let (is_done, why) = match said {
             Ok(()) => {
+                self.taken.fetch_add(1, Ordering::Relaxed);
                 queue.done(sequence);
                 (true, self.failing().map(|failing| failing.why))
             }
             Err(why) => {
+                self.failed.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(channel = self.name(), why, "a message was not delivered");
                 (queue.failed(sequence, Instant::now()), Some(why))
             }

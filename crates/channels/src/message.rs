@@ -1,5 +1,7 @@
 //! What a channel is told: the same words and fields on every way.
 
+use std::time::Duration;
+
 use audit::{Entry, Kind};
 use cluster::Node;
 use decision::{ApprovalId, Timestamp, hex, params};
@@ -9,6 +11,9 @@ use store::HeldPart;
 use wire::invalid::{escape, is_visible};
 
 use crate::setting::Setting;
+
+/// A call's arguments are kept after its entry stands: so many milliseconds pass before each look for them.
+const LOOK_AFTER_MS: [u64; 4] = [0, 50, 250, 1_000];
 
 #[derive(Debug)]
 pub struct Message {
@@ -46,7 +51,9 @@ impl Message {
         let is_question = entry.kind == Kind::Verdict;
         // Whoever asks again about the same call waits for the same answer.
         let is_again = is_question
-            && (approval.call_number != entry.call_number || approval.session.as_str() != entry.session_id);
+            && (approval.opened_at != entry.timestamp
+                || approval.call_number != entry.call_number
+                || approval.session.as_str() != entry.session_id);
         let asked_for = approval
             .opened_at
             .plus(decision::DurationNs::from_secs(setting.patience().as_secs()));
@@ -57,7 +64,7 @@ impl Message {
         if is_again || was_answered_soon || !setting.is_dear(approval.estimate) {
             return Ok(None);
         }
-        let params = match setting.show_params && is_question {
+        let params = match setting.show_params && is_question && approval.status.is_open() {
             true => arguments(node, &id, &approval).await,
             false => None,
         };
@@ -78,7 +85,7 @@ impl Message {
             ),
             Kind::ApprovalExpired => (
                 "approval.expired",
-                format!("Nobody decided in time about {call}: it does not run."),
+                format!("The time of {call} is over: it does not run."),
             ),
             _ => (
                 "approval.requested",
@@ -122,9 +129,14 @@ impl Message {
 
     fn of_halt(entry: &Entry, console: Option<&str>) -> Self {
         let scope = entry.detail.split(' ').next().unwrap_or_default();
+        let mode = entry.detail.split(' ').nth(1).unwrap_or_default();
         let by = &entry.operator_id;
         let (kind, line) = match entry.kind {
-            Kind::HaltEngaged => ("halt.engaged", format!("{by} stopped {scope}: {}", entry.reason)),
+            // Not "stopped": the entry does not say which nodes have confirmed.
+            Kind::HaltEngaged => (
+                "halt.engaged",
+                format!("{by} engaged a {mode} of {scope}: {}", entry.reason),
+            ),
             Kind::HaltReleased => (
                 "halt.released",
                 format!("{by} released {scope}: {}", entry.reason),
@@ -164,15 +176,26 @@ impl Message {
 
 /// Exactly the bytes that would run, from whichever node has them.
 async fn arguments(node: &Node, id: &ApprovalId, approval: &Approval) -> Option<String> {
-    let held = node
-        .held_arguments(&approval.organization, id, HeldPart::Call)
-        .await?;
-    let is_whole = params::inspect(&held).digest == approval.digest;
-    String::from_utf8(held).ok().filter(|_| is_whole)
+    let age = node.progress().log_time.since(approval.opened_at);
+    for pause in LOOK_AFTER_MS {
+        tokio::time::sleep(Duration::from_millis(pause)).await;
+        if let Some(held) = node
+            .held_arguments(&approval.organization, id, HeldPart::Call)
+            .await
+        {
+            let is_whole = params::inspect(&held).digest == approval.digest;
+            return String::from_utf8(held).ok().filter(|_| is_whole);
+        }
+        // Those of an older call are lost, and other messages wait.
+        if age.secs() > 1 {
+            break;
+        }
+    }
+    None
 }
 
 /// Names, notes and reasons are other people's text: what would hide or turn the words around it is written out.
-fn visible(text: &str) -> String {
+pub fn visible(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
         match is_visible(c) {
@@ -202,7 +225,7 @@ pub mod tests {
             entry_id: [1; 16],
             operator_id: "org/acme/operator/olga".to_owned(),
             reason: "it \u{202e}spends <!channel>".to_owned(),
-            detail: "org/acme full epoch 3".to_owned(),
+            detail: "org/acme halt epoch 3".to_owned(),
             ..Entry::blank(
                 Kind::HaltEngaged,
                 Timestamp::from_nanos(1_700_000_000_123_456_789),
@@ -225,7 +248,7 @@ pub mod tests {
         assert_eq!(message.id, "msg_01010101010101010101010101010101");
         assert_eq!(
             message.line,
-            "org/acme/operator/olga stopped org/acme: it \\u202espends <!channel>"
+            "org/acme/operator/olga engaged a halt of org/acme: it \\u202espends <!channel>"
         );
         assert_eq!(
             message.body,
@@ -235,7 +258,7 @@ pub mod tests {
                 "data": {
                     "scope": "org/acme",
                     "reason": "it \u{202e}spends <!channel>",
-                    "detail": "org/acme full epoch 3",
+                    "detail": "org/acme halt epoch 3",
                     "operator_id": "org/acme/operator/olga",
                     "audit_sequence": 7,
                     "url": "https://h:8443/console/stop",

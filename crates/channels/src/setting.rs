@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use audit::{Entry, Kind};
 use decision::{NanoUsd, Pattern, Verdict};
+use outbound::Outbound;
 use serde::Deserialize;
 
 use crate::slack::Decide;
+use crate::way::{key, read};
 
 /// Whom a node tells of held calls and of the kill switch, while it leads. The same on every node.
 #[derive(Debug, Clone, Deserialize)]
@@ -89,6 +91,11 @@ fn slack() -> String {
     "https://slack.com/api".to_owned()
 }
 
+fn is_address(url: &str, private: bool) -> bool {
+    let may_be_asked = url.starts_with("https://") || (private && url.starts_with("http://"));
+    may_be_asked && url.parse::<hyper::Uri>().is_ok()
+}
+
 /// A channel that cannot be used; the message names it.
 #[derive(Debug, thiserror::Error)]
 #[error("{name}: {why}")]
@@ -137,6 +144,11 @@ impl Setting {
                 Way::Webhook(webhook) if webhook.secrets.is_empty() => {
                     "to.webhook.secrets must name a file: whoever gets messages has to know that they are yours"
                 }
+                Way::Webhook(Webhook { url, private, .. }) | Way::Slack(Slack { url, private, .. })
+                    if !is_address(url, *private) =>
+                {
+                    "url must be https://HOST/PATH; http:// needs private = true"
+                }
                 Way::Slack(slack) if slack.decide.is_some() && !setting.show_params => {
                     "to.slack.decide needs show_params = true: nobody decides about what they are not shown"
                 }
@@ -151,10 +163,33 @@ impl Setting {
         Ok(())
     }
 
+    /// Reads its files once: whoever starts a node hears of a wrong one, and not whoever waits for a message.
+    ///
+    /// # Errors
+    /// Which of them cannot be used, and why.
+    pub fn check_files(&self) -> Result<(), String> {
+        match &self.to {
+            Way::Webhook(webhook) => {
+                for file in &webhook.secrets {
+                    key(&read(file)?).map_err(|why| format!("{}: {why}", file.display()))?;
+                }
+                Outbound::new(webhook.ca.as_deref(), webhook.private).map_err(|error| error.to_string())?;
+            }
+            Way::Slack(slack) => {
+                read(&slack.token)?;
+                if let Some(decide) = &slack.decide {
+                    read(&decide.signing_secret)?;
+                }
+            }
+            Way::Command(_) => {}
+        }
+        Ok(())
+    }
+
     /// After how long it wants to hear of what an entry says; none where it does not.
     pub fn hears(&self, entry: &Entry) -> Option<Duration> {
         let is_about_call = match entry.kind {
-            Kind::Verdict => entry.verdict == Some(Verdict::Hitl) && !entry.approval_id.is_empty(),
+            Kind::Verdict if entry.verdict == Some(Verdict::Hitl) && !entry.approval_id.is_empty() => true,
             Kind::ApprovalDecided | Kind::ApprovalExpired => true,
             Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired => false,
             _ => return None,
@@ -190,5 +225,56 @@ impl Setting {
     /// How long a call must have waited for an answer.
     pub const fn patience(&self) -> Duration {
         Duration::from_secs(self.unanswered_s)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use audit::{Entry, Kind};
+    use decision::{Timestamp, Verdict};
+    use serde_json::{Value, json};
+
+    use super::Setting;
+
+    fn channel(to: &Value) -> Setting {
+        serde_json::from_value(json!({ "name": "on-call", "to": to })).unwrap()
+    }
+
+    #[test]
+    fn of_verdicts_a_channel_hears_those_alone_that_ask_people() {
+        let setting = channel(&json!({ "command": ["true"] }));
+        for (verdict, approval, is_heard) in [
+            (Verdict::Hitl, "apr_1", true),
+            (Verdict::Hitl, "", false),
+            (Verdict::Allow, "", false),
+            (Verdict::Allow, "apr_1", false),
+            (Verdict::Deny, "", false),
+        ] {
+            let entry = Entry {
+                verdict: Some(verdict),
+                approval_id: approval.to_owned(),
+                ..Entry::blank(Kind::Verdict, Timestamp::ZERO)
+            };
+            assert_eq!(
+                setting.hears(&entry).is_some(),
+                is_heard,
+                "{verdict:?} {approval}"
+            );
+        }
+    }
+
+    #[test]
+    fn what_could_never_be_sent_is_refused_at_the_start() {
+        for (url, private, is_taken) in [
+            ("https://a.example/hook", false, true),
+            ("http://a.example/hook", true, true),
+            ("http://a.example/hook", false, false),
+            ("a.example", true, false),
+        ] {
+            let setting =
+                channel(&json!({ "webhook": { "url": url, "private": private, "secrets": ["/dev/null"] } }));
+            assert_eq!(setting.check_files().unwrap_err(), "/dev/null: holds no secret");
+            assert_eq!(Setting::check(&[setting]).is_ok(), is_taken, "{url}");
+        }
     }
 }

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::message::Message;
+use crate::message::{Message, visible};
 use crate::setting::Slack;
 use crate::way::{AGENT, read};
 
@@ -99,7 +99,7 @@ impl Slack {
         let link = message.url.as_ref().map(|url| {
             json!({ "type": "section", "text": { "type": "mrkdwn", "text": format!("<{url}|Open in the console>") } })
         });
-        let params = message.params.as_deref().map(plain);
+        let params = arguments(message).as_deref().map(plain);
         let blocks = [Some(plain(&message.line)), params, self.buttons(message), link];
         let blocks: Vec<Value> = blocks.into_iter().flatten().collect();
         json!({ "channel": self.channel, "text": markup(&message.line), "blocks": blocks, "unfurl_links": false })
@@ -108,7 +108,7 @@ impl Slack {
     /// Nobody approves what the message does not show whole.
     fn buttons(&self, message: &Message) -> Option<Value> {
         let (approval, digest) = message.question.as_ref().filter(|_| self.decide.is_some())?;
-        let params = message.params.as_deref().unwrap_or_default();
+        let params = arguments(message).unwrap_or_default();
         let is_whole = !params.is_empty() && params.chars().count() <= CHARS_MAX;
         let button = |ruling: &str, label: &str, style: &str| {
             json!({
@@ -173,8 +173,18 @@ impl Slack {
     }
 }
 
+/// The arguments for people: what would not show, or would as another character, is written as JSON escapes it.
+fn arguments(message: &Message) -> Option<String> {
+    let mut shown = visible(message.params.as_deref()?);
+    for entity in ["amp;", "lt;", "gt;"] {
+        shown = shown.replace(&format!("&{entity}"), &format!("\\u0026{entity}"));
+    }
+    Some(shown)
+}
+
 fn cut(text: &str) -> String {
-    text.chars().take(CHARS_MAX).collect()
+    let more = text.chars().nth(CHARS_MAX).map(|_| '…');
+    text.chars().take(CHARS_MAX).chain(more).collect()
 }
 
 /// Text that is read as `mrkdwn`, and is none.
@@ -258,6 +268,16 @@ mod tests {
         );
         assert_eq!(buttons(None), ["reject apr_1 0101"]);
         assert_eq!(buttons(Some("x".repeat(3_000))), ["reject apr_1 0101"]);
+        assert_eq!(buttons(Some("\u{202e}".repeat(500))), ["reject apr_1 0101"]);
+    }
+
+    #[test]
+    fn arguments_hide_nothing_from_whoever_approves_them() {
+        let post = slack().written(&asked(Some("[\"\u{202e}009\",\"a&b&lt;\"]".to_owned())));
+        assert_eq!(
+            post["blocks"][1]["text"]["text"],
+            r#"["\u202e009","a&b\u0026lt;"]"#
+        );
     }
 
     #[test]

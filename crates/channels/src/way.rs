@@ -61,15 +61,19 @@ impl Webhook {
 
 /// `v1,` and the HMAC-SHA256 over id, time and body, by a secret as Standard Webhooks writes them.
 fn signature(secret: &str, id: &str, timestamp: &str, body: &str) -> Result<String, String> {
-    let key = Base64::decode_vec(secret.strip_prefix("whsec_").unwrap_or(secret));
-    let key =
-        key.map_err(|_not_base64| "a secret is no Base64: `whsec_` and 24 to 64 bytes in it".to_owned())?;
-    let mut mac = Hmac::<Sha256>::new_from_slice(&key).map_err(|error| error.to_string())?;
+    let mut mac = Hmac::<Sha256>::new_from_slice(&key(secret)?).map_err(|error| error.to_string())?;
     mac.update(format!("{id}.{timestamp}.{body}").as_bytes());
     Ok(format!(
         "v1,{}",
         Base64::encode_string(&mac.finalize().into_bytes())
     ))
+}
+
+/// The bytes of such a secret. A short one could be guessed.
+pub fn key(secret: &str) -> Result<Vec<u8>, String> {
+    let key = Base64::decode_vec(secret.strip_prefix("whsec_").unwrap_or(secret)).ok();
+    key.filter(|key| (24..=64).contains(&key.len()))
+        .ok_or_else(|| "a secret must be `whsec_` and 24 to 64 bytes in Base64".to_owned())
 }
 
 async fn run(words: &[String], message: &Message) -> Result<(), String> {
@@ -104,9 +108,13 @@ async fn run(words: &[String], message: &Message) -> Result<(), String> {
     }
 }
 
+/// A file is empty while it is written anew, and with an empty secret anybody could sign.
 pub fn read(secret: &Path) -> Result<String, String> {
     let text = std::fs::read_to_string(secret).map_err(|error| format!("{}: {error}", secret.display()))?;
-    Ok(text.trim().to_owned())
+    match text.trim() {
+        "" => Err(format!("{}: holds no secret", secret.display())),
+        text => Ok(text.to_owned()),
+    }
 }
 
 #[cfg(test)]
@@ -124,7 +132,9 @@ mod tests {
             r#"{"test": 2432232314}"#,
         );
         assert_eq!(signed.unwrap(), "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");
-        assert!(signature("whsec_?", "", "", "").is_err());
+        for none in ["whsec_?", "whsec_", "whsec_c2hvcnQ="] {
+            assert!(signature(none, "", "", "").is_err(), "{none}");
+        }
     }
 
     #[tokio::test]

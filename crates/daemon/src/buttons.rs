@@ -9,21 +9,44 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
-use channels::{Channel, Pressed};
+use channels::{Channel, Pressed, Setting, Way};
 use gateway::{Asked, Cluster, Problem};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::{Code, Failure};
 
 use crate::caller::{Caller, Shown};
+use crate::config::ConfigError;
 use crate::https::Entrance;
 use crate::identity::Identity;
 use crate::shares;
-use crate::tls::wall_seconds;
+use crate::tls::{own_alone, wall_seconds};
 
 /// What Slack posts about one press has some KiB.
 const PRESS_BYTES_MAX: usize = 64 * 1024;
 
 type Buttons = (Arc<Entrance>, Cluster);
+
+/// Says whether a channel can be used, as far as its files and its people tell.
+///
+/// # Errors
+/// What it has wrong.
+pub fn check(channel: &Setting) -> Result<(), ConfigError> {
+    let wrong = |why: String| ConfigError::Wrong {
+        key: "channel",
+        message: format!("{}: {why}", channel.name),
+    };
+    channel.check_files().map_err(wrong)?;
+    if let Way::Slack(slack) = &channel.to
+        && let Some(decide) = &slack.decide
+    {
+        // Whoever reads it decides in the name of any of these people.
+        own_alone(&decide.signing_secret).map_err(|error| wrong(error.to_string()))?;
+        for person in decide.people.values() {
+            Identity::of_person(person).map_err(|why| wrong(format!("people: {person}: {why}")))?;
+        }
+    }
+    Ok(())
+}
 
 /// The path that a Slack app posts to, where one may decide.
 pub fn routes(entrance: &Arc<Entrance>, cluster: Cluster) -> Router {
@@ -112,6 +135,24 @@ async fn decide(
         note: "by a button in Slack".to_owned(),
         ..admin::ApprovalsDecideRequest::default()
     };
+    let before = decision_of(cluster, &asked, &pressed.approval).await;
     cluster.ask(&asked, order).await?;
-    Ok(format!("{person} {done}"))
+    // The RPC lets a ruling pass that was given before, by whomever: the message names who gave it.
+    let after = decision_of(cluster, &asked, &pressed.approval).await;
+    match &after {
+        Some((by, _)) if by != person || after == before => {
+            let why = format!("{by} has decided about approval {} already", pressed.approval);
+            Err(Failure::new(Code::RequestConflict, why))
+        }
+        _ => Ok(format!("{person} {done}")),
+    }
+}
+
+/// Who decided last, and when.
+async fn decision_of(cluster: &Cluster, asked: &Asked, approval: &str) -> Option<(String, i64)> {
+    let request = admin::ApprovalsGetRequest {
+        approval_id: approval.to_owned(),
+    };
+    let found = cluster.ask(asked, request).await.ok()?.approval?;
+    Some((found.decided_by, found.decided_at_ns))
 }

@@ -107,9 +107,13 @@ families! {
     approvals_open: IntGauge "haltgate_approvals_open" "Calls that wait for a person's decision, counted up to 1,000.";
     approvals_oldest_seconds: Gauge "haltgate_approvals_oldest_seconds" "How long the one waits that has waited longest.";
     approvals_decided_total: IntCounterVec "haltgate_approvals_decided_total" "What people decided at this node." ["ruling"];
+    approvals_waited_seconds_total: Counter "haltgate_approvals_waited_seconds_total"
+        "How long the calls had waited that people decided about at this node.";
     halts_active: IntGaugeVec "haltgate_halts_active" "Halts that are engaged, counted up to 1,000." ["mode"];
     channel_failing_seconds: IntGaugeVec "haltgate_channel_failing_seconds"
         "How long the oldest message has waited that an approval channel does not take; the leader alone knows." ["channel"];
+    channel_deliveries_total: IntCounterVec "haltgate_channel_deliveries_total"
+        "Messages that this node sent to approval channels, each try." ["channel", "outcome"];
     halt_epoch: IntGauge "haltgate_halt_epoch" "Halt epoch that this node has applied.";
 
     audit_sequence: IntGauge "haltgate_audit_sequence" "Newest audit entry on this node.";
@@ -140,6 +144,10 @@ families! {
     storage_short: IntGauge "haltgate_storage_short"
         "1 while agents' calls are refused because this node's disk, or those of too many others, have too little room.";
     snapshot_failures: IntGauge "haltgate_snapshot_failures" "Snapshots that could not be built since the start.";
+
+    resident_memory_bytes: IntGauge "process_resident_memory_bytes" "Memory that this process has in use.";
+    cpu_seconds_total: Counter "process_cpu_seconds_total" "Processor time of this process.";
+    open_fds: IntGauge "process_open_fds" "Files and sockets that this process has open.";
 }
 
 impl Metrics {

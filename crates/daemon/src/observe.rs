@@ -1,5 +1,6 @@
 //! Puts what the cluster knows of itself into the metrics.
 
+use std::fs;
 use std::time::Duration;
 
 use decision::{DurationNs, HaltMode, Timestamp};
@@ -65,6 +66,10 @@ pub fn now(door: &Door) {
             .channel_failing_seconds
             .with_label_values(&[channel.name()]);
         gauge_of.set(gauge(failing));
+        for (outcome, more) in channel.take_counts() {
+            let family = &metrics.channel_deliveries_total;
+            family.with_label_values(&[channel.name(), outcome]).inc_by(more);
+        }
     }
     metrics.halt_epoch.set(gauge(progress.halt_epoch));
     metrics.audit_sequence.set(gauge(progress.head_sequence));
@@ -84,6 +89,24 @@ pub fn now(door: &Door) {
     if let Ok(Some(chain)) = door.node.reader().chain() {
         metrics.audit_sealed_sequence.set(gauge(chain.sealed_to));
     }
+}
+
+/// Looks at what this process uses, as Linux says it (proc(5)).
+fn look_at_process(door: &Door) {
+    let metrics = &door.metrics;
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mut words = status.split_whitespace().skip_while(|word| *word != "VmRSS:");
+    let kib: u64 = words.nth(1).and_then(|word| word.parse().ok()).unwrap_or(0);
+    metrics.resident_memory_bytes.set(gauge(kib.saturating_mul(1024)));
+    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let (_, after_name) = stat.rsplit_once(')').unwrap_or_default();
+    // Its own time and the kernel's, in hundredths of a second.
+    let times = after_name.split_whitespace().skip(11).take(2);
+    let used = times.filter_map(|word| word.parse::<f64>().ok()).sum::<f64>() / 100.0;
+    let counted = &metrics.cpu_seconds_total;
+    counted.inc_by((used - counted.get()).max(0.0));
+    let open = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
+    metrics.open_fds.set(gauge(open));
 }
 
 /// Looks at what is stopped, by mode.
@@ -176,6 +199,7 @@ pub async fn keep_counting(door: &Door) {
             _ = look.tick() => {
                 look_at_approvals(door);
                 look_at_halts(door);
+                look_at_process(door);
             }
             _ = keys.tick() => look_at_keys(door),
             happened = events.recv() => match happened {

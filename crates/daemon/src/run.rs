@@ -37,7 +37,7 @@ use crate::service::cluster::founding;
 use crate::signing_key::{self, KeyError};
 use crate::tls::{Tls, TlsConnector, TlsError};
 use crate::trust::Trust;
-use crate::{entry, https, log, observe, oidc, socket, status, traces};
+use crate::{buttons, entry, https, log, observe, oidc, socket, status, traces};
 
 /// Ports that hold connections: clients' two, the socket, the peers'.
 const PORTS: usize = 4;
@@ -134,6 +134,7 @@ pub fn check(config: &Config) -> Result<(), RunError> {
     log::init(&config.log).map_err(RunError::Log)?;
     Tls::load(&config.tls, config.node.id)?;
     config.console.oidc.as_ref().map(oidc::way).transpose()?;
+    config.channel.iter().try_for_each(buttons::check)?;
     Ok(())
 }
 
@@ -144,6 +145,7 @@ impl Running {
     /// A file, a port or the data directory cannot be used.
     pub async fn start(mut config: Config) -> Result<Self, RunError> {
         log::init(&config.log).map_err(RunError::Log)?;
+        config.channel.iter().try_for_each(buttons::check)?;
         let limits = &mut config.limits;
         limits.connections = connections(limits.connections, raise_file_limit());
         let traces = traces::begin(&config.traces, config.node.id).map_err(RunError::Internal)?;

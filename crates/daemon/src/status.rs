@@ -90,7 +90,7 @@ pub fn warnings(door: &Door) -> Vec<String> {
             let (name, why) = (channel.name(), failing.why);
             let minutes = failing.since.elapsed().as_secs() / 60;
             found.push(format!(
-                "the approval channel {name} has not taken a message for {minutes} min: {why}"
+                "the approval channel {name} has not taken a message for {minutes} min: {why}; until that is mended, `haltgate approvals list` has what waits"
             ));
         }
     }

@@ -1,6 +1,7 @@
 //! `Approvals`: what people are asked, and what they decide.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use decision::{ApprovalId, Digest};
 use machine::Event;
@@ -79,6 +80,14 @@ pub async fn decide(
     let decided = &door.metrics.approvals_decided_total;
     decided.with_label_values(&[ruling]).inc();
     door.applied_here(ask, reply.place.log_index).await;
+    if let Ok(Some(row)) = door.local(|view| view.approval(&reply.id))
+        && let Some(said) = &row.decided
+    {
+        let waited = Duration::from_nanos(said.at.since(row.opened_at).nanos());
+        door.metrics
+            .approvals_waited_seconds_total
+            .inc_by(waited.as_secs_f64());
+    }
     Ok(approval::decided(&reply))
 }
 

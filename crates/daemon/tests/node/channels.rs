@@ -4,6 +4,7 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -141,12 +142,13 @@ async fn a_button_in_slack_decides_in_the_name_of_its_person() {
     let (slack, told) = receiver(&[]);
     let secret = std::env::temp_dir().join(format!("haltgate-signing-{}", std::process::id()));
     std::fs::write(&secret, SIGNING).unwrap();
+    std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o600)).unwrap();
     let file = secret.display();
     let site = Site::start(&format!(
         "[[channel]]\nname = \"chat\"\nshow_params = true\n\
          [channel.to.slack]\nurl = \"{slack}\"\ntoken = \"{file}\"\nchannel = \"C1\"\nprivate = true\n\
          [channel.to.slack.decide]\nsigning_secret = \"{file}\"\n\
-         people = {{ U1 = \"org/acme/approver/ada\", U2 = \"org/globex/approver/eve\" }}\n"
+         people = {{ U1 = \"org/acme/approver/ada\", U2 = \"org/globex/approver/eve\", U3 = \"org/acme/approver/bob\" }}\n"
     ))
     .await
     .unwrap();
@@ -168,10 +170,20 @@ async fn a_button_in_slack_decides_in_the_name_of_its_person() {
         ("U2", value, "no approval"),
         ("U1", &older, "info_digest"),
         ("U1", value, ""),
+        ("U1", value, "approver/ada has decided"),
+        ("U3", value, "approver/ada has decided"),
         ("U1", &value.replace("approve", "reject"), "approved already"),
     ] {
         assert_eq!(press(&site, &slack, user, value, SIGNING).await, 200);
-        let said = took();
+        let mut said = took();
+        if refused.is_empty() {
+            // The channel hears of its own decision as of any other, before the answer or after it.
+            let mut heard = took();
+            if said.get("channel").is_some() {
+                std::mem::swap(&mut said, &mut heard);
+            }
+            assert!(heard["text"].as_str().unwrap().contains("by a button in Slack"));
+        }
         let (text, is_alone) = (
             said["text"].as_str().unwrap(),
             said["response_type"] == "ephemeral",
@@ -184,10 +196,6 @@ async fn a_button_in_slack_decides_in_the_name_of_its_person() {
             ),
             (!refused.is_empty(), refused.is_empty())
         );
-        if refused.is_empty() {
-            // The channel hears of its own decision as of any other.
-            assert!(took()["text"].as_str().unwrap().contains("by a button in Slack"));
-        }
     }
     assert_eq!(press(&site, &slack, "U1", value, "another secret").await, 401);
     site.stop().await;
