@@ -37,10 +37,10 @@ pub async fn decide(
     posted: Posted,
 ) -> Response {
     let decided = match order(&posted, &id) {
-        Ok(order) => ruled(&cluster, &asked, order).await,
+        Ok(order) => ruled(&cluster, &guest, &asked, order).await,
         Err(failure) => Err(failure),
     };
-    let notice = decided.unwrap_or_else(|failure| Notice::failed("Nothing was decided.", &failure));
+    let notice = decided.unwrap_or_else(|failure| Notice::not_done("Nothing was decided.", &failure));
     // Where nothing was, what was edited is still there to be mended.
     page(
         &cluster,
@@ -55,11 +55,26 @@ pub async fn decide(
 
 async fn ruled(
     cluster: &Cluster,
+    guest: &Guest,
     asked: &Asked,
     order: admin::ApprovalsDecideRequest,
 ) -> Result<Notice, Failure> {
+    guest.came_lately()?;
     let ruling = order.ruling();
-    cluster.ask(asked, order).await?;
+    let approval_id = cluster.ask(asked, order).await?.approval_id;
+    // The RPC lets a ruling pass that somebody else gave before: it is theirs, with their note.
+    let now = cluster
+        .ask(asked, admin::ApprovalsGetRequest { approval_id })
+        .await;
+    if let Some(now) = now.ok().and_then(|answer| answer.approval)
+        && now.decided_by != guest.name()
+    {
+        let why = format!(
+            "{} has decided about approval {} already",
+            now.decided_by, now.approval_id
+        );
+        return Err(Failure::new(Code::RequestConflict, why));
+    }
     let words = match ruling {
         Ruling::Approve => "Approved. The call runs once, when its agent asks again.",
         Ruling::Reject => "Rejected. The call does not run.",

@@ -33,7 +33,7 @@ pub async fn change(State(cluster): State<Cluster>, guest: Guest, asked: Asked, 
     let scope = posted.text("scope");
     let notice = match changed(&cluster, &asked, &posted).await {
         Ok(words) => Notice::done(format!("{scope}: {words}.")),
-        Err(failure) => Notice::failed("Nothing was changed.", &failure),
+        Err(failure) => Notice::not_done("Nothing was changed.", &failure),
     };
     page(&cluster, &guest, &asked, &scope, String::new(), Some(notice)).await
 }

@@ -81,6 +81,16 @@ impl Notice {
         }
     }
 
+    /// Of an order. One that the cluster did not answer may stand in its log all the same.
+    pub fn not_done(lost: &'static str, failure: &Failure) -> Self {
+        match failure.code {
+            Code::DaemonUnavailable => {
+                Self::failed("NOT confirmed. It may still take effect: look again.", failure)
+            }
+            _ => Self::failed(lost, failure),
+        }
+    }
+
     /// The RPC's own words. `lost` says first what did not happen.
     pub fn failed(lost: &'static str, failure: &Failure) -> Self {
         let code = format!(" ({})", failure.code.word());

@@ -52,7 +52,7 @@ pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, p
                     format!("The guard of {scope} was put. Calls that come from now on are decided by it.");
                 (Some(Notice::done(words)), Html::default())
             }
-            Err(failure) => (Some(Notice::failed("No guard was changed.", &failure)), again()),
+            Err(failure) => (Some(Notice::not_done("No guard was changed.", &failure)), again()),
         },
     };
     page(&cluster, &guest, &asked, String::new(), notice, above).await

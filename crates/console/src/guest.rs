@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{FromRequestParts, Request};
 use axum::http::request::Parts;
@@ -11,6 +12,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use decision::{Digest, hex};
 use wire::rpc::Rpc;
+use wire::{Code, Failure};
 
 /// What a browser's session is known by. `__Host-`: from this very host, over TLS, for all of it.
 const SESSION: &str = "__Host-haltgate";
@@ -21,6 +23,8 @@ const FORMS: &str = "__Host-haltgate-forms";
 const SIGN_IN: &str = "__Host-haltgate-signin";
 /// Seconds that somebody may take there.
 const SIGN_IN_SECONDS: u32 = 600;
+/// How long a sign-in is good for deciding and releasing: a browser that was left open may be in other hands.
+const LATELY: Duration = Duration::from_secs(15 * 60);
 
 /// Whom a page is for. Whoever serves the paths puts it into the request's extensions.
 #[derive(Debug)]
@@ -31,6 +35,8 @@ pub struct Visitor {
     /// What the role has. Pages offer nothing else; the RPCs refuse it whatever a page offers.
     pub may: BTreeSet<Rpc>,
     pub login: Login,
+    /// How long ago they showed who they are. A certificate is shown each time.
+    pub signed_in_ago: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +88,17 @@ impl Guest {
     pub fn login(&self) -> Login {
         self.visitor.login
     }
+
+    /// Refuses whoever has to sign in again before deciding or releasing.
+    pub fn came_lately(&self) -> Result<(), Failure> {
+        if self.visitor.signed_in_ago <= LATELY {
+            return Ok(());
+        }
+        let minutes = LATELY.as_secs() / 60;
+        let why =
+            format!("you signed in more than {minutes} minutes ago: sign out, sign in again, and repeat it");
+        Err(Failure::new(Code::PermissionDenied, why))
+    }
 }
 
 impl<S: Sync> FromRequestParts<S> for Guest {
@@ -100,6 +117,7 @@ fn nobody() -> Guest {
             organization: None,
             may: BTreeSet::new(),
             login: Login::Certificate,
+            signed_in_ago: Duration::MAX,
         }),
         token: random().into(),
     }

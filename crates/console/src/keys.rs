@@ -34,7 +34,7 @@ async fn issue(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Notice {
             "Copy this key now. It is not shown again: ",
             tag("code").holds(&issued.key),
         ]),
-        Err(failure) => Notice::failed("No key was made.", &failure),
+        Err(failure) => Notice::not_done("No key was made.", &failure),
     }
 }
 
@@ -66,7 +66,7 @@ async fn revoke(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Notice {
     };
     match cluster.ask(asked, request).await {
         Ok(_) => Notice::done("Revoked: nothing is allowed under this key any more."),
-        Err(failure) => Notice::failed("Nothing was revoked.", &failure),
+        Err(failure) => Notice::not_done("Nothing was revoked.", &failure),
     }
 }
 

@@ -37,7 +37,7 @@ use gateway::Cluster;
 
 pub use frame::dressed;
 pub use guest::{Login, Visitor, cookie, keep_sign_in, sign_in_under_way};
-pub use sign_in::{ENTER, PROVIDER, go_on, link, strangers};
+pub use sign_in::{ENTER, PROVIDER, from_elsewhere, go_on, link, strangers};
 
 /// Largest form, bytes: edited arguments, percent-encoded.
 const FORM_BYTES_MAX: usize = 256 << 10;

@@ -131,7 +131,7 @@ pub async fn act(
 ) -> Response {
     let notice = match acted(&cluster, &asked, &id, &posted).await {
         Ok(words) => Notice::done(words),
-        Err(failure) => Notice::failed("Nothing was changed.", &failure),
+        Err(failure) => Notice::not_done("Nothing was changed.", &failure),
     };
     page(&cluster, &guest, &asked, &id, Some(notice)).await
 }

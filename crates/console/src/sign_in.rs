@@ -1,6 +1,7 @@
 //! Coming in and going out.
 
 use axum::extract::{RawQuery, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use gateway::{Asked, Cluster};
@@ -99,6 +100,26 @@ pub fn go_on(secret: &str) -> Response {
         response.headers_mut().insert(header::REFRESH, at_once);
     }
     response
+}
+
+/// Has a browser ask again that another site's link has led here, such as a channel's: it came without the session's cookie.
+/// Once: then its address has a query. Another site fills in no form that way.
+pub fn from_elsewhere(request: &Parts) -> Option<Response> {
+    let path = request.uri.path();
+    let is_link =
+        request.method == Method::GET && request.uri.query().is_none() && path.starts_with("/console");
+    if !is_link || request.headers.get("sec-fetch-site")? != "cross-site" {
+        return None;
+    }
+    let at_once = HeaderValue::try_from(format!("0; url={path}?from=elsewhere")).ok()?;
+    let link = tag("a").class("button").to(&at("/console"));
+    let words = all![
+        tag("h1").holds("One moment"),
+        tag("p").holds(link.holds("Open the console")),
+    ];
+    let mut response = lone(StatusCode::UNAUTHORIZED, "One moment", words);
+    response.headers_mut().insert(header::REFRESH, at_once);
+    Some(response)
 }
 
 /// The page of whoever is not known. `provider` is the host of whoever signs people in, where somebody does.

@@ -42,7 +42,10 @@ pub async fn show(State(cluster): State<Cluster>, query: Wanted, guest: Guest, a
 
 pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, posted: Posted) -> Response {
     if posted.has("justification") {
-        let notice = released(&cluster, &asked, &posted).await;
+        let notice = match guest.came_lately() {
+            Ok(()) => released(&cluster, &asked, &posted).await,
+            Err(failure) => Notice::failed("Not released.", &failure),
+        };
         return page(&cluster, &guest, &asked, Draft::default(), Some(notice)).await;
     }
     let draft = Draft {
@@ -58,7 +61,7 @@ pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, p
     };
     let (draft, notice) = match notice {
         Ok(notice) => (Draft::default(), notice),
-        Err(failure) => (draft, Notice::failed("NOT stopped.", &failure)),
+        Err(failure) => (draft, Notice::not_done("NOT stopped.", &failure)),
     };
     page(&cluster, &guest, &asked, draft, Some(notice)).await
 }
@@ -135,7 +138,7 @@ async fn released(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Notice {
                 (false, false) => Notice::warns(not_yet(&scope, "released", &missing)),
             }
         }
-        Err(failure) => Notice::failed("Not released.", &failure),
+        Err(failure) => Notice::not_done("Not released.", &failure),
     }
 }
 

@@ -61,7 +61,9 @@ async fn enter(State(entrance): State<Arc<Entrance>>, request: Request, next: Ne
                 )
             })
         }
-        Err(failure) => console::strangers(&failure, provider),
+        Err(failure) => {
+            console::from_elsewhere(&parts).unwrap_or_else(|| console::strangers(&failure, provider))
+        }
     }
 }
 
@@ -96,6 +98,7 @@ impl Entrance {
             organization: identity.organization().map(|own| own.as_str().to_owned()),
             may: Rpc::ALL.iter().filter(may).copied().collect(),
             login,
+            signed_in_ago: self.signed_in_ago(&caller),
         };
         Ok((caller, visitor))
     }
@@ -128,6 +131,18 @@ impl Entrance {
             marks: console.marks.into_iter().chain([holder.name]).collect(),
             identity: Ok(identity),
         })))
+    }
+
+    /// By this node's clock: the log's time stands while nothing is written.
+    fn signed_in_ago(&self, caller: &Caller) -> Duration {
+        let Shown::Console(id) = &caller.shown else {
+            return Duration::ZERO;
+        };
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let row = self.door.node.reader().row::<Credential>(id).ok().flatten();
+        row.map_or(Duration::MAX, |row| {
+            now.saturating_sub(Duration::from_nanos(row.issued_at.nanos()))
+        })
     }
 
     /// A session lasts as long as somebody uses it. That is written down when a minute of it has gone.
