@@ -207,7 +207,8 @@ impl Setting {
                 let mut tools = tools.iter().filter_map(|tool| Pattern::parse(tool).ok());
                 tools.any(|tool| tool.matches(&entry.tool_name))
             }),
-            false => self.halts,
+            // A drill stops nobody.
+            false => self.halts && entry.organization_id != cluster::PROBE_ORGANIZATION,
         };
         let waits = match entry.kind {
             Kind::Verdict => Duration::from_secs(self.unanswered_s),
