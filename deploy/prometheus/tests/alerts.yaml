@@ -29,41 +29,53 @@ tests:
       - {series: 'haltgate_unavailable_total{why="no_leader",cluster="bad"}', values: 0+10x90}
       - {series: 'haltgate_verdicts_total{cluster="good"}', values: 0+1000x90}
       - {series: 'haltgate_unavailable_total{why="no_leader",cluster="good"}', values: 0+5x90}
+      - {series: 'haltgate_verdicts_total{cluster="worse-now"}', values: 0+1000x90}
+      - {series: 'haltgate_unavailable_total{why="lost",cluster="worse-now"}', values: 0+5x80 410+10x9}
+      - {series: 'haltgate_verdicts_total{cluster="better-now"}', values: 0+1000x90}
+      - {series: 'haltgate_unavailable_total{why="lost",cluster="better-now"}', values: 0+10x80 805+5x9}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCallsUnanswered",alertstate="firing"})', eval_time: 90m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateVerdictsTooLate
     interval: 1m
     input_series:
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.25",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+980x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.5",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+1000x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+1000x15}
-      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+1000x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.25",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+1000x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.5",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+1000x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+1000x15}
-      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+1000x15}
+      - {series: 'haltgate_rpc_seconds_bucket{le="0.25",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+68x15}
+      - {series: 'haltgate_rpc_seconds_bucket{le="0.5",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+70x15}
+      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+70x15}
+      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+70x15}
+      - {series: 'haltgate_rpc_seconds_bucket{le="0.25",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+70x15}
+      - {series: 'haltgate_rpc_seconds_bucket{le="0.5",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+70x15}
+      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+70x15}
+      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+70x15}
+      - {series: 'haltgate_rpc_seconds_bucket{le="0.25",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="idle"}', values: 0+1x15}
+      - {series: 'haltgate_rpc_seconds_bucket{le="0.5",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="idle"}', values: 0+50x15}
+      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="idle"}', values: 0+50x15}
+      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="idle"}', values: 0+50x15}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateVerdictsTooLate",alertstate="firing"})', eval_time: 15m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  # The good cluster is slow, too, but with ten calls a minute.
+  # The good cluster is slow, too, but with fifty calls a minute.
   - name: HaltgateVerdictsSlow
     interval: 1m
     input_series:
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.025",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+980x45}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.05",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+1000x45}
-      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+1000x45}
-      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+1000x45}
+      - {series: 'haltgate_rpc_seconds_bucket{le="0.025",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+68x45}
+      - {series: 'haltgate_rpc_seconds_bucket{le="0.05",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+70x45}
+      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+70x45}
+      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+70x45}
       - {series: 'haltgate_rpc_seconds_bucket{le="0.025",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+1x45}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.05",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+10x45}
-      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+10x45}
-      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+10x45}
+      - {series: 'haltgate_rpc_seconds_bucket{le="0.05",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+50x45}
+      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+50x45}
+      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+50x45}
+      - {series: 'haltgate_rpc_seconds_bucket{le="0.025",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="quick"}', values: 0+70x45}
+      - {series: 'haltgate_rpc_seconds_bucket{le="0.05",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="quick"}', values: 0+70x45}
+      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="quick"}', values: 0+70x45}
+      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="quick"}', values: 0+70x45}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateVerdictsSlow",alertstate="firing"})', eval_time: 45m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  # Every minute, and a rolling restart.
+  # Nine times, and seven.
   - name: HaltgateLeaderRestless
     interval: 1m
     input_series:
-      - {series: 'haltgate_raft_leader_changes_total{cluster="bad"}', values: 0+1x30}
-      - {series: 'haltgate_raft_leader_changes_total{cluster="good"}', values: 0x10 1 2 3 4 5x15}
+      - {series: 'haltgate_raft_leader_changes_total{cluster="bad"}', values: 0x10 1+1x8 9x10}
+      - {series: 'haltgate_raft_leader_changes_total{cluster="good"}', values: 0x10 1+1x6 7x12}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateLeaderRestless",alertstate="firing"})', eval_time: 30m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateNodeDown
@@ -157,15 +169,15 @@ tests:
   - name: HaltgateApprovalsUnanswered
     interval: 1m
     input_series:
-      - {series: 'haltgate_approvals_oldest_seconds{cluster="bad"}', values: 0+60x9}
-      - {series: 'haltgate_approvals_oldest_seconds{cluster="good"}', values: 0+60x3 0x6}
+      - {series: 'haltgate_approvals_oldest_seconds{cluster="bad"}', values: 181x9}
+      - {series: 'haltgate_approvals_oldest_seconds{cluster="good"}', values: 180x9}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateApprovalsUnanswered",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateChannelFails
     interval: 1m
     input_series:
-      - {series: 'haltgate_channel_failing_seconds{cluster="bad",channel="on-call"}', values: 0+60x9}
-      - {series: 'haltgate_channel_failing_seconds{cluster="good",channel="on-call"}', values: 0+60x2 0x6}
+      - {series: 'haltgate_channel_failing_seconds{cluster="bad",channel="on-call"}', values: 121x9}
+      - {series: 'haltgate_channel_failing_seconds{cluster="good",channel="on-call"}', values: 120x9}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateChannelFails",alertstate="firing"})', eval_time: 4m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateEmergencyStop
@@ -212,51 +224,55 @@ tests:
   - name: HaltgateHandshakesFail
     interval: 1m
     input_series:
-      - {series: 'haltgate_handshake_failures_total{port="clients",why="tls",cluster="bad"}', values: 0+120x20}
-      - {series: 'haltgate_handshake_failures_total{port="clients",why="tls",cluster="good"}', values: 0+30x20}
+      - {series: 'haltgate_handshake_failures_total{port="clients",why="tls",cluster="bad"}', values: 0+65x20}
+      - {series: 'haltgate_handshake_failures_total{port="clients",why="tls",cluster="good"}', values: 0+55x20}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateHandshakesFail",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateIdentitiesRefused
     interval: 1m
     input_series:
-      - {series: 'haltgate_refused_identities_total{why="key",cluster="bad"}', values: 0+120x20}
-      - {series: 'haltgate_refused_identities_total{why="key",cluster="good"}', values: 0+30x20}
+      - {series: 'haltgate_refused_identities_total{why="key",cluster="bad"}', values: 0+65x20}
+      - {series: 'haltgate_refused_identities_total{why="key",cluster="good"}', values: 0+55x20}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateIdentitiesRefused",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateClockWrong
     interval: 1m
     input_series:
-      - {series: 'haltgate_clock_skew_seconds{cluster="bad"}', values: -3x9}
-      - {series: 'haltgate_clock_skew_seconds{cluster="good"}', values: 0.4x9}
+      - {series: 'haltgate_clock_skew_seconds{cluster="bad"}', values: -1.1x9}
+      - {series: 'haltgate_clock_skew_seconds{cluster="good"}', values: -0.9x9}
+      - {series: 'haltgate_clock_skew_seconds{instance="2",cluster="bad"}', values: 1.1x9}
+      - {series: 'haltgate_clock_skew_seconds{instance="2",cluster="good"}', values: 0.9x9}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateClockWrong",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateClockWrong",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 2}]}
   - name: HaltgateLogTimeAhead
     interval: 1m
     input_series:
-      - {series: 'haltgate_log_time_ahead_seconds{cluster="bad"}', values: 8x10}
-      - {series: 'haltgate_log_time_ahead_seconds{cluster="good"}', values: 1x10}
+      - {series: 'haltgate_log_time_ahead_seconds{cluster="bad"}', values: 5.5x10}
+      - {series: 'haltgate_log_time_ahead_seconds{cluster="good"}', values: 5x10}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateLogTimeAhead",alertstate="firing"})', eval_time: 10m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateCircuitsTrip
     interval: 1m
     input_series:
-      - {series: 'haltgate_circuit_trips_total{cluster="bad"}', values: 0+3x20}
-      - {series: 'haltgate_circuit_trips_total{cluster="good"}', values: 0+1x20}
+      - {series: 'haltgate_circuit_trips_total{cluster="bad"}', values: 0x10 21x10}
+      - {series: 'haltgate_circuit_trips_total{cluster="good"}', values: 0x10 18x10}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCircuitsTrip",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateCostsNotBooked
     interval: 1m
     input_series:
-      - {series: 'haltgate_not_booked_usd_total{cluster="bad"}', values: 0x10 40x20}
+      - {series: 'haltgate_not_booked_usd_total{cluster="bad"}', values: 0x10 0.01x20}
       - {series: 'haltgate_not_booked_usd_total{cluster="good"}', values: 40x30}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCostsNotBooked",alertstate="firing"})', eval_time: 30m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateCallsNotReported
     interval: 1m
     input_series:
-      - {series: 'haltgate_holds_expired_total{cluster="bad"}', values: 0+5x60}
-      - {series: 'haltgate_holds_settled_total{cluster="bad"}', values: 0+1x60}
-      - {series: 'haltgate_holds_expired_total{cluster="good"}', values: 0+5x60}
+      - {series: 'haltgate_holds_expired_total{cluster="bad"}', values: 0x30 21x30}
+      - {series: 'haltgate_holds_settled_total{cluster="bad"}', values: 0x30 20x30}
+      - {series: 'haltgate_holds_expired_total{cluster="good"}', values: 0x30 21x30}
       - {series: 'haltgate_holds_settled_total{cluster="good"}', values: 0+50x60}
+      - {series: 'haltgate_holds_expired_total{cluster="idle"}', values: 0x30 19x30}
+      - {series: 'haltgate_holds_settled_total{cluster="idle"}', values: 0x60}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCallsNotReported",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}

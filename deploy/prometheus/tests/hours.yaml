@@ -12,6 +12,10 @@ tests:
       - {series: 'haltgate_unavailable_total{why="lost",cluster="bad"}', values: 0+30x144}
       - {series: 'haltgate_verdicts_total{cluster="good"}', values: 0+10000x144}
       - {series: 'haltgate_unavailable_total{why="lost",cluster="good"}', values: 0x138 5000x6}
+      - {series: 'haltgate_verdicts_total{cluster="worse-now"}', values: 0+10000x144}
+      - {series: 'haltgate_unavailable_total{why="lost",cluster="worse-now"}', values: 0+10x120 1220+20x23}
+      - {series: 'haltgate_verdicts_total{cluster="better-now"}', values: 0+10000x144}
+      - {series: 'haltgate_unavailable_total{why="lost",cluster="better-now"}', values: 0+30x120 3610+10x23}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCallsOftenUnanswered",alertstate="firing"})', eval_time: 1d, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateVersionsDiffer
@@ -33,7 +37,7 @@ tests:
   - name: HaltgateRecordIncomplete
     interval: 10m
     input_series:
-      - {series: 'haltgate_audit_missing_entries{cluster="bad"}', values: 5000x9}
+      - {series: 'haltgate_audit_missing_entries{cluster="bad"}', values: 1x9}
       - {series: 'haltgate_audit_missing_entries{cluster="good"}', values: 5000x3 0x6}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateRecordIncomplete",alertstate="firing"})', eval_time: 90m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
