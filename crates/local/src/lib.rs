@@ -2,8 +2,10 @@
 //! processes. Their files come from `haltgate local-cluster`.
 
 use std::fs::OpenOptions;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{Ipv4Addr, TcpListener};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
@@ -143,15 +145,21 @@ impl Drop for Nodes {
     }
 }
 
+/// Below those that Linux gives to whoever connects: one of these could be taken before its node starts, or while it is down.
+const PORTS: Range<u16> = 10_000..32_768;
+
 /// Ports that are free now, all different.
 ///
 /// # Errors
 /// There are not so many.
 pub fn free_ports(number: usize) -> io::Result<Vec<u16>> {
-    let held: Vec<TcpListener> = (0..number)
-        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
-        .collect::<io::Result<_>>()?;
-    held.iter()
-        .map(|listener| Ok(listener.local_addr()?.port()))
-        .collect()
+    // Others look at the same time, and begin elsewhere.
+    let chance = usize::try_from(RandomState::new().hash_one(())).unwrap_or_default();
+    let all = PORTS.cycle().skip(chance % PORTS.len()).take(PORTS.len());
+    let free = all.filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
+    let free: Vec<u16> = free.take(number).collect();
+    match free.len() == number {
+        true => Ok(free),
+        false => Err(io::ErrorKind::AddrNotAvailable.into()),
+    }
 }
