@@ -225,12 +225,7 @@ pub async fn keep_counting(door: &Door) {
 fn count(door: &Door, event: &Event) {
     let metrics = &door.metrics;
     match event {
-        // Counted where they are answered.
-        Event::Decided { .. }
-        | Event::Replayed
-        | Event::Approval { .. }
-        | Event::CircuitReset { .. }
-        | Event::GuardsMoved => {}
+        Event::Approval { .. } | Event::CircuitReset { .. } | Event::GuardsMoved => {}
         Event::Settled { not_booked } => {
             metrics.holds_settled_total.inc();
             metrics

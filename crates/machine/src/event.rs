@@ -1,18 +1,11 @@
 //! What others may watch: pushed after the write that made it true.
 
-use decision::{ApprovalId, HaltMode, NanoUsd, Reason, SessionId, Verdict};
+use decision::{ApprovalId, HaltMode, NanoUsd, SessionId};
 
 use crate::scope::Scope;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A call was decided (not when an earlier answer was given again).
-    Decided {
-        verdict: Verdict,
-        reason: Reason,
-    },
-    /// An earlier answer was given again.
-    Replayed,
     /// A hold was settled by its agent.
     Settled {
         /// What was reported beyond what the guard lets one call go.
@@ -61,11 +54,7 @@ impl Event {
             | Self::Released { .. }
             | Self::Approval { .. }
             | Self::SessionClosed { .. } => true,
-            Self::Decided { .. }
-            | Self::Replayed
-            | Self::Settled { .. }
-            | Self::HoldExpired
-            | Self::SessionOpened => false,
+            Self::Settled { .. } | Self::HoldExpired | Self::SessionOpened => false,
         }
     }
 }

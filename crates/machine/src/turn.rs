@@ -151,9 +151,7 @@ impl<'t> Turn<'t> {
             let since = self.cluster.now;
             self.cluster.led = Some(Led { term, since });
         }
-        let mut seed = batch.seed.to_vec();
-        seed.extend_from_slice(&ordinal.to_be_bytes());
-        self.seed = Digest::of(&seed);
+        self.seed = Digest::of(&[batch.seed.as_slice(), &ordinal.to_be_bytes()].concat());
         self.minted = 0;
         let place = usize::try_from(ordinal).unwrap_or(usize::MAX);
         self.vouched_by = batch.vouched_by.get(place).and_then(Option::as_ref);
@@ -337,7 +335,6 @@ impl<'t> Turn<'t> {
             let Answer::Reply(earlier) = recorded.row.answer_to(request)? else {
                 return Err(used_for_another(request).into());
             };
-            self.tell(Event::Replayed);
             return Ok(earlier.again());
         }
         let before = self.chain.head.sequence;
@@ -433,8 +430,7 @@ impl<'t> Turn<'t> {
 
     pub fn random(&mut self) -> [u8; 32] {
         self.minted = self.minted.saturating_add(1);
-        let mut source = self.seed.as_bytes().to_vec();
-        source.extend_from_slice(&self.minted.to_be_bytes());
+        let source = [self.seed.as_bytes().as_slice(), &self.minted.to_be_bytes()].concat();
         *Digest::of(&source).as_bytes()
     }
 

@@ -206,11 +206,7 @@ async fn tell_control(
             | Event::CircuitReset { session }
             | Event::SessionClosed { session }
             | Event::Approval { session, .. } => ids.contains(session),
-            Event::Decided { .. }
-            | Event::Replayed
-            | Event::Settled { .. }
-            | Event::HoldExpired
-            | Event::SessionOpened => false,
+            Event::Settled { .. } | Event::HoldExpired | Event::SessionOpened => false,
         };
         if let Err(end) = wait(&mut follow, &sender, concerns).await {
             let _ = sender.send(Err(end)).await;

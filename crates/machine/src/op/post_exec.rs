@@ -55,7 +55,6 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
             return Err(never_allowed(number));
         }
         Phase::Settled { charged, .. } if is_said_again(report, call.phase) => {
-            turn.tell(Event::Replayed);
             return Ok(settled(turn, charged, before, 0).again());
         }
         Phase::Settled { charged, .. } => {

@@ -3,7 +3,6 @@
 use decision::{Facts, HumanDecision, Rule, Status, Terminal, Transition, Verdict, decide};
 
 use crate::command::{Params, PreExec};
-use crate::event::Event;
 use crate::feature::Feature;
 use crate::guard_path::GuardPath;
 use crate::row::reply::{Reply, VerdictReply};
@@ -23,21 +22,21 @@ pub(crate) fn answer_again(
     mut earlier: Record<Call>,
 ) -> Done {
     if earlier.phase == Phase::Denied {
-        return Ok(repeat(turn, earlier.row.answer));
+        return Ok(repeat(earlier.row.answer));
     }
     let path = GuardPath::of(&*turn.rows, session)?;
     let people = People::of(turn, call, &earlier)?;
     let stops = Stops::on(&*turn.rows, session, Some(&session.id), &path)?;
     let decision = decide(&facts(session, call, &earlier, &people, &stops));
     match (earlier.phase, decision.verdict) {
-        (Phase::Held, Verdict::Allow) => return Ok(repeat(turn, earlier.row.answer)),
+        (Phase::Held, Verdict::Allow) => return Ok(repeat(earlier.row.answer)),
         (Phase::Waiting, Verdict::Hitl) => {
             let answer = VerdictReply {
                 reason: decision.reason,
                 also: Vec::new(),
                 ..earlier.row.answer
             };
-            return Ok(repeat(turn, answer));
+            return Ok(repeat(answer));
         }
         _ => {}
     }
@@ -154,8 +153,7 @@ fn facts<'f>(
     }
 }
 
-fn repeat(turn: &mut Turn<'_>, answer: VerdictReply) -> Reply {
-    turn.tell(Event::Replayed);
+fn repeat(answer: VerdictReply) -> Reply {
     Reply::Verdict(VerdictReply {
         replayed: true,
         ..answer

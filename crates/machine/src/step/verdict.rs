@@ -4,7 +4,6 @@ use audit::{Entry, Kind};
 use decision::{Decision, DenyReason, NanoUsd, Reason, Verdict};
 
 use crate::command::PreExec;
-use crate::event::Event;
 use crate::guard_path::GuardPath;
 use crate::row::{Record, Session};
 use crate::stops::scope_of;
@@ -49,12 +48,7 @@ pub(crate) fn record(
         approval_id: with.approval.map_or(String::new(), |id| id.as_str().to_owned()),
         ..turn.entry_of(Kind::Verdict, session)
     };
-    let sequence = turn.record(entry);
-    turn.tell(Event::Decided {
-        verdict: decision.verdict,
-        reason: decision.reason.clone(),
-    });
-    sequence
+    turn.record(entry)
 }
 
 /// The scope that stopped the call, written as operators write it.
