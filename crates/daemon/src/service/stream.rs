@@ -1,12 +1,13 @@
 //! PreExecStream: many questions on one connection, decided side by side, answered in their order.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::{Place, Who};
-use futures::stream;
+use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::task::JoinHandle;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, Failure};
@@ -21,11 +22,8 @@ use crate::service::Streamed;
 
 type Answer = Result<proto::PreExecResponse, Status>;
 
-/// A question that is being decided, whoever asked it, and the place that it takes until it is answered.
-type Deciding = (
-    JoinHandle<Result<(proto::PreExecResponse, Ask), Status>>,
-    OwnedSemaphorePermit,
-);
+/// A question or its answer, whoever asked it, and the place that it takes in its stream until it is answered.
+type Placed<T> = Result<(T, Ask, OwnedSemaphorePermit), Status>;
 
 /// What came on a stream and waits for a place: with its part of the room for such, or with whoever reads on when it has
 /// one.
@@ -44,7 +42,7 @@ pub async fn pre_exec_stream(
     incoming: Streaming<proto::PreExecRequest>,
 ) -> Result<Streamed<proto::PreExecResponse>, Failure> {
     let (ahead, waiting) = mpsc::unbounded_channel();
-    let (deciding, in_order) = mpsc::channel(door.config.limits.stream_in_flight);
+    let (decided, in_order) = mpsc::channel(door.config.limits.stream_in_flight);
     let (door, caller) = (Arc::clone(door), Arc::clone(&ask.caller));
     tokio::spawn(read(
         Arc::clone(&door),
@@ -53,7 +51,7 @@ pub async fn pre_exec_stream(
         incoming,
         ahead,
     ));
-    tokio::spawn(begin(Arc::clone(&door), caller, waiting, deciding));
+    tokio::spawn(decide(Arc::clone(&door), caller, waiting, decided));
     let answers = Answers {
         door,
         in_order,
@@ -98,41 +96,49 @@ async fn read(
     }
 }
 
-/// Has the questions decided side by side, so many at once.
-async fn begin(
+/// Has the questions decided side by side, so many at once, all in one task.
+async fn decide(
     door: Arc<Door>,
     caller: Arc<Caller>,
-    mut waiting: mpsc::UnboundedReceiver<Waiting>,
-    deciding: mpsc::Sender<Deciding>,
+    waiting: mpsc::UnboundedReceiver<Waiting>,
+    decided: mpsc::Sender<Placed<proto::PreExecResponse>>,
 ) {
-    let places = Arc::new(Semaphore::new(door.config.limits.stream_in_flight));
-    let within = Duration::from_millis(door.config.limits.deadline_ms);
-    while let Some((message, ahead)) = waiting.recv().await {
-        let Ok(place) = Arc::clone(&places).acquire_owned().await else {
-            return;
-        };
-        if let Err(begun) = ahead {
-            // Whoever read it has gone where this fails.
-            let _gone = begun.send(());
-        }
-        let handle = match message {
-            // Each question is admitted by itself: the stream may outlive the certificate.
-            Ok(message) => {
-                let admitted = tokio::select! {
-                    admitted = door.admit_in_turn(&caller, &message.session_id, within) => admitted,
-                    () = deciding.closed() => return,
-                };
-                match admitted {
-                    Ok(ask) => tokio::spawn(answer(Arc::clone(&door), ask, message)),
-                    Err(failure) => tokio::spawn(std::future::ready(Err(door.status(failure)))),
-                }
-            }
-            Err(status) => tokio::spawn(std::future::ready(Err(with_detail(&status)))),
-        };
-        if deciding.send((handle, place)).await.is_err() {
+    let most = door.config.limits.stream_in_flight;
+    let places = Arc::new(Semaphore::new(most));
+    let mut answers = UnboundedReceiverStream::new(waiting)
+        .then(|waiting| admit(&door, &caller, &places, waiting))
+        .map(|admitted| answer(&door, admitted))
+        .buffered(most)
+        .take_until(decided.closed())
+        .boxed();
+    // There is room for an answer to each place, so that a reader who is slow holds up no question that was admitted.
+    while let Some(answer) = answers.next().await {
+        let is_last = answer.is_err();
+        if decided.send(answer).await.is_err() || is_last {
             return;
         }
     }
+}
+
+/// Each question is admitted by itself: the stream may outlive the certificate.
+async fn admit(
+    door: &Door,
+    caller: &Arc<Caller>,
+    places: &Arc<Semaphore>,
+    (message, ahead): Waiting,
+) -> Placed<proto::PreExecRequest> {
+    let place = Arc::clone(places)
+        .acquire_owned()
+        .await
+        .map_err(|_closed| unanswered())?;
+    if let Err(begun) = ahead {
+        // Whoever read it has gone where this fails.
+        let _gone = begun.send(());
+    }
+    let message = message.map_err(|status| with_detail(&status))?;
+    let within = Duration::from_millis(door.config.limits.deadline_ms);
+    let ask = door.admit_in_turn(caller, &message.session_id, within).await;
+    Ok((message, ask.map_err(|failure| door.status(failure))?, place))
 }
 
 /// Ends when the caller's certificate does, or the trust in it, or when nobody leads this node.
@@ -146,20 +152,27 @@ async fn no_longer_holds(door: &Arc<Door>, caller: &Arc<Caller>) -> Status {
     }
 }
 
-async fn answer(
-    door: Arc<Door>,
-    ask: Ask,
-    message: proto::PreExecRequest,
-) -> Result<(proto::PreExecResponse, Ask), Status> {
-    let answer = road::pre_exec(&door, &ask, message).await;
-    let answer = answer.map_err(|failure| door.status(failure))?;
-    Ok((answer, ask.answered()))
+async fn answer(door: &Arc<Door>, admitted: Placed<proto::PreExecRequest>) -> Placed<proto::PreExecResponse> {
+    let (message, ask, place) = admitted?;
+    let answer = AssertUnwindSafe(road::pre_exec(door, &ask, message))
+        .catch_unwind()
+        .await;
+    let answer = answer.map_err(|_panicked| unanswered())?;
+    Ok((
+        answer.map_err(|failure| door.status(failure))?,
+        ask.answered(),
+        place,
+    ))
+}
+
+fn unanswered() -> Status {
+    Failure::new(Code::Internal, "the question could not be answered").to_status()
 }
 
 /// Answers in the order of their questions.
 struct Answers {
     door: Arc<Door>,
-    in_order: mpsc::Receiver<Deciding>,
+    in_order: mpsc::Receiver<Placed<proto::PreExecResponse>>,
     /// When this node was last told by the leader what stands.
     told: Instant,
 }
@@ -168,13 +181,8 @@ impl Answers {
     /// The next one, when HTTP/2 has room for it: what it says is looked at then, as it may have waited long for those before
     /// it, and for its reader.
     async fn next(&mut self) -> Option<Answer> {
-        let (handle, place) = self.in_order.recv().await?;
-        let answer = handle.await.unwrap_or_else(|_panicked| {
-            Err(Failure::new(Code::Internal, "the question could not be answered").to_status())
-        });
-        drop(place);
-        let (answer, mut ask) = match answer {
-            Ok(answered) => answered,
+        let (answer, mut ask) = match self.in_order.recv().await? {
+            Ok((answer, ask, _place)) => (answer, ask),
             Err(status) => return Some(Err(status)),
         };
         let now = Instant::now();
