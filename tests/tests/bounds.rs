@@ -69,6 +69,31 @@ fn signing_keeps_up_with_full_batches() {
     assert!(most < 8 * 512, "{most}");
 }
 
+#[test]
+fn a_call_goes_at_once_and_those_that_come_meanwhile_go_together() {
+    let mut sim = Sim::new(5, 3);
+    while sim.now() < BEGIN {
+        sim.step().unwrap();
+    }
+    let leader = sim.leader().expect("a leader");
+    let reader = sim.shared.readers.lock().unwrap()[&leader].clone();
+    let first = reader.progress().borrow().head_sequence + 1;
+    sim.on(&leader, |node| async move {
+        for _ in 0..8 {
+            let node = node.clone();
+            tokio::spawn(async move { node.propose(refused(), Urgency::Call, END).await });
+            // The proposer has its turn, and no time passes.
+            tokio::task::yield_now().await;
+        }
+    });
+    while sim.now() < BEGIN + Duration::from_secs(2) {
+        sim.step().unwrap();
+    }
+    let recorded = reader.entries(first, 100).unwrap();
+    let together = recorded.chunk_by(|one, next| one.log_index == next.log_index);
+    assert_eq!(together.map(<[_]>::len).collect::<Vec<_>>(), [1, 7]);
+}
+
 /// What makes an audit entry, and nothing else.
 fn refused() -> Command {
     Command::Refused(RefusedAtEdge {

@@ -107,7 +107,7 @@ async fn a_traced_call_is_one_trace_over_two_nodes() {
     let caller = format!("00-{TRACE}-00f067aa0ba902b7-01");
     ask(&cluster, follower, &session, 1, &caller).await;
     let passed = tokio::task::spawn_blocking(move || {
-        let passed = spans(&sent, &["/PreExec", "forward", "propose"]);
+        let passed = spans(&sent, &["/PreExec", "forward", "propose", "commit", "apply"]);
         (sent, passed)
     });
     let (sent, passed) = passed.await.unwrap();

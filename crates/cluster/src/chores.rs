@@ -7,6 +7,7 @@ use audit::Signer;
 use audit::seal::SEAL_ENTRIES_MAX;
 use machine::command::{RegisterKey, Seen};
 use machine::{Command, Refusal, Reply};
+use store::StateReader;
 use tokio::time::Instant;
 
 use crate::node::Node;
@@ -93,11 +94,12 @@ pub(crate) async fn seal(node: Node) {
 
 /// Seals the next range; says how many entries it has.
 async fn seal_next(node: &Node) -> Option<usize> {
-    let seal = if node.leads() {
-        next_seal(node, &node.signer())?
-    } else {
+    if !node.leads() {
         return None;
-    };
+    }
+    let (reader, signer) = (node.reader().clone(), node.signer());
+    let signing = node.reader().run(move || next_seal(&reader, &signer));
+    let seal = signing.await.ok()??;
     let entries = seal.to.saturating_sub(seal.from).saturating_add(1);
     // A refusal says that another seal came first: the next look finds where it ended.
     let sealed = node.propose_here(Command::Seal(seal), Urgency::Urgent).await;
@@ -106,8 +108,7 @@ async fn seal_next(node: &Node) -> Option<usize> {
         .map(|_| usize::try_from(entries).unwrap_or(usize::MAX))
 }
 
-fn next_seal(node: &Node, signer: &Signer) -> Option<audit::Seal> {
-    let reader = node.reader();
+fn next_seal(reader: &StateReader, signer: &Signer) -> Option<audit::Seal> {
     let chain = reader.chain().ok()??;
     if chain.sealed_to >= chain.head.sequence {
         return None;

@@ -67,7 +67,7 @@ enum Acquaintance {
 impl Acquaintance {
     /// By name, where the id is new: a wiped node comes back under one.
     fn of(node: &Node, sender: &peer::Sender) -> Self {
-        let status = node.status();
+        let status = node.0.status.borrow();
         let named = |known: &MemberStatus| known.member.name == sender.node;
         match status.member(sender.raft_id) {
             Some(known) if known.name == sender.node => Self::Known,

@@ -6,16 +6,19 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use machine::{Batch, Command, Reply};
 use openraft::errors::{ClientWriteError, RaftError};
 use store::{Payload, Progress};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use crate::clock::Entropy;
 use crate::clocks::{Clocks, Voters};
 use crate::error::{Lost, Unavailable};
 use crate::queue::{Entry, Line, Queue, Waiting, queue};
 use crate::raft::{Options, RaftNode};
+use crate::span::EntrySpans;
 
 /// Commands in one log entry: more adds latency for the first without fewer fsyncs for the last.
 const BATCH_MAX: usize = 256;
@@ -108,7 +111,6 @@ pub(crate) struct Proposer {
     progress: watch::Receiver<Progress>,
     calls: Line,
     urgent: Line,
-    in_flight: Arc<Semaphore>,
     entry_bytes: usize,
     /// What a cluster without a state begins with.
     first_version: Arc<AtomicU32>,
@@ -132,7 +134,6 @@ impl Proposer {
             progress,
             calls: waiting_calls,
             urgent: waiting_urgent,
-            in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             entry_bytes: options.entry_bytes,
             first_version: Arc::new(AtomicU32::new(machine::VERSION)),
         };
@@ -145,46 +146,55 @@ impl Proposer {
         (queues, proposer)
     }
 
+    /// An entry costs the nodes as much as several calls do. So calls gather while one is under way, and wake nobody; only
+    /// an order, or what the last entry had no room for, follows it at once.
     pub async fn run(mut self) {
-        while self.has_work().await {
-            let Ok(permit) = self.in_flight.clone().acquire_owned().await else {
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            while in_flight.len() < IN_FLIGHT_MAX && !(self.urgent.is_empty() && self.calls.is_empty()) {
+                in_flight.extend(self.propose());
+            }
+            let has_room = in_flight.len() < IN_FLIGHT_MAX;
+            let is_idle = in_flight.is_empty();
+            let goes_on = tokio::select! {
+                biased;
+                Some(()) = in_flight.next() => true,
+                comes = self.urgent.comes(), if has_room => comes,
+                comes = self.calls.comes(), if is_idle => comes,
+            };
+            if !goes_on {
                 return;
-            };
-            let (mut commands, mut vouched_by, mut answers) = (Vec::new(), Vec::new(), Vec::new());
-            for waiting in self.take() {
-                commands.push(waiting.command);
-                vouched_by.push(Some(waiting.vouched_by));
-                answers.push(waiting.answer);
             }
-            if commands.is_empty() {
-                continue;
-            }
-            let Some(batch) = self.stamp(commands, vouched_by) else {
-                refuse_all(answers, || Lost::Unavailable(Unavailable::NoClock));
-                continue;
-            };
-            let payload = Payload::of(&batch);
-            let raft = self.raft.clone();
-            tokio::spawn(async move {
-                let outcome = raft.client_write(payload).await;
-                drop(permit);
-                match outcome {
-                    Ok(response) => answer_all(answers, response.data.replies),
-                    Err(error) => refuse_all(answers, || lost(&error)),
-                }
-            });
         }
     }
 
-    /// Waits until there is something to propose; false once nothing can come.
-    async fn has_work(&mut self) -> bool {
-        !self.urgent.is_empty()
-            || !self.calls.is_empty()
-            || tokio::select! {
-                biased;
-                comes = self.urgent.comes() => comes,
-                comes = self.calls.comes() => comes,
+    /// Makes an entry of what waits; gives its way through the log, at whose end all of it is answered.
+    fn propose(&mut self) -> Option<impl Future<Output = ()> + use<>> {
+        let (mut commands, mut vouched_by, mut answers) = (Vec::new(), Vec::new(), Vec::new());
+        let mut spans = EntrySpans::default();
+        for waiting in self.take() {
+            commands.push(waiting.command);
+            vouched_by.push(Some(waiting.vouched_by));
+            answers.push(waiting.answer);
+            spans.begin(waiting.trace);
+        }
+        if commands.is_empty() {
+            return None;
+        }
+        let Some(batch) = self.stamp(commands, vouched_by) else {
+            refuse_all(answers, || Lost::Unavailable(Unavailable::NoClock));
+            return None;
+        };
+        let (raft, payload) = (self.raft.clone(), Payload::of(&batch));
+        Some(async move {
+            match raft.client_write(payload).await {
+                Ok(response) => {
+                    spans.end(response.data.applied_in);
+                    answer_all(answers, response.data.replies);
+                }
+                Err(error) => refuse_all(answers, || lost(&error)),
             }
+        })
     }
 
     /// What waits now, operators' commands first, as much as one entry holds.

@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use decision::OrganizationId;
 use machine::{Command, Reply};
+use opentelemetry::Context;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::{Lost, Unavailable};
 use crate::fair::Fair;
 use crate::shares::{Place, Room, Who};
+use crate::span;
 
 /// A command that waits for its log entry.
 pub(crate) struct Waiting {
@@ -17,6 +19,7 @@ pub(crate) struct Waiting {
     /// The node that vouches for whoever the command says it is from.
     pub vouched_by: String,
     pub answer: oneshot::Sender<Result<Reply, Lost>>,
+    pub trace: Option<Context>,
     bytes: usize,
     _place: Place,
 }
@@ -65,6 +68,7 @@ impl Queue {
             command,
             vouched_by,
             answer,
+            trace: span::current(),
             bytes,
             _place: place.ok_or(Lost::Unavailable(Unavailable::Overloaded))?,
         });
@@ -74,6 +78,7 @@ impl Queue {
 }
 
 impl Line {
+    /// Of what was taken in: what has only come is not counted before `comes` or an entry looks at it.
     pub fn is_empty(&self) -> bool {
         self.in_turn.is_empty()
     }

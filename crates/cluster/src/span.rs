@@ -2,8 +2,9 @@
 //! begins traces, and says where they go.
 
 use std::collections::HashMap;
+use std::time::{Duration, SystemTime};
 
-use opentelemetry::trace::{FutureExt as _, TraceContextExt as _, Tracer as _};
+use opentelemetry::trace::{FutureExt as _, Span as _, TraceContextExt as _, Tracer as _};
 use opentelemetry::{Context, global};
 
 /// W3C's name of the header that says which trace a call is in, and where there.
@@ -13,14 +14,41 @@ fn is_traced() -> bool {
     Context::map_current(|current| current.span().span_context().is_sampled())
 }
 
+/// The span that work is done for; none where nobody traces it.
+pub(crate) fn current() -> Option<Context> {
+    is_traced().then(Context::current)
+}
+
+fn below(parent: &Context, name: &'static str) -> Context {
+    parent.with_span(global::tracer("haltgate").start_with_context(name, parent))
+}
+
 /// Runs a step in a span below the current one.
 pub(crate) async fn step<T>(name: &'static str, step: impl Future<Output = T>) -> T {
-    if !is_traced() {
-        return step.await;
+    match current() {
+        Some(parent) => step.with_context(below(&parent, name)).await,
+        None => step.await,
     }
-    let current = Context::current();
-    let span = global::tracer("haltgate").start_with_context(name, &current);
-    step.with_context(current.with_span(span)).await
+}
+
+/// One log entry in the traces of its commands: `commit` from its proposal to its answers, and at the end of that `apply`.
+#[derive(Default)]
+pub(crate) struct EntrySpans(Vec<Context>);
+
+impl EntrySpans {
+    pub fn begin(&mut self, command: Option<Context>) {
+        self.0.extend(command.map(|parent| below(&parent, "commit")));
+    }
+
+    pub fn end(self, applied_in: Duration) {
+        for commit in self.0 {
+            let tracer = global::tracer("haltgate");
+            let apply = tracer
+                .span_builder("apply")
+                .with_start_time(SystemTime::now() - applied_in);
+            apply.start_with_context(&tracer, &commit).end();
+        }
+    }
 }
 
 /// Where the current span is, for another node; empty where there is none.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use machine::{Batch, Reply};
 use minicbor::{Decode, Encode};
@@ -81,6 +82,9 @@ impl fmt::Display for Payload {
 pub struct Answers {
     #[n(0)]
     pub replies: Vec<Reply>,
+    /// How long its run of entries took on this node, for traces.
+    #[cbor(skip)]
+    pub applied_in: Duration,
 }
 
 impl fmt::Display for Answers {

@@ -32,6 +32,17 @@ pub enum Op {
     DeleteRange(Space, Vec<u8>, Vec<u8>),
 }
 
+/// The bytes of their keys and values.
+pub(crate) fn size(ops: &[Op]) -> usize {
+    ops.iter()
+        .map(|op| match op {
+            Op::Put(_, key, value) => key.len().saturating_add(value.len()),
+            Op::Delete(_, key) => key.len(),
+            Op::DeleteRange(_, from, until) => from.len().saturating_add(until.len()),
+        })
+        .fold(0, usize::saturating_add)
+}
+
 /// What holds when a write returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {

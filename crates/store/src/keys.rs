@@ -189,11 +189,13 @@ impl Writer {
     }
 
     fn text(&mut self, text: &str) -> &mut Self {
-        for byte in text.bytes() {
-            self.0.push(byte);
-            if byte == 0 {
-                self.0.push(0xff);
+        if text.as_bytes().contains(&0) {
+            for byte in text.bytes() {
+                self.0.push(byte);
+                self.0.extend((byte == 0).then_some(0xff));
             }
+        } else {
+            self.0.extend_from_slice(text.as_bytes());
         }
         self.0.extend_from_slice(&[0, 0]);
         self

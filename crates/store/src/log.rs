@@ -13,7 +13,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
 
 use crate::config::{Entry, LogId, Raft, Vote};
-use crate::disk::{Disk, DiskError, Durability, Op, Read, Space};
+use crate::disk::{self, Disk, DiskError, Durability, Op, Read, Space};
 use crate::error::StoreError;
 use crate::guarded::Guarded;
 use crate::home::Home;
@@ -23,7 +23,7 @@ use crate::record;
 use crate::snapshot;
 use crate::tail::{self, Plan, Tail};
 use crate::work::Work;
-use crate::writer::{self, Writer};
+use crate::writer::Writer;
 
 /// The log as openraft writes it.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ impl Growth {
     }
 
     fn by(&self, ops: &[Op]) {
-        let bytes = u64::try_from(writer::size(ops)).unwrap_or(u64::MAX);
+        let bytes = u64::try_from(disk::size(ops)).unwrap_or(u64::MAX);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 

@@ -170,7 +170,8 @@ impl StateReader {
         self.run(move || reader.at(|view| view.hash())?).await?
     }
 
-    async fn run<T: Send + 'static>(
+    /// Does what takes milliseconds where nobody waits behind it: on a blocking thread, but in a simulation.
+    pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, StoreError> {

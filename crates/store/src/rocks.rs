@@ -9,7 +9,7 @@ use rocksdb::{
     ReadOptions, SnapshotWithThreadMode, WriteBatch, WriteOptions,
 };
 
-use crate::disk::{Disk, DiskError, Durability, Op, Read, Record, Space, Visitor};
+use crate::disk::{Disk, DiskError, Durability, Op, Read, Record, Space, Visitor, size};
 use crate::room::Room;
 
 /// A disk in RocksDB, one database a disk: the log's syncs do not wait for the state's writes.
@@ -132,7 +132,7 @@ impl RocksDisk {
     }
 
     fn encode(&self, batch: &[Op]) -> Result<WriteBatch, DiskError> {
-        let mut written = WriteBatch::default();
+        let mut written = WriteBatch::with_capacity_bytes(size(batch).saturating_mul(2));
         for op in batch {
             match op {
                 Op::Put(space, key, value) => written.put_cf(self.family(*space)?, key, value),

@@ -32,16 +32,43 @@ impl Rows for DiskRows<'_> {
 #[derive(Debug)]
 pub(crate) struct RowCache {
     state: Arc<StateDisk>,
-    rows: Guarded<Generations>,
+    lasting: Guarded<Generations>,
+    /// Rows of single calls come by the thousand and are read once more at most: they push out no session.
+    passing: Guarded<Generations>,
+}
+
+/// The part of the cache that passing rows have.
+const PASSING_PART: usize = 8;
+
+fn is_passing(key: &Key) -> bool {
+    matches!(
+        key,
+        Key::Call(..) | Key::Hold(..) | Key::Nonces(..) | Key::Request(..) | Key::Seal(_)
+    )
 }
 
 impl RowCache {
     pub fn over(state: Arc<StateDisk>, rows_max: usize) -> Self {
-        let rows = Guarded::new(Generations {
-            rows_max,
-            ..Generations::default()
-        });
-        Self { state, rows }
+        let of = |rows_max| {
+            Guarded::new(Generations {
+                rows_max,
+                ..Generations::default()
+            })
+        };
+        let passing = rows_max / PASSING_PART;
+        Self {
+            state,
+            lasting: of(rows_max.saturating_sub(passing)),
+            passing: of(passing),
+        }
+    }
+
+    fn part(&self, key: &Key) -> &Guarded<Generations> {
+        if is_passing(key) {
+            &self.passing
+        } else {
+            &self.lasting
+        }
     }
 
     /// Changes as the disk takes them, in their order. The rows' bytes go with them.
@@ -57,7 +84,7 @@ impl RowCache {
 
     /// Takes in changes that were written as these operations.
     pub fn take_in(&self, changes: Vec<Change>, written: Vec<Op>) {
-        let (mut due, mut rows) = (self.state.due.lock(), self.rows.lock());
+        let mut due = self.state.due.lock();
         for (change, op) in changes.into_iter().zip(written) {
             let (key, bytes) = match op {
                 Op::Put(_, key, value) => (key, value.len()),
@@ -66,8 +93,8 @@ impl RowCache {
             match change {
                 Change::Put(Key::Due(..), row, _) => due.put(key, Some(row)),
                 Change::Delete(Key::Due(..)) => due.put(key, None),
-                Change::Put(_, row, _) => rows.insert(key, Kept::of(Some(row), bytes)),
-                Change::Delete(_) => rows.insert(key, Kept::of(None, bytes)),
+                Change::Put(of, row, _) => self.part(&of).lock().insert(key, Kept::of(Some(row), bytes)),
+                Change::Delete(of) => self.part(&of).lock().insert(key, Kept::of(None, bytes)),
             }
         }
     }
@@ -76,21 +103,19 @@ impl RowCache {
 impl Rows for RowCache {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         let disk = self.state.disk.as_ref();
-        // What a new call brings is looked for once, and there a moment later.
-        let is_kept = match key {
-            Key::Due(..) => return read_row(disk, &keys::encode(key)),
-            Key::Call(..) | Key::Nonces(..) | Key::Request(..) => Option::is_some,
-            _ => |_: &Option<Row>| true,
-        };
+        if let Key::Due(..) = key {
+            return read_row(disk, &keys::encode(key));
+        }
+        let (mut rows, passes) = (self.part(key).lock(), is_passing(key));
         let key = keys::encode(key);
-        let mut rows = self.rows.lock();
         if let Some(row) = rows.get(&key) {
             return Ok(row);
         }
         let found = disk.get(Space::Rows, &key).map_err(fault)?;
         let bytes = found.as_ref().map_or(0, Vec::len);
         let row = found.map(|found| decode(&key, &found)).transpose()?;
-        if is_kept(&row) {
+        // What a new call brings is looked for once, and there a moment later.
+        if row.is_some() || !passes {
             rows.insert(key, Kept::of(row.clone(), bytes));
         }
         Ok(row)
@@ -149,12 +174,12 @@ impl Generations {
 
     fn insert(&mut self, key: Vec<u8>, kept: Kept) {
         if self.count >= self.rows_max / 2 {
-            // As large as the one before was: a map that grows moves all it has each time.
-            let young = HashMap::with_capacity(self.young.len());
-            self.old = std::mem::replace(&mut self.young, young);
+            // The memory of the old one serves again.
+            std::mem::swap(&mut self.young, &mut self.old);
+            self.young.clear();
             self.count = 0;
         }
-        self.old.remove(&key);
+        // What the old one has under this key is hidden from now on, and goes before this does.
         self.count = self.count.saturating_add(kept.count);
         if let Some(replaced) = self.young.insert(key, kept) {
             self.count = self.count.saturating_sub(replaced.count);

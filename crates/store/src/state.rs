@@ -151,7 +151,10 @@ impl StateMachine {
         let progress = Progress::of(&self.rows, applied).map_err(io::Error::other)?;
         self.live.publish(applied, progress, passed, events);
         for (responder, answer) in answers {
-            responder.send(answer);
+            responder.send(Answers {
+                applied_in: took(),
+                ..answer
+            });
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle};
 
-use crate::disk::{Disk, DiskError, Durability, Op};
+use crate::disk::{Disk, DiskError, Durability, Op, size};
 use crate::memory::MemorySession;
 
 /// Called once the write is on disk as durably as asked, or has failed.
@@ -112,16 +112,6 @@ fn write_groups(disk: &dyn Disk, requests: &Receiver<Request>) {
             done(result.clone());
         }
     }
-}
-
-pub(crate) fn size(ops: &[Op]) -> usize {
-    ops.iter()
-        .map(|op| match op {
-            Op::Put(_, key, value) => key.len().saturating_add(value.len()),
-            Op::Delete(_, key) => key.len(),
-            Op::DeleteRange(_, from, until) => from.len().saturating_add(until.len()),
-        })
-        .fold(0, usize::saturating_add)
 }
 
 /// Waits for what was submitted, so that the database is closed when the log is gone.

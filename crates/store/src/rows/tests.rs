@@ -49,7 +49,7 @@ proptest! {
 
     /// However little it keeps, the cache reads as a map does.
     #[test]
-    fn a_cache_over_a_disk_reads_as_a_map_does(steps in proptest::collection::vec(step(), 1..60), rows_max in 0..8_usize) {
+    fn a_cache_over_a_disk_reads_as_a_map_does(steps in proptest::collection::vec(step(), 1..60), rows_max in 0..64_usize) {
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
         let cache = RowCache::over(StateDisk::new(Arc::clone(&disk)), rows_max);
         let mut model: BTreeMap<Key, Row> = BTreeMap::new();
@@ -133,6 +133,20 @@ fn more_may_be_due_at_once_than_is_read_at_once() {
     disk.write(&ops, Durability::Unsynced).unwrap();
     cache.take_in(gone, ops);
     assert_eq!(cache.scan(&at(0), &at(u64::MAX), 9), Ok(vec![(at(9_999), mark)]));
+}
+
+#[test]
+fn the_rows_of_many_calls_push_out_no_session() {
+    let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
+    let cache = RowCache::over(StateDisk::new(Arc::clone(&disk)), 64);
+    let of_calls = (0..1_000).map(|number| Key::Hold(session(0), number));
+    let keys = [Key::Session(session(0))].into_iter().chain(of_calls);
+    let mut changes: Vec<Change> = keys.map(|key| put(key, Row::Mark)).collect();
+    let ops = RowCache::ops(&mut changes);
+    // The disk has none of them: what is read was kept.
+    cache.take_in(changes, ops);
+    assert_eq!(cache.read(&Key::Session(session(0))), Ok(Some(Row::Mark)));
+    assert_eq!(cache.read(&Key::Hold(session(0), 0)), Ok(None));
 }
 
 /// Agents choose how large their rows are, and the memory is everybody's.
