@@ -84,7 +84,8 @@ impl Line {
     }
 
     /// Whether more than one organization has commands here, or had some lately.
-    pub fn is_shared(&self) -> bool {
+    pub fn is_shared(&mut self) -> bool {
+        self.take_in();
         self.in_turn.owners().flatten().nth(1).is_some()
     }
 
@@ -92,6 +93,12 @@ impl Line {
     pub async fn comes(&mut self) -> bool {
         let coming = self.coming.recv().await;
         coming.map(|waiting| self.join(waiting)).is_some()
+    }
+
+    fn take_in(&mut self) {
+        while let Ok(waiting) = self.coming.try_recv() {
+            self.join(waiting);
+        }
     }
 
     fn join(&mut self, waiting: Waiting) {
@@ -121,9 +128,7 @@ impl Entry {
     /// Takes from a line what the entry has room for, in turn, at most so many commands of each organization; callers
     /// that gave up are left out. One command alone may be larger than an entry.
     pub fn fill(&mut self, line: &mut Line, each: usize) {
-        while let Ok(waiting) = line.coming.try_recv() {
-            line.join(waiting);
-        }
+        line.take_in();
         line.in_turn.aged();
         for _round in 0..each {
             for _turn in 0..line.in_turn.waiting() {

@@ -139,12 +139,13 @@ async fn last_look(
     Err(overtaken())
 }
 
-/// The same for an answer that had to wait before it was written.
+/// The same for an answer that had to wait before it was written: who asked may count no more, either.
 pub async fn still_holds(door: &Door, ask: &Ask, answer: &proto::PreExecResponse) -> Result<(), Failure> {
     if answer.verdict() != proto::Verdict::Allow {
         return Ok(());
     }
     door.emergency.check()?;
+    door.admission.named(&ask.caller)?;
     let session =
         SessionId::parse(&answer.session_id).map_err(|_| Failure::new(Code::Internal, "no session"))?;
     match is_overtaken(door, ask, &session, answer.halt_epoch).await? {

@@ -22,8 +22,11 @@ use crate::service::Streamed;
 
 type Answer = Result<proto::PreExecResponse, Status>;
 
-/// A question or its answer, whoever asked it, and the place that it takes in its stream until it is answered.
-type Placed<T> = Result<(T, Ask, OwnedSemaphorePermit), Status>;
+/// A question or its answer, and whoever asked it.
+type Asked<T> = Result<(T, Ask), Status>;
+
+/// An answer, and the place that its question takes in the stream until it is read.
+type Decided = (Asked<proto::PreExecResponse>, Option<OwnedSemaphorePermit>);
 
 /// What came on a stream and waits for a place: with its part of the room for such, or with whoever reads on when it has
 /// one.
@@ -101,36 +104,28 @@ async fn decide(
     door: Arc<Door>,
     caller: Arc<Caller>,
     waiting: mpsc::UnboundedReceiver<Waiting>,
-    decided: mpsc::Sender<Placed<proto::PreExecResponse>>,
+    decided: mpsc::Sender<Decided>,
 ) {
     let most = door.config.limits.stream_in_flight;
     let places = Arc::new(Semaphore::new(most));
     let mut answers = UnboundedReceiverStream::new(waiting)
-        .then(|waiting| admit(&door, &caller, &places, waiting))
-        .map(|admitted| answer(&door, admitted))
-        .buffered(most)
+        .then(|waiting| async {
+            let place = Arc::clone(&places).acquire_owned().await.ok();
+            (admit(&door, &caller, waiting).await, place)
+        })
         .take_until(decided.closed())
+        .map(|(admitted, place)| answer(&door, admitted).map(|answer| (answer, place)))
+        .buffered(most)
         .boxed();
-    // There is room for an answer to each place, so that a reader who is slow holds up no question that was admitted.
+    // INVARIANT: what was admitted goes its whole road, or a held call would lack its arguments. A slow reader holds up none:
+    // there is room for an answer to each place.
     while let Some(answer) = answers.next().await {
-        let is_last = answer.is_err();
-        if decided.send(answer).await.is_err() || is_last {
-            return;
-        }
+        let _gone = decided.send(answer).await;
     }
 }
 
 /// Each question is admitted by itself: the stream may outlive the certificate.
-async fn admit(
-    door: &Door,
-    caller: &Arc<Caller>,
-    places: &Arc<Semaphore>,
-    (message, ahead): Waiting,
-) -> Placed<proto::PreExecRequest> {
-    let place = Arc::clone(places)
-        .acquire_owned()
-        .await
-        .map_err(|_closed| unanswered())?;
+async fn admit(door: &Door, caller: &Arc<Caller>, (message, ahead): Waiting) -> Asked<proto::PreExecRequest> {
     if let Err(begun) = ahead {
         // Whoever read it has gone where this fails.
         let _gone = begun.send(());
@@ -138,7 +133,7 @@ async fn admit(
     let message = message.map_err(|status| with_detail(&status))?;
     let within = Duration::from_millis(door.config.limits.deadline_ms);
     let ask = door.admit_in_turn(caller, &message.session_id, within).await;
-    Ok((message, ask.map_err(|failure| door.status(failure))?, place))
+    Ok((message, ask.map_err(|failure| door.status(failure))?))
 }
 
 /// Ends when the caller's certificate does, or the trust in it, or when nobody leads this node.
@@ -152,27 +147,18 @@ async fn no_longer_holds(door: &Arc<Door>, caller: &Arc<Caller>) -> Status {
     }
 }
 
-async fn answer(door: &Arc<Door>, admitted: Placed<proto::PreExecRequest>) -> Placed<proto::PreExecResponse> {
-    let (message, ask, place) = admitted?;
-    let answer = AssertUnwindSafe(road::pre_exec(door, &ask, message))
-        .catch_unwind()
-        .await;
-    let answer = answer.map_err(|_panicked| unanswered())?;
-    Ok((
-        answer.map_err(|failure| door.status(failure))?,
-        ask.answered(),
-        place,
-    ))
-}
-
-fn unanswered() -> Status {
-    Failure::new(Code::Internal, "the question could not be answered").to_status()
+async fn answer(door: &Arc<Door>, admitted: Asked<proto::PreExecRequest>) -> Asked<proto::PreExecResponse> {
+    let (message, ask) = admitted?;
+    let answer = AssertUnwindSafe(road::pre_exec(door, &ask, message)).catch_unwind();
+    let broken = |_panic| Err(Failure::new(Code::Internal, "the question could not be answered"));
+    let answer = answer.await.unwrap_or_else(broken);
+    Ok((answer.map_err(|failure| door.status(failure))?, ask.answered()))
 }
 
 /// Answers in the order of their questions.
 struct Answers {
     door: Arc<Door>,
-    in_order: mpsc::Receiver<Placed<proto::PreExecResponse>>,
+    in_order: mpsc::Receiver<Decided>,
     /// When this node was last told by the leader what stands.
     told: Instant,
 }
@@ -181,8 +167,8 @@ impl Answers {
     /// The next one, when HTTP/2 has room for it: what it says is looked at then, as it may have waited long for those before
     /// it, and for its reader.
     async fn next(&mut self) -> Option<Answer> {
-        let (answer, mut ask) = match self.in_order.recv().await? {
-            Ok((answer, ask, _place)) => (answer, ask),
+        let (answer, mut ask) = match self.in_order.recv().await?.0 {
+            Ok(answered) => answered,
             Err(status) => return Some(Err(status)),
         };
         let now = Instant::now();
