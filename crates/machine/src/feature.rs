@@ -74,6 +74,8 @@ pub(crate) enum Feature {
     ApprovalsAreFollowed,
     /// An agent that may open no more sessions loses a silent one to the next.
     SilentOnesMakeRoom,
+    /// Where the ceiling charges each call its hold at least, no tenant's guard gives back what nobody reported on.
+    CeilingsCharge,
     /// Exists in builds for tests of mixed versions alone: a session's end is recorded in other words.
     MadeUp,
 }
@@ -105,7 +107,7 @@ impl Feature {
             | Self::FirstLimitsAreOwn
             | Self::RevocationsInTurn => 7,
             Self::ApprovalsAreFollowed => 8,
-            Self::SilentOnesMakeRoom => 9,
+            Self::SilentOnesMakeRoom | Self::CeilingsCharge => 9,
             Self::MadeUp => 10,
         }
     }

@@ -106,6 +106,12 @@ impl GuardPath {
             .all(|(_, guard)| guard.mode == Mode::Enforce)
     }
 
+    /// The provider's guard above all others, where one was put.
+    pub fn ceiling(&self) -> Option<&Guard> {
+        let (scope, last) = self.guards.last()?;
+        (*scope == GuardScope::Ceiling).then_some(last)
+    }
+
     /// The guards themselves, outermost first.
     pub fn guards(&self) -> &[(GuardScope, SharedGuard)] {
         &self.guards

@@ -11,7 +11,7 @@ use decision::{
 use machine::command::{AgentPattern, EndSession, Params, PostExec, PreExec, Principal, Register};
 use machine::reply::{Registered, VerdictReply};
 use unicode_normalization::is_nfkc;
-use unicode_security::skeleton;
+use unicode_security::{MixedScript as _, skeleton};
 
 use crate::error::Failure;
 use crate::guard_config::guard_config;
@@ -373,16 +373,33 @@ pub(crate) fn tool_name(text: &str) -> Result<ToolName, Invalid> {
     }
     let wrong = if text.trim() != text {
         "must not begin or end with blanks"
-    } else if !text.chars().all(is_visible) {
+    } else if !text.chars().all(is_visible) || has_unseen_marks(text) {
         "must not have characters that do not show"
     } else if !is_nfkc(text) {
         "must be in Unicode's normal form KC"
     } else if skeleton(text).all(|letter| letter.is_ascii()) {
         "spells an ASCII name in letters of another script"
+    } else if text.split(|c: char| !c.is_alphabetic()).any(mixes_look_alikes) {
+        "has, among ASCII letters, one of another script that looks like them"
     } else {
         return Ok(name);
     };
     Err(Invalid::new(FIELD, wrong))
+}
+
+/// Marks and fillers that a skeleton leaves out. One of them makes a picture of the symbol before it, as in "⚙️".
+fn has_unseen_marks(text: &str) -> bool {
+    let before = std::iter::once(' ').chain(text.chars());
+    before.zip(text.chars()).any(|(before, c)| {
+        let draws = c == '\u{fe0f}' && c != before && !before.is_ascii() && !before.is_alphanumeric();
+        !draws && skeleton(c.encode_utf8(&mut [0; 4])).next().is_none()
+    })
+}
+
+fn mixes_look_alikes(word: &str) -> bool {
+    let is_foreign = |c: &char| !format!("a{c}").as_str().is_single_script();
+    let looks_ascii = |c: char| skeleton(c.encode_utf8(&mut [0; 4])).all(|like| like.is_ascii_alphabetic());
+    word.chars().any(|c| c.is_ascii()) && word.chars().filter(is_foreign).any(looks_ascii)
 }
 
 pub fn heartbeat(message: &proto::Heartbeat) -> Result<Pulse, Invalid> {

@@ -125,6 +125,19 @@ fn no_spelling_escapes_what_limits_the_name() {
 }
 
 #[test]
+fn a_letter_beyond_ascii_is_no_cover() {
+    for name in [
+        "Üb\u{435}rweisung",
+        "Überweisung\u{fe0f}",
+        "Über\u{34f}weisung",
+        "\u{440}ay_ü",
+    ] {
+        let message = call(name);
+        assert!(pre_exec(&message, agent()).is_err(), "{name:?}");
+    }
+}
+
+#[test]
 fn honest_names_pass() {
     let honest = [
         "bash",
@@ -143,6 +156,10 @@ fn honest_names_pass() {
         "بحث",
         "Überweisung",
         "🔧 fix",
+        "\u{2699}\u{fe0f} settings",
+        "get_погода",
+        "PDFを読む",
+        "yazıcı_aç",
     ];
     for name in honest.into_iter().chain(OF_SESSIONS.split_whitespace()) {
         let message = call(name);

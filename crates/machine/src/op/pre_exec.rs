@@ -218,7 +218,7 @@ impl Decided<'_> {
         mut nonces: Record<Nonces>,
     ) -> Result<Outcome, Fault> {
         let guard = self.path.effective();
-        accounts.hold(turn, self.call, guard);
+        accounts.hold(turn, self.call, self.path);
         nonces.add(self.call.nonce);
         turn.save(nonces);
         count(session, self.call, guard, turn.now());

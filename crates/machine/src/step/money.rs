@@ -136,7 +136,12 @@ impl Accounts {
     }
 
     /// Takes an allowed call's hold from every account on its path.
-    pub fn hold(&mut self, turn: &mut Turn<'_>, call: &PreExec, guard: &Guard) {
+    pub fn hold(&mut self, turn: &mut Turn<'_>, call: &PreExec, path: &GuardPath) {
+        let guard = path.effective();
+        let insists = |ceiling: &&Guard| ceiling.settle_at_least_hold && turn.has(Feature::CeilingsCharge);
+        let unsettled = guard
+            .unsettled
+            .min(path.ceiling().filter(insists).unwrap_or(guard).unsettled);
         for account in &mut self.accounts {
             account.held = account.held.saturating_add(self.hold);
             turn.save(account.clone());
@@ -147,7 +152,7 @@ impl Accounts {
             charged: NanoUsd::ZERO,
             accounts: self.accounts.iter().map(|account| account.id.clone()).collect(),
             expires_at: turn.now().plus(guard.hold_ttl),
-            unsettled: guard.unsettled,
+            unsettled,
             at_least: guard.settle_at_least_hold,
         };
         let id = (call.session.clone(), call.call_number);
