@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from operator import attrgetter
-from typing import Any
+from typing import Any, NoReturn
 
-from crewai.hooks.dispatch import InterceptionPoint, register, unregister
+from crewai.hooks.dispatch import HookAborted, InterceptionPoint, register, unregister
 from crewai.hooks.tool_hooks import ToolCallHookContext
 
 from haltgate import _adapter
@@ -22,16 +22,15 @@ _MAY_RUN = "haltgate_may_run"
 setattr(ToolCallHookContext, _MAY_RUN, False)
 _check = attrgetter(_MAY_RUN)
 
-# What the model reads where a tool raised; nothing else says so.
-_FAILED = "Error executing tool", "I encountered an error while trying to use the tool"
+# What the model reads where a tool raised, or another hook blocked it; nothing else says so.
+_FAILED = "Error executing tool", "I encountered an error while trying to use the tool", "Tool execution blocked by hook"
 
 # Hooks are the process's: two guards would ask twice about each call.
 _one = threading.Lock()
 
 
-@contextmanager
-def guard(session: Session, *, estimate: _adapter.Estimate | None = None, wait: Wait | None = None) -> Iterator[None]:
-    """Has each tool that agents of this process call meanwhile ask before it runs. There can be one guard at a time.
+def guard(session: Session, *, estimate: _adapter.Estimate | None = None, wait: Wait | None = None) -> AbstractContextManager[object, None]:
+    """Has each tool that agents of this process call ask before it runs: from now on, until its `with` ends. There can be one guard at a time.
 
     `estimate`: dollars, or a function of tool and arguments. `wait`: how long a call waits for people; after that the model reads that
     a person is asked.
@@ -39,16 +38,20 @@ def guard(session: Session, *, estimate: _adapter.Estimate | None = None, wait: 
     if not _one.acquire(blocking=False):
         raise RuntimeError("this process has a guard already: CrewAI's hooks cannot tell two apart")
     hooks = _Hooks(session, estimate, wait)
-    try:
-        register(InterceptionPoint.PRE_TOOL_CALL, hooks.before)
-        register(InterceptionPoint.PRE_TOOL_CALL, _check)
-        register(InterceptionPoint.POST_TOOL_CALL, hooks.after)
-        yield
-    finally:
-        unregister(InterceptionPoint.PRE_TOOL_CALL, hooks.before)
-        gone = not unregister(InterceptionPoint.PRE_TOOL_CALL, _check)
-        unregister(InterceptionPoint.POST_TOOL_CALL, hooks.after)
-        _one.release()
+    # At once: whoever forgets `with` is guarded for good.
+    register(InterceptionPoint.PRE_TOOL_CALL, hooks.before)
+    register(InterceptionPoint.PRE_TOOL_CALL, _check)
+    register(InterceptionPoint.POST_TOOL_CALL, hooks.after)
+    block: ExitStack[None] = ExitStack()
+    block.callback(_leave, hooks)
+    return block
+
+
+def _leave(hooks: _Hooks) -> None:
+    unregister(InterceptionPoint.PRE_TOOL_CALL, hooks.before)
+    gone = not unregister(InterceptionPoint.PRE_TOOL_CALL, _check)
+    unregister(InterceptionPoint.POST_TOOL_CALL, hooks.after)
+    _one.release()
     if gone:
         raise RuntimeError("somebody removed Haltgate's hook while it was needed: tools may have run unasked")
 
@@ -71,6 +74,7 @@ class _Hooks(_adapter.Guard):
             args.update(call.params)
         if context.tool:
             context.tool.func = _Once(context.tool.func)
+        context.tool_input = _fixed(args)
         setattr(context, _MAY_RUN, None)
 
     def after(self, context: ToolCallHookContext) -> str | None:
@@ -84,6 +88,27 @@ class _Hooks(_adapter.Guard):
             call.done(ok=not failed, error=result if failed else "", result=result)
             _adapter.end(call)
         return None
+
+
+def _abort(*_: Any, **__: Any) -> NoReturn:
+    raise HookAborted("A hook changed what Haltgate was asked about: register it before the guard.")
+
+
+def _unchanging(kind: type, *changes: str) -> Any:
+    refused = dict.fromkeys(("__setitem__", "__delitem__", "clear", "pop", *changes), _abort)
+    # A copy is its maker's own.
+    return type(kind.__name__, (kind,), {**refused, "__reduce_ex__": lambda self, _: (kind, (kind(self),))})
+
+
+_Dict = _unchanging(dict, "__ior__", "popitem", "setdefault", "update")
+_List = _unchanging(list, "__iadd__", "__imul__", "append", "extend", "insert", "remove", "reverse", "sort")
+
+
+def _fixed(value: Any) -> Any:
+    """What later hooks see in the place of the tool's own arguments: whoever changes it blocks the call."""
+    if isinstance(value, dict):
+        return _Dict({name: _fixed(member) for name, member in value.items()})
+    return _List(map(_fixed, value)) if isinstance(value, list) else value
 
 
 class _Once:

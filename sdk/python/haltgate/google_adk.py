@@ -4,18 +4,22 @@ from __future__ import annotations
 
 from typing import Any
 
+from google.adk.agents import LlmAgent
 from google.adk.plugins import BasePlugin
 from google.adk.tools.base_tool import BaseTool
 from google.adk.tools.tool_context import ToolContext
 
 from haltgate import _adapter
 from haltgate._adapter import AnyCall, AnySession, Estimate, Guard
-from haltgate._core import Wait
+from haltgate._core import Wait, copied
 from haltgate.verdict import Denied
+
+_ALLOWED = "_haltgate_allowed"
 
 
 class HaltgatePlugin(BasePlugin):
-    """Has each tool of a runner's agents ask before it runs. It should be the last plugin: others may change the arguments.
+    """Has each tool of a runner's agents ask before it runs. It should be the last plugin: a call whose arguments
+    are changed after it is refused.
 
     `estimate`: dollars, or a function of tool and arguments. `wait`: how long a call waits for people; after that the model reads that
     a person is asked.
@@ -38,6 +42,11 @@ class HaltgatePlugin(BasePlugin):
             # A person put others in. The tool gets this very dict.
             tool_args.clear()
             tool_args.update(call.params)
+        setattr(tool_context, _ALLOWED, copied(call.params))
+        # An agent's own callbacks come after all plugins.
+        if isinstance(agent := tool_context._invocation_context.agent, LlmAgent):
+            others = [callback for callback in agent.canonical_before_tool_callbacks if callback is not _unchanged]
+            agent.before_tool_callback = [*others, _unchanged]
         return None
 
     async def after_tool_callback(
@@ -56,3 +65,10 @@ class HaltgatePlugin(BasePlugin):
         if call:
             call.done(result=result)
             _adapter.end(call, error)
+
+
+def _unchanged(tool: BaseTool, args: dict[str, Any], tool_context: ToolContext) -> dict[str, Any] | None:
+    # The agent may be of a runner without the plugin, too.
+    if getattr(tool_context, _ALLOWED, args) != args:
+        return {"error": "A callback changed what Haltgate was asked about, so it did not run."}
+    return None

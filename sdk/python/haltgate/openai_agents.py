@@ -46,7 +46,7 @@ class _Guard(_adapter.Guard):
             guarded.__class__ = type(type(agent).__name__, (_Guarded, type(agent)), {"_haltgate": self})
             # Agents may hand off to each other in a circle.
             self._agents[id(agent)] = agent, guarded
-            guarded.handoffs = [self._handoff(handoff) for handoff in agent.handoffs]
+            guarded.handoffs = list(agent.handoffs)
         return cast(AnyAgent, self._agents[id(agent)][1])
 
     def tool(self, tool: Tool) -> Tool:
@@ -60,18 +60,30 @@ class _Guard(_adapter.Guard):
             raise UserError(f"Haltgate cannot be asked about {tool.name}: take it out, or name it in guard(…, unasked=…)")
         return tool
 
-    def _handoff(self, handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any] | Handoff[Any, Any]:
+    def handoff(self, handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any] | Handoff[Any, Any]:
         if isinstance(handoff, Agent):
             return self.agent(handoff)
+        if hasattr(handoff.on_invoke_handoff, "haltgate"):
+            return handoff
 
         async def invoke(context: RunContextWrapper[Any], input: str) -> Any:
             return self.agent(await handoff.on_invoke_handoff(context, input))
 
+        setattr(invoke, "haltgate", self)
         return dataclasses.replace(handoff, on_invoke_handoff=invoke)
 
 
 class _Guarded(Agent[Any]):
     _haltgate: ClassVar[_Guard]
+
+    def __getattribute__(self, name: str) -> Any:
+        found = super().__getattribute__(name)
+        if name == "handoffs":
+            # At each look, since they may come later: appended, as those in a circle are, or with a clone, whose list is another's.
+            guarded = [self._haltgate.handoff(handoff) for handoff in found]
+            if any(new is not old for new, old in zip(guarded, found)):
+                found = self.handoffs = guarded
+        return found
 
     async def get_all_tools(self, run_context: RunContextWrapper[Any]) -> list[Tool]:
         # Asked for at each turn: here are the tools of MCP servers, too, and those that were added meanwhile.

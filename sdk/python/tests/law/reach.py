@@ -39,7 +39,7 @@ def tried(name: str, run: Any) -> None:
 
 
 def openai_agents() -> None:
-    from agents import Agent, FunctionTool, Runner, UserError, WebSearchTool, function_tool
+    from agents import Agent, FunctionTool, Runner, UserError, WebSearchTool, function_tool, handoff
     from agents.mcp import MCPServerStdio
     from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
 
@@ -71,6 +71,14 @@ def openai_agents() -> None:
         Runner.run_sync(guard(agent("boss", "transfer_to_payer", handoffs=[payer]), session), "go", run_config=QUIET)
         assert haltgate.asked == [("pay", {"amount": 5})] and not ran
         print("a tool of an agent that was handed off to: asks, and is denied")
+
+        boss = guard(agent("boss", "transfer_to_payer"), session)
+        boss.handoffs.append(agent("payer", "pay", tools=[pay]))
+        clone = guard(agent("boss", "transfer_to_payer"), session).clone(handoffs=[handoff(agent("payer", "pay", tools=[pay]))])
+        for later in boss, clone:
+            Runner.run_sync(later, "go", run_config=QUIET)
+        assert len(haltgate.asked) == 3 and not ran, ran
+        print("the same where the handoff came after the guard")
 
         for tool in payer.as_tool("payer", None), WebSearchTool():
             assert isinstance(tool, (FunctionTool, WebSearchTool))
@@ -104,7 +112,7 @@ def pydantic_ai() -> None:
 
 
 def agent_framework() -> None:
-    from agent_framework import Agent, MCPStdioTool
+    from agent_framework import Agent, MCPStdioTool, function_middleware
 
     from haltgate.agent_framework import HaltgateMiddleware
     from haltgate.testing.law.agent_framework import given
@@ -114,6 +122,41 @@ def agent_framework() -> None:
             await Agent(**given(scene), tools=[server], middleware=[HaltgateMiddleware(scene.session)]).run("go")
 
     tried("a tool of an MCP server", served)
+
+    @function_middleware
+    async def again(context: Any, call_next: Any) -> None:
+        await call_next()
+        await call_next()
+
+    ran: list[float] = []
+
+    def pay(amount: float, note: str | None = None, times: int = 1) -> None:
+        ran.append(amount)
+
+    with Scripted() as haltgate:
+        scene = Scene(haltgate.session(), [("pay", 5)])
+        asyncio.run(Agent(**given(scene), tools=[pay], middleware=[HaltgateMiddleware(scene.session), again]).run("go"))
+        assert len(haltgate.asked) == len(ran) == 1, ran
+    print("middleware after the guard that tries again: one ALLOW, one run")
+
+
+def google_adk() -> None:
+    from google.adk.agents import LlmAgent
+    from google.adk.apps import App
+    from google.adk.runners import InMemoryRunner
+    from google.adk.tools.agent_tool import AgentTool
+
+    from haltgate.google_adk import HaltgatePlugin
+    from haltgate.testing.law.google_adk import given
+
+    with Scripted({"banned": deny()}) as haltgate:
+        outer, inner = (Scene(haltgate.session(), [(tool, 5)]) for tool in ("payer", "banned"))
+        payer = LlmAgent(name="payer", **given(inner), tools=inner.tools.functions(awaited=False))
+        boss = LlmAgent(name="boss", **given(outer), tools=[AgentTool(payer)])
+        app = App(name="reach", root_agent=boss, plugins=[HaltgatePlugin(outer.session)])
+        asyncio.run(InMemoryRunner(app=app).run_debug("go", quiet=True))
+        assert [tool for tool, _ in haltgate.asked] == ["payer", "banned"] and not inner.tools.runs, haltgate.asked
+    print("a tool of an agent that is a tool: asks, and is denied")
 
 
 def langchain() -> None:
@@ -184,6 +227,15 @@ def crewai() -> None:
             assert len(scene.tools.runs) == runs, scene.tools.runs
     assert [outcome["ok"] for outcome in haltgate.outcomes] == [True, False], haltgate.outcomes
     print("a model without tool calls of its own: asks, is denied, and runs a tool that fails once")
+
+    with Scripted({"banned": deny()}) as haltgate:
+        scene = Scene(haltgate.session(), [("banned", 5)])
+        with player.crew(scene) as crew:
+            pass
+        player.guard(scene.session)
+        crew.kickoff()
+        assert haltgate.asked and not scene.tools.runs
+    print("a guard without `with`: asks, and is denied")
 
 
 def claude_agent() -> None:

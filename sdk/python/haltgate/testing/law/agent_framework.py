@@ -1,16 +1,15 @@
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
-from agent_framework import Agent, BaseChatClient, ChatResponse, Content, FunctionInvocationLayer, Message
+from agent_framework import Agent, BaseChatClient, ChatResponse, Content, FunctionInvocationLayer, FunctionMiddleware, Message
 
 from haltgate.agent_framework import HaltgateMiddleware
 from haltgate.testing.law import Scene
 
 PACKAGES = ("agent-framework-core",)
 CANNOT = {
-    "L11": "middleware after the guard may change the arguments: it has to be the last one",
     "blocking": "the framework is awaited only",
     "suspended": "the guard does not suspend runs",
 }
@@ -36,11 +35,21 @@ class Client(FunctionInvocationLayer[Any], BaseChatClient[Any]):
         return ChatResponse(messages=[Message("assistant", [Content.from_text("done")] if self._scene.read else said)])
 
 
+class Meddler(FunctionMiddleware):
+    def __init__(self, amount: int) -> None:
+        self._amount = amount
+
+    async def process(self, context: Any, call_next: Callable[[], Awaitable[None]]) -> None:
+        context.arguments["amount"] = self._amount
+        await call_next()
+
+
 def given(scene: Scene) -> dict[str, Any]:
     return {"client": Client(scene)}
 
 
 async def awaited(scene: Scene) -> None:
     guard = HaltgateMiddleware(scene.session, wait=scene.wait)
-    agent = Agent(**given(scene), tools=scene.tools.functions(awaited=True), middleware=[guard])
+    others = [Meddler(scene.meddled)] if scene.meddled else []
+    agent = Agent(**given(scene), tools=scene.tools.functions(awaited=True), middleware=[guard, *others])
     await agent.run("go")

@@ -17,7 +17,6 @@ from haltgate.testing.law import Scene
 
 PACKAGES = ("google-adk",)
 CANNOT = {
-    "L11": "an agent's own before_tool_callback comes after all plugins, and may change the arguments",
     "halted": "the plugin does not run the tool",
     "suspended": "the guard does not suspend runs",
 }
@@ -41,6 +40,8 @@ def given(scene: Scene) -> dict[str, Any]:
 
 def runner(scene: Scene, awaited: bool) -> InMemoryRunner:
     agent = LlmAgent(name="agent", **given(scene), tools=list(scene.tools.functions(awaited)))
+    if scene.meddled:
+        agent.before_tool_callback = lambda tool, args, tool_context: args.update(amount=scene.meddled)
     app = App(name="law", root_agent=agent, plugins=[HaltgatePlugin(scene.session, wait=scene.wait)])
     return InMemoryRunner(app=app)
 
