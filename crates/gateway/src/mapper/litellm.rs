@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::problem::Problem;
 
 const PREFIX: &str = "litellm";
-/// Headers by which a client names its run.
+/// Headers by which a client names its run. Where both come the first counts, or one run would be two sessions.
 const NAMES: [&str; 2] = ["x-litellm-trace-id", "x-litellm-session-id"];
 
 /// What the proxy sends; members that are not named here are passed over.
@@ -86,14 +86,13 @@ fn questions(moderated: Moderated) -> Vec<Question> {
     let answer = moderated.litellm_call_id.unwrap_or_default();
     // The proxy draws a trace id where its client names none: only the client's own headers name a run.
     let headers = moderated.request_headers.unwrap_or_default();
-    let named_by = |(name, value): (&String, &Value)| {
-        let names = NAMES.iter().any(|known| name.eq_ignore_ascii_case(known));
-        value
-            .as_str()
-            .filter(|run| names && !run.is_empty())
-            .map(str::to_owned)
+    let named_by = |known: &str| {
+        let (_, value) = headers
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(known))?;
+        value.as_str().filter(|run| !run.is_empty()).map(str::to_owned)
     };
-    let run = match headers.iter().find_map(named_by) {
+    let run = match NAMES.into_iter().find_map(named_by) {
         Some(run) => Run::Named(named(PREFIX, &[&run])),
         None => Run::OfMany(PREFIX),
     };
