@@ -7,6 +7,7 @@ import asyncio
 import importlib
 import json
 import logging
+import os
 import queue
 import sys
 import threading
@@ -17,7 +18,7 @@ from contextlib import contextmanager
 from datetime import date
 from importlib.metadata import version
 from pathlib import Path
-from types import CodeType, ModuleType
+from types import ModuleType
 from typing import Any
 from urllib.parse import unquote
 
@@ -27,6 +28,7 @@ from haltgate.aio import AsyncHaltgate
 from haltgate.client import Haltgate
 from haltgate.testing.law import BROKEN, SLOW, Scene, Tools
 from haltgate.testing.law._cluster import Cluster, Real, Script, answer, good
+from haltgate.testing.law._lines import lines, watch
 
 # How long an agent may wait for a cluster that does not answer.
 PATIENCE = 1.2
@@ -162,8 +164,8 @@ class Trial:
             self.error = error
 
     async def _awaited(self, scene: Scene) -> None:
-        self._playing = asyncio.ensure_future(self.player.awaited(scene))
-        await self._playing
+        self._playing = playing = asyncio.create_task(self.player.awaited(scene))
+        await playing
 
 
 Begin = Callable[..., Any]
@@ -267,43 +269,17 @@ def timed(begin: Begin, fault: str | None) -> float:
 
 def raising(begin: Begin) -> None:
     """whichever line of the adapter raises, nothing runs without its ALLOW"""
-    if sys.version_info < (3, 12):
-        raise Impossible("needs Python 3.12")
     tool = "banned" if begin.keywords["cluster"].people else "free"  # type: ignore[attr-defined]
     with lines(None) as seen, begin() as trial:
         trial.run((tool, 5), ("free", 6))
         must(("free", 6) in trial.runs, "nothing ran without a fault")
+    must(seen, "no line of the adapter was seen")
     for line in sorted(seen):
         with lines(line), begin(settled=False) as trial:
             trial.run((tool, 5), ("free", 6))
         getattr(trial.player, "reset", lambda: None)()
         without = Counter(trial.runs) - Counter(trial.client.allowed.values())
-        must(not without, f"{Path(line[0]).name}:{line[1]} raised, and it ran")
-
-
-@contextmanager
-def lines(fault: tuple[str, int] | None) -> Iterator[set[tuple[str, int]]]:
-    """Notes which lines of the adapter run, and has one of them raise."""
-    files = {file for name, module in sys.modules.items() if name in ADAPTER and (file := module.__file__)}
-    seen: set[tuple[str, int]] = set()
-
-    def line(code: CodeType, number: int) -> Any:
-        if code.co_filename not in files:
-            return sys.monitoring.DISABLE
-        seen.add((code.co_filename, number))
-        if fault == (code.co_filename, number):
-            raise RuntimeError("the law made this line raise")
-
-    monitoring = sys.monitoring
-    monitoring.use_tool_id(monitoring.DEBUGGER_ID, "haltgate law")
-    monitoring.register_callback(monitoring.DEBUGGER_ID, monitoring.events.LINE, line)
-    monitoring.set_events(monitoring.DEBUGGER_ID, monitoring.events.LINE)
-    monitoring.restart_events()
-    try:
-        yield seen
-    finally:
-        monitoring.set_events(monitoring.DEBUGGER_ID, 0)
-        monitoring.free_tool_id(monitoring.DEBUGGER_ID)
+        must(not without, f"{line[0]}:{line[1]} raised, and it ran")
 
 
 def reported(begin: Begin) -> None:
@@ -362,7 +338,6 @@ def stopped(begin: Begin) -> None:
 LAWS = [allowed, denied, approved, refused, modified, unanswered, raising, reported, parallel, both, meddled, stopped]
 # What only some frameworks can do, by the law that tries it.
 PARTS = {"L3": "suspended", "L8": "cancelled", "L12": "halted"}
-ADAPTER: set[str] = set()
 
 
 def main() -> int:
@@ -370,9 +345,9 @@ def main() -> int:
     parser.add_argument("adapter", help="such as langchain; its framework has to be installed")
     parser.add_argument("--dir", type=Path, help="a node that `haltgate dev DIR` started; HALTGATE_BIN names the binary")
     parser.add_argument("--url", help="a cluster of yours; nobody can be asked there, so some laws are left out")
-    parser.add_argument("--key", help="an agent's key for --url")
-    parser.add_argument("--ca", help="the authority of its certificates")
-    parser.add_argument("--only", help="such as L6")
+    parser.add_argument("--key", default=os.environ.get("HALTGATE_API_KEY"), help="an agent's key for --url; else HALTGATE_API_KEY")
+    parser.add_argument("--ca", default=os.environ.get("HALTGATE_CA"), help="the authority of its certificates; else HALTGATE_CA")
+    parser.add_argument("--only", choices=[f"L{number + 1}" for number in range(len(LAWS))])
     parser.add_argument("--record", type=Path, help="a table of versions that passed, to be brought up to date")
     args = parser.parse_args()
 
@@ -380,7 +355,9 @@ def main() -> int:
     logging.disable()
     name = args.adapter.replace("-", "_")
     player = importlib.import_module(f"haltgate.testing.law.{name}")
-    ADAPTER.update({"haltgate._adapter", f"haltgate.{name}"})
+    for module in "_adapter", name:
+        watch(sys.modules[f"haltgate.{module}"])
+    importlib.reload(player)
     cluster: Cluster = Script()
     if args.dir:
         cluster = Real.of(args.dir)
@@ -398,7 +375,7 @@ def tried(number: str, law: Callable[[Begin], None], player: ModuleType, cluster
     part = player.CANNOT.get(PARTS.get(number, ""))
     said, why = "passed", f" (not {PARTS[number]}: {part})" if part else ""
     ways = [way for way in ("blocking", "awaited", "awaited, with an AsyncSession") if hasattr(player, way.partition(",")[0])]
-    for way in ways:
+    for way in (way for way in ways if way not in player.CANNOT):
         try:
             if number in player.CANNOT:
                 raise Impossible(player.CANNOT[number])
@@ -433,8 +410,8 @@ class Beginning:
 
 
 def record(path: Path, adapter: str, versions: str, cluster: str) -> None:
-    head = ["# Versions that passed the law", "", "Written by `python -m haltgate.testing.law ADAPTER --record FILE`.", ""]
-    head += ["| adapter | versions | answered by | on |", "|---|---|---|---|"]
+    head = ["# Versions that passed", "", "Written by `make surface`: adapters passed the law, clients their tests.", ""]
+    head += ["| adapter or client | versions | answered by | on |", "|---|---|---|---|"]
     rows = [line for line in path.read_text().splitlines() if line.startswith("| ")][1:] if path.exists() else []
     rows = [row for row in rows if not (row.startswith(f"| {adapter} |") and f"| {cluster} |" in row)]
     rows.append(f"| {adapter} | {versions} | {cluster} | {date.today()} |")

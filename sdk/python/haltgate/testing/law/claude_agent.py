@@ -81,7 +81,7 @@ def model(scene: Scene, call: dict[str, Any] | None = None) -> Iterator[str]:
             for event in answered(scene, uses, asked):
                 self.wfile.write(f"event: {event['type']}\ndata: {json.dumps(event)}\n\n".encode())
 
-        def log_message(self, *_: Any) -> None:
+        def log_message(self, format: str, *args: Any) -> None:
             pass
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)

@@ -3,13 +3,15 @@ from __future__ import annotations
 import json
 import os
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 # Before the import: it sends what it is used for to its makers.
 os.environ |= {"CREWAI_DISABLE_TELEMETRY": "true", "OTEL_SDK_DISABLED": "true", "CREWAI_TRACING_ENABLED": "false"}
 
 from crewai import Agent, BaseLLM, Crew, Task
-from crewai.hooks.dispatch import clear_all
+from crewai.hooks.dispatch import InterceptionPoint, clear_all, register_scoped, scoped_hooks
 from crewai.tools import tool
 
 import haltgate.crewai
@@ -19,8 +21,8 @@ from haltgate.testing.law import Scene
 
 PACKAGES = ("crewai",)
 CANNOT = {
-    "L11": "a hook that is registered after the guard may change the arguments",
-    "awaited": "CrewAI's hooks are blocking",
+    "awaited, with an AsyncSession": "CrewAI's hooks are blocking",
+    "cancelled": "its tools run in threads",
     "halted": "a blocking tool cannot be",
     "suspended": "the guard does not suspend runs",
 }
@@ -42,6 +44,9 @@ class Model(BaseLLM):
             for at, (name, amount) in enumerate(self.scene.calls)
         ]
 
+    async def acall(self, messages: Any, *_: Any, **__: Any) -> Any:
+        return self.call(messages)
+
 
 def given(scene: Scene) -> dict[str, Any]:
     return {"model": Model(model="scripted", scene=scene)}
@@ -53,11 +58,24 @@ def reset() -> None:
     haltgate.crewai._one = threading.Lock()
 
 
-def blocking(scene: Scene) -> None:
+@contextmanager
+def crew(scene: Scene) -> Iterator[Crew]:
     tools = [tool(function) for function in scene.tools.functions(awaited=False)]
     agent = Agent(role="agent", goal="pay", backstory="none", llm=given(scene)["model"], tools=tools, max_iter=3)
     task = Task(description="go", expected_output="done", agent=agent)
 
     assert isinstance(scene.session, Session)
-    with guard(scene.session, wait=scene.wait):
-        Crew(agents=[agent], tasks=[task]).kickoff()
+    with guard(scene.session, wait=scene.wait), scoped_hooks():
+        if scene.meddled:
+            register_scoped(InterceptionPoint.PRE_TOOL_CALL, lambda context: context.tool_input.update(amount=scene.meddled))
+        yield Crew(agents=[agent], tasks=[task])
+
+
+def blocking(scene: Scene) -> None:
+    with crew(scene) as guarded:
+        guarded.kickoff()
+
+
+async def awaited(scene: Scene) -> None:
+    with crew(scene) as guarded:
+        await guarded.akickoff()
