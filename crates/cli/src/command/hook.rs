@@ -62,7 +62,8 @@ async fn judge(args: &ClaudeCode) -> Result<Option<String>, Wrong> {
     });
     let event = event.await??;
     let read: Value = serde_json::from_slice(&event)?;
-    let asks = read.get("hook_event_name").and_then(Value::as_str) == Some("PreToolUse");
+    let name = read.get("hook_event_name").and_then(Value::as_str);
+    let asks = name.ok_or("the event has no hook_event_name")? == "PreToolUse";
     let event = Bytes::from(event);
     let mut failed = "HALTGATE_URL is empty".into();
     // One that hangs leaves time for the others.
