@@ -114,6 +114,11 @@ def test_a_tool_in_which_an_agent_crashed_does_not_run_again(real: Node, tmp_pat
         with Haltgate(real.url, api_key=real.api_key, ca=real.ca, timeout=20, journal=journal) as hub:
             with pytest.raises(Denied), hub.session("crashed").call("pay", {"amount": 1}, id=id):
                 raise AssertionError("it ran again")
+    # What nobody reported is held until its session ends, and other tests count the money.
+    with Haltgate(real.url, api_key=real.api_key, ca=real.ca, timeout=20) as hub:
+        with hub.session("crashed"):
+            pass
+        hub.close(within=60)
 
 
 ASKS = 'agents = ["*"]\nrules = [{ id = "pay", effect = "ask", tools = ["pay"] }]\n'
