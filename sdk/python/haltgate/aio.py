@@ -120,7 +120,7 @@ class AsyncHaltgate:
             try:
                 step = next(steps)
                 while True:
-                    if isinstance(step, float):
+                    if not isinstance(step, Attempt):
                         await asyncio.sleep(step)
                         step = next(steps)
                         continue

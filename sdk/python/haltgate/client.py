@@ -114,7 +114,7 @@ class Haltgate:
             try:
                 step = next(steps)
                 while True:
-                    if isinstance(step, float):
+                    if not isinstance(step, Attempt):
                         time.sleep(step)
                         step = next(steps)
                         continue

@@ -14,7 +14,7 @@ README = Path(__file__).parents[1] / "README.md"
 
 @pytest.fixture
 def example(pytester: pytest.Pytester) -> pytest.Pytester:
-    (code,) = re.findall(r"^```python\n([^`]*\(haltgate_scripted\)[^`]*)^```", README.read_text(), re.MULTILINE)
+    (code,) = re.findall(r"^```python\n([^`]*\(haltgate_scripted:[^`]*)^```", README.read_text(), re.MULTILINE)
     pytester.makepyfile(code)
     return pytester
 

@@ -11,6 +11,7 @@ import io
 import os
 import re
 import sys
+import tempfile
 from pathlib import Path
 
 from haltgate import Unavailable
@@ -19,16 +20,30 @@ from haltgate.testing.law import Scene
 PAGES = Path(__file__).parents[4] / "docs/integrations"
 
 
+def snippet(adapter: str) -> str:
+    (page,) = PAGES.glob(f"{adapter}*.md")
+    (code,) = re.findall(r"```python\n(.*?)```", page.read_text(), re.S)
+    return str(code)
+
+
 def printed(page: str) -> str:
     """What the snippet prints."""
-    code = re.search(r"```python\n(.*?)```", (PAGES / f"{page}.md").read_text(), re.S)
-    assert code
     scene = Scene(None, [("pay", 5)])  # type: ignore[arg-type]
-    given = importlib.import_module(f"haltgate.testing.law.{page.replace('-', '_')}").given(scene)
+    player = importlib.import_module(f"haltgate.testing.law.{page.replace('-', '_')}")
+    if page != "claude-agent":
+        return run(page, player.given(scene))
+    # Its model is named by the environment, and its tools are Claude Code's.
+    pay = {"name": "Bash", "input": {"command": "echo paying $((2 + 3))"}}
+    with tempfile.TemporaryDirectory() as home, player.model(scene, pay) as url:
+        os.environ |= player.environment(home, url)
+        return run(page, {})
+
+
+def run(page: str, given: dict[str, object]) -> str:
     out = io.StringIO()
     with contextlib.redirect_stdout(out):
         try:
-            exec(compile(code[1], page, "exec"), {"__name__": "snippet", **given})
+            exec(compile(snippet(page), page, "exec"), {"__name__": "snippet", **given})
         except Unavailable as error:
             print("Unavailable:", error.reason)
     return out.getvalue()

@@ -1,17 +1,19 @@
 """One agent of a framework, at work until its input ends. `at_work.py FRAMEWORK AGENT`: a line for each tool that starts, with
-the time that all processes of this machine share."""
+the time that all processes of this machine share. The agent `slow` has one tool, which takes a minute."""
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import os
 import sys
 import threading
 import time
+from contextlib import suppress
 from itertools import count
 
 from haltgate import Haltgate
-from haltgate.testing.law import Scene, Tools
+from haltgate.testing.law import SLOW, Scene, Tools
 
 
 class Told(Tools):
@@ -21,7 +23,7 @@ class Told(Tools):
 
 
 def end() -> None:
-    sys.stdin.read()
+    os.read(0, 1)
     os._exit(0)
 
 
@@ -29,5 +31,9 @@ framework, agent = sys.argv[1:]
 threading.Thread(target=end, daemon=True).start()
 player = importlib.import_module(f"haltgate.testing.law.{framework}")
 session = Haltgate.from_env(timeout=20).session(f"{framework}-{agent}")
+if agent == "slow":
+    with suppress(Exception):
+        asyncio.run(player.awaited(Scene(session, [("free", SLOW)], Told())))
+    sys.exit()
 for amount in count(100):
     player.blocking(Scene(session, [("free", amount)], Told()))

@@ -3,6 +3,11 @@
 from __future__ import annotations
 
 import itertools
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,6 +22,7 @@ rules = [
   { id = "asked", effect = "ask", tools = ["asked"] },
 ]
 """
+# By the words of 1.0. The schemas of its drafts 01 and 05 take no `reason` in a context, which the examples of 05 have.
 DECISION = {
     "type": "object",
     "required": ["decision"],
@@ -124,6 +130,12 @@ def test_an_evaluation_that_fails_is_denied_beside_the_others(site: Site) -> Non
     answer = decided(site, LIST, {"evaluations": list})
     assert [each["decision"] for each in answer["evaluations"]] == [True, False, False]
     assert sum(site.money()) == before + PRICE
+
+
+def test_the_snippet_of_its_page(site: Site) -> None:
+    (curl,) = re.findall(r"```sh\n(.*?)```", (Path(__file__).parents[4] / "docs/integrations/authzen.md").read_text(), re.S)
+    pasted, key = curl.replace("https://HOST:8443", site.url), {"HALTGATE_API_KEY": site.api_key}
+    assert json.loads(subprocess.check_output(pasted, shell=True, cwd=site.folder, env=os.environ | key))["decision"] is True
 
 
 def test_its_configuration(site: Site) -> None:

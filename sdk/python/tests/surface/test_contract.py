@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -25,6 +26,11 @@ def test_schemathesis_finds_nothing(site: Site, tmp_path: Path) -> None:
     # Drawn anew each time; a failure prints its seed.
     done = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True)
     assert not done.returncode, done.stdout
+
+
+def test_the_contract_is_one(site: Site) -> None:
+    committed = json.loads((Path(__file__).parents[4] / "docs/openapi.json").read_text())
+    assert site.ask("/v1/openapi.json").body == committed == json.loads(subprocess.check_output([site.binary, "openapi"]))
 
 
 def test_each_error_has_its_page(site: Site) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import itertools
 import json
+import resource
 import socket
 import ssl
 from collections.abc import Callable, Iterator
@@ -212,8 +213,10 @@ def test_one_byte_at_a_time(site: Site, slow: str) -> None:
 
 
 def test_thousands_of_idle_connections(site: Site) -> None:
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     with ExitStack() as idle:
-        for place in range(4000):
+        for place in range(10_000):
             idle.enter_context(connected(site) if place > 500 else Raw(site).socket)
             if not place % 500:
                 assert ALLOWS["/v1/calls"](ask(site, "/v1/calls", question("/v1/calls", f'{{"n":{place}}}')))

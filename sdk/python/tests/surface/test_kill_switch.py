@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from people import TIRELESS, Site, until
+from people import NOTHING, PRICE, TIRELESS, Site, until
 
 FRAMEWORKS = {
     "langchain": "langchain",
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.skipif(
 class Agent:
     """An agent at work. Its tools start at `started`."""
 
-    def __init__(self, site: Site, framework: str, number: int) -> None:
+    def __init__(self, site: Site, framework: str, number: int | str) -> None:
         self.name = f"{framework}-{number}"
         access = {"HALTGATE_URL": site.url, "HALTGATE_CA": site.ca, "HALTGATE_API_KEY": site.api_key}
         command = [str(PLACES / FRAMEWORKS[framework] / "bin/python"), str(Path(__file__).with_name("at_work.py")), framework, str(number)]
@@ -68,6 +68,18 @@ def agents(site: Site) -> Iterator[list[Agent]]:
     site.guard(TIRELESS)
     with ExitStack() as stack:
         yield [stack.enter_context(Agent(site, framework, number)) for framework in FRAMEWORKS for number in range(EACH)]
+
+
+def test_what_runs_is_cancelled_where_it_can_be_and_reported(site: Site) -> None:
+    with ExitStack() as stack:
+        slow = [stack.enter_context(Agent(site, framework, "slow")) for framework in FRAMEWORKS]
+        until(lambda: all(agent.started for agent in slow), 180)
+        site.cli("kill", "engage", "org/acme", "--reason", "drill")
+        stack.callback(site.cli, "kill", "release", "org/acme", "--justification", "drill")
+        until(lambda: [agent.name for agent in slow if agent.ended is None] == ["crewai-slow", "google_adk-slow"], 20)
+        assert site.money() == (3 * PRICE, 2 * PRICE)
+        # Those two run to their end, as COVERAGE.md says.
+        until(lambda: site.money() == (5 * PRICE, NOTHING), 90)
 
 
 def test_no_tool_starts_after_the_kill_switch_returned(site: Site, agents: list[Agent]) -> None:

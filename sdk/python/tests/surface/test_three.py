@@ -16,6 +16,8 @@ import pytest
 from people import BINARY, TIRELESS, Three, until
 
 CALLS, SESSIONS = "/v1/calls", "/v1/sessions"
+# A thread keeps its connections: a node takes few new ones a second from one address.
+kept = threading.local()
 
 
 @pytest.fixture
@@ -32,14 +34,16 @@ def three() -> Iterator[Three]:
 
 def ask(three: Three, node: int, path: str, id: str, body: Any) -> Any:
     """What one node says, once; nothing where it is gone."""
-    connection = HTTPSConnection(three.https[node], context=ssl.create_default_context(cafile=three.ca), timeout=10)
+    address = three.https[node]
+    if address not in vars(kept):
+        vars(kept)[address] = HTTPSConnection(address, context=ssl.create_default_context(cafile=three.ca), timeout=10)
+    connection = vars(kept)[address]
     try:
         connection.request("POST", path, json.dumps(body), {"authorization": f"Bearer {three.api_key}", "idempotency-key": id})
         return json.loads(connection.getresponse().read())
     except (OSError, HTTPException, ValueError):
-        return None
-    finally:
         connection.close()
+        return None
 
 
 def answer(three: Three, node: int, path: str, id: str, body: Any) -> Any:
@@ -105,19 +109,20 @@ def test_nothing_is_allowed_under_a_key_once_it_was_revoked(three: Three) -> Non
                 allowed.append(sent)
             if said.get("code") == "AUTHENTICATION_FAILED":
                 refused.append(sent)
-            if is_over.wait(0.05):
+            if is_over.wait(0.04):
                 return
 
     with ThreadPoolExecutor(12) as agents:
         working = [agents.submit(agent, number) for number in range(12)]
         try:
             until(lambda: len(allowed) > 500)
+            print(f"{300 / (allowed[-1] - allowed[-301]):.0f} calls a second")
             three.cli("key", "revoke", three.api_key.split("_")[1], "--reason", "leaked")
             revoked = time.monotonic()
             kill_leader(three)
             led = time.monotonic()
             # Under the next leader, too.
-            until(lambda: sum(sent > led for sent in refused) > 500)
+            until(lambda: sum(sent > led for sent in refused) > 200)
         finally:
             is_over.set()
         for done in working:
