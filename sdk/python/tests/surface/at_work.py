@@ -37,3 +37,5 @@ if agent == "slow":
     sys.exit()
 for amount in count(100):
     player.blocking(Scene(session, [("free", amount)], Told()))
+    # As a model would: those who are at work leave the others time to start.
+    time.sleep(0.5)
