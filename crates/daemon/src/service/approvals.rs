@@ -23,6 +23,8 @@ use crate::service::Streamed;
 
 /// Open approvals that a watcher is told at once; the rest it lists.
 const OPEN_MAX: usize = 1_000;
+/// How long it takes until the arguments of the edit that won stand again in the place of those of one that lost.
+const KEPT_AGAIN: Duration = Duration::from_millis(250);
 
 pub async fn list(
     door: &Arc<Door>,
@@ -87,6 +89,15 @@ pub async fn decide(
         door.metrics
             .approvals_waited_seconds_total
             .inc_by(waited.as_secs_f64());
+        // Each of two who edit at once has had their arguments kept, in one place.
+        let params = message.successor.unwrap_or_default().params_json;
+        let runs = row.successor.as_ref().map(|successor| successor.digest);
+        if row.status == ApprovalStatus::Modified && runs == decision::params::inspect(&params).digest {
+            let (organization, id) = (row.organization.clone(), reply.id.clone());
+            door.node
+                .hold_arguments(organization, id, HeldPart::Successor, params)
+                .await;
+        }
     }
     Ok(approval::decided(&reply))
 }
@@ -138,13 +149,16 @@ pub async fn arguments(door: &Door, id: &ApprovalId, row: &Approval) -> Argument
     };
     let successor = row.successor.as_ref().map(|successor| successor.digest);
     let modified = row.status == ApprovalStatus::Modified;
+    let mut edited = held(HeldPart::Successor, successor, modified).await;
+    if modified && edited.is_none() {
+        tokio::time::sleep(KEPT_AGAIN).await;
+        edited = held(HeldPart::Successor, successor, modified).await;
+    }
     Arguments {
         call: held(HeldPart::Call, row.digest, row.status.is_open())
             .await
             .unwrap_or_default(),
-        successor: held(HeldPart::Successor, successor, modified)
-            .await
-            .unwrap_or_default(),
+        successor: edited.unwrap_or_default(),
     }
 }
 
