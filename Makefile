@@ -111,7 +111,7 @@ room: build ## what others feel of a hostile identity at each door; minutes, qui
 	@cargo nextest run --locked --workspace --run-ignored only --no-capture -E 'test(others_go_on_beside_each_attack)'
 
 .PHONY: operate
-operate: setup build ## all that people touch, for real: alerts, runbooks, dashboards, console, chart, packages; an hour, as root
+operate: setup build build-next ## all that people touch, for real: alerts, runbooks, dashboards, console, chart, packages; 90 minutes, as root
 	@$(STEP) operate  .ci/operate all
 	@$(STEP) console  .ci/console
 	@$(STEP) chart    .ci/chart all

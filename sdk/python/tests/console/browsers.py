@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import ssl
+import subprocess
 import sys
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -17,29 +18,72 @@ from playwright.sync_api import Page
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "surface"))
 
-from people import Three  # noqa: E402
+from people import Three, until  # noqa: E402
 
 CHROMIUM = os.environ.get("CHROMIUM", "/usr/bin/chromium")
 FLAGS = ["--no-sandbox", "--disable-gpu", "--disable-background-networking", "--disable-component-update", "--no-first-run"]
+FLAGS += ["--host-resolver-rules=MAP *.example 127.0.0.1"]
 AXE = os.environ.get("AXE", "")
 """The file axe.min.js."""
 DESKTOP, PHONE = (1280, 800), (360, 740)
+ASKS = 'hitl_mode = "always"\npause_scope = "call"\nmax_repeat_calls = 0\n'
+FAKETIME = {"LD_PRELOAD": "/usr/$LIB/faketime/libfaketime.so.1", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
 
 
 class Cluster(Three):
     """Three nodes, and an agent that asks."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, settings: str = "") -> None:
+        super().__init__(settings)
         self.calls = count(1)
         self.agents = ThreadPoolExecutor(16)
         self.cli("budget", "set", "org/acme", "500.00")
-        self.guard('hitl_mode = "always"\npause_scope = "call"\nmax_repeat_calls = 0')
+        self.guard(ASKS)
+
+    def __enter__(self) -> Cluster:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def certify(self, name: str, identity: str, *more: str) -> None:
+        issue = ["pki", "issue", identity, f"--dir={self.folder}", f"--name={name}", "--force", *more]
+        subprocess.run([self.binary, *issue], check=True)
+
+    def person(self, identity: str) -> str:
+        """Somebody more; gives what `who` calls them."""
+        name = identity.rpartition("/")[2]
+        self.certify(name, identity)
+        for file in [f"{name}.crt", f"{name}.key"]:
+            (self.folder / file).rename(self.folder / "clients" / file)
+        return name
+
+    def kill(self, *nodes: int) -> None:
+        for node in nodes:
+            self.nodes[node].kill()
+            self.nodes[node].wait()
+
+    def start(self, *nodes: int, **environment: str) -> None:
+        for node in nodes:
+            self.nodes[node] = subprocess.Popen(self.nodes[node].args, env=os.environ | environment)
+        for node in nodes:
+            until(lambda: not subprocess.run([self.binary, "probe", f"--config={self.folder}/node-{node + 1}.toml"]).returncode)
+
+    def doctor(self, who: str = "admin") -> subprocess.CompletedProcess[str]:
+        remote = [f"--endpoints={self.endpoints}", f"--ca={self.ca}", f"--cert=clients/{who}.crt", f"--key=clients/{who}.key"]
+        return subprocess.run([self.binary, "doctor", *remote], capture_output=True, text=True, cwd=self.folder)
+
+    def held(self, tool: str, **params: Any) -> str:
+        """The page of a call that waits."""
+        return f"{self.url}/console/approvals/{self.ask(tool, '0s', **params).result(60)['approval']['id']}"
 
     def ask(self, tool: str, wait: str = "60s", **params: Any) -> Future[dict[str, Any]]:
         """One call, whose answer waits for people."""
         body = {"session_key": f"run-{next(self.calls)}", "tool": tool, "params": params, "estimate": "2.00"}
-        headers = {"authorization": f"Bearer {self.api_key}", "idempotency-key": f"call-{next(self.calls)}"}
+        return self.send(body, f"call-{next(self.calls)}", wait)
+
+    def send(self, body: dict[str, Any], id: str, wait: str = "0s") -> Future[dict[str, Any]]:
+        headers = {"authorization": f"Bearer {self.api_key}", "idempotency-key": id}
         request = Request(f"{self.url}/v1/calls?wait={wait}", json.dumps(body).encode(), headers)
         trusts = ssl.create_default_context(cafile=self.ca)
         return self.agents.submit(lambda: json.load(urlopen(request, context=trusts)))

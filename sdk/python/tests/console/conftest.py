@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import quote, unquote
 
 import pytest
 from browsers import CHROMIUM, DESKTOP, FLAGS, Cluster, Opens
@@ -29,7 +32,7 @@ def signed_in(cluster: Cluster, chromium: Browser) -> Iterator[Opens]:
     """A page of a browser of its own, signed in by a link."""
     contexts = []
 
-    def opens(who: str, size: tuple[int, int] = DESKTOP, script: bool = True, dark: bool = False) -> Page:
+    def opens(who: str, size: tuple[int, int] = DESKTOP, script: bool = True, dark: bool = False, at: Cluster = cluster) -> Page:
         context = chromium.new_context(
             ignore_https_errors=True,
             java_script_enabled=script,
@@ -39,9 +42,26 @@ def signed_in(cluster: Cluster, chromium: Browser) -> Iterator[Opens]:
         contexts.append(context)
         page = context.new_page()
         page.set_default_timeout(15_000)
-        page.goto(cluster.link(who))
+        page.goto(at.link(who))
         return page
 
     yield opens
     for context in contexts:
         context.close()
+
+
+@pytest.fixture(scope="session")
+def elsewhere() -> Iterator[Callable[[str], str]]:
+    """Gives the address of a page of another site that has this in it."""
+
+    class Site(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200)
+            self.send_header("Content-Type", "text/html")
+            self.end_headers()
+            self.wfile.write(unquote(self.path[1:]).encode())
+
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Site)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    yield lambda html: f"http://chat.example:{server.server_port}/{quote(html, safe='')}"
+    server.shutdown()

@@ -81,8 +81,9 @@ def test_a_rejected_call_does_not_run_and_an_edited_one_runs_as_edited(cluster: 
     assert answer["successor"]["params"] == {"amount": 9}
 
 
-def test_of_two_approvers_one_decides_and_the_other_reads_who(cluster: Cluster, signed_in: Opens) -> None:
-    first, second = signed_in("approver"), signed_in("approver", script=False)
+@pytest.mark.parametrize("ruling", ["Reject", "Approve"])
+def test_of_two_approvers_one_decides_and_the_other_reads_who(cluster: Cluster, signed_in: Opens, ruling: str) -> None:
+    first, second = signed_in("approver"), signed_in(cluster.person("org/acme/approver/bob"), script=False)
     answer = cluster.ask("refund", amount=2)
     first.get_by_role("link", name="refund").click()
     # On another node.
@@ -90,7 +91,7 @@ def test_of_two_approvers_one_decides_and_the_other_reads_who(cluster: Cluster, 
     first.get_by_role("button", name="Approve this call").click()
     expect(first.get_by_text("Decided by")).to_be_visible()
     with second.expect_response(lambda response: response.request.method == "POST") as told:
-        second.get_by_role("button", name="Reject this call").click()
+        second.get_by_role("button", name=f"{ruling} this call").click()
     assert told.value.status == 409
     expect(second.get_by_text("Nothing was decided.")).to_be_visible()
     expect(second.get_by_text("Decided by")).to_contain_text("org/acme/approver/ada")
@@ -199,8 +200,8 @@ def test_a_guard_is_compared_and_tried_before_it_is_put(cluster: Cluster, signed
     page = signed_in("admin")
     page.get_by_role("link", name="Guards").click()
     page.get_by_text("Put the guard of another scope…").click()
-    page.get_by_label("Scope").fill("org/initech")
-    page.get_by_label("The whole guard").fill("max_total_calls = 7\nmax_repeat = 1")
+    page.get_by_role("textbox", name="Scope").fill("org/initech")
+    page.get_by_role("textbox", name="The whole guard").fill("max_total_calls = 7\nmax_repeat = 1")
     page.get_by_role("button", name="Show what would change").click()
     expect(page.get_by_role("alert")).to_contain_text("max_repeat")
     draft = page.get_by_role("region", name="Not put yet")
@@ -212,7 +213,7 @@ def test_a_guard_is_compared_and_tried_before_it_is_put(cluster: Cluster, signed
     expect(page.get_by_text("The guard of org/initech was put.")).to_be_visible()
     page.get_by_text("What would a call get?").click()
     page.get_by_label("Agent or session").fill("org/initech/agent/bot-1")
-    page.get_by_label("Tool").fill("search")
+    page.get_by_role("textbox", name="Tool").fill("search")
     page.get_by_role("button", name="Check this call").click()
     expect(page.get_by_role("heading", name="search")).to_be_visible()
 

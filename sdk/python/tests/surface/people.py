@@ -91,14 +91,17 @@ class Site(Node, People):
 
 
 class Three(People):
-    """Three nodes; agents ask the first."""
+    """Three nodes; agents ask the first. Each has these settings, too."""
 
-    def __init__(self) -> None:
+    def __init__(self, settings: str = "") -> None:
         self.binary, self.folder = BINARY, Path(tempfile.mkdtemp(prefix="haltgate-"))
         made = subprocess.run(
             [BINARY, "local-cluster", str(self.folder), "--base-port=0", "--output=json"], stdout=subprocess.PIPE, check=True
         )
         nodes = json.loads(made.stdout)["nodes"]
+        for node in nodes:
+            with open(node["config"], "a") as config:
+                config.write(f"\n{settings}\n")
         self.endpoints = ",".join(node["grpc"] for node in nodes)
         self.https = [node["https"] for node in nodes]
         self.url, self.ca = f"https://{nodes[0]['https']}", str(self.folder / "ca.crt")
