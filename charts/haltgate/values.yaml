@@ -25,6 +25,9 @@ config: |
   [log]
   format = "json"
 
+# Names of secrets with the files that `config` names, of channels or a provider: each key is a file beside the settings.
+configSecrets: []
+
 storage:
   size: 20Gi
   # The cluster's default class where this is empty. Each verdict waits for this disk: take a fast one.

@@ -22,6 +22,6 @@ metadata:
   name: {{ $name }}
   labels: {{- $labels }}
 spec:
-  {{- . | nindent 2 }}
+  {{- . | trim | replace "\n\n" "\n" | nindent 2 }}
 {{- end }}
 {{- end }}

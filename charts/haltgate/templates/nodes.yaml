@@ -96,6 +96,10 @@ spec:
       volumes:
         {{- $certificates := include "haltgate.ids" . | replace " " " node-" | print "node-" | splitList " " }}
         {{- include "haltgate.volume" (concat (list .) $certificates) | nindent 8 }}
+              {{- range .Values.configSecrets }}
+              - secret:
+                  name: {{ . | quote }}
+              {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
