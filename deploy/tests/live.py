@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
 """live.py [RUNBOOK…]: three nodes, a Prometheus with our rules, and an Alertmanager that tells a receiver. A quiet while, a rolling restart and a change of leader fire
 nothing; every panel of the dashboards has data. Then, for each runbook: the cluster is brought into its state, the alerts fire,
-the runbook's commands run as they are written, and the alerts end. Half an hour.
+the runbook's commands run as they are written, and the alerts end. An hour. `live.py day` takes another: a quiet hour, repeated to a day.
 
 HALTGATE_BIN is the binary. Commands of machines that we do not have (systemctl, journalctl, chronyc) are stood in for below.
 """
 import json
 import os
 import re
+import shutil
 import signal
 import socket
 import ssl
@@ -222,12 +223,12 @@ def stopped_by_hand() -> None:
     run(f"haltgate panic --config {hg}/node-3.toml")
 
 
-def disk_full() -> None:
-    """The node wants more room than there is."""
+def disk_full(times: float = 2) -> None:
+    """The node wants so many times the room that there is."""
     config = hg / "node-3.toml"
     (hg / "before.toml").write_text(config.read_text())
     free = os.statvfs(hg)
-    config.write_text(config.read_text().replace("[listen]", f"free_disk_mib = {free.f_bavail * free.f_frsize >> 19}\n\n[listen]", 1))
+    config.write_text(config.read_text().replace("[listen]", f"free_disk_mib = {int(free.f_bavail * free.f_frsize * times) >> 20}\n\n[listen]", 1))
     systemctl("restart")
 
 
@@ -245,6 +246,16 @@ def certificate_ends() -> None:
 def clock_off() -> None:
     end(3)
     start(3, **FAKETIME)
+
+
+def unsigned() -> None:
+    """Each node's key is retired, and none can put another in its place."""
+    for node in nodes:
+        (hg / f"data-{node}/audit.retired").mkdir()
+    for key in json.loads(run("haltgate audit key list --output json")):
+        if not key["retired_sequence"]:
+            run(f"haltgate audit key retire {key['key_id']} --reason lost")
+    until("an entry is five minutes without its seal", 360, lambda: get("query", query=ALERTS["HaltgateRecordUnsigned"]["expr"])["result"])
 
 
 def revoked() -> None:
@@ -269,7 +280,7 @@ def asked_for() -> None:
     """A call of which a person is asked."""
     (hg / "asks.toml").write_text('rules = [{ id = "refund", effect = "ask", tools = ["refund"] }]\n')
     run(f"haltgate guard put org/acme {hg}/asks.toml")
-    session = ask("sessions", "refund")["session"]
+    session = ask("sessions", f"refund-{time.time_ns()}")["session"]
     examples["apr_0123"] = ask(f"sessions/{session}/calls", "refund-1", tool="refund", params={})["approval"]["id"]
     until("the question is old", 200, lambda: get("query", query="haltgate_approvals_oldest_seconds > 170")["result"])
 
@@ -289,6 +300,7 @@ STATES = {
     "halted": (stopped_by_hand, ["HaltgateCallsHalted", "HaltgateEmergencyStop"]),
     "halt-not-confirmed": (paused_and_halted, ["HaltgateHaltNotConfirmed"]),
     "disk": (disk_full, ["HaltgateDiskFull"]),
+    "disk:nearly": (lambda: disk_full(0.8), ["HaltgateDiskNearlyFull"]),
     "certificate": (certificate_ends, ["HaltgateCertificateEnds", "HaltgateCertificateIgnored"]),
     "clock": (clock_off, ["HaltgateClockWrong"]),
     "circuits": (loops, ["HaltgateCircuitsTrip"]),
@@ -297,13 +309,17 @@ STATES = {
     "channels": (channel_deaf, ["HaltgateChannelFails"]),
     "refused": (revoked, []),
     "slow": (lead_with_3, []),
-    "record": (lead_with_3, []),
+    "record": (unsigned, ["HaltgateRecordUnsigned"]),
     "members": (lambda: None, []),
     "not-watched": (lambda: None, []),
 }
 
 # What people mend elsewhere, before they look whether it is.
-MENDED = {"disk": room_made, "channels": lambda: (place / "deaf").unlink()}
+MENDED = {
+    "disk": room_made,
+    "channels": lambda: (place / "deaf").unlink(),
+    "record": lambda: run(f"rmdir {hg}/data-?/audit.retired"),
+}
 
 # What stands in runbooks, and what it is here.
 approver = told["clients"]["approver"]
@@ -365,6 +381,28 @@ def quiet() -> None:
     print("a quiet while, a rolling restart, a change of leader: nothing fired")
 
 
+def day(minutes: int = 60) -> None:
+    """What a healthy cluster says in so many minutes, again and again for a day, fires nothing."""
+    begun = int(time.time()) + 30
+    time.sleep(30 + 60 * minutes)
+    recorded = get("query_range", query='{job="haltgate"}', start=str(begun), end=str(begun + 60 * minutes), step="60")["result"]
+    series = []
+    for one in recorded:
+        name, values = one["metric"].pop("__name__"), [float(value) for _, value in one["values"]]
+        values = values[:1] * (minutes + 1 - len(values)) + values
+        grown = values[-1] - values[0] if re.search("_(total|bucket|count|sum|sequence|index)$", name) else 0
+        # The tests' time begins with 0.
+        since = begun if name.endswith("expiry_seconds") else 0
+        labels = ",".join(f"{label}={json.dumps(value)}" for label, value in one["metric"].items())
+        repeated = (values[at % minutes] + at // minutes * grown - since for at in range(24 * 60 + 1))
+        series.append({"series": f"{name}{{{labels}}}", "values": " ".join(f"{value:f}" for value in repeated)})
+    fired = {"expr": 'count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1d]))', "eval_time": "1d", "exp_samples": []}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [fired]}
+    (place / "day.json").write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": [test]}))
+    run("promtool test rules day.json")
+    print(f"{minutes} quiet minutes of {len(series)} series, repeated to a day: nothing fired")
+
+
 def panels() -> None:
     count = 0
     for name in dashboards.DASHBOARDS:
@@ -390,12 +428,13 @@ def state(page: str) -> None:
         took = until(f"{name} fires", waits + 30, lambda: name in firing())
         until(f"the receiver hears of {name}", 30, lambda: (name, "firing") in heard)
         print(f"  fires after {took:.0f} s (for {waits} s): {name}: {firing().get(name)}", flush=True)
-    follow(page)
+    follow(page.partition(":")[0])
     run("haltgate kill release org/acme --justification 'over' || true")
-    # What looks back over a while goes on for as long.
+    # What looks back over a while goes on for as long: minutes are waited for.
     for name in expected:
-        if not re.search("rate|increase|offset|max_over_time", ALERTS[name]["expr"]):
-            print(f"  ends after {until(f'{name} ends', 60, lambda: name not in firing()):.0f} s: {name}", flush=True)
+        if not re.search("increase|offset 1h", ALERTS[name]["expr"]):
+            back = 60 * max(map(int, re.findall(r"\[(\d+)m]", ALERTS[name]["expr"])), default=0)
+            print(f"  ends after {until(f'{name} ends', back + 60, lambda: name not in firing()):.0f} s: {name}", flush=True)
             until(f"the receiver hears that {name} is over", 30, lambda: (name, "resolved") in heard)
 
 
@@ -408,20 +447,24 @@ try:
         running["prometheus"] = subprocess.Popen(
             ["prometheus", f"--config.file={place}/prometheus.yaml", f"--storage.tsdb.path={place}/tsdb", f"--web.listen-address={prometheus}"],
             stdout=log, stderr=log)
+        # Debian's reads its templates in /usr/share alone, and it is unpacked elsewhere.
+        share = Path(shutil.which("prometheus-alertmanager")).parents[1] / "share"
         running["alertmanager"] = subprocess.Popen(
-            ["prometheus-alertmanager", f"--config.file={place}/alertmanager.yaml", f"--storage.path={place}/alerts",
+            ["unshare", "--map-root-user", "--mount", "sh", "-c", 'mount --bind "$0" /usr/share && exec "$@"', share,
+             "prometheus-alertmanager", f"--config.file={place}/alertmanager.yaml", f"--storage.path={place}/alerts",
              f"--web.listen-address={alertmanager}", "--cluster.listen-address="],
             stdout=log, stderr=log)
     threading.Thread(target=keep_asking, daemon=True).start()
-    ready = ["curl", "-sf", "-o", "/dev/null", f"http://{prometheus}/-/ready"]
-    until("Prometheus is there", 60, lambda: subprocess.run(ready).returncode == 0)
+    for name, address in {"Prometheus": prometheus, "Alertmanager": alertmanager}.items():
+        ready = ["curl", "-sf", "-o", "/dev/null", f"http://{address}/-/ready"]
+        until(f"{name} is there", 60, lambda: subprocess.run(ready).returncode == 0)
     seen = 'count(count_over_time(up{job="haltgate"}[5m]) > 2) == 3'
     until("Prometheus has looked at each node", 60, lambda: get("query", query=seen)["result"])
     if not sys.argv[1:]:
         quiet()
         panels()
     for page in sys.argv[1:] or STATES:
-        state(page)
+        day() if page == "day" else state(page)
 finally:
     for process in running.values():
         if process.poll() is None:
