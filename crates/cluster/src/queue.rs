@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use decision::OrganizationId;
 use machine::{Command, Reply};
+use opentelemetry::Context;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::{Lost, Unavailable};
 use crate::fair::Fair;
 use crate::shares::{Place, Room, Who};
+use crate::span;
 
 /// A command that waits for its log entry.
 pub(crate) struct Waiting {
@@ -17,6 +19,7 @@ pub(crate) struct Waiting {
     /// The node that vouches for whoever the command says it is from.
     pub vouched_by: String,
     pub answer: oneshot::Sender<Result<Reply, Lost>>,
+    pub trace: Option<Context>,
     bytes: usize,
     _place: Place,
 }
@@ -65,6 +68,7 @@ impl Queue {
             command,
             vouched_by,
             answer,
+            trace: span::current(),
             bytes,
             _place: place.ok_or(Lost::Unavailable(Unavailable::Overloaded))?,
         });
@@ -74,12 +78,14 @@ impl Queue {
 }
 
 impl Line {
+    /// Of what was taken in: what has only come is not counted before `comes` or an entry looks at it.
     pub fn is_empty(&self) -> bool {
         self.in_turn.is_empty()
     }
 
     /// Whether more than one organization has commands here, or had some lately.
-    pub fn is_shared(&self) -> bool {
+    pub fn is_shared(&mut self) -> bool {
+        self.take_in();
         self.in_turn.owners().flatten().nth(1).is_some()
     }
 
@@ -87,6 +93,12 @@ impl Line {
     pub async fn comes(&mut self) -> bool {
         let coming = self.coming.recv().await;
         coming.map(|waiting| self.join(waiting)).is_some()
+    }
+
+    fn take_in(&mut self) {
+        while let Ok(waiting) = self.coming.try_recv() {
+            self.join(waiting);
+        }
     }
 
     fn join(&mut self, waiting: Waiting) {
@@ -116,9 +128,7 @@ impl Entry {
     /// Takes from a line what the entry has room for, in turn, at most so many commands of each organization; callers
     /// that gave up are left out. One command alone may be larger than an entry.
     pub fn fill(&mut self, line: &mut Line, each: usize) {
-        while let Ok(waiting) = line.coming.try_recv() {
-            line.join(waiting);
-        }
+        line.take_in();
         line.in_turn.aged();
         for _round in 0..each {
             for _turn in 0..line.in_turn.waiting() {

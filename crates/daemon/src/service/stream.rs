@@ -1,12 +1,13 @@
 //! PreExecStream: many questions on one connection, decided side by side, answered in their order.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::{Place, Who};
-use futures::stream;
+use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::task::JoinHandle;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, Failure};
@@ -21,11 +22,11 @@ use crate::service::Streamed;
 
 type Answer = Result<proto::PreExecResponse, Status>;
 
-/// A question that is being decided, whoever asked it, and the place that it takes until it is answered.
-type Deciding = (
-    JoinHandle<Result<(proto::PreExecResponse, Ask), Status>>,
-    OwnedSemaphorePermit,
-);
+/// A question or its answer, and whoever asked it.
+type Asked<T> = Result<(T, Ask), Status>;
+
+/// An answer, and the place that its question takes in the stream until it is read.
+type Decided = (Asked<proto::PreExecResponse>, Option<OwnedSemaphorePermit>);
 
 /// What came on a stream and waits for a place: with its part of the room for such, or with whoever reads on when it has
 /// one.
@@ -44,7 +45,7 @@ pub async fn pre_exec_stream(
     incoming: Streaming<proto::PreExecRequest>,
 ) -> Result<Streamed<proto::PreExecResponse>, Failure> {
     let (ahead, waiting) = mpsc::unbounded_channel();
-    let (deciding, in_order) = mpsc::channel(door.config.limits.stream_in_flight);
+    let (decided, in_order) = mpsc::channel(door.config.limits.stream_in_flight);
     let (door, caller) = (Arc::clone(door), Arc::clone(&ask.caller));
     tokio::spawn(read(
         Arc::clone(&door),
@@ -53,7 +54,7 @@ pub async fn pre_exec_stream(
         incoming,
         ahead,
     ));
-    tokio::spawn(begin(Arc::clone(&door), caller, waiting, deciding));
+    tokio::spawn(decide(Arc::clone(&door), caller, waiting, decided));
     let answers = Answers {
         door,
         in_order,
@@ -98,41 +99,41 @@ async fn read(
     }
 }
 
-/// Has the questions decided side by side, so many at once.
-async fn begin(
+/// Has the questions decided side by side, so many at once, all in one task.
+async fn decide(
     door: Arc<Door>,
     caller: Arc<Caller>,
-    mut waiting: mpsc::UnboundedReceiver<Waiting>,
-    deciding: mpsc::Sender<Deciding>,
+    waiting: mpsc::UnboundedReceiver<Waiting>,
+    decided: mpsc::Sender<Decided>,
 ) {
-    let places = Arc::new(Semaphore::new(door.config.limits.stream_in_flight));
-    let within = Duration::from_millis(door.config.limits.deadline_ms);
-    while let Some((message, ahead)) = waiting.recv().await {
-        let Ok(place) = Arc::clone(&places).acquire_owned().await else {
-            return;
-        };
-        if let Err(begun) = ahead {
-            // Whoever read it has gone where this fails.
-            let _gone = begun.send(());
-        }
-        let handle = match message {
-            // Each question is admitted by itself: the stream may outlive the certificate.
-            Ok(message) => {
-                let admitted = tokio::select! {
-                    admitted = door.admit_in_turn(&caller, &message.session_id, within) => admitted,
-                    () = deciding.closed() => return,
-                };
-                match admitted {
-                    Ok(ask) => tokio::spawn(answer(Arc::clone(&door), ask, message)),
-                    Err(failure) => tokio::spawn(std::future::ready(Err(door.status(failure)))),
-                }
-            }
-            Err(status) => tokio::spawn(std::future::ready(Err(with_detail(&status)))),
-        };
-        if deciding.send((handle, place)).await.is_err() {
-            return;
-        }
+    let most = door.config.limits.stream_in_flight;
+    let places = Arc::new(Semaphore::new(most));
+    let mut answers = UnboundedReceiverStream::new(waiting)
+        .then(|waiting| async {
+            let place = Arc::clone(&places).acquire_owned().await.ok();
+            (admit(&door, &caller, waiting).await, place)
+        })
+        .take_until(decided.closed())
+        .map(|(admitted, place)| answer(&door, admitted).map(|answer| (answer, place)))
+        .buffered(most)
+        .boxed();
+    // INVARIANT: what was admitted goes its whole road, or a held call would lack its arguments. A slow reader holds up none:
+    // there is room for an answer to each place.
+    while let Some(answer) = answers.next().await {
+        let _gone = decided.send(answer).await;
     }
+}
+
+/// Each question is admitted by itself: the stream may outlive the certificate.
+async fn admit(door: &Door, caller: &Arc<Caller>, (message, ahead): Waiting) -> Asked<proto::PreExecRequest> {
+    if let Err(begun) = ahead {
+        // Whoever read it has gone where this fails.
+        let _gone = begun.send(());
+    }
+    let message = message.map_err(|status| with_detail(&status))?;
+    let within = Duration::from_millis(door.config.limits.deadline_ms);
+    let ask = door.admit_in_turn(caller, &message.session_id, within).await;
+    Ok((message, ask.map_err(|failure| door.status(failure))?))
 }
 
 /// Ends when the caller's certificate does, or the trust in it, or when nobody leads this node.
@@ -146,20 +147,18 @@ async fn no_longer_holds(door: &Arc<Door>, caller: &Arc<Caller>) -> Status {
     }
 }
 
-async fn answer(
-    door: Arc<Door>,
-    ask: Ask,
-    message: proto::PreExecRequest,
-) -> Result<(proto::PreExecResponse, Ask), Status> {
-    let answer = road::pre_exec(&door, &ask, message).await;
-    let answer = answer.map_err(|failure| door.status(failure))?;
-    Ok((answer, ask.answered()))
+async fn answer(door: &Arc<Door>, admitted: Asked<proto::PreExecRequest>) -> Asked<proto::PreExecResponse> {
+    let (message, ask) = admitted?;
+    let answer = AssertUnwindSafe(road::pre_exec(door, &ask, message)).catch_unwind();
+    let broken = |_panic| Err(Failure::new(Code::Internal, "the question could not be answered"));
+    let answer = answer.await.unwrap_or_else(broken);
+    Ok((answer.map_err(|failure| door.status(failure))?, ask.answered()))
 }
 
 /// Answers in the order of their questions.
 struct Answers {
     door: Arc<Door>,
-    in_order: mpsc::Receiver<Deciding>,
+    in_order: mpsc::Receiver<Decided>,
     /// When this node was last told by the leader what stands.
     told: Instant,
 }
@@ -168,12 +167,7 @@ impl Answers {
     /// The next one, when HTTP/2 has room for it: what it says is looked at then, as it may have waited long for those before
     /// it, and for its reader.
     async fn next(&mut self) -> Option<Answer> {
-        let (handle, place) = self.in_order.recv().await?;
-        let answer = handle.await.unwrap_or_else(|_panicked| {
-            Err(Failure::new(Code::Internal, "the question could not be answered").to_status())
-        });
-        drop(place);
-        let (answer, mut ask) = match answer {
+        let (answer, mut ask) = match self.in_order.recv().await?.0 {
             Ok(answered) => answered,
             Err(status) => return Some(Err(status)),
         };
