@@ -127,7 +127,7 @@ def test_a_call_of_the_sdk_is_one_trace_on_two_nodes(collector: Collector, monke
         def steps() -> set[tuple[bool, str]]:
             return {(node == str(follower), name.rpartition("/")[2]) for of, node, name in collector.spans if of == ours}
 
-        until(lambda: steps() >= {(True, "PreExec"), (True, "forward"), (False, "propose")})
+        until(lambda: steps() >= {(True, "PreExec"), (True, "forward"), (False, "propose"), (False, "commit"), (False, "apply")})
 
 
 def test_no_verdict_waits_for_the_collector(collector: Collector) -> None:
