@@ -10,6 +10,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from decimal import Decimal
 from email.message import Message
 from http.client import HTTPSConnection
@@ -83,7 +84,10 @@ class Site(Node, People):
         named = {name.replace("_", "-"): text for name, text in headers.items()}
         connection = HTTPSConnection(self.told["https"], context=self.trusts, timeout=60)
         sent = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-        connection.request("GET" if body is None else "POST", path, sent, {"authorization": f"Bearer {self.api_key}", **named})
+        connection.connect()
+        # A node answers a body that is too large before all of it came.
+        with suppress(ConnectionError, ssl.SSLEOFError):
+            connection.request("GET" if body is None else "POST", path, sent, {"authorization": f"Bearer {self.api_key}", **named})
         answer = connection.getresponse()
         read = answer.read()
         connection.close()
