@@ -20,6 +20,7 @@ import time
 import urllib.error
 import urllib.parse
 import urllib.request
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
@@ -125,10 +126,15 @@ def healthy() -> bool:
 
 
 def keep_asking() -> None:
-    """A call every two seconds, each of a session of its own."""
+    """A call every two seconds, each of a session of its own, and its report."""
     while True:
-        call = "haltgate call --org acme --agent bot-1 --cost 0.001 web --timeout 2s || true"
-        subprocess.run(["bash", "-c", call], capture_output=True, env=os.environ | {"HALTGATE_CERT": agent["cert"], "HALTGATE_KEY": agent["key"]})
+        name = f"web-{time.time_ns()}"
+        call = f"haltgate call --org acme --agent bot-1 --cost 0.001 web --timeout 2s --request-id {name} --output json"
+        said = subprocess.run(["bash", "-c", call], capture_output=True, env=os.environ | {"HALTGATE_CERT": agent["cert"], "HALTGATE_KEY": agent["key"]})
+        if not said.returncode:
+            # Node 1 may be away, or without the others.
+            with suppress(OSError, SystemExit):
+                ask(f"sessions/{json.loads(said.stdout)['session']}/calls/{name}/outcome", f"{name}-over", ok=True)
         time.sleep(2)
 
 
