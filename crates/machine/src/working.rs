@@ -35,10 +35,10 @@ struct Laid {
 #[derive(Debug)]
 pub struct Working<'a, R> {
     base: &'a R,
-    /// By the batches before. Boxed: a tree moves its values whenever one comes between them.
-    changed: BTreeMap<Key, Box<Laid>>,
+    /// By the batches before.
+    changed: BTreeMap<Key, Laid>,
     /// By the batch at work; over all others.
-    fresh: BTreeMap<Key, Box<Laid>>,
+    fresh: BTreeMap<Key, Laid>,
     /// Where a scan began, and how far it found nothing but changed rows: the next one from there goes on from here.
     /// Due work is deleted where every scan of it begins.
     passed: RefCell<Option<(Key, Key)>>,
@@ -104,11 +104,11 @@ impl<'a, R: Rows> Working<'a, R> {
             row,
             bytes: Vec::new(),
         };
-        self.fresh.insert(key, Box::new(laid));
+        self.fresh.insert(key, laid);
     }
 
     /// What lies over the rows of a range; of a key that is there twice the newest comes last.
-    fn laid(&self, from: &Key, until: &Key) -> impl Iterator<Item = (&Key, &Box<Laid>)> {
+    fn laid(&self, from: &Key, until: &Key) -> impl Iterator<Item = (&Key, &Laid)> {
         let newest = self.fresh.range(from..until);
         self.changed.range(from..until).chain(newest)
     }

@@ -211,8 +211,8 @@ const SESSIONS: u64 = 16;
 const BATCHES: u64 = 32;
 
 /// Instructions and allocations a call, as they were when this line was last changed: more than a twentieth above fails.
-const INSTRUCTIONS: u64 = 134_138;
-const ALLOCATIONS: u64 = 118;
+const INSTRUCTIONS: u64 = 127_698;
+const ALLOCATIONS: u64 = 113;
 
 /// What is counted: all that runs below this function.
 #[inline(never)]
