@@ -47,3 +47,9 @@ def test_what_dev_prints_decides(printed: list[str], paste: Callable[[str], str]
     assert paste(f"{sys.executable} - <<'END'\n{python}\nEND") == "allowed: {'query': 'rust raft'}\n"
     first, second = (json.loads(paste(curl)) for _ in range(2))
     assert (first["verdict"], second["verdict"], second["reason"]) == ("ALLOW", "DENY", "organization_quota_exceeded")
+
+
+def test_the_hook_blocks_an_event_without_a_name() -> None:
+    environment = {"HALTGATE_URL": "unix:///nowhere", "HALTGATE_API_KEY": "hg_none"}
+    ran = subprocess.run([str(BINARY), "hook", "claude-code"], input="{}", env=environment, capture_output=True, text=True)
+    assert ran.returncode == 2 and "hook_event_name" in ran.stderr, ran

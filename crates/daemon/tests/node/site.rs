@@ -192,6 +192,8 @@ impl Site {
         let name = ServerName::try_from("localhost")?;
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await?;
         stream.write_all(request).await?;
+        // TLS keeps what the socket did not take at once.
+        stream.flush().await?;
         let mut answer = Vec::new();
         // A connection may be closed without a word.
         let _closed = stream.read_to_end(&mut answer).await;
