@@ -84,6 +84,10 @@ pub trait Disk: Read + fmt::Debug + Send + Sync {
     fn compact(&self, space: Space, until: &[u8]) -> Result<(), DiskError>;
     /// A view that later writes do not change.
     fn view(&self) -> Box<dyn Read + '_>;
+    /// The same for who reads much, once: it pushes nothing out of a cache.
+    fn view_once(&self) -> Box<dyn Read + '_> {
+        self.view()
+    }
     /// Says that this disk was replaced: what it holds goes when its last user does.
     fn retire(&self);
 }

@@ -5,7 +5,7 @@
 //!      │                                             └ tail: the newest entries, in memory
 //!      └─ apply(entries) ──► state::StateMachine ── machine::apply over rows::RowCache
 //!                               │ ONE batch: rows + audit entries + applied log id (+ membership) ──────────► Disk "state"
-//!                               ├ replies to the responders, then progress and events to the watchers
+//!                               ├ plain verdicts leave before that write; progress, events and all other replies after it
 //!                               └ snapshot::{build, receive, install}: chunks with hashes, swapped in as a whole
 //!   archive: sealed entries move on ────────────────────────────────────────────────────────────────────► Disk "archive"
 //!   held: arguments of calls that wait for people ── files of their own, in no log and no snapshot
@@ -25,6 +25,7 @@ mod config;
 mod disk;
 mod due;
 mod error;
+mod few;
 mod format;
 mod guarded;
 mod held;

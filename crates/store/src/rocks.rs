@@ -53,6 +53,8 @@ const UNUSED_WRITE_BUFFER_BYTES: usize = 64 << 10;
 /// The cache is cut into so many parts (as a power of two), and keeps no block that is larger than one. By default the
 /// parts of ours are 2 MiB: less than the index of a large table, which was then read anew for every row.
 const CACHE_SHARD_BITS: i32 = 2;
+/// A table goes to the disk in such pieces: a sync of the log waits behind one, not behind the table.
+const TABLE_BYTES_A_SYNC: u64 = 1 << 20;
 /// Table files kept open; each costs a file handle and its index in memory.
 const OPEN_FILES_MAX: i32 = 512;
 
@@ -70,6 +72,9 @@ impl RocksDisk {
         options.set_paranoid_checks(true);
         options.set_max_open_files(OPEN_FILES_MAX);
         options.set_max_total_wal_size(room.scaled(WAL_BYTES_MAX, WAL_PART));
+        options.set_bytes_per_sync(TABLE_BYTES_A_SYNC);
+        // Whoever closes an iterator deletes no files.
+        options.set_avoid_unnecessary_blocking_io(true);
         options.set_keep_log_file_num(4);
         options.set_log_level(LogLevel::Warn);
         let spaces = match kind {
@@ -221,6 +226,15 @@ impl Disk for RocksDisk {
         Box::new(RocksView {
             disk: self,
             snapshot: self.db.snapshot(),
+            fills_cache: true,
+        })
+    }
+
+    fn view_once(&self) -> Box<dyn Read + '_> {
+        Box::new(RocksView {
+            disk: self,
+            snapshot: self.db.snapshot(),
+            fills_cache: false,
         })
     }
 
@@ -238,6 +252,7 @@ impl fmt::Debug for RocksDisk {
 struct RocksView<'a> {
     disk: &'a RocksDisk,
     snapshot: SnapshotWithThreadMode<'a, DB>,
+    fills_cache: bool,
 }
 
 impl Read for RocksView<'_> {
@@ -254,9 +269,11 @@ impl Read for RocksView<'_> {
         until: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), DiskError> {
+        let mut options = bounded(until);
+        options.fill_cache(self.fills_cache);
         walk(
             self.snapshot
-                .raw_iterator_cf_opt(self.disk.family(space)?, bounded(until)),
+                .raw_iterator_cf_opt(self.disk.family(space)?, options),
             from,
             visit,
         )

@@ -7,6 +7,7 @@ use machine::Change;
 use machine::row::{Fault, Key, Row, Rows};
 
 use crate::disk::{DiskError, Op, Read, Space};
+use crate::few::Few;
 use crate::guarded::Guarded;
 use crate::keys;
 use crate::live::StateDisk;
@@ -32,6 +33,7 @@ impl Rows for DiskRows<'_> {
 #[derive(Debug)]
 pub(crate) struct RowCache {
     state: Arc<StateDisk>,
+    few: Guarded<Few>,
     lasting: Guarded<Generations>,
     /// Rows of single calls come by the thousand and are read once more at most: they push out no session.
     passing: Guarded<Generations>,
@@ -58,6 +60,7 @@ impl RowCache {
         let passing = rows_max / PASSING_PART;
         Self {
             state,
+            few: Guarded::default(),
             lasting: of(rows_max.saturating_sub(passing)),
             passing: of(passing),
         }
@@ -90,6 +93,11 @@ impl RowCache {
                 Op::Put(_, key, value) => (key, value.len()),
                 Op::Delete(_, key) | Op::DeleteRange(_, key, _) => (key, 0),
             };
+            if let Change::Put(of, ..) = &change
+                && Few::counts(of)
+            {
+                self.few.lock().put(of.clone());
+            }
             match change {
                 Change::Put(Key::Due(..), row, _) => due.put(key, Some(row)),
                 Change::Delete(Key::Due(..)) => due.put(key, None),
@@ -105,6 +113,9 @@ impl Rows for RowCache {
         let disk = self.state.disk.as_ref();
         if let Key::Due(..) = key {
             return read_row(disk, &keys::encode(key));
+        }
+        if Few::counts(key) && self.few.lock().lacks(disk, key)? {
+            return Ok(None);
         }
         let (mut rows, passes) = (self.part(key).lock(), is_passing(key));
         let key = keys::encode(key);

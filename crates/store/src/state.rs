@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use machine::row::{Fault, Read as _};
-use machine::{Context, Entries, Event, Position, Working};
+use machine::{Context, Entries, Event, Position, Reply, Working};
 use openraft::EntryPayload;
 use openraft::base::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -83,7 +83,7 @@ impl StateMachine {
         })
     }
 
-    /// Applies entries from the front of the run until its time is over: one write, then all answers, then the news.
+    /// Applies entries from the front of the run until its time is over: plain verdicts, one write, the news, other answers.
     fn apply_run(&mut self, run: &mut VecDeque<EntryResponder<Raft>>) -> Result<(), io::Error> {
         let took = self.work.stopwatch();
         let mut working = Working::over(&self.rows);
@@ -131,6 +131,16 @@ impl StateMachine {
             passed.push((log_id.index, chain.map_or([0; 32], |chain| chain.fingerprint())));
             answers.extend(responder.map(|responder| (responder, answer)));
         }
+        let send = |(responder, answer): (ApplyResponder<Raft>, Answers)| {
+            let applied_in = took();
+            responder.send(Answers { applied_in, ..answer });
+        };
+        // The log has them durably, and their callers expect no more of this state than of a follower's. But an order, a trip or
+        // an approval of the same run is known here first.
+        let mut replies = answers.iter().map(|(_, answer)| answer.replies.as_slice());
+        if replies.all(are_of_calls) && !events.iter().any(Event::is_followed) {
+            answers.drain(..).for_each(send);
+        }
         let mut changes = working.into_changes();
         // Rows first: what is written is taken in beside its change.
         let mut ops = RowCache::ops(&mut changes);
@@ -147,15 +157,10 @@ impl StateMachine {
         if let Some(membership) = membership {
             self.membership = membership;
         }
-        // First the progress: whoever has an answer finds what it says applied here.
+        // First the progress: whoever has one of these finds what it says applied here.
         let progress = Progress::of(&self.rows, applied).map_err(io::Error::other)?;
         self.live.publish(applied, progress, passed, events);
-        for (responder, answer) in answers {
-            responder.send(Answers {
-                applied_in: took(),
-                ..answer
-            });
-        }
+        answers.into_iter().for_each(send);
         Ok(())
     }
 
@@ -258,6 +263,13 @@ impl RaftStateMachine<Raft> for StateMachine {
             snapshot: data,
         }))
     }
+}
+
+fn are_of_calls(replies: &[Reply]) -> bool {
+    !replies.is_empty()
+        && replies
+            .iter()
+            .all(|reply| matches!(reply, Reply::Verdict(_) | Reply::Settled(_)))
 }
 
 fn position(log_id: &LogId) -> Position {

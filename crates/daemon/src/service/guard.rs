@@ -1,6 +1,7 @@
 //! `ShackleDaemon`: what agents call. PreExec takes the road of a call (`road`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use machine::Refusal;
 use machine::command::Register;
@@ -19,6 +20,9 @@ pub use crate::road::pre_exec;
 pub use crate::service::control::{wait_approval, watch_control};
 pub use crate::service::stream::pre_exec_stream;
 pub use crate::service::tickets::{redeem, verify_authorization};
+
+/// How long a heartbeat waits to see whether this node was only behind. It is answered without a quorum, too.
+const CATCH_UP: Duration = Duration::from_millis(50);
 
 pub async fn register(
     door: &Arc<Door>,
@@ -97,7 +101,14 @@ pub async fn heartbeat(
     let (session, left, halt, now) = heard.ok_or(Refusal::SessionNotFound)?;
     door.admission.speaks_for(ask, &pulse.session, &session)?;
     door.node.seen(pulse.session.clone());
-    Ok(wire::guard::heartbeat_ack(&pulse, left, halt, now))
+    let ack = wire::guard::heartbeat_ack(&pulse, left, halt, now);
+    // The agent hears of its last call before this node's rows do.
+    if ack.drift_detected
+        && let Ok(Ok(Some((_, left, halt, now)))) = door.node.read(CATCH_UP.min(ask.within() / 2), read).await
+    {
+        return Ok(wire::guard::heartbeat_ack(&pulse, left, halt, now));
+    }
+    Ok(ack)
 }
 
 pub async fn get_session_state(

@@ -204,7 +204,10 @@ impl Home for DirectoryHome {
         fs::rename(part, &path).map_err(StoreError::file("keeping a snapshot"))?;
         format::sync_dir(&dir)?;
         let kept = SnapshotData::open(&path)?;
-        if let Some(older) = current.replace(kept.clone())
+        let older = current.replace(kept.clone());
+        // Gigabytes take a while to go, and Raft asks for the current one meanwhile.
+        drop(current);
+        if let Some(older) = older
             && let Some(older) = older.path()
             && older != path
         {
@@ -227,6 +230,9 @@ impl Home for DirectoryHome {
     }
 }
 
+/// A sync of the log waits behind all that the disk was given before: so it gets a snapshot 2 MiB at a time.
+const CHUNKS_A_SYNC: u64 = 4;
+
 struct FileSink {
     room: Room,
     file: BufWriter<File>,
@@ -238,7 +244,11 @@ impl Sink for FileSink {
         // Others write to the disk meanwhile, and must go on doing so.
         self.room.fits(0)?;
         self.file.write_all(&chunk.sha256)?;
-        self.file.write_all(&chunk.bytes)
+        self.file.write_all(&chunk.bytes)?;
+        if chunk.number % CHUNKS_A_SYNC == CHUNKS_A_SYNC - 1 {
+            self.file.get_ref().sync_data()?;
+        }
+        Ok(())
     }
 
     fn finish(mut self: Box<Self>, info: SnapshotInfo) -> io::Result<SnapshotData> {

@@ -2,8 +2,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use decision::{SessionId, Timestamp};
-use machine::Change;
 use machine::row::{DueWork, Key, Nonces, Row, Rows};
+use machine::{Change, GuardScope, Scope};
 use proptest::prelude::*;
 
 use super::{DiskRows, RowCache};
@@ -22,6 +22,8 @@ fn seconds(at: u64) -> Timestamp {
 
 fn key() -> impl Strategy<Value = Key> {
     prop_oneof![
+        (0..3_u8).prop_map(|id| Key::Halt(Scope::Session(session(id)))),
+        Just(Key::Guard(GuardScope::Ceiling)),
         (0..4_u8, 0..6_u64).prop_map(|(id, block)| Key::Nonces(session(id), block)),
         (0..20_u64, 0..3_u8).prop_map(|(at, id)| Key::Due(seconds(at), DueWork::SessionIdle(session(id)))),
     ]
@@ -133,6 +135,22 @@ fn more_may_be_due_at_once_than_is_read_at_once() {
     disk.write(&ops, Durability::Unsynced).unwrap();
     cache.take_in(gone, ops);
     assert_eq!(cache.scan(&at(0), &at(u64::MAX), 9), Ok(vec![(at(9_999), mark)]));
+}
+
+#[test]
+fn every_halt_is_found_however_many_there_are() {
+    let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
+    let open = || RowCache::over(StateDisk::new(Arc::clone(&disk)), 16);
+    let halt = |number| Key::Halt(Scope::Session(SessionId::parse(&format!("s{number}")).unwrap()));
+    let running = open();
+    assert_eq!(running.read(&halt(0)), Ok(None));
+    let mut changes: Vec<Change> = (0..20_000).map(|number| put(halt(number), Row::Mark)).collect();
+    let ops = RowCache::ops(&mut changes);
+    disk.write(&ops, Durability::Unsynced).unwrap();
+    running.take_in(changes, ops);
+    for cache in [running, open()] {
+        assert!((0..20_000).all(|number| cache.read(&halt(number)) == Ok(Some(Row::Mark))));
+    }
 }
 
 #[test]

@@ -37,7 +37,7 @@ impl RaftSnapshotBuilder<Raft> for SnapshotBuilder {
 /// Builds a snapshot of the state as it is now, and keeps it.
 pub(crate) fn build(live: &Live, home: &dyn Home) -> Result<SnapshotData, StoreError> {
     let state = live.state();
-    let view = state.disk.view();
+    let view = state.disk.view_once();
     // INVARIANT: what is said of the snapshot is read from the same view as its rows.
     let (applied, membership) = read_meta(view.as_ref())?;
     // The one before stays until this one is whole.

@@ -78,7 +78,7 @@ impl Snapshots {
             drop(permit);
             built
         };
-        let built = self.work.run(building).await;
+        let built = self.work.aside(building).await;
         let built = built.map_err(StoreError::file("building a snapshot"))??;
         self.log.begin_after(before);
         Ok(built)

@@ -58,13 +58,13 @@ async fn measure() {
 const APPENDS: usize = 2_000;
 
 /// The log as it is, and by turns the least that any log of files takes: the same bytes into a file that has its blocks
-/// already. Alone, and beside somebody who writes all that the disk bears.
+/// already, by a thread of its own as well. Alone, and beside somebody who writes all that the disk bears. `TMPDIR` names the disk.
 #[tokio::test]
 #[ignore = "prints times; it asserts nothing"]
 async fn measure_the_log_beside_a_busy_disk() {
     let (disks, beside) = (Disks::Rocks(TempDir::new()), TempDir::new());
     let mut store = disks.open();
-    let file = File::create(beside.path().join("log")).unwrap();
+    let file = Arc::new(File::create(beside.path().join("log")).unwrap());
     file.write_all_at(&vec![0; 64 << 20], 0).unwrap();
     file.sync_all().unwrap();
     // As many as an entry has with 64 connections. Nobody applies them.
@@ -84,11 +84,12 @@ async fn measure_the_log_beside_a_busy_disk() {
             let start = Instant::now();
             store.log.blocking_append([entry]).await.unwrap();
             by_log.push(start.elapsed());
-            let start = Instant::now();
-            file.write_all_at(&bytes, end).unwrap();
-            file.sync_data().unwrap();
-            by_file.push(start.elapsed());
+            let (file, at) = (Arc::clone(&file), end);
             end += u64::try_from(bytes.len()).unwrap();
+            let start = Instant::now();
+            let append = move || file.write_all_at(&bytes, at).and_then(|()| file.sync_data());
+            tokio::task::spawn_blocking(append).await.unwrap().unwrap();
+            by_file.push(start.elapsed());
             index += 1;
         }
         stop.store(true, Ordering::Relaxed);
