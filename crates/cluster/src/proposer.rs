@@ -1,17 +1,20 @@
 //! How commands become log entries. Those that wait together travel in one entry; operators' go first, in room of
-//! their own, and organizations take turns. Nothing waits on a timer: an idle pipeline takes what there is.
+//! their own, and organizations take turns. An idle leader takes what there is at once.
 //!
 //! Everything is bounded in bytes as well as in number: an entry that no peer would take would stop the cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use machine::{Batch, Command, Reply};
 use openraft::errors::{ClientWriteError, RaftError};
 use store::{Payload, Progress};
 use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep_until};
 
 use crate::clock::Entropy;
 use crate::clocks::{Clocks, Voters};
@@ -27,6 +30,11 @@ const CALLS_EACH_MAX: usize = 32;
 /// Batches under way: one being synced, one being replicated, one behind them. An operator's command waits for
 /// these, and for nothing else.
 const IN_FLIGHT_MAX: usize = 3;
+/// After an entry, calls gather for so many times as long as it took to apply: the busier the processors, the fewer entries.
+const LINGER_TIMES: u32 = 4;
+const LINGER_MAX: Duration = Duration::from_millis(5);
+/// But not after one of fewer commands: few callers wait for nobody.
+const LINGER_FROM: usize = 8;
 /// Room for agents' calls that wait on the leader: what it decides in a quarter of a second, after which agents
 /// have given up. Everybody has a share of it; a full one answers at once, and never grows.
 const CALLS_MAX: usize = 1_024;
@@ -146,19 +154,27 @@ impl Proposer {
         (queues, proposer)
     }
 
-    /// An entry costs the nodes as much as several calls do. So calls gather while one is under way, and wake nobody; only
+    /// An entry costs the nodes as much as several calls do. So calls gather while one is under way, or lingers, and wake nobody; only
     /// an order, or what the last entry had no room for, follows it at once.
     pub async fn run(mut self) {
         let mut in_flight = FuturesUnordered::new();
+        let mut lingers = None;
         loop {
             while in_flight.len() < IN_FLIGHT_MAX && !(self.urgent.is_empty() && self.calls.is_empty()) {
                 in_flight.extend(self.propose());
             }
             let has_room = in_flight.len() < IN_FLIGHT_MAX;
-            let is_idle = in_flight.is_empty();
+            let is_idle = in_flight.is_empty() && lingers.is_none();
             let goes_on = tokio::select! {
                 biased;
-                Some(()) = in_flight.next() => true,
+                Some(until) = in_flight.next() => {
+                    lingers = until;
+                    true
+                }
+                Some(()) = OptionFuture::from(lingers.map(sleep_until)) => {
+                    lingers = None;
+                    true
+                }
                 comes = self.urgent.comes(), if has_room => comes,
                 comes = self.calls.comes(), if is_idle => comes,
             };
@@ -168,8 +184,9 @@ impl Proposer {
         }
     }
 
-    /// Makes an entry of what waits; gives its way through the log, at whose end all of it is answered.
-    fn propose(&mut self) -> Option<impl Future<Output = ()> + use<>> {
+    /// Makes an entry of what waits; gives its way through the log, at whose end all of it is answered, and
+    /// it is known until when calls gather.
+    fn propose(&mut self) -> Option<impl Future<Output = Option<Instant>> + use<>> {
         let (mut commands, mut vouched_by, mut answers) = (Vec::new(), Vec::new(), Vec::new());
         let mut spans = EntrySpans::default();
         for waiting in self.take() {
@@ -190,9 +207,14 @@ impl Proposer {
             match raft.client_write(payload).await {
                 Ok(response) => {
                     spans.end(response.data.applied_in);
+                    let span = linger(answers.len(), response.data.applied_in);
                     answer_all(answers, response.data.replies);
+                    span.map(|span| Instant::now() + span)
                 }
-                Err(error) => refuse_all(answers, || lost(&error)),
+                Err(error) => {
+                    refuse_all(answers, || lost(&error));
+                    None
+                }
             }
         })
     }
@@ -228,6 +250,12 @@ impl Proposer {
     }
 }
 
+/// None where the entry was small or full, and where the timer is too coarse.
+fn linger(commands: usize, applied_in: Duration) -> Option<Duration> {
+    let span = applied_in.saturating_mul(LINGER_TIMES).min(LINGER_MAX);
+    ((LINGER_FROM..BATCH_MAX).contains(&commands) && span >= Duration::from_millis(1)).then_some(span)
+}
+
 fn answer_all(answers: Vec<oneshot::Sender<Result<Reply, Lost>>>, replies: Vec<Reply>) {
     let mut replies = replies.into_iter();
     for answer in answers {
@@ -255,5 +283,31 @@ fn lost(error: &RaftError<store::Raft, ClientWriteError<store::Raft>>) -> Lost {
         ) => Lost::Moved,
         RaftError::APIError(other) => stopped(&other.to_string()),
         RaftError::Fatal(fatal) => stopped(&fatal.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    #[test]
+    fn calls_gather_only_on_a_busy_leader_and_briefly() {
+        // commands of the last entry, microseconds that it took to apply, and that the next calls gather
+        let rows = [
+            (1, 9_000, None),
+            (7, 900, None),
+            (8, 200, None),
+            (8, 500, Some(2_000)),
+            (200, 90_000, Some(5_000)),
+            (256, 9_000, None),
+        ];
+        for (commands, applied_in, gather) in rows {
+            let lingers = super::linger(commands, Duration::from_micros(applied_in));
+            assert_eq!(
+                lingers,
+                gather.map(Duration::from_micros),
+                "{commands}, {applied_in}"
+            );
+        }
     }
 }

@@ -27,7 +27,7 @@ const CHUNK: u64 = 256;
 const SEALS: usize = 64;
 /// Messages that wait for a slow reader.
 const WAITING: usize = 64;
-/// How long the end of a stream waits for its seal: the leader makes one every 50 ms.
+/// How long the end of a stream waits for its seal: the leader makes several a second.
 const SEAL: Duration = Duration::from_secs(5);
 /// How often the chain is looked at again while a seal is missing.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);

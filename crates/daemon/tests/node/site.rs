@@ -257,7 +257,10 @@ impl Site {
                 })
                 .await?
                 .into_inner();
-            if status.state_hash == last {
+            let is_sealed = status
+                .chain_head
+                .is_none_or(|head| head.sequence == status.sealed_to);
+            if is_sealed && status.state_hash == last {
                 return Ok(last);
             }
             last = status.state_hash;
