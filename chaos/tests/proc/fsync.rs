@@ -19,12 +19,18 @@ use wire::proto::shackle::v1 as sp;
 const DELAY: Duration = Duration::from_millis(300);
 
 /// strace, attached to a node until it is dropped.
-struct Strace {
+pub struct Strace {
     child: Child,
     out: PathBuf,
 }
 
 impl Strace {
+    /// Each sync of the node takes so much longer.
+    pub fn slowing(cluster: &Cluster, node: usize, by: Duration) -> Self {
+        let delay = format!("inject=fsync,fdatasync:delay_exit={}", by.as_micros());
+        Self::attach(cluster, node, &["-e", &delay])
+    }
+
     fn attach(cluster: &Cluster, node: usize, inject: &[&str]) -> Self {
         let out = cluster.dir().join(format!("strace-{}", node + 1));
         let child = Command::new("strace")
@@ -97,13 +103,12 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
     };
 
     // Two followers sync slowly: the quorum needs one of them, so every verdict is at least that slow.
-    let delay = format!("inject=fsync,fdatasync:delay_exit={}", DELAY.as_micros());
     let leader = cluster.leader();
     let followers: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
     {
         let _slow: Vec<Strace> = followers
             .iter()
-            .map(|node| Strace::attach(&cluster, *node, &["-e", &delay]))
+            .map(|node| Strace::slowing(&cluster, *node, DELAY))
             .collect();
         for number in 1..=5 {
             let took = ask(number).await;
@@ -113,7 +118,7 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
             );
         }
         // The leader syncs at the same time: where it is as slow, a verdict takes one delay, not two.
-        let _slow_too = Strace::attach(&cluster, leader, &["-e", &delay]);
+        let _slow_too = Strace::slowing(&cluster, leader, DELAY);
         let mut overlapping = Duration::MAX;
         for number in 6..=8 {
             // The signatures of the call before are on the disks by then.
@@ -133,7 +138,7 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
     // A vote is a sync as well: the next leader needs its own and one more.
     let _slow: Vec<Strace> = followers
         .iter()
-        .map(|node| Strace::attach(&cluster, *node, &["-e", &delay]))
+        .map(|node| Strace::slowing(&cluster, *node, DELAY))
         .collect();
     cluster.kill(leader);
     cluster.leader();

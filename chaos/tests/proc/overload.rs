@@ -19,6 +19,8 @@ use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
+use crate::fsync::Strace;
+
 /// More calls at once than all queues hold.
 const CALLERS: usize = 3_000;
 
@@ -75,6 +77,87 @@ fn kill_engage_is_answered_within_a_second_while_every_queue_is_full() {
         slowest
     });
     assert!(slowest < Duration::from_secs(1), "{slowest:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn under_lasting_overload_few_calls_wait_and_the_others_are_refused() {
+    let felt = on_slow_disks(800).await;
+    // Little's law. The leader's queue alone lets 512 of one identity wait.
+    let waiting = felt.decided.iter().sum::<Duration>().div_duration_f64(COUNTED);
+    assert!(
+        (32.0..256.0).contains(&waiting),
+        "{waiting} calls waited on average"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "prints times"]
+async fn measure_ten_times_what_is_borne() {
+    on_slow_disks(3_600).await;
+}
+
+/// The end of an open loop, which is what counts; and all of it.
+const COUNTED: Duration = Duration::from_secs(4);
+const OPEN_LOOP: Duration = Duration::from_secs(10);
+
+/// So many calls a second at a leader that decides some 360, beside another organization. Its followers' disks are what is short:
+/// ten times what the processors bear could not even be sent from here.
+async fn on_slow_disks(rate: u32) -> Felt {
+    let cluster = Cluster::form(3, "[limits]\ncalls_per_second_per_session = 0\n");
+    cluster.fund("org/acme", "1000.00");
+    cluster.fund("org/globex", "1000.00");
+    let leader = cluster.leader();
+    let _slow = [1, 2].map(|next| Strace::slowing(&cluster, (leader + next) % 3, Duration::from_millis(120)));
+    let others = async {
+        loop {
+            call_seldom(&cluster, leader).await;
+        }
+    };
+    let halt = async {
+        tokio::time::sleep(OPEN_LOOP - COUNTED).await;
+        println!("kill engage: {:?}", engage(&cluster, leader).await);
+    };
+    let calm_then_flood = async {
+        let calm = open_loop(&cluster, leader, 150).await;
+        assert!(calm.refused.is_empty(), "{:?}", calm.refused);
+        tokio::join!(open_loop(&cluster, leader, rate), halt).0
+    };
+    tokio::select! {
+        felt = calm_then_flood => felt,
+        never = others => never,
+    }
+}
+
+/// Calls at their times, answered or not; waits count from then.
+async fn open_loop(cluster: &Cluster, node: usize, rate: u32) -> Felt {
+    let session = register(cluster, node, "agent", "bot-1", None).await;
+    let client = ShackleDaemonClient::new(cluster.pool_of(node, "agent").channel());
+    let (began, mut calls) = (Instant::now(), Vec::new());
+    let times = (1..).map(|number| (number, Duration::from_secs(number) / rate));
+    for (number, after) in times.take_while(|(_, after)| *after < OPEN_LOOP) {
+        let (mut client, call, due) = (client.clone(), search(&session, number), began + after);
+        tokio::time::sleep_until(due.into()).await;
+        let asking = tokio::spawn(async move { (client.pre_exec(call).await, due.elapsed()) });
+        calls.extend((after >= OPEN_LOOP - COUNTED).then_some(asking));
+    }
+    let mut felt = Felt::default();
+    for call in calls {
+        match call.await.expect("a call ends") {
+            (Ok(_), waited) => felt.decided.push(waited),
+            (Err(status), waited) => {
+                assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
+                felt.refused.push(waited);
+            }
+        }
+    }
+    for (what, waits) in [("decided", &felt.decided), ("refused", &felt.refused)] {
+        let spread = spread(waits.iter().copied());
+        println!(
+            "{rate}/s for {COUNTED:?}: {} {what}; p50, p99, longest {spread:?}",
+            waits.len()
+        );
+    }
+    felt
 }
 
 /// How long the answers of one caller took.
@@ -181,31 +264,36 @@ fn operate(cluster: &Cluster) -> Duration {
         let mut seldom = Duration::ZERO;
         for round in 0..6 {
             seldom = seldom.max(call_seldom(cluster, round % 3).await);
-            let operator = cluster.pool_of(round % 3, "operator");
-            let mut halts = HaltsClient::new(operator.channel());
-            // The connection is open before the clock starts.
-            halts
-                .list(admin::HaltsListRequest::default())
-                .await
-                .expect("a list");
-            let request = admin::HaltsEngageRequest {
-                request_id: request_id(),
-                scope: format!("org/acme/agent/other-{round}"),
-                mode: admin::HaltMode::Halt.into(),
-                reason: "test".to_owned(),
-                ticket: String::new(),
-                ttl_seconds: 0,
-                two_person: false,
-            };
-            let asked = Instant::now();
-            let engaged = halts.engage(request).await.expect("engaged").into_inner();
-            println!("round {round}: {:?}, {:?}", asked.elapsed(), engaged.nodes);
-            slowest = slowest.max(asked.elapsed());
-            assert!(engaged.halt_epoch > 0);
+            slowest = slowest.max(engage(cluster, round).await);
         }
         println!("slowest call of another organization {seldom:?}");
         slowest
     })
+}
+
+/// Engages another halt in each round, at the nodes in turn; gives the wait for the answer.
+async fn engage(cluster: &Cluster, round: usize) -> Duration {
+    let operator = cluster.pool_of(round % 3, "operator");
+    let mut halts = HaltsClient::new(operator.channel());
+    // The connection is open before the clock starts.
+    halts
+        .list(admin::HaltsListRequest::default())
+        .await
+        .expect("a list");
+    let request = admin::HaltsEngageRequest {
+        request_id: request_id(),
+        scope: format!("org/acme/agent/other-{round}"),
+        mode: admin::HaltMode::Halt.into(),
+        reason: "test".to_owned(),
+        ticket: String::new(),
+        ttl_seconds: 0,
+        two_person: false,
+    };
+    let asked = Instant::now();
+    let engaged = halts.engage(request).await.expect("engaged").into_inner();
+    println!("round {round}: {:?}, {:?}", asked.elapsed(), engaged.nodes);
+    assert!(engaged.halt_epoch > 0);
+    asked.elapsed()
 }
 
 /// Another organization's agent opens a session and makes a few calls, one after the other: none is refused. Gives the

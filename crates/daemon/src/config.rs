@@ -178,6 +178,8 @@ section! { "limits" LimitsSection
     /// Agents' calls that this node has under way. 2,048: twice what the leader's queue holds, so that the
     /// queue is what says no first. Operators' calls are not counted.
     in_flight: usize = 2_048;
+    /// What a single PreExec may wait under lasting overload, milliseconds; 0 sheds no load. 100: agents give up after 250.
+    overload_wait_ms: u64 = 100;
     /// Questions of one PreExecStream under way; more wait in the stream. 256: a whole batch.
     stream_in_flight: usize = 256;
     /// Connections of one port, handshakes included. 4,096: a file descriptor and some 50 KiB each.

@@ -24,6 +24,7 @@ use crate::incoming::AHEAD_BYTES_MAX;
 use crate::limit::{Known, Limit};
 use crate::metrics::Metrics;
 use crate::order::{Order, answer_to};
+use crate::overload::Overload;
 use crate::refusals::Refusals;
 use crate::roles::urgency;
 use crate::trust::Trust;
@@ -45,6 +46,8 @@ pub struct Door {
     pub people: Limit<Arc<str>>,
     /// PreExec of one identity in one session.
     pub calls: Limit<(Arc<str>, SessionId)>,
+    /// Refuses single calls that would wait too long.
+    pub overload: Overload,
     /// Sessions that an identity speaks for: whose a session is never changes.
     own: Known<(Arc<str>, SessionId)>,
     /// Register by one identity from one address.
@@ -83,6 +86,7 @@ impl Door {
             identities: Limit::new(config.limits.calls_per_second_per_identity),
             people: Limit::new(ORDERS_MAX),
             calls: Limit::new(config.limits.calls_per_second_per_session),
+            overload: Overload::new(Duration::from_millis(config.limits.overload_wait_ms)),
             own: Known::default(),
             registers: Limit::new(config.limits.registers_per_second_per_address),
             metrics,

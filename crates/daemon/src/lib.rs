@@ -44,6 +44,7 @@ mod observe;
 mod oidc;
 mod order;
 mod outgoing;
+mod overload;
 mod refusals;
 mod road;
 pub mod roles;

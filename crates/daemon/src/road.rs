@@ -2,8 +2,9 @@
 //! and whatever asks in other ways later take it.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use cluster::Unavailable;
 use decision::{SessionId, Verdict};
 use machine::command::{PreExec, RuleFacts};
 use machine::query;
@@ -13,12 +14,14 @@ use prost::Message as _;
 use store::{HeldPart, StateView};
 use wire::guard::Question;
 use wire::proto::shackle::v1 as proto;
+use wire::rpc::Rpc;
 use wire::{Code, Failure};
 
 use crate::admit::Ask;
 use crate::door::Door;
 use crate::judge;
 use crate::metrics::Metrics;
+use crate::overload::Waiting;
 use crate::traces;
 
 /// How often one call is judged anew because its rules changed meanwhile: a guard is written by people, seldom.
@@ -36,7 +39,9 @@ pub async fn pre_exec(
     let answer = if question.dry_run {
         judge::dry_run(door, ask, &question).await?
     } else {
+        let waiting = shed(door, ask)?;
         let answer = decide(door, ask, &question).await?;
+        waiting.into_iter().for_each(Waiting::decided);
         let answer = last_look(door, ask, &question, answer).await?;
         hold(door, ask, &answer, &message.params_json).await;
         answer
@@ -66,6 +71,19 @@ async fn limit(door: &Door, ask: &Ask, call: &PreExec) -> Result<(), Failure> {
     let bucket = (ask.caller.who.name(), call.session.clone());
     door.take(ask, "calls", &door.calls, bucket)?;
     door.own_session(ask, &call.session).await
+}
+
+/// Refuses a single call that would wait too long. A stream is slowed down instead.
+fn shed<'d>(door: &'d Door, ask: &Ask) -> Result<Option<Waiting<'d>>, Failure> {
+    if ask.rpc == Rpc::PreExecStream {
+        return Ok(None);
+    }
+    let waiting = door
+        .overload
+        .enter(ask.identity.organization(), ask.caller.who.name(), Instant::now());
+    waiting
+        .map(Some)
+        .ok_or_else(|| door.unavailable(&Unavailable::Overloaded))
 }
 
 /// Judges the call by the rules above its session and has it decided, by those that are current at its place in the log.
