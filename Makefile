@@ -61,17 +61,20 @@ build: setup-build ## the binary `haltgate`
 build-next: setup-build ## the binary of a made-up next release, for tests of two builds in one cluster
 	@$(STEP) build-next $(NEXT)
 
+# RocksDB is the one that `build` has made.
+.PHONY: release
+release: build ## the same optimized as a whole, in a folder of its own; a quarter of an hour
+	@ROCKSDB_STATIC=1 ROCKSDB_LIB_DIR=$$($(BUILD) -q --message-format json | grep -oP '"out_dir":"\K[^"]*/librocksdb-sys-[^"]*') \
+	  $(STEP) release $(BUILD) --release
+
 .PHONY: demo
 demo: build ## three nodes stop a runaway agent, lose their leader, and prove what they decided
 	@$(CARGO_TARGET_DIR)/debug/haltgate demo
 
 .PHONY: bench
-bench: build ## the workload authorize-v1 on three local nodes; CONNECTIONS=64 DURATION=8
-	@.ci/bench
-
-.PHONY: performance
-performance: build ## docs/PERFORMANCE.md measured anew: medians of REPEATS=5, BEFORE=binary compares; half an hour
-	@.ci/performance $(or $(REPEATS),5)
+bench: release ## the tables of docs/PERFORMANCE.md, beside Redis and etcd: medians of REPEATS=5, BEFORE=binary compares
+	@.ci/setup bench
+	@.ci/bench $(or $(REPEATS),5)
 
 .PHONY: figures
 figures: ## lines, circles, lengths, places per setting and RPC; REF=commit, PLACES=1 to name them

@@ -13,7 +13,7 @@ use chaos::cluster::{Cluster, signal};
 use chaos::load::{Answered, Load, Pace, spread};
 use chaos::people::{register, search};
 use client::request_id;
-use rocksdb::{DB, IteratorMode, Options, WriteBatch, WriteOptions};
+use rocksdb::{BlockBasedOptions, DB, DBCompressionType, IteratorMode, Options, WriteBatch, WriteOptions};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 
@@ -91,8 +91,7 @@ async fn much_is_due(sessions: u64) {
 #[ignore = "prints times; takes minutes and some 15 GB"]
 async fn measure_a_million_sessions_at_rest() {
     const SESSIONS: u64 = 1_000_000;
-    // No snapshot comes by itself, and the log behind one goes: who joins needs one.
-    let mut cluster = Cluster::form(3, "[raft]\nsnapshot_every = 1000000000\nlog_kept = 100\n");
+    let mut cluster = Cluster::form(3, SNAPSHOTS_BY_HAND);
     cluster.fund("org/acme", "1000.00");
     let session = called_session(&cluster).await;
     cluster.wait_quiet();
@@ -113,7 +112,14 @@ async fn measure_a_million_sessions_at_rest() {
     );
     let grown = memory(&cluster).saturating_sub(before) << 20;
     println!("{} bytes in memory for each, on each node", grown / SESSIONS / 3);
+    snapshots_and_a_join(&mut cluster).await;
+}
 
+/// No snapshot comes by itself, and the log behind one goes: who joins needs one.
+pub const SNAPSHOTS_BY_HAND: &str = "[raft]\nsnapshot_every = 1000000000\nlog_kept = 100\n";
+
+/// Prints what calls feel of a snapshot on each node, and when a node that lost its disk serves again.
+pub async fn snapshots_and_a_join(cluster: &mut Cluster) {
     let pace = Pace {
         agents: 8,
         pause: Duration::from_millis(5),
@@ -121,7 +127,7 @@ async fn measure_a_million_sessions_at_rest() {
         repeat: false,
         settle: true,
     };
-    let load = Load::start(&cluster, pace);
+    let load = Load::start(cluster, pace);
     tokio::time::sleep(Duration::from_secs(5)).await;
     let began = Instant::now();
     for node in 0..3 {
@@ -152,7 +158,7 @@ async fn measure_a_million_sessions_at_rest() {
     cluster.wipe(wiped);
     let began = Instant::now();
     cluster.start(wiped);
-    wait_until_ready(&cluster, wiped);
+    wait_until_ready(cluster, wiped);
     println!("a node without data serves after {:?}", began.elapsed());
 }
 
@@ -160,7 +166,7 @@ async fn measure_a_million_sessions_at_rest() {
 const LONG: Duration = Duration::from_secs(600);
 
 /// Starts all nodes, one after the other; gives the time until the last one serves.
-fn start_all(cluster: &mut Cluster) -> Duration {
+pub fn start_all(cluster: &mut Cluster) -> Duration {
     let began = Instant::now();
     for node in 0..3 {
         cluster.start(node);
@@ -198,7 +204,7 @@ fn entries_in_a_second(cluster: &Cluster, node: usize) -> u64 {
 }
 
 /// A session that made a call.
-async fn called_session(cluster: &Cluster) -> String {
+pub async fn called_session(cluster: &Cluster) -> String {
     let session = register(cluster, 0, "agent", "bot-1", None).await;
     let agent = cluster.client_of(0, "agent").within(Duration::from_secs(10));
     let call = sp::PreExecRequest {
@@ -222,22 +228,35 @@ fn plant(cluster: &mut Cluster, session: &str, copies: Copies) {
     for node in 0..3 {
         cluster.kill(node);
     }
-    let state = |node: usize| cluster.dir().join(format!("data-{}/state-1", node + 1));
     let began = Instant::now();
-    multiply(
-        &DB::open_cf(&Options::default(), state(0), FAMILIES).expect("its state"),
-        session,
-        &copies,
-    );
-    for node in [1, 2] {
-        std::fs::remove_dir_all(state(node)).expect("its state");
+    multiply(&database(cluster, "state-1"), session, &copies);
+    hand_on(cluster, "state-1");
+    println!("{} sessions were made in {:?}", copies.count, began.elapsed());
+}
+
+/// Of the first node, which does not run. What is written there has filters and is compressed, as a node's own tables.
+pub fn database(cluster: &Cluster, name: &str) -> DB {
+    let (mut options, mut blocks) = (Options::default(), BlockBasedOptions::default());
+    blocks.set_bloom_filter(10.0, false);
+    options.set_block_based_table_factory(&blocks);
+    options.set_compression_type(DBCompressionType::Lz4);
+    let families = FAMILIES.map(|family| (family, options.clone()));
+    DB::open_cf_with_opts(&options, cluster.dir().join("data-1").join(name), families).expect("its database")
+}
+
+/// Gives the other nodes a database of the first.
+pub fn hand_on(cluster: &Cluster, name: &str) {
+    let of = |node: usize| cluster.dir().join(format!("data-{node}/{name}"));
+    for node in [2, 3] {
+        std::fs::remove_dir_all(of(node)).expect("its database");
         let copied = std::process::Command::new("cp")
             .arg("-r")
-            .args([state(0), state(node)])
+            .args([of(1), of(node)])
             .status();
         assert!(copied.expect("cp runs").success());
     }
-    println!("{} sessions were made in {:?}", copies.count, began.elapsed());
+    // Not while something is measured.
+    rustix::fs::sync();
 }
 
 /// Writes the rows of a session again and again under other ids.

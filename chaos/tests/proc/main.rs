@@ -12,6 +12,7 @@ mod emergency;
 mod failover;
 mod fatal;
 mod fsync;
+mod history;
 mod hostile;
 mod identity;
 mod kill_switch;

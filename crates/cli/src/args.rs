@@ -615,9 +615,12 @@ pub struct Bench {
     #[arg(long, default_value_t = 0)]
     pub stream: usize,
     /// Calls a second of all connections together, whether or not answers come: a call's latency counts from when it was
-    /// due. 0: each connection asks as soon as it was answered.
+    /// due, and refusals are counted apart. 0: each connection asks as soon as it was answered.
     #[arg(long, default_value_t = 0, conflicts_with = "stream")]
     pub rate: u32,
+    /// Sessions that are registered first, and never call.
+    #[arg(long, default_value_t = 0)]
+    pub idle: u64,
     /// All healthy calls are of one session.
     #[arg(long)]
     pub hot: bool,

@@ -22,27 +22,12 @@ pub struct Verdict {
     pub reason: String,
 }
 
-/// Asks one call after another: each once the one before was answered, or at its time, one every so often. A call that had to
-/// wait for its time is as late as its answer says: latencies count from when it was due.
-pub async fn ask(
-    decider: &mut impl Decider,
-    calls: &mut Calls,
-    every: Option<Duration>,
-    start: Instant,
-    end: Instant,
-) -> Measured {
+/// A closed loop: asks each call once the one before was answered.
+pub async fn ask(decider: &mut impl Decider, calls: &mut Calls, start: Instant, end: Instant) -> Measured {
     let mut measured = Measured::default();
-    let mut due = Instant::now();
     loop {
-        let call = calls.next();
-        match every {
-            Some(every) => {
-                due += every;
-                tokio::time::sleep_until(due.into()).await;
-            }
-            None => due = Instant::now(),
-        }
-        if Instant::now() >= end {
+        let (call, due) = (calls.next(), Instant::now());
+        if due >= end {
             return measured;
         }
         let pool = call.pool;

@@ -12,6 +12,8 @@ pub struct Measured {
     pub errors: u64,
     pub first_error: Option<String>,
     latencies_us: Vec<u64>,
+    /// Of calls of an open loop that were too many.
+    refusals_us: Vec<u64>,
 }
 
 impl Measured {
@@ -33,8 +35,13 @@ impl Measured {
             &mut self.denied
         };
         *count = count.saturating_add(1);
-        let latency = u64::try_from(since.elapsed().as_micros());
-        self.latencies_us.push(latency.unwrap_or(u64::MAX));
+        self.latencies_us.push(microseconds(since));
+    }
+
+    /// Counts a call that found no room, where it was due after the warm-up.
+    pub fn refused(&mut self, since: Instant, start: Instant) {
+        self.refusals_us
+            .extend((since >= start).then(|| microseconds(since)));
     }
 
     pub fn error(&mut self, why: String) {
@@ -49,6 +56,7 @@ impl Measured {
         self.errors = self.errors.saturating_add(other.errors);
         self.first_error = self.first_error.take().or(other.first_error);
         self.latencies_us.extend(other.latencies_us);
+        self.refusals_us.extend(other.refusals_us);
     }
 
     /// Verdicts of either kind.
@@ -64,20 +72,18 @@ impl Measured {
     /// Figures of a run that took so long, as JSON: verdicts a second, latencies in milliseconds.
     pub fn figures(mut self, window: Duration) -> serde_json::Map<String, serde_json::Value> {
         self.latencies_us.sort_unstable();
-        let percentile = |percent: usize| {
-            let last = self.latencies_us.len().saturating_sub(1);
-            let us = self.latencies_us.get(last.saturating_mul(percent) / 100)?;
-            let text = format!("{}.{:03}", us / 1_000, us % 1_000);
-            text.parse::<serde_json::Number>().ok()
-        };
+        self.refusals_us.sort_unstable();
         let figures = serde_json::json!({
             "ops_s": self.count() / window.as_secs().max(1),
-            "p50_ms": percentile(50),
-            "p90_ms": percentile(90),
-            "p99_ms": percentile(99),
-            "max_ms": percentile(100),
+            "p50_ms": percentile(&self.latencies_us, 50),
+            "p90_ms": percentile(&self.latencies_us, 90),
+            "p99_ms": percentile(&self.latencies_us, 99),
+            "max_ms": percentile(&self.latencies_us, 100),
             "allowed": self.allowed,
             "denied": self.denied,
+            "refused": self.refusals_us.len(),
+            "refused_p50_ms": percentile(&self.refusals_us, 50),
+            "refused_p99_ms": percentile(&self.refusals_us, 99),
             "mismatches": self.mismatches,
             "errors": self.errors,
             "first_error": self.first_error,
@@ -87,4 +93,15 @@ impl Measured {
             _ => serde_json::Map::new(),
         }
     }
+}
+
+fn microseconds(since: Instant) -> u64 {
+    u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX)
+}
+
+/// In milliseconds, of sorted microseconds.
+fn percentile(sorted: &[u64], percent: usize) -> Option<serde_json::Number> {
+    let last = sorted.len().saturating_sub(1);
+    let us = sorted.get(last.saturating_mul(percent) / 100)?;
+    format!("{}.{:03}", us / 1_000, us % 1_000).parse().ok()
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use decision::Digest;
 use serde_json::json;
 use tokio::sync::Barrier;
+use tokio::task::JoinSet;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use wire::proto::shackle::v1 as sp;
@@ -26,6 +27,8 @@ use pools::Sessions;
 use spent::Spent;
 
 const NODES: usize = 3;
+/// Calls of one connection in an open loop; the next ones wait, and are late for it.
+const UNDER_WAY_MAX: usize = 256;
 /// Sessions are registered as fast as the nodes can.
 const SETTINGS: &str = "\n[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n\
      calls_per_second_per_session = 0\n";
@@ -41,17 +44,24 @@ pub async fn run(args: Bench, output: Output) -> Result<(), Failed> {
     if measured.is_err() {
         cluster.print_logs();
     }
-    let (measured, spent) = measured?;
-    report(&args, output, measured, spent)
+    report(&args, output, measured?)
+}
+
+/// What came of a run.
+struct Ran {
+    measured: Measured,
+    spent: Spent,
+    /// Registrations a second, of the healthy sessions.
+    registered_s: u128,
 }
 
 /// Sets up, which is not timed, and runs.
-async fn measure(cluster: &mut Running, args: &Bench) -> Result<(Measured, Spent), Failed> {
+async fn measure(cluster: &mut Running, args: &Bench) -> Result<Ran, Failed> {
     for place in cluster.places() {
         cluster.spawn(place)?;
     }
     cluster.form().await?;
-    let sessions = pools::open(cluster).await?;
+    let sessions = pools::open(cluster, args.idle).await?;
     let shared = Arc::new(Shared::default());
     let connections = usize::try_from(args.connections).unwrap_or(usize::MAX);
     // The last one counts what the run takes.
@@ -67,9 +77,11 @@ async fn measure(cluster: &mut Running, args: &Bench) -> Result<(Measured, Spent
         let nodes = client::Pool::open(std::slice::from_ref(endpoint), &credentials)?;
         let channel = nodes.channel();
         let connection = Connection {
-            echo: args.echo.then(|| HealthClient::new(channel.clone())),
-            client: ShackleDaemonClient::new(channel),
-            sessions: Arc::clone(&sessions),
+            node: Node {
+                echo: args.echo.then(|| HealthClient::new(channel.clone())),
+                client: ShackleDaemonClient::new(channel),
+                sessions: Arc::clone(&sessions),
+            },
             calls: Calls::new(
                 number,
                 u64::from(args.connections),
@@ -80,7 +92,10 @@ async fn measure(cluster: &mut Running, args: &Bench) -> Result<(Measured, Spent
         };
         let pace = match (args.stream, args.rate) {
             (0, 0) => Pace::Answers,
-            (0, rate) => Pace::Clock(Duration::from_secs(1) * args.connections / rate),
+            (0, rate) => Pace::Clock {
+                first: Duration::from_secs(number) / rate,
+                every: Duration::from_secs(1) * args.connections / rate,
+            },
             (in_flight, _) => Pace::Stream(in_flight),
         };
         connections.push(tokio::spawn(connection.run(
@@ -92,6 +107,8 @@ async fn measure(cluster: &mut Running, args: &Bench) -> Result<(Measured, Spent
     }
     barrier.wait().await;
     tokio::time::sleep(warmup).await;
+    let leader = cluster.process_id(cluster.leader().await?).unwrap_or_default();
+    print::note(&format!("the clock runs; process {leader} leads"));
     let before = Spent::so_far(cluster).await?;
     tokio::time::sleep(window).await;
     let spent = Spent::so_far(cluster).await?.since(before);
@@ -103,10 +120,19 @@ async fn measure(cluster: &mut Running, args: &Bench) -> Result<(Measured, Spent
                 .map_err(|error| Failed::refused(error.to_string()))?,
         );
     }
-    Ok((all, spent))
+    Ok(Ran {
+        measured: all,
+        spent,
+        registered_s: sessions.registered_s,
+    })
 }
 
-fn report(args: &Bench, output: Output, measured: Measured, spent: Spent) -> Result<(), Failed> {
+fn report(args: &Bench, output: Output, ran: Ran) -> Result<(), Failed> {
+    let Ran {
+        measured,
+        spent,
+        registered_s,
+    } = ran;
     let counts = measured.counts();
     let mut result = json!({
         "workload": match (args.echo, args.hot) {
@@ -120,6 +146,9 @@ fn report(args: &Bench, output: Output, measured: Measured, spent: Spent) -> Res
         "rate": args.rate,
         "seconds": args.seconds,
         "spent_each": spent.each(measured.count()),
+        "idle": args.idle,
+        "registered_s": registered_s,
+        "leader_resident_kib": spent.leader_resident_kib,
         "unsealed": spent.unsealed,
     });
     if let Some(result) = result.as_object_mut() {
@@ -136,10 +165,16 @@ fn report(args: &Bench, output: Output, measured: Measured, spent: Spent) -> Res
 }
 
 struct Connection {
+    node: Node,
+    calls: Calls,
+}
+
+/// Whom a connection asks.
+#[derive(Clone)]
+struct Node {
     client: ShackleDaemonClient<tonic::transport::Channel>,
     echo: Option<HealthClient<tonic::transport::Channel>>,
     sessions: Arc<Sessions>,
-    calls: Calls,
 }
 
 /// When a connection asks next.
@@ -147,8 +182,8 @@ struct Connection {
 enum Pace {
     /// Once it was answered.
     Answers,
-    /// At its times, or as soon after them as it was answered: its latencies have the wait in them.
-    Clock(Duration),
+    /// At its times, answered or not: an open loop.
+    Clock { first: Duration, every: Duration },
     /// With so many questions under way.
     Stream(usize),
 }
@@ -163,23 +198,50 @@ impl Connection {
     ) -> Measured {
         // The connection is open before the clock starts.
         let first = sp::GetSessionStateRequest {
-            session_id: self.sessions.id(Pool::Healthy, 0),
+            session_id: self.node.sessions.id(Pool::Healthy, 0),
             allow_stale: true,
         };
-        let opened = self.client.get_session_state(first).await;
+        let opened = self.node.client.get_session_state(first).await;
         barrier.wait().await;
         let start = Instant::now() + warmup;
         let end = start + window;
-        let mut calls = self.calls.clone();
         let mut measured = match pace {
-            Pace::Answers => ask(&mut self, &mut calls, None, start, end).await,
-            Pace::Clock(every) => ask(&mut self, &mut calls, Some(every), start, end).await,
+            Pace::Answers => ask(&mut self.node, &mut self.calls, start, end).await,
+            Pace::Clock { first, every } => self.by_clock(Instant::now() + first, every, start, end).await,
             Pace::Stream(in_flight) => self.in_stream(in_flight, start, end).await,
         };
         if let Err(status) = opened {
             measured.error(words(&status));
         }
         measured
+    }
+
+    /// A call that this process is too slow to send in time is as late as its answer says.
+    async fn by_clock(
+        &mut self,
+        mut due: Instant,
+        every: Duration,
+        start: Instant,
+        end: Instant,
+    ) -> Measured {
+        let (mut measured, mut under_way) = (Measured::default(), JoinSet::new());
+        loop {
+            tokio::select! {
+                biased;
+                Some(done) = under_way.join_next() => match done {
+                    Ok((pool, due, Ok(verdict))) => measured.take(pool, verdict, due, start),
+                    Ok((_, due, Err(status))) if is_refusal(&status) => measured.refused(due, start),
+                    Ok((.., Err(status))) => measured.error(words(&status)),
+                    Err(error) => measured.error(error.to_string()),
+                },
+                () = tokio::time::sleep_until(due.into()), if due < end && under_way.len() < UNDER_WAY_MAX => {
+                    let (mut node, call) = (self.node.clone(), self.calls.next());
+                    under_way.spawn(async move { (call.pool, due, node.ask(&call).await) });
+                    due += every;
+                }
+                else => return measured,
+            }
+        }
     }
 
     async fn in_stream(&mut self, most: usize, start: Instant, end: Instant) -> Measured {
@@ -201,13 +263,13 @@ impl Connection {
         let ended = || tonic::Status::unavailable("the stream has ended");
         let (questions, asked) = tokio::sync::mpsc::channel(most);
         let asked = tokio_stream::wrappers::ReceiverStream::new(asked);
-        let mut answers = self.client.pre_exec_stream(asked).await?.into_inner();
+        let mut answers = self.node.client.pre_exec_stream(asked).await?.into_inner();
         let mut under_way = VecDeque::new();
         while Instant::now() < end {
             while under_way.len() < most {
                 let call = self.calls.next();
                 under_way.push_back((call.pool, Instant::now()));
-                let question = question(&self.sessions, &call);
+                let question = question(&self.node.sessions, &call);
                 questions.send(question).await.map_err(|_closed| ended())?;
             }
             let answer = answers.message().await?.ok_or_else(ended)?;
@@ -218,17 +280,22 @@ impl Connection {
     }
 }
 
-impl Decider for Connection {
+impl Decider for Node {
     async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, String> {
-        let asked = match &mut self.echo {
+        self.ask(&call).await.map_err(|status| words(&status))
+    }
+}
+
+impl Node {
+    async fn ask(&mut self, call: &Call) -> Result<Option<Verdict>, tonic::Status> {
+        match &mut self.echo {
             Some(echo) => echo.check(HealthCheckRequest::default()).await.map(|_| None),
             None => {
-                let question = question(&self.sessions, &call);
+                let question = question(&self.sessions, call);
                 let answered = self.client.pre_exec(question).await;
                 answered.map(|answer| Some(verdict(answer.into_inner())))
             }
-        };
-        asked.map_err(|status| words(&status))
+        }
     }
 }
 
@@ -249,6 +316,12 @@ fn verdict(answer: sp::PreExecResponse) -> Verdict {
         allows: answer.verdict() == sp::Verdict::Allow,
         reason: answer.reason,
     }
+}
+
+/// A full queue says when to come again, and soon; a node that is gone, or has no leader, does not.
+fn is_refusal(status: &tonic::Status) -> bool {
+    status.code() == tonic::Code::Unavailable
+        && (1..=100).contains(&wire::Failure::from_status(status).retry_after_ms)
 }
 
 fn words(status: &tonic::Status) -> String {

@@ -1,6 +1,7 @@
 //! The sessions of authorize-v1, opened through the front door as agents and operators would.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use client::{Client, Registration, nonce, request_id};
 use tokio::task::JoinSet;
@@ -22,13 +23,18 @@ const EACH: f64 = 1_000_000.0;
 /// Sessions that are set up side by side.
 const AT_ONCE: u64 = 64;
 
-/// The sessions' ids, by their numbers.
-#[derive(Debug)]
-pub struct Sessions(pub [Vec<String>; 4]);
+/// The sessions that call.
+#[derive(Debug, Default)]
+pub struct Sessions {
+    /// Of each pool, by their numbers.
+    ids: [Vec<String>; 4],
+    /// How many of the healthy ones were registered in a second.
+    pub registered_s: u128,
+}
 
 impl Sessions {
     pub fn id(&self, pool: Pool, number: u64) -> String {
-        let [healthy, exhausted, tripped, replay] = &self.0;
+        let [healthy, exhausted, tripped, replay] = &self.ids;
         let ids = match pool {
             Pool::Healthy => healthy,
             Pool::Exhausted => exhausted,
@@ -40,8 +46,8 @@ impl Sessions {
     }
 }
 
-/// Opens all pools.
-pub async fn open(cluster: &Running) -> Result<Arc<Sessions>, Failed> {
+/// Opens all pools, after so many sessions that never call.
+pub async fn open(cluster: &Running, idle: u64) -> Result<Arc<Sessions>, Failed> {
     let admin = cluster.remote("admin")?;
     limit(&admin, &format!("org/{ORGANIZATION}"), ALL).await?;
     let put = admin::GuardsPutRequest {
@@ -49,23 +55,28 @@ pub async fn open(cluster: &Running) -> Result<Arc<Sessions>, Failed> {
         scope: format!("org/{ORGANIZATION}"),
         config: Some(sp::GuardConfig {
             budget_usd: EACH,
+            max_sessions_per_organization: u32::MAX,
             ..shipped()
         }),
         justification: String::new(),
     };
     admin.call(put).await?;
-    let mut pools: [Vec<String>; 4] = Default::default();
-    for (pool, ids) in Pool::ALL.into_iter().zip(&mut pools) {
-        *ids = open_pool(cluster, pool).await?;
+    open_pool(cluster, Pool::Healthy, idle).await?;
+    let mut sessions = Sessions::default();
+    for (pool, ids) in Pool::ALL.into_iter().zip(&mut sessions.ids) {
+        let began = Instant::now();
+        *ids = open_pool(cluster, pool, pool.sessions()).await?;
+        if pool == Pool::Healthy {
+            sessions.registered_s = u128::from(pool.sessions()) * 1_000 / began.elapsed().as_millis().max(1);
+        }
     }
     cluster.all_even().await?;
-    Ok(Arc::new(Sessions(pools)))
+    Ok(Arc::new(sessions))
 }
 
-async fn open_pool(cluster: &Running, pool: Pool) -> Result<Vec<String>, Failed> {
-    let count = pool.sessions();
+async fn open_pool(cluster: &Running, pool: Pool, count: u64) -> Result<Vec<String>, Failed> {
     let mut opening = JoinSet::new();
-    for first in 0..AT_ONCE {
+    for first in 0..AT_ONCE.min(count) {
         let (admin, endpoints) = (cluster.remote("admin")?, cluster.layout.endpoints());
         let client = Client::open(&endpoints, &cluster.layout.credentials("sidecar")?)?.within(PATIENCE);
         opening.spawn(async move {

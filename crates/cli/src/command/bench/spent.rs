@@ -12,12 +12,14 @@ pub struct Spent {
     leader: u64,
     followers: u64,
     log_entries: u64,
-    /// What the leader had written to its disk.
+    /// What the leader had written to its disk, in whole pages: a small append that is synced is one of 4 KiB.
     leader_bytes: u64,
     /// Of all nodes' threads.
     switches: u64,
     /// Audit entries of the leader that nobody has signed yet: as they are, not as they grew.
     pub unsealed: u64,
+    /// As it is, too.
+    pub leader_resident_kib: u64,
 }
 
 /// `proc(5)` counts in hundredths of a second on every Linux that we run on.
@@ -40,7 +42,8 @@ impl Spent {
             let took = id.map_or(0, of_process);
             spent.switches = spent.switches.saturating_add(id.map_or(0, switches_of));
             let part = if place == leading {
-                spent.leader_bytes = id.map_or(0, written_by);
+                spent.leader_bytes = id.map_or(0, |id| figure(id, "io", "write_bytes:"));
+                spent.leader_resident_kib = id.map_or(0, |id| figure(id, "status", "VmRSS:"));
                 &mut spent.leader
             } else {
                 &mut spent.followers
@@ -58,7 +61,7 @@ impl Spent {
             log_entries: self.log_entries.saturating_sub(before.log_entries),
             leader_bytes: self.leader_bytes.saturating_sub(before.leader_bytes),
             switches: self.switches.saturating_sub(before.switches),
-            unsealed: self.unsealed,
+            ..self
         }
     }
 
@@ -88,11 +91,11 @@ fn of_process(id: u32) -> u64 {
     ticks.sum::<u64>().saturating_mul(TICK_US)
 }
 
-/// Bytes that a process has had written to disks, in whole pages: a small append that is synced is one of 4 KiB.
-fn written_by(id: u32) -> u64 {
-    let io = std::fs::read_to_string(format!("/proc/{id}/io")).unwrap_or_default();
-    let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-    bytes.and_then(|bytes| bytes.parse().ok()).unwrap_or_default()
+/// The number behind a name in a file of `proc(5)`.
+fn figure(id: u32, file: &str, name: &str) -> u64 {
+    let text = std::fs::read_to_string(format!("/proc/{id}/{file}")).unwrap_or_default();
+    let read = |line: &str| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok();
+    text.lines().find_map(read).unwrap_or_default()
 }
 
 /// How often the threads of a process have given up their processor, or lost it. Those that have ended are not counted.

@@ -1,5 +1,5 @@
 //! authorize-v1 on systems of others, each as its documentation has one write it: what Haltgate's figures are compared with.
-//! `.ci/performance` starts the servers.
+//! `.ci/bench` starts the servers.
 
 mod etcd;
 mod redis;
@@ -115,7 +115,7 @@ async fn run<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Meas
         tokio::spawn(async move {
             barrier.wait().await;
             let start = Instant::now() + warmup;
-            ask(&mut decider, &mut calls, None, start, start + window).await
+            ask(&mut decider, &mut calls, start, start + window).await
         })
     });
     let mut all = Measured::default();
