@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use decision::{ApprovalId, OrganizationId};
+use decision::{ApprovalId, Digest, OrganizationId};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use machine::Event;
-use machine::row::Read as _;
+use machine::row::{Approval, ApprovalStatus, Read as _};
 use store::{HeldPart, Member, StoreError};
 use tokio::sync::broadcast::error::RecvError;
 use wire::proto::haltgate::peer::v1 as peer;
@@ -41,7 +41,7 @@ impl Node {
             sender: None,
             organization_id: organization.as_str().to_owned(),
             approval_id: approval.as_str().to_owned(),
-            successor: part == HeldPart::Successor,
+            successor: part != HeldPart::Call,
             params: params.into(),
         };
         let mut telling: FuturesUnordered<_> = self
@@ -114,14 +114,39 @@ impl Node {
         let request = peer::GetArgumentsRequest {
             sender: Some(self.whoami().sender(raft_id)),
             approval_id: approval.as_str().to_owned(),
-            successor: part == HeldPart::Successor,
+            successor: part != HeldPart::Call,
+            digest: match part {
+                HeldPart::Call => Vec::new(),
+                HeldPart::Successor(digest) => digest.as_bytes().to_vec(),
+            }
+            .into(),
         };
         let mut client = self.peers().client(member, Lane::Calls);
         let answer = tokio::time::timeout(ASK, client.get_arguments(request))
             .await
             .ok()?;
         let answer = answer.ok()?.into_inner();
-        answer.held.then(|| answer.params.to_vec())
+        // A release that keeps one successor gives whichever came last.
+        let is_meant = part == HeldPart::Call || HeldPart::successor(&answer.params) == Some(part);
+        (answer.held && is_meant).then(|| answer.params.to_vec())
+    }
+
+    /// What another node asks for.
+    pub(crate) fn give_held(
+        &self,
+        approval: &ApprovalId,
+        asked: &peer::GetArgumentsRequest,
+    ) -> Option<Vec<u8>> {
+        let decided = || Some(self.approval(approval)?.successor?.digest);
+        let part = match asked.successor {
+            true => HeldPart::Successor(Digest::from_slice(&asked.digest).or_else(decided)?),
+            false => HeldPart::Call,
+        };
+        self.held().get(approval, part)
+    }
+
+    fn approval(&self, id: &ApprovalId) -> Option<Approval> {
+        self.reader().at(|view| view.approval(id)).ok()?.ok()?
     }
 
     pub(crate) fn other_members(&self) -> Vec<(u64, Member)> {
@@ -150,12 +175,14 @@ impl Node {
 
     /// Whether an approval's arguments are still of use; none where this node does not know the approval.
     fn is_of_use(&self, approval: &ApprovalId, part: HeldPart) -> Option<bool> {
-        let found = self.reader().at(|view| view.approval(approval)).ok()?.ok()?;
-        found.map(|found| match part {
+        self.approval(approval).map(|found| match part {
             HeldPart::Call => found.status.is_open(),
             // It is kept before the decision that names it.
-            HeldPart::Successor => {
-                found.status.is_open() || found.status == machine::row::ApprovalStatus::Modified
+            HeldPart::Successor(digest) => {
+                let has_won = found
+                    .successor
+                    .is_some_and(|successor| successor.digest == digest);
+                found.status.is_open() || (found.status == ApprovalStatus::Modified && has_won)
             }
         })
     }
@@ -183,7 +210,7 @@ pub(crate) async fn forget(node: Node) {
 }
 
 fn forget_one(node: &Node, approval: &ApprovalId) {
-    for part in [HeldPart::Call, HeldPart::Successor] {
+    for part in node.held().parts(approval) {
         if node.is_of_use(approval, part) == Some(false) {
             node.held().remove(approval, part);
         }

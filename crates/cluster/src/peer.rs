@@ -539,7 +539,12 @@ impl Peer for PeerDoor {
         self.admit_member(identity.as_ref(), message.sender.as_ref())?;
         let organization = OrganizationId::parse(&message.organization_id).map_err(malformed)?;
         let approval = ApprovalId::parse(&message.approval_id).map_err(malformed)?;
-        let part = part(message.successor);
+        let part = match message.successor {
+            true => {
+                HeldPart::successor(&message.params).ok_or_else(|| malformed("arguments without a digest"))?
+            }
+            false => HeldPart::Call,
+        };
         let kept = self
             .node
             .keep_held(&organization, &approval, part, &message.params);
@@ -554,7 +559,7 @@ impl Peer for PeerDoor {
         let message = request.into_inner();
         self.admit_member(identity.as_ref(), message.sender.as_ref())?;
         let approval = ApprovalId::parse(&message.approval_id).map_err(malformed)?;
-        let params = self.node.held().get(&approval, part(message.successor));
+        let params = self.node.give_held(&approval, &message);
         Ok(Response::new(peer::GetArgumentsResponse {
             held: params.is_some(),
             params: params.unwrap_or_default().into(),
@@ -607,14 +612,6 @@ impl Peer for PeerDoor {
             )
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(answer))
-    }
-}
-
-fn part(successor: bool) -> HeldPart {
-    if successor {
-        HeldPart::Successor
-    } else {
-        HeldPart::Call
     }
 }
 

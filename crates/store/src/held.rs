@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use decision::{ApprovalId, OrganizationId};
+use decision::{ApprovalId, Digest, OrganizationId};
 
 use crate::error::StoreError;
 use crate::format;
@@ -25,15 +25,21 @@ const BYTES_MAX: usize = 256 << 20;
 pub enum HeldPart {
     /// Of the call that was asked about.
     Call,
-    /// Of the call that a person put in its place.
-    Successor,
+    /// Of the call that a person put in its place, by their digest: each of two who edit at once has theirs kept before
+    /// it is known who was first.
+    Successor(Digest),
 }
 
 impl HeldPart {
-    const fn suffix(self) -> &'static str {
+    /// The successor that has these arguments; none where no call can have them.
+    pub fn successor(params: &[u8]) -> Option<Self> {
+        decision::params::inspect(params).digest.map(Self::Successor)
+    }
+
+    fn suffix(self) -> String {
         match self {
-            Self::Call => "call",
-            Self::Successor => "successor",
+            Self::Call => "call".to_owned(),
+            Self::Successor(digest) => digest.to_string(),
         }
     }
 }
@@ -69,12 +75,19 @@ impl HeldArguments {
         fs::create_dir_all(&dir).map_err(StoreError::file(format!("making {}", dir.display())))?;
         let mut kept = Kept::new(Place::Directory(dir.clone()));
         let list = fs::read_dir(&dir).map_err(StoreError::file(format!("listing {}", dir.display())))?;
-        for entry in list {
+        // Whole, before a file has another name and is listed twice.
+        for entry in Vec::from_iter(list) {
             let path = entry
                 .map_err(StoreError::file(format!("listing {}", dir.display())))?
                 .path();
             match read(&path) {
-                Some((key, organization, bytes)) => kept.note(key, organization, bytes.len()),
+                Some((key, organization, bytes)) => {
+                    if let Some(named) = kept.path(&key).filter(|named| *named != path) {
+                        fs::rename(&path, named)
+                            .map_err(StoreError::file("naming arguments by their digest"))?;
+                    }
+                    kept.note(key, organization, bytes.len());
+                }
                 // Cut off by a crash, or nothing of ours.
                 None => fs::remove_file(&path).map_err(StoreError::file("removing cut-off arguments"))?,
             }
@@ -124,6 +137,14 @@ impl HeldArguments {
             Place::Memory(all) => all.get(&key).cloned(),
             Place::Directory(_) => read(&kept.path(&key)?).map(|(_, _, bytes)| bytes),
         }
+    }
+
+    /// What this node has of an approval.
+    pub fn parts(&self, approval: &ApprovalId) -> Vec<HeldPart> {
+        let kept = self.0.lock();
+        let keys = kept.known.range((approval.clone(), HeldPart::Call)..);
+        keys.map_while(|((of, part), _)| (of == approval).then_some(*part))
+            .collect()
     }
 
     /// Lets go of a part.
@@ -215,18 +236,22 @@ impl Kept {
 }
 
 /// What a file holds; none where it is not a whole one of ours.
-fn read(path: &std::path::Path) -> Option<((ApprovalId, HeldPart), OrganizationId, Vec<u8>)> {
+fn read(path: &Path) -> Option<((ApprovalId, HeldPart), OrganizationId, Vec<u8>)> {
     let name = path.file_name()?.to_str()?;
     let (approval, suffix) = name.rsplit_once('.')?;
-    let part = [HeldPart::Call, HeldPart::Successor]
-        .into_iter()
-        .find(|part| part.suffix() == suffix)?;
     let text = fs::read(path).ok()?;
     let end = text.iter().position(|byte| *byte == b'\n')?;
     let (organization, bytes) = text.split_at_checked(end)?;
     let organization = OrganizationId::parse(std::str::from_utf8(organization).ok()?).ok()?;
     let approval = ApprovalId::parse(approval).ok()?;
-    Some(((approval, part), organization, bytes.get(1..)?.to_vec()))
+    let bytes = bytes.get(1..)?;
+    let part = match suffix {
+        "call" => HeldPart::Call,
+        // Of a release that kept one successor.
+        "successor" => HeldPart::successor(bytes)?,
+        digest => HeldPart::Successor(Digest::from_hex(digest)?),
+    };
+    Some(((approval, part), organization, bytes.to_vec()))
 }
 
 #[cfg(test)]
@@ -250,7 +275,9 @@ mod tests {
         let held = HeldArguments::in_directory(dir.clone()).unwrap();
         held.put(&acme, &approval(1), HeldPart::Call, b"{\"a\":1}\n{}")
             .unwrap();
-        held.put(&acme, &approval(1), HeldPart::Successor, b"{}").unwrap();
+        let [edit, older] = ["{}", "{\"a\":2}"].map(|params| HeldPart::successor(params.as_bytes()).unwrap());
+        held.put(&acme, &approval(1), edit, b"{}").unwrap();
+        std::fs::write(dir.join("appr-1.x.successor"), "acme\n{\"a\":2}").unwrap();
         held.put(&acme, &approval(2), HeldPart::Call, b"").unwrap();
         std::fs::write(dir.join("appr-3.call"), "cut off").unwrap();
 
@@ -264,13 +291,17 @@ mod tests {
             Some(b"".as_slice())
         );
         assert_eq!(held.get(&approval(3), HeldPart::Call), None);
+        assert_eq!(held.get(&approval(1), edit).unwrap(), b"{}");
+        assert_eq!(held.get(&approval(1), older).unwrap(), b"{\"a\":2}");
+        assert_eq!(held.parts(&approval(1)).len(), 3);
+        held.remove(&approval(1), older);
         held.remove(&approval(1), HeldPart::Call);
         held.retain(|approval, _| approval.as_str() == "appr-1.x");
         let names: Vec<_> = std::fs::read_dir(&dir)
             .unwrap()
             .map(|entry| entry.unwrap().file_name())
             .collect();
-        assert_eq!(names, ["appr-1.x.successor"]);
+        assert_eq!(names, [format!("appr-1.x.{}", edit.suffix()).as_str()]);
         std::fs::remove_dir_all(dir).unwrap();
     }
 

@@ -23,8 +23,6 @@ use crate::service::Streamed;
 
 /// Open approvals that a watcher is told at once; the rest it lists.
 const OPEN_MAX: usize = 1_000;
-/// How long it takes until the arguments of the edit that won stand again in the place of those of one that lost.
-const KEPT_AGAIN: Duration = Duration::from_millis(250);
 
 pub async fn list(
     door: &Arc<Door>,
@@ -89,15 +87,6 @@ pub async fn decide(
         door.metrics
             .approvals_waited_seconds_total
             .inc_by(waited.as_secs_f64());
-        // Each of two who edit at once has had their arguments kept, in one place.
-        let params = message.successor.unwrap_or_default().params_json;
-        let runs = row.successor.as_ref().map(|successor| successor.digest);
-        if row.status == ApprovalStatus::Modified && runs == decision::params::inspect(&params).digest {
-            let (organization, id) = (row.organization.clone(), reply.id.clone());
-            door.node
-                .hold_arguments(organization, id, HeldPart::Successor, params)
-                .await;
-        }
     }
     Ok(approval::decided(&reply))
 }
@@ -122,11 +111,11 @@ async fn bring_arguments(
                 "no node that answers has the call's arguments: send the call again, or approve it unseen";
             Err(Failure::new(Code::FailedPrecondition, why))
         }
-        Ruling::Modify(_) => {
+        Ruling::Modify(successor) => {
             let params = message.successor.clone().unwrap_or_default().params_json;
             let organization = row.organization.clone();
-            let node = &door.node;
-            let kept = node.hold_arguments(organization, id.clone(), HeldPart::Successor, params);
+            let part = HeldPart::Successor(successor.digest);
+            let kept = door.node.hold_arguments(organization, id.clone(), part, params);
             match kept.await {
                 true => Ok(()),
                 false => Err(Failure::new(
@@ -141,24 +130,24 @@ async fn bring_arguments(
 
 /// The arguments that belong to an approval as it stands, from whichever node has them; checked against their digests.
 pub async fn arguments(door: &Door, id: &ApprovalId, row: &Approval) -> Arguments {
-    let held = async |part, digest: Option<Digest>, wanted: bool| {
+    let held = async |part: fn(Digest) -> HeldPart, digest: Option<Digest>, wanted: bool| {
         let digest = digest.filter(|_| wanted)?;
-        let params = door.node.held_arguments(&row.organization, id, part).await?;
+        let params = door
+            .node
+            .held_arguments(&row.organization, id, part(digest))
+            .await?;
         let is_whole = decision::params::inspect(&params).digest == Some(digest);
         is_whole.then_some(params)
     };
     let successor = row.successor.as_ref().map(|successor| successor.digest);
     let modified = row.status == ApprovalStatus::Modified;
-    let mut edited = held(HeldPart::Successor, successor, modified).await;
-    if modified && edited.is_none() {
-        tokio::time::sleep(KEPT_AGAIN).await;
-        edited = held(HeldPart::Successor, successor, modified).await;
-    }
     Arguments {
-        call: held(HeldPart::Call, row.digest, row.status.is_open())
+        call: held(|_| HeldPart::Call, row.digest, row.status.is_open())
             .await
             .unwrap_or_default(),
-        successor: edited.unwrap_or_default(),
+        successor: held(HeldPart::Successor, successor, modified)
+            .await
+            .unwrap_or_default(),
     }
 }
 

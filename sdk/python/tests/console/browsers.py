@@ -69,9 +69,15 @@ class Cluster(Three):
         for node in nodes:
             until(lambda: not subprocess.run([self.binary, "probe", f"--config={self.folder}/node-{node + 1}.toml"]).returncode)
 
+    def shell(self, line: str, who: str = "admin") -> subprocess.CompletedProcess[str]:
+        """As somebody types it."""
+        remote = {"ENDPOINTS": self.endpoints, "CA": self.ca, "CERT": f"clients/{who}.crt", "KEY": f"clients/{who}.key"}
+        environment = os.environ | {f"HALTGATE_{name}": text for name, text in remote.items()}
+        typed = ["bash", "-c", f'haltgate() {{ "$0" "$@"; }}; {line}', self.binary]
+        return subprocess.run(typed, capture_output=True, text=True, cwd=self.folder, env=environment)
+
     def doctor(self, who: str = "admin") -> subprocess.CompletedProcess[str]:
-        remote = [f"--endpoints={self.endpoints}", f"--ca={self.ca}", f"--cert=clients/{who}.crt", f"--key=clients/{who}.key"]
-        return subprocess.run([self.binary, "doctor", *remote], capture_output=True, text=True, cwd=self.folder)
+        return self.shell("haltgate doctor", who)
 
     def held(self, tool: str, **params: Any) -> str:
         """The page of a call that waits."""

@@ -89,6 +89,22 @@ def test_of_two_edits_at_once_the_agent_gets_the_one_that_won(cluster: Cluster) 
         assert cluster.send(call, run).result(30)["successor"]["params"] == {"by": winner}
 
 
+def test_a_node_that_has_the_edit_that_lost_fetches_the_one_that_won(signed_in: Opens) -> None:
+    with Cluster() as own:
+        call = {"session_key": "run", "tool": "twice", "params": {}}
+        approval = own.send(call, "call").result(30)["approval"]["id"]
+        page = signed_in("approver", at=own)
+        page.goto(f"{own.url}/console/approvals/{approval}")
+        fields = {name: page.locator(f"main [name={name}]").first.input_value() for name in ["form", "request_id"]}
+        lost = fields | {"ruling": "modify", "shown": "01" * 32, "params": '{"edit":"lost"}'}
+        assert page.request.post(page.url, form=lost).status == 409
+        own.kill(0)
+        own.cli("approvals", "modify", approval, '--params={"edit":"won"}', who="approver")
+        own.start(0)
+        assert own.send(call, "call").result(30)["successor"]["params"] == {"edit": "won"}
+        until(lambda: not own.shell("grep -r lost data-*/held").stdout)
+
+
 def test_what_expires_while_it_is_read_does_not_run(cluster: Cluster, signed_in: Opens) -> None:
     live, still = signed_in("approver"), signed_in("approver", script=False)
     cluster.guard(f"{ASKS}approval_ttl_seconds = 8")
