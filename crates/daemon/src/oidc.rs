@@ -48,6 +48,8 @@ const ASKING_MAX: usize = 64;
 const KNOWN: Duration = Duration::from_secs(300);
 /// Letters that are quoted of others. 150: whoever could be somebody here is named whole.
 const WORDS_MAX: usize = 150;
+/// How often a node records what anybody can send it: strangers do not fill the log. The metric counts each.
+const STRANGERS_EVERY: Duration = Duration::from_secs(60);
 /// How long the cluster may take to make the link.
 const LINK: Duration = Duration::from_secs(5);
 
@@ -183,6 +185,7 @@ pub fn routes(entrance: &Arc<Entrance>) -> Result<Router, ConfigError> {
         way: way(section)?,
         asking: Room::new(ASKING_MAX),
         known: Mutex::default(),
+        stranger_recorded: Mutex::default(),
     };
     let paths = Router::new()
         .route(console::PROVIDER, get(serve))
@@ -214,6 +217,7 @@ struct Provider {
     way: Outbound,
     asking: Arc<Room>,
     known: Mutex<Option<(Instant, Arc<Known>)>>,
+    stranger_recorded: Mutex<Option<Instant>>,
 }
 
 /// What a provider says of itself.
@@ -299,11 +303,13 @@ impl Provider {
         let drawn = console::sign_in_under_way(&request.headers).and_then(Pass::parse);
         // Whoever leads a browser here with a code of their own would have it signed in as themselves.
         let drawn = drawn.filter(|drawn| said("state").as_ref() == Some(&seen("state", drawn)));
-        let drawn = drawn.ok_or("this sign-in was not begun in this browser, or is over: begin again")?;
+        let drawn = drawn.ok_or_else(|| {
+            self.stray("this sign-in was not begun in this browser, or is over: begin again")
+        })?;
         let host = self.section.host();
         // Another provider's code is not taken to this one.
         if said("iss").is_some_and(|issuer| issuer != self.section.issuer) {
-            return Err(format!("this does not come from {host}"));
+            return Err(self.stray(&format!("this does not come from {host}")));
         }
         let code = said("code").ok_or_else(|| {
             let why = said("error").unwrap_or_else(|| "nothing".to_owned());
@@ -330,7 +336,20 @@ impl Provider {
         section.person(&claims)
     }
 
-    /// Has the audit log say whom the provider sent in vain. Nobody gets here without a code of the provider's own.
+    /// Refuses what came back from no sign-in of ours, in words that have nothing of the stranger's in them.
+    fn stray(&self, why: &str) -> String {
+        let mut last = self
+            .stranger_recorded
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if last.is_none_or(|at| at.elapsed() >= STRANGERS_EVERY) {
+            *last = Some(Instant::now());
+            self.record(why);
+        }
+        why.to_owned()
+    }
+
+    /// Has the audit log say who came back in vain.
     fn record(&self, why: &str) {
         let by = Principal {
             name: format!("oidc/{}", self.section.host()),

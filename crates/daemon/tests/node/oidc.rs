@@ -362,14 +362,15 @@ async fn oidc_signs_in_whom_the_provider_vouches_for_and_nobody_else() {
     sent.cookie = kept;
     assert_eq!(sent.back_with(&site, "own").await.status, 200);
 
-    // What the provider itself said in vain stands in the audit log. What anybody may send here does not.
+    // What the provider itself said in vain stands in the audit log. Of what anybody may send here, the first of a minute does.
     let (by, begun) = (
         format!("oidc/{}", &provider.issuer["http://".len()..]),
         Instant::now(),
     );
     let details = loop {
         let details = refused(&site, &by).await;
-        if details.iter().any(|why| why.contains("../admin/ada")) {
+        let has = |words: &str| details.iter().any(|why| why.contains(words));
+        if has("../admin/ada") && has("not begun in this browser") {
             break details;
         }
         assert!(begun.elapsed() < Duration::from_secs(10), "{details:#?}");
@@ -379,11 +380,13 @@ async fn oidc_signs_in_whom_the_provider_vouches_for_and_nobody_else() {
     for (words, is_there) in [
         ("another issuer", true),
         ("org/acme/agent/ada", true),
-        ("not begun in this browser", false),
+        ("begin again (and", false),
+        ("does not come from", false),
         ("invalid_grant", false),
     ] {
         assert_eq!(said.contains(words), is_there, "{words}: {said}");
     }
+    assert_eq!(said.matches("not begun in this browser").count(), 1, "{said}");
 
     let revoke = admin::IdentitiesRevokeRequest {
         request_id: "revoke".to_owned(),
