@@ -1,10 +1,13 @@
 //! `haltgate doctor`: what nobody complains of yet, and what stops it. Silent where there is nothing.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, AuditStreamRequest};
 use wire::proto::shackle::v1::GuardMode;
 
 use crate::args::{Doctor, Output};
@@ -15,16 +18,53 @@ use crate::remote::Remote;
 
 /// Whoever looks once a week hears of a key in time.
 const ENDS_SOON: Duration = Duration::from_secs(7 * 86_400);
+/// An agent that has not asked for so long is gone, or runs its tools unasked.
+const IDLE: Duration = Duration::from_secs(86_400);
+/// Audit entries that are read at once for agents' last calls, and how often: seconds. Where a day has more, nobody is called idle.
+const PAGE: u64 = 5_000;
+const PAGES_MAX: usize = 100;
 
-/// Something to see to, and what helps.
+const RESTART: &str = "on its machine, `systemctl restart haltgate`";
+const ROOM: &str =
+    "on its machine, `journalctl --vacuum-size=100M`, or a larger disk; delete nothing in its data directory";
+/// What mends that of which `haltgate status` has these words. The first that fits counts.
+const MENDS: [(&str, &str); 9] = [
+    (
+        "approval channel",
+        "mend its receiver; or its [[channel]] on each node, then `systemctl restart haltgate`",
+    ),
+    ("its clock", "on its machine, `chronyc makestep`"),
+    (
+        "its certificate",
+        "`haltgate pki issue node/ID --dir DIR --name NAME --host HOST --force`",
+    ),
+    ("its disk", ROOM),
+    ("storage:", ROOM),
+    (
+        "finish the upgrade",
+        "on each that is behind, `dpkg -i haltgate_*.deb && systemctl restart haltgate`",
+    ),
+    (
+        "add a third",
+        "on its machine, `haltgate join --config /etc/haltgate/node.toml`",
+    ),
+    ("not answer", RESTART),
+    ("restart node", RESTART),
+];
+
+/// Something to see to, and the command that mends it.
 type Finding = (String, String);
 
 pub async fn run(args: Doctor, output: Output) -> Result<(), Failed> {
     let mut found = match cluster::examine(&args.remote).await {
-        Ok(wrong) => wrong.into_iter().map(|words| (words, String::new())).collect(),
+        Ok(wrong) => wrong.into_iter().map(of_status).collect(),
         Err(failed) => vec![(
             format!("the cluster cannot be asked as this: {failed}"),
-            "`haltgate pki inspect FILE` says whom a certificate names".to_owned(),
+            format!(
+                "`haltgate pki inspect {}` says whom the certificate names, \
+                 `haltgate pki issue cluster/admin/NAME --dir DIR --name NAME` makes one that may",
+                quoted(&args.remote.cert)
+            ),
         )],
     };
     if let Ok(remote) = Remote::open(&args.remote) {
@@ -44,8 +84,7 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), Failed> {
         Output::Json => print::outln!("{}", Value::from_iter(found.iter().map(row))),
         Output::Table => {
             for (wrong, mend) in &found {
-                let then = if mend.is_empty() { "" } else { ": " };
-                print::outln!("{}", print::one_line(&format!("{wrong}{then}{mend}")));
+                print::outln!("{}", print::one_line(&format!("{wrong}: {mend}")));
             }
         }
     }
@@ -56,16 +95,33 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), Failed> {
     }
 }
 
-/// Keys that end soon, and the one that this shell's agents show.
+fn of_status(wrong: String) -> Finding {
+    let known = MENDS.iter().find(|(words, _)| wrong.contains(words));
+    match (known, wrong.split_once(": `")) {
+        (Some((_, mend)), _) => (wrong, (*mend).to_owned()),
+        (None, Some((wrong, own))) => (wrong.to_owned(), format!("`{own}")),
+        (None, None) => (wrong, "if it stays, `journalctl -u haltgate` says why".to_owned()),
+    }
+}
+
+/// As one word of a shell's, whatever the file is called.
+fn quoted(file: &Path) -> String {
+    format!("'{}'", file.display().to_string().replace('\'', r"'\''"))
+}
+
+fn nanos(time: SystemTime) -> i64 {
+    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
+}
+
+/// Keys that end soon or lie idle, and the one that this shell's agents show.
 async fn of_keys(remote: &Remote, shown: Option<&str>) -> Vec<Finding> {
     let keys = match remote.list(admin::CredentialsListRequest::default()).await {
         Ok(keys) => keys,
         Err(failed) => return unread("keys", &failed),
     };
-    let soon = SystemTime::now() + ENDS_SOON;
-    let soon = soon.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-    let ends = |key: &&admin::Credential| u128::try_from(key.expires_at_ns).is_ok_and(|ends| ends < soon);
-    let ending = keys.iter().filter(ends).map(|key| {
+    let soon = nanos(SystemTime::now() + ENDS_SOON);
+    let ending = keys.iter().filter(|key| key.expires_at_ns < soon).map(|key| {
         let until = print::utc(key.expires_at_ns.into());
         (
             format!("key {} of {} holds until {until}", key.key_id, key.identity),
@@ -81,12 +137,77 @@ async fn of_keys(remote: &Remote, shown: Option<&str>) -> Vec<Finding> {
             "`haltgate key issue org/ORG/agent/AGENT` makes one".to_owned(),
         )
     });
-    ending.chain(gone).collect()
+    let idle = of_idle(remote, &keys).await;
+    let idle = idle.unwrap_or_else(|failed| unread("agents' last calls", &failed));
+    ending.chain(gone).chain(idle).collect()
+}
+
+/// Agents that have had a key for a day, and no verdict.
+async fn of_idle(remote: &Remote, keys: &[admin::Credential]) -> Result<Vec<Finding>, Failed> {
+    let since = nanos(SystemTime::now() - IDLE);
+    let old = keys
+        .iter()
+        .filter(|key| key.issued_at_ns < since && key.identity.split('/').nth(2) == Some("agent"));
+    let agents = old.clone().map(|key| key.identity.clone()).collect();
+    let idle = without_verdict(remote, agents, since).await?;
+    let found = old.filter(|key| idle.contains(&key.identity)).map(|key| {
+        (
+            format!(
+                "{} has asked nothing for a day, so it is gone or runs unguarded",
+                key.identity
+            ),
+            format!(
+                "if it is gone, `haltgate key revoke {} --reason idle`",
+                key.key_id
+            ),
+        )
+    });
+    Ok(found.collect())
+}
+
+/// By the audit log, from its end: a session that is over is forgotten within the hour.
+async fn without_verdict(
+    remote: &Remote,
+    mut agents: BTreeSet<String>,
+    since: i64,
+) -> Result<BTreeSet<String>, Failed> {
+    if agents.is_empty() {
+        return Ok(agents);
+    }
+    let head = remote
+        .call(AuditGetCheckpointRequest::default())
+        .await?
+        .checkpoint;
+    let mut to_sequence = head.unwrap_or_default().size;
+    for _ in 0..PAGES_MAX {
+        let before = to_sequence.saturating_sub(PAGE);
+        let page = AuditStreamRequest {
+            from_sequence: before.saturating_add(1),
+            follow: false,
+            to_sequence,
+        };
+        let (mut items, mut is_all) = (remote.follow(page).await?, before == 0);
+        while let Some(message) = items.message().await? {
+            match message.item {
+                Some(Item::Entry(entry)) if entry.timestamp_ns < since => is_all = true,
+                Some(Item::Entry(entry)) if entry.kind == "verdict" => {
+                    agents.remove(&format!("org/{}/agent/{}", entry.organization_id, entry.agent_id));
+                }
+                _ => {}
+            }
+        }
+        if is_all || agents.is_empty() {
+            return Ok(agents);
+        }
+        to_sequence = before;
+    }
+    Ok(BTreeSet::new())
 }
 
 /// Silence says that nothing was found, never that nobody looked.
 fn unread(what: &str, failed: &Failed) -> Vec<Finding> {
-    vec![(format!("the {what} could not be read"), failed.to_string())]
+    let mend = "`haltgate doctor` again, as an admin, once the cluster answers";
+    vec![(format!("the {what} could not be read: {failed}"), mend.to_owned())]
 }
 
 async fn of_guards(remote: &Remote) -> Vec<Finding> {
@@ -102,7 +223,7 @@ async fn of_guards(remote: &Remote) -> Vec<Finding> {
         (
             format!("guard {} only observes, and stops nothing", guard.scope),
             format!(
-                "`haltgate guard show {}`, then `put` it with mode = \"enforce\"",
+                "`haltgate guard show {0} | sed '/^mode /s/observe/enforce/' | haltgate guard put {0} /dev/stdin`",
                 guard.scope
             ),
         )
@@ -147,11 +268,12 @@ fn word<'h>(hook: &'h Value, member: &str) -> &'h str {
 
 /// Hooks that let the tool run where nobody answers.
 fn of_hooks(file: &Path) -> Vec<Finding> {
+    const BLOCK: &str = r#"(.hooks.PreToolUse[].hooks[] | select(tostring | test("hooks?[ /]claude-code"))).onFailure = "block""#;
     let hooks = match our_hooks(file) {
         Ok(hooks) => hooks,
         Err(why) => {
             let wrong = format!("{}: Claude Code cannot read its hooks: {why}", file.display());
-            return vec![(wrong, "mend the file".to_owned())];
+            return vec![(wrong, format!("`$EDITOR {}`", quoted(file)))];
         }
     };
     let open = hooks.iter().filter(|hook| word(hook, "onFailure") != "block");
@@ -161,7 +283,7 @@ fn of_hooks(file: &Path) -> Vec<Finding> {
                 "{}: where no node answers, the hook lets the tool run",
                 file.display()
             ),
-            "set \"onFailure\": \"block\" beside it".to_owned(),
+            format!("`jq '{BLOCK}' {0} > {0}.new && mv {0}.new {0}`", quoted(file)),
         )
     })
     .collect()
@@ -174,7 +296,8 @@ fn of_two_doors(folder: &Path) -> Vec<Finding> {
         .map(|entry| entry.path())
         .filter(|file| file.extension().is_some_and(|kind| kind == "py"));
     let asks = |file: &PathBuf| {
-        std::fs::read_to_string(file).is_ok_and(|text| text.contains("haltgate.claude_agent"))
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        text.contains("haltgate.claude_agent") && !text.contains("setting_sources=[]")
     };
     let both = programs.filter(asks).map(|file| {
         (
@@ -182,7 +305,10 @@ fn of_two_doors(folder: &Path) -> Vec<Finding> {
                 "{}: its calls are asked for twice, by the adapter and by the hook in Claude Code's settings",
                 file.display()
             ),
-            "give its ClaudeAgentOptions setting_sources=[], or take the hook out".to_owned(),
+            format!(
+                "`sed -i 's/ClaudeAgentOptions(/&setting_sources=[], /' {}`, or take the hook out",
+                quoted(&file)
+            ),
         )
     });
     both.collect()
