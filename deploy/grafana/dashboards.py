@@ -33,6 +33,9 @@ DASHBOARDS = {
         ("Connections that failed", "ops", {
             "{{port}} {{why}}": "sum by (port, why) (rate(haltgate_handshake_failures_total[5m])) or vector(0)",
         }),
+        ("Calls by hooks and proxies", "ops", {
+            "{{mapper}} {{answer}}": "sum by (mapper, answer) (rate(haltgate_mapper_answers_total[5m])) or vector(0)",
+        }),
         ("Releases", "none", {"{{version}}": "count by (version) (haltgate_build_info)"}),
     ],
     "raft": [
@@ -49,6 +52,8 @@ DASHBOARDS = {
             "{{instance}} free": "haltgate_disk_free_bytes",
             "{{instance}} refuses calls below": "haltgate_disk_wanted_bytes",
         }),
+        ("Writes that RocksDB holds back", "none", {"{{instance}} {{database}}": "haltgate_storage_stalled"}),
+        ("What RocksDB has to rewrite", "bytes", {"{{instance}} {{database}}": "haltgate_storage_compaction_pending_bytes"}),
         ("Clocks", "s", {
             "{{instance}} ahead of the others": "haltgate_clock_skew_seconds",
             "log time ahead of the clocks": "max(haltgate_log_time_ahead_seconds)",
@@ -65,6 +70,8 @@ DASHBOARDS = {
         }),
         ("Halts that are engaged", "none", {"{{mode}}": "max by (mode) (haltgate_halts_active)"}),
         ("Newest order that each node has applied", "none", {"{{instance}}": "haltgate_halt_epoch"}),
+        ("Orders that a node has not confirmed", "none", {"{{instance}}": "haltgate_halt_lag_epochs"}),
+        ("Time since a drill passed", "s", {"newest": "min(haltgate_drill_age_seconds)"}),
         ("Time until every node had stopped", "s", {
             "99 %": "histogram_quantile(0.99, sum by (le) (increase(haltgate_halt_confirm_seconds_bucket[1d])))",
         }),
@@ -72,6 +79,7 @@ DASHBOARDS = {
         ("Calls that wait for people", "none", {"open": "max(haltgate_approvals_open)"}),
         ("The longest wait for a person", "s", {"oldest": "max(haltgate_approvals_oldest_seconds)"}),
         ("What people decided", "none", {"{{ruling}}": "sum by (ruling) (increase(haltgate_approvals_decided_total[1h]))"}),
+        ("Browsers at the console", "none", {"signed in": "max(haltgate_console_sessions)"}),
         ("Channels that take nothing", "s", {"{{channel}}": "max by (channel) (haltgate_channel_failing_seconds)"}),
         ("Calls put to people", "ops", {"calls": 'sum(rate(haltgate_verdicts_total{verdict="HITL"}[5m])) or vector(0)'}),
         ("Sessions", "none", {

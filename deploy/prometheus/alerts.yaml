@@ -145,10 +145,12 @@ groups:
     rules:
       # Of a node that does not answer the last value counts: it may have hung before it heard. One that says that it is not ready
       # decides nothing, and its epoch may be another cluster's.
-      - alert: HaltgateHaltNotConfirmed
+      - record: haltgate_halt_lag_epochs
         expr: |
-          max by (cluster) (haltgate_halt_epoch and on (cluster, instance) haltgate_ready == 1) > on (cluster) group_right ()
+          max by (cluster) (haltgate_halt_epoch and on (cluster, instance) haltgate_ready == 1) - on (cluster) group_right ()
           (last_over_time(haltgate_halt_epoch[1d]) and on (cluster, instance) up{job="haltgate"} unless on (cluster, instance) haltgate_ready == 0)
+      - alert: HaltgateHaltNotConfirmed
+        expr: haltgate_halt_lag_epochs > 0
         for: 1m
         labels: {severity: page}
         annotations:
@@ -193,6 +195,13 @@ groups:
         annotations:
           summary: The disk of node {{ $labels.instance }} has {{ $value | humanize1024 }}B left. Soon it will refuse agents' calls.
           runbook_url: docs/runbooks/disk.md
+      - alert: HaltgateWritesStall
+        expr: avg_over_time(haltgate_storage_stalled[10m]) > 0.25
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: The disk of node {{ $labels.instance }} does not keep up, and writes to its {{ $labels.database }} are held back.
+          runbook_url: docs/runbooks/slow.md
       - alert: HaltgateSnapshotsFail
         expr: delta(haltgate_snapshot_failures[1h]) > 0
         labels: {severity: ticket}

@@ -57,6 +57,8 @@ pub struct Door {
     obstacles: Mutex<Vec<String>>,
     /// Told by the leader; the others stand by.
     pub channels: Vec<Arc<Channel>>,
+    /// When a drill passed last that this node ran.
+    pub drilled: watch::Sender<Option<Instant>>,
     /// A call was sent back for its rules: from now on they are looked at before it is proposed.
     rules_used: AtomicBool,
 }
@@ -95,6 +97,7 @@ impl Door {
                 .map(|setting| Arc::new(Channel::new(setting.clone(), config.console_url())))
                 .collect(),
             config,
+            drilled: watch::Sender::new(None),
             rules_used: AtomicBool::new(false),
         }
     }

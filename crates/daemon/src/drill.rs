@@ -64,8 +64,12 @@ async fn run(door: &Arc<Door>, ask: &Ask) -> Result<proto::HaltsDrillResponse, F
     };
     door.propose(ask, ended).await?;
     let ((halt, engaged_after), _, nodes) = (engaged?, released?, nodes?);
+    let passed = passed(&nodes);
+    if passed {
+        door.drilled.send_replace(Some(Instant::now()));
+    }
     Ok(proto::HaltsDrillResponse {
-        passed: passed(&nodes),
+        passed,
         engaged_after_us: micros(engaged_after),
         nodes,
         log_index: halt.place.log_index,

@@ -57,7 +57,8 @@ pub fn routes(door: &Arc<Door>, rpcs: Rpcs) -> Result<Router, ConfigError> {
         unknown: Limit::new(UNKNOWN_MAX),
         people: Handle::current(),
     });
-    let cluster = Cluster::new(rpcs, door.config.limits.pre_exec_bytes);
+    let counts = Arc::new(door.metrics.clone());
+    let cluster = Cluster::new(rpcs, door.config.limits.pre_exec_bytes, counts);
     let of_people = match door.config.console.enabled {
         true => visitor::routes(&entrance, cluster.clone())?,
         false => Router::new(),

@@ -74,6 +74,8 @@ families! {
     rpc_total: IntCounterVec "haltgate_rpc_total" "Answered requests by gRPC status." ["rpc", "status"];
     http_seconds: HistogramVec "haltgate_http_seconds" "Time from an HTTP request to the head of its answer." ["route"];
     http_total: IntCounterVec "haltgate_http_total" "Answered HTTP requests by their status." ["route", "code"];
+    mapper_answers_total: IntCounterVec "haltgate_mapper_answers_total"
+        "Calls that came by a mapper, by what was decided." ["mapper", "answer"];
     log_time_ahead_seconds: Gauge "haltgate_log_time_ahead_seconds" "How far log time is ahead of the voters' clocks; it goes on slower until they have caught up.";
     calls_in_flight: IntGauge "haltgate_calls_in_flight" "Agents' requests under way on this node.";
     rate_limited_total: IntCounterVec "haltgate_rate_limited_total" "Requests refused for their rate." ["limit"];
@@ -84,6 +86,8 @@ families! {
     certificate_expiry_seconds: IntGauge "haltgate_certificate_expiry_seconds"
         "End of this node's certificate, in seconds since the Unix epoch.";
     keys_ending: IntGauge "haltgate_keys_ending" "Agents' keys that end within a week.";
+    console_sessions: IntGauge "haltgate_console_sessions"
+        "Browsers that are signed in to the console, counted up to 1,000.";
     certificate_reloads_total: IntCounterVec "haltgate_certificate_reloads_total"
         "Times that changed certificate files were read." ["outcome"];
 
@@ -114,6 +118,8 @@ families! {
         "How long the oldest message has waited that an approval channel does not take; the leader alone knows." ["channel"];
     channel_deliveries_total: IntCounterVec "haltgate_channel_deliveries_total"
         "Messages that this node sent to approval channels, each try." ["channel", "outcome"];
+    drill_age_seconds: Gauge "haltgate_drill_age_seconds"
+        "Time since a drill of the kill switch passed that this node ran; NaN where none has since its start.";
     halt_epoch: IntGauge "haltgate_halt_epoch" "Halt epoch that this node has applied.";
 
     audit_sequence: IntGauge "haltgate_audit_sequence" "Newest audit entry on this node.";
@@ -143,6 +149,10 @@ families! {
     disk_wanted_bytes: IntGauge "haltgate_disk_wanted_bytes" "Agents' calls are refused while less is free.";
     storage_short: IntGauge "haltgate_storage_short"
         "1 while agents' calls are refused because this node's disk, or those of too many others, have too little room.";
+    storage_stalled: IntGaugeVec "haltgate_storage_stalled"
+        "1 while RocksDB slows writes down or holds them, until it has caught up." ["database"];
+    storage_compaction_pending_bytes: IntGaugeVec "haltgate_storage_compaction_pending_bytes"
+        "What RocksDB has still to rewrite." ["database"];
     snapshot_failures: IntGauge "haltgate_snapshot_failures" "Snapshots that could not be built since the start.";
 
     resident_memory_bytes: IntGauge "process_resident_memory_bytes" "Memory that this process has in use.";
@@ -156,6 +166,14 @@ impl Metrics {
         let mut text = Vec::new();
         TextEncoder::new().encode(&self.0.registry.gather(), &mut text)?;
         Ok(text)
+    }
+}
+
+impl gateway::Counts for Metrics {
+    fn mapped(&self, mapper: &str, answer: &str) {
+        self.mapper_answers_total
+            .with_label_values(&[mapper, answer])
+            .inc();
     }
 }
 

@@ -3,18 +3,18 @@
 use std::fs;
 use std::time::Duration;
 
-use decision::{DurationNs, HaltMode, Timestamp};
+use decision::{CredentialId, DurationNs, HaltMode, Timestamp};
 use machine::Event;
 use machine::command::Principal;
 use machine::query::{self, Page};
-use machine::row::Fault;
+use machine::row::{Fault, Key, Rows as _};
 use store::StateView;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
 
 use crate::door::Door;
 
-/// Approvals and halts that are counted: whoever has more knows enough.
+/// Approvals, halts and browsers that are counted: whoever has more knows enough.
 const COUNTED_MAX: usize = 1_000;
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// How often all keys are looked through, and how soon an end is that somebody has to see to.
@@ -71,6 +71,8 @@ pub fn now(door: &Door) {
             family.with_label_values(&[channel.name(), outcome]).inc_by(more);
         }
     }
+    let drilled = door.drilled.borrow().map(|at| at.elapsed().as_secs_f64());
+    metrics.drill_age_seconds.set(drilled.unwrap_or(f64::NAN));
     metrics.halt_epoch.set(gauge(progress.halt_epoch));
     metrics.audit_sequence.set(gauge(progress.head_sequence));
     metrics
@@ -107,6 +109,38 @@ fn look_at_process(door: &Door) {
     counted.inc_by((used - counted.get()).max(0.0));
     let open = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     metrics.open_fds.set(gauge(open));
+}
+
+/// Looks at how far RocksDB is behind. A scrape does not: this takes a lock that writers take.
+fn look_at_storage(door: &Door) {
+    let metrics = &door.metrics;
+    for (database, backlog) in door.node.reader().backlogs() {
+        let stalled = metrics.storage_stalled.with_label_values(&[database]);
+        stalled.set(i64::from(backlog.stalls));
+        let pending = &metrics.storage_compaction_pending_bytes;
+        pending
+            .with_label_values(&[database])
+            .set(gauge(backlog.compaction_bytes));
+    }
+}
+
+fn look_at_console(door: &Door) {
+    if let Ok(browsers) = door.local(signed_in) {
+        door.metrics.console_sessions.set(gauge(browsers));
+    }
+}
+
+/// Counts browsers' sessions. A link that nobody has opened is none.
+fn signed_in(view: &StateView<'_>) -> Result<usize, Fault> {
+    let [first, last] = [String::new(), char::MAX.to_string()]
+        .map(|person| Key::ConsoleOf(person, CredentialId::below_all()));
+    let mut found = Vec::new();
+    for (key, _) in view.scan(&first, &last, COUNTED_MAX)? {
+        if let Key::ConsoleOf(_, id) = key {
+            found.extend(query::credential(view, &id)?.and_then(|row| row.console));
+        }
+    }
+    Ok(found.iter().filter(|console| !console.is_link).count())
 }
 
 /// Looks at what is stopped, by mode.
@@ -199,6 +233,8 @@ pub async fn keep_counting(door: &Door) {
             _ = look.tick() => {
                 look_at_approvals(door);
                 look_at_halts(door);
+                look_at_console(door);
+                look_at_storage(door);
                 look_at_process(door);
             }
             _ = keys.tick() => look_at_keys(door),

@@ -1,6 +1,8 @@
 //! The RPCs behind the paths.
 
 use std::convert::Infallible;
+use std::fmt;
+use std::sync::Arc;
 
 use axum::http::uri::PathAndQuery;
 use axum::http::{Request, Response};
@@ -17,18 +19,29 @@ use crate::asked::Asked;
 /// A node's gRPC services, limits and metrics included.
 pub type Rpcs = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
+/// Whoever counts what no RPC and no HTTP status tells.
+pub trait Counts: fmt::Debug + Send + Sync {
+    /// A call that came by a mapper has its verdict, or `none`.
+    fn mapped(&self, mapper: &str, answer: &str);
+}
+
 /// Asks them as a client does, without a network between.
 #[derive(Debug, Clone)]
 pub struct Cluster {
     rpcs: Rpcs,
     /// Largest question about a call, bytes.
     pub(crate) question_bytes: usize,
+    pub(crate) counts: Arc<dyn Counts>,
 }
 
 impl Cluster {
     /// `question_bytes` is what the RPCs take of a question about a call (`limits.pre_exec_bytes`).
-    pub fn new(rpcs: Rpcs, question_bytes: usize) -> Self {
-        Self { rpcs, question_bytes }
+    pub fn new(rpcs: Rpcs, question_bytes: usize, counts: Arc<dyn Counts>) -> Self {
+        Self {
+            rpcs,
+            question_bytes,
+            counts,
+        }
     }
 
     /// # Errors

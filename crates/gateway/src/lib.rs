@@ -29,7 +29,7 @@ use axum::routing::get;
 
 pub use approvals::word as approval_word;
 pub use asked::Asked;
-pub use cluster::{Cluster, Rpcs};
+pub use cluster::{Cluster, Counts, Rpcs};
 pub use contract::contract;
 pub use mapper::closed;
 pub use problem::{Problem, status};

@@ -87,8 +87,22 @@ struct Question {
     params: Vec<u8>,
 }
 
-/// Asks as `POST /v1/calls` does. An approval of the same arguments is followed: these clients cannot repeat a call's id.
+/// Has a call decided, and counted.
 async fn ask(
+    cluster: &Cluster,
+    asked: &Asked,
+    wait: Duration,
+    question: Question,
+) -> Result<Answer, Failure> {
+    let mapper = question.framework;
+    let answer = decide(cluster, asked, wait, question).await;
+    let verdict = answer.as_ref().map_or("none", |answer| answer.verdict);
+    cluster.counts.mapped(mapper, verdict);
+    answer
+}
+
+/// Asks as `POST /v1/calls` does. An approval of the same arguments is followed: these clients cannot repeat a call's id.
+async fn decide(
     cluster: &Cluster,
     asked: &Asked,
     wait: Duration,

@@ -52,6 +52,15 @@ pub enum Durability {
     Unsynced,
 }
 
+/// How far an engine is behind with its own work.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Backlog {
+    /// About how many bytes it has to rewrite.
+    pub compaction_bytes: u64,
+    /// It slows writes down, or holds them, until it has caught up.
+    pub stalls: bool,
+}
+
 /// A key and its value.
 pub type Record = (Vec<u8>, Vec<u8>);
 
@@ -80,6 +89,9 @@ pub trait Disk: Read + fmt::Debug + Send + Sync {
     fn flush(&self) -> Result<(), DiskError>;
     /// About how many bytes its records are.
     fn size(&self) -> u64;
+    fn backlog(&self) -> Backlog {
+        Backlog::default()
+    }
     /// Gives back the room of what was deleted below this key, which may take a while.
     fn compact(&self, space: Space, until: &[u8]) -> Result<(), DiskError>;
     /// A view that later writes do not change.

@@ -11,7 +11,7 @@ use tokio::sync::{broadcast, watch};
 
 use crate::chain::ChainView;
 use crate::config::{LogId, StoredMembership};
-use crate::disk::{Disk, Read, Space};
+use crate::disk::{Backlog, Disk, Read, Space};
 use crate::error::StoreError;
 use crate::home::Home;
 use crate::keys;
@@ -25,6 +25,7 @@ pub struct StateReader {
     // Dropped in this order: the database closes, the directory is unlocked.
     live: Arc<Live>,
     archive: Arc<dyn Disk>,
+    log: Arc<dyn Disk>,
     _home: Arc<dyn Home>,
     work: Work,
 }
@@ -50,10 +51,17 @@ pub struct StateHash {
 }
 
 impl StateReader {
-    pub(crate) fn new(live: Arc<Live>, archive: Arc<dyn Disk>, home: Arc<dyn Home>, work: Work) -> Self {
+    pub(crate) fn new(
+        live: Arc<Live>,
+        archive: Arc<dyn Disk>,
+        log: Arc<dyn Disk>,
+        home: Arc<dyn Home>,
+        work: Work,
+    ) -> Self {
         Self {
             live,
             archive,
+            log,
             _home: home,
             work,
         }
@@ -162,6 +170,15 @@ impl StateReader {
     /// How far the state survives power loss, as far as is known without a flush.
     pub fn durable_applied(&self) -> Option<LogId> {
         self.live.durable()
+    }
+
+    /// How far each of the node's databases is behind.
+    pub fn backlogs(&self) -> [(&'static str, Backlog); 3] {
+        [
+            ("log", self.log.backlog()),
+            ("state", self.live.state().disk.backlog()),
+            ("archive", self.archive.backlog()),
+        ]
     }
 
     /// Hashes all rows of one view; RocksDB's on a blocking thread.

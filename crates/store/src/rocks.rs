@@ -9,7 +9,7 @@ use rocksdb::{
     ReadOptions, SnapshotWithThreadMode, WriteBatch, WriteOptions,
 };
 
-use crate::disk::{Disk, DiskError, Durability, Op, Read, Record, Space, Visitor, size};
+use crate::disk::{Backlog, Disk, DiskError, Durability, Op, Read, Record, Space, Visitor, size};
 use crate::room::Room;
 
 /// A disk in RocksDB, one database a disk: the log's syncs do not wait for the state's writes.
@@ -201,6 +201,20 @@ impl Disk for RocksDisk {
         of("rocksdb.estimate-live-data-size")
             .saturating_mul(2)
             .saturating_add(of("rocksdb.cur-size-active-mem-table"))
+    }
+
+    fn backlog(&self) -> Backlog {
+        let pending = Space::LOG.iter().chain(Space::STATE).filter_map(|space| {
+            let family = self.db.cf_handle(name(*space))?;
+            self.db
+                .property_int_value_cf(family, "rocksdb.estimate-pending-compaction-bytes")
+                .ok()?
+        });
+        let is_set = |property: &str| matches!(self.db.property_int_value(property), Ok(Some(1..)));
+        Backlog {
+            compaction_bytes: pending.fold(0, u64::saturating_add),
+            stalls: is_set("rocksdb.is-write-stopped") || is_set("rocksdb.actual-delayed-write-rate"),
+        }
     }
 
     /// Tables that lie below all that is written never meet a new one: nothing but this takes their deleted records out.

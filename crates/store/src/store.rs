@@ -135,7 +135,13 @@ impl Store {
             work,
             recent_entries,
         )?;
-        let reader = StateReader::new(Arc::clone(&live), Arc::clone(&archived), Arc::clone(&home), work);
+        let reader = StateReader::new(
+            Arc::clone(&live),
+            Arc::clone(&archived),
+            Arc::clone(&log),
+            Arc::clone(&home),
+            work,
+        );
         let log = LogStore::open(
             log,
             writer,

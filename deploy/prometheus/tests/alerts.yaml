@@ -107,8 +107,12 @@ tests:
       - {series: 'haltgate_raft_has_leader{instance="2",cluster="good"}', values: 1x20}
       - {series: 'haltgate_raft_has_leader{instance="3",cluster="good"}', values: 0x9 1x10}
       - {series: 'haltgate_raft_members{kind="voter",instance="1",cluster="good"}', values: 3x20}
+      - {series: 'haltgate_raft_has_leader{cluster="worse"}', values: 1x20}
+      - {series: 'haltgate_raft_members{kind="voter",cluster="worse"}', values: 3x20}
+      - {series: 'haltgate_raft_has_leader{cluster="small"}', values: 1x20}
+      - {series: 'haltgate_raft_members{kind="voter",cluster="small"}', values: 2x20}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateNoMargin",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateNoMargin",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}, {labels: '{cluster="worse"}', value: 1}]}
   - name: HaltgateNodeDiverged
     interval: 1m
     input_series:
@@ -203,14 +207,21 @@ tests:
       - {series: 'haltgate_disk_wanted_bytes{cluster="good"}', values: 2000x20}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateDiskNearlyFull",alertstate="firing"})', eval_time: 15m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  - name: HaltgateWritesStall
+    interval: 1m
+    input_series:
+      - {series: 'haltgate_storage_stalled{database="state",cluster="bad"}', values: 0x10 1x3 0x9}
+      - {series: 'haltgate_storage_stalled{database="state",cluster="good"}', values: 0x10 1x1 0x11}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateWritesStall",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # An old failure is not told again.
   - name: HaltgateSnapshotsFail
     interval: 1m
     input_series:
-      - {series: 'haltgate_snapshot_failures{cluster="bad"}', values: 0x10 1x20}
-      - {series: 'haltgate_snapshot_failures{cluster="good"}', values: 1x30}
+      - {series: 'haltgate_snapshot_failures{cluster="bad"}', values: 0x10 1x50}
+      - {series: 'haltgate_snapshot_failures{cluster="good"}', values: 1x60}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateSnapshotsFail",alertstate="firing"})', eval_time: 30m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateSnapshotsFail",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # The good one signs a minute later.
   - name: HaltgateRecordUnsigned
     interval: 1m

@@ -47,15 +47,19 @@ tests:
     input_series:
       - {series: 'haltgate_certificate_expiry_seconds{cluster="bad"}', values: 600000x6}
       - {series: 'haltgate_certificate_expiry_seconds{cluster="good"}', values: 700000x6}
+      - {series: 'haltgate_certificate_expiry_seconds{cluster="worse"}', values: 1x6}
+      - {series: 'haltgate_certificate_expiry_seconds{cluster="starting"}', values: 0x6}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCertificateEnds",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCertificateEnds",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}, {labels: '{cluster="worse"}', value: 1}]}
   - name: HaltgateCertificateEndsToday
     interval: 10m
     input_series:
       - {series: 'haltgate_certificate_expiry_seconds{cluster="bad"}', values: 80000x6}
       - {series: 'haltgate_certificate_expiry_seconds{cluster="good"}', values: 100000x6}
+      - {series: 'haltgate_certificate_expiry_seconds{cluster="worse"}', values: 1x6}
+      - {series: 'haltgate_certificate_expiry_seconds{cluster="starting"}', values: 0x6}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCertificateEndsToday",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCertificateEndsToday",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}, {labels: '{cluster="worse"}', value: 1}]}
   # An old one is not told again.
   - name: HaltgateCertificateIgnored
     interval: 10m
