@@ -7,6 +7,7 @@ mod hidden;
 mod json;
 mod mappers;
 mod oidc;
+mod planted;
 mod room;
 mod site;
 mod trust;

@@ -93,3 +93,10 @@ def test_no_page_comes_back_after_signing_out(cluster: Cluster, signed_in: Opens
     press(page, "Sign out")
     page.go_back()
     expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
+
+
+def test_no_certificate_names_a_person_so(cluster: Cluster) -> None:
+    """What pages make of such names all the same: crates/daemon/tests/node/planted.rs."""
+    for text in [*MARKUP, "a\u202eb", "a\u2066b", "w" * 65_536]:
+        refused = cluster.shell(f"haltgate pki issue 'org/acme/approver/{text}' --dir . --name hostile")
+        assert refused.returncode == 2 and not set(refused.stderr) & set("\u202e\u2066"), refused.stderr

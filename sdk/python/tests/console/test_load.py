@@ -31,7 +31,7 @@ from test_decide import press
 
 from haltgate import Haltgate
 
-AGENTS, RATE = 8, 200
+AGENTS, RATE = 16, 200
 
 
 class Call(NamedTuple):
@@ -45,9 +45,9 @@ def calling(cluster: Cluster, **headers: str) -> Iterator[list[Call]]:
     calls: list[Call] = []
     enough = threading.Event()
 
-    def agent() -> None:
+    def agent(place: int) -> None:
         line = HTTPSConnection(cluster.https[0], context=ssl.create_default_context(cafile=cluster.ca))
-        run, first = os.urandom(8).hex(), time.monotonic()
+        run, first = os.urandom(8).hex(), time.monotonic() + place / RATE
         for number in count():
             if enough.wait(first + number * AGENTS / RATE - time.monotonic()):
                 return
@@ -59,13 +59,19 @@ def calling(cluster: Cluster, **headers: str) -> Iterator[list[Call]]:
 
     cluster.guard(TIRELESS)
     cluster.cli("budget", "set", "org/acme", "unlimited")
-    agents = [cluster.agents.submit(agent) for _ in range(AGENTS)]
+    agents = [cluster.agents.submit(agent, place) for place in range(AGENTS)]
     try:
         yield calls
     finally:
         enough.set()
         for one in agents:
             one.result(30)
+
+
+def allowed_lately(calls: list[Call]) -> float:
+    """A second, of the last three."""
+    since = time.monotonic() - 3
+    return sum(call.verdict == "ALLOW" and call.begun + call.took > since for call in calls[-10 * RATE :]) / 3
 
 
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
@@ -75,7 +81,8 @@ def test_agents_stop_though_a_node_is_paused(signed_in: Opens, script: bool) -> 
         page.goto(f"{own.url}/console/stop?scope=org/acme")
         page.get_by_label("Reason").fill("runaway")
         own.nodes[2].send_signal(signal.SIGSTOP)
-        until(lambda: sum(call.verdict == "ALLOW" for call in calls) > 3 * RATE)
+        paused = len(calls)
+        until(lambda: allowed_lately(calls[paused:]) >= RATE)
         assert press(page, "Stop org/acme") == 200
         stopped = time.monotonic()
         nodes = page.get_by_role("list", name="Nodes").get_by_role("listitem")
@@ -143,7 +150,10 @@ def test_no_verdict_waits_for_the_collector(collector: Collector) -> None:
         assert {call.verdict for call in calls} == {"ALLOW"}
         return took[98], last - first
 
-    with Cluster(f"{collector.settings}\n[limits]\nregisters_per_second_per_address = 0") as own:
+    limits = "[limits]\nregisters_per_second_per_address = 0"
+    with Cluster(limits) as own:
+        untraced, _ = measured("off")
+    with Cluster(f"{collector.settings}\n{limits}") as own:
         usual, grows = measured("well")
         found = [measured("odd headers", traceparent="00-x", baggage="k=" + "v" * 12_000)]
         line = HTTPSConnection(own.https[0], context=ssl.create_default_context(cafile=own.ca))
@@ -156,4 +166,5 @@ def test_no_verdict_waits_for_the_collector(collector: Collector) -> None:
         collector.server.stop(0)
         found.append(measured("gone"))
     # Whoever waited for it would for seconds. The calls' own rows grow, too.
+    assert usual < untraced + 250
     assert all(p99 < usual + 250 and grown < grows + 16 for p99, grown in found)

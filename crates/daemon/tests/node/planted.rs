@@ -1,0 +1,111 @@
+//! The console over rows that no door lets in: every name and note in them is hostile.
+
+#![expect(clippy::unwrap_used, reason = "a test's helper fails as the test does")]
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::to_bytes;
+use axum::http::Request;
+use console::{Login, Visitor};
+use gateway::{Cluster, Counts, Rpcs};
+use tonic::body::Body;
+use tonic::server::Grpc;
+use tonic::{Response, Status};
+use tonic_prost::ProstCodec;
+use tower::{ServiceExt as _, service_fn};
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::shackle::v1::SessionState;
+use wire::rpc::{Rpc, Unary};
+
+const HOSTILE: &str = "javascript:\"><img onerror=x></textarea><script>\u{202e}\u{2066}\0";
+
+#[derive(Debug)]
+struct Nobody;
+
+impl Counts for Nobody {
+    fn mapped(&self, _: &str, _: &str) {}
+}
+
+/// A message in which these fields are hostile.
+macro_rules! hostile {
+    ($message:path: $($field:ident)*) => {{
+        use $message as Message;
+        Message { $($field: HOSTILE.to_owned(),)* ..Default::default() }
+    }};
+}
+
+/// Opens a page of a cluster that answers one RPC, with this.
+async fn is_text<M: Unary>(page: &str, reply: M::Reply)
+where
+    M::Reply: Clone + Sync,
+{
+    let rpcs = service_fn(move |request: Request<Body>| {
+        let reply = (request.uri().path() == M::RPC.route()).then(|| reply.clone());
+        let answers = service_fn(move |_: tonic::Request<()>| {
+            std::future::ready(reply.clone().map(Response::new).ok_or(Status::not_found("")))
+        });
+        async {
+            Ok(Grpc::new(ProstCodec::<M::Reply, ()>::default())
+                .unary(answers, request)
+                .await)
+        }
+    });
+    let visitor = Visitor {
+        name: HOSTILE.to_owned(),
+        organization: None,
+        may: Rpc::ALL.iter().copied().collect(),
+        login: Login::Certificate,
+        signed_in_ago: Duration::ZERO,
+    };
+    let request = Request::get(format!("/console/{page}")).extension(Arc::new(visitor));
+    let pages = console::router(Cluster::new(Rpcs::new(rpcs), 0, Arc::new(Nobody)));
+    let answer = pages.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+    assert_eq!(answer.status(), 200, "{page}");
+    let bytes = to_bytes(answer.into_body(), usize::MAX).await.unwrap();
+    let text = std::str::from_utf8(&bytes).unwrap();
+    let (_, main) = text.split_once("<main").unwrap();
+    assert!(main.contains("&lt;script&gt;<mark>\\u202e</mark>"), "{text}");
+    for raw in [
+        "<img on",
+        "<script>",
+        "x></textarea>",
+        "href=\"javascript",
+        "action=\"javascript",
+        "\u{202e}",
+        "\u{2066}",
+        "\0",
+    ] {
+        assert!(!text.contains(raw), "{raw:?}: {text}");
+    }
+}
+
+#[tokio::test]
+async fn planted_rows_are_text() {
+    let approval = hostile!(admin::Approval: approval_id session_id agent_id requested_by tool_name reason decided_by note);
+    let list = admin::ApprovalsListResponse {
+        approvals: vec![approval.clone()],
+        ..Default::default()
+    };
+    is_text::<admin::ApprovalsListRequest>("approvals", list).await;
+    let one = admin::ApprovalsGetResponse {
+        approval: Some(approval),
+        ..Default::default()
+    };
+    is_text::<admin::ApprovalsGetRequest>("approvals/a", one).await;
+    let halts = admin::HaltsListResponse {
+        halts: vec![hostile!(admin::Halt: scope reason ticket engaged_by release_asked_by)],
+        ..Default::default()
+    };
+    is_text::<admin::HaltsListRequest>("stop", halts).await;
+    let keys = admin::CredentialsListResponse {
+        credentials: vec![hostile!(admin::Credential: key_id identity issued_by)],
+        ..Default::default()
+    };
+    is_text::<admin::CredentialsListRequest>("keys", keys).await;
+    let session = admin::SessionsGetResponse {
+        session: Some(hostile!(SessionState: session_id agent_id last_tool_name)),
+        ..Default::default()
+    };
+    is_text::<admin::SessionsGetRequest>("sessions/a", session).await;
+}
