@@ -111,11 +111,21 @@ room: build ## what others feel of a hostile identity at each door; minutes, qui
 	@cargo nextest run --locked --workspace --run-ignored only --no-capture -E 'test(others_go_on_beside_each_attack)'
 
 .PHONY: operate
-operate: setup build build-next ## all that people touch, for real: alerts, runbooks, dashboards, console, chart, packages; 90 minutes, as root
-	@$(STEP) operate  .ci/operate all
+operate: setup build ## all that people touch, for real: alerts, runbooks, dashboards, console, chart, packages; an hour, as root
+	@$(STEP) rules    .ci/operate
+	@$(MAKE) --jobs=2 --keep-going operate-waits operate-works
+
+# What waits for alerts leaves the processors to the rest.
+.PHONY: operate-waits operate-works
+operate-waits:
+	@$(STEP) alerts   .ci/operate all
+
+operate-works: build-next
+	@$(STEP) thresholds .ci/operate thresholds
 	@$(STEP) console  .ci/console
 	@$(STEP) chart    .ci/chart all
-	@$(STEP) packages $(MAKE) dist-check
+	@$(STEP) dist     .ci/dist
+	@$(STEP) packages .ci/dist-check
 
 .PHONY: chart
 chart: setup build ## the image, and the Helm chart's pods through their life, under podman; minutes, as root

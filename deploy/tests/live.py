@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""live.py [RUNBOOK…]: three nodes, a Prometheus with our rules, and an Alertmanager that tells a receiver. A quiet while, a rolling restart and a change of leader fire
-nothing; every panel of the dashboards has data. Then, for each runbook: the cluster is brought into its state, the alerts fire,
-the runbook's commands run as they are written, and the alerts end. An hour. `live.py day` takes another: a quiet hour, repeated to a day.
+"""live.py SCENE: three nodes, a Prometheus with our rules, and an Alertmanager that tells a receiver.
+
+quiet    A quiet while, a rolling restart and a change of leader fire nothing; every panel of the dashboards has data.
+day      Nor does a quiet hour, repeated to a day.
+RUNBOOK  The cluster is brought into its state, the alerts fire, its commands run as they are written, and the alerts end.
 
 HALTGATE_BIN is the binary. Commands of machines that we do not have (systemctl, journalctl, chronyc) are stood in for below.
 """
@@ -54,9 +56,9 @@ def run(command: str) -> str:
     return done.stdout
 
 
-def until(what: str, seconds: float, holds) -> float:
+def until(what: str, seconds: float, true) -> float:
     begun = time.monotonic()
-    while not holds():
+    while not true():
         if time.monotonic() - begun > seconds:
             raise SystemExit(f"FAILED: not within {seconds:.0f} s: {what}")
         time.sleep(1)
@@ -173,13 +175,22 @@ told_by["route"] |= {"group_wait": "1s", "group_interval": "1s"}
     "global": {"scrape_interval": "5s", "evaluation_interval": "5s"},
     "rule_files": [str(RULES)],
     "alerting": {"alertmanagers": [{"static_configs": [{"targets": [alertmanager]}]}]},
-    "scrape_configs": [{"job_name": "haltgate", "static_configs": [{"targets": [node["http"] for node in nodes.values()]}]}],
+    "scrape_configs": [{"job_name": "haltgate", "file_sd_configs": [{"files": [f"{place}/targets.json"]}]}],
 }))
+
+
+def watch(*these: int) -> None:
+    (place / "targets").write_text(json.dumps([{"targets": [nodes[node]["http"] for node in these]}]))
+    (place / "targets").rename(place / "targets.json")
 
 
 def get(path: str, **more: str) -> dict:
     with urllib.request.urlopen(f"http://{prometheus}/api/v1/{path}?{urllib.parse.urlencode(more)}") as answer:
         return json.load(answer)["data"]
+
+
+def holds(expression: str) -> bool:
+    return bool(get("query", query=expression)["result"])
 
 
 def firing() -> dict[str, str]:
@@ -245,7 +256,7 @@ def room_made() -> None:
 
 def certificate_ends() -> None:
     run(f"haltgate pki issue node/3 --dir {hg} --name node-3 --host 127.0.0.1 --days 3 --force")
-    time.sleep(5)
+    until("the node has read it", 60, lambda: holds(ALERTS["HaltgateCertificateEnds"]["expr"]))
     (hg / "node-3.crt").write_text((hg / "ca.crt").read_text())
 
 
@@ -261,11 +272,36 @@ def unsigned() -> None:
     for key in json.loads(run("haltgate audit key list --output json")):
         if not key["retired_sequence"]:
             run(f"haltgate audit key retire {key['key_id']} --reason lost")
-    until("an entry is five minutes without its seal", 360, lambda: get("query", query=ALERTS["HaltgateRecordUnsigned"]["expr"])["result"])
+    until("an entry is five minutes without its seal", 360, lambda: holds(ALERTS["HaltgateRecordUnsigned"]["expr"]))
 
 
 def revoked() -> None:
+    """An agent goes on asking with a key, though it was revoked."""
+    key = json.loads(run("haltgate key issue org/acme/agent/bot-2 --output json"))["key"]
     run("haltgate identity revoke org/acme/agent/bot-2 --reason 'lost laptop'")
+    asks = ["curl", "-s", "--rate", "3/s", "--cacert", told["ca"], "-H", f"x-api-key: {key}"]
+    running["bot-2"] = subprocess.Popen([*asks, f"https://{nodes[1]['https']}/v1/sessions/[1-9999]"], stdout=subprocess.DEVNULL)
+    until("it is refused once a second", 300, lambda: holds(ALERTS["HaltgateIdentitiesRefused"]["expr"]))
+
+
+def restless() -> None:
+    for _ in range(10):
+        run("haltgate drain")
+
+
+def half_joined() -> None:
+    """Whoever took node 3 in again did not wait until it votes."""
+    run("haltgate members remove 3 --justification 'a new machine'")
+    end(3)
+    shutil.rmtree(hg / "data-3")
+    start(3)
+    run(f"haltgate join --config {hg}/node-3.toml --wait 1ms || true")
+    until("it is a learner", 30, lambda: holds(ALERTS["HaltgateLearnerWaits"]["expr"]))
+
+
+def unwatched() -> None:
+    watch()
+    until("Prometheus has let go of them", 60, lambda: holds(ALERTS["HaltgateNotWatched"]["expr"]))
 
 
 def loops() -> None:
@@ -288,7 +324,7 @@ def asked_for() -> None:
     run(f"haltgate guard put org/acme {hg}/asks.toml")
     session = ask("sessions", f"refund-{time.time_ns()}")["session"]
     examples["apr_0123"] = ask(f"sessions/{session}/calls", "refund-1", tool="refund", params={})["approval"]["id"]
-    until("the question is old", 200, lambda: get("query", query="haltgate_approvals_oldest_seconds > 170")["result"])
+    until("the question is old", 200, lambda: holds("haltgate_approvals_oldest_seconds > 170"))
 
 
 def channel_deaf() -> None:
@@ -297,8 +333,7 @@ def channel_deaf() -> None:
     asked_for()
 
 
-# A runbook's state, and the alerts that it fires. Without alerts: what cannot be brought about here, or only in a quarter of an
-# hour or more; then the commands run on a healthy cluster.
+# A runbook's state, and the alerts that it fires.
 STATES = {
     "no-verdicts": (quorum_lost, ["HaltgateNoVerdicts"]),
     "node-down": (leader_killed, ["HaltgateNodeDown"]),
@@ -313,16 +348,17 @@ STATES = {
     "costs": (dear_call, ["HaltgateCostsNotBooked"]),
     "approvals": (asked_for, ["HaltgateApprovalsUnanswered"]),
     "channels": (channel_deaf, ["HaltgateChannelFails"]),
-    "refused": (revoked, []),
-    "slow": (lead_with_3, []),
+    "refused": (revoked, ["HaltgateIdentitiesRefused"]),
+    "slow": (restless, ["HaltgateLeaderRestless"]),
     "record": (unsigned, ["HaltgateRecordUnsigned"]),
-    "members": (lambda: None, []),
-    "not-watched": (lambda: None, []),
+    "members": (half_joined, ["HaltgateLearnerWaits"]),
+    "not-watched": (unwatched, ["HaltgateNotWatched"]),
 }
 
 # What people mend elsewhere, before they look whether it is.
 MENDED = {
     "disk": room_made,
+    "not-watched": lambda: watch(*nodes),
     "channels": lambda: (place / "deaf").unlink(),
     "record": lambda: run(f"rmdir {hg}/data-?/audit.retired"),
 }
@@ -372,6 +408,14 @@ def follow(page: str) -> None:
                 run(line)
 
 
+FIRED = 'count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1d]))'
+
+
+def nothing_fired() -> None:
+    if fired := get("query", query=FIRED)["result"]:
+        raise SystemExit(f"FAILED: a healthy cluster fired {[alert['metric']['alertname'] for alert in fired]}")
+
+
 def quiet() -> None:
     """Fires nothing."""
     time.sleep(60)
@@ -381,17 +425,18 @@ def quiet() -> None:
         until("the cluster is whole again", 60, healthy)
     lead_with_3()
     time.sleep(30)
-    fired = get("query", query='count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1h]))')["result"]
-    if fired:
-        raise SystemExit(f"FAILED: a healthy cluster fired {[alert['metric']['alertname'] for alert in fired]}")
+    nothing_fired()
     print("a quiet while, a rolling restart, a change of leader: nothing fired")
+    panels()
 
 
 def day(minutes: int = 60) -> None:
     """What a healthy cluster says in so many minutes, again and again for a day, fires nothing."""
     begun = int(time.time()) + 30
     time.sleep(30 + 60 * minutes)
-    recorded = get("query_range", query='{job="haltgate"}', start=str(begun), end=str(begun + 60 * minutes), step="60")["result"]
+    nothing_fired()
+    scraped = '{job="haltgate", __name__!~"ALERTS.*|haltgate_halt_lag_epochs"}'
+    recorded = get("query_range", query=scraped, start=str(begun), end=str(begun + 60 * minutes), step="60")["result"]
     series = []
     for one in recorded:
         name, values = one["metric"].pop("__name__"), [float(value) for _, value in one["values"]]
@@ -402,7 +447,7 @@ def day(minutes: int = 60) -> None:
         labels = ",".join(f"{label}={json.dumps(value)}" for label, value in one["metric"].items())
         repeated = (values[at % minutes] + at // minutes * grown - since for at in range(24 * 60 + 1))
         series.append({"series": f"{name}{{{labels}}}", "values": " ".join(f"{value:f}" for value in repeated)})
-    fired = {"expr": 'count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1d]))', "eval_time": "1d", "exp_samples": []}
+    fired = {"expr": FIRED, "eval_time": "1d", "exp_samples": []}
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [fired]}
     (place / "day.json").write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": [test]}))
     run("promtool test rules day.json")
@@ -424,8 +469,6 @@ def panels() -> None:
 
 def state(page: str) -> None:
     bring_about, expected = STATES[page]
-    heard.clear()
-    print(f"== {page}", flush=True)
     until("a healthy cluster", 120, healthy)
     bring_about()
     for name in expected:
@@ -449,6 +492,7 @@ try:
         start(node)
     until("the cluster is formed", 60, lambda: not subprocess.run(["haltgate", "init", "--config", f"{hg}/node-1.toml"], capture_output=True).returncode)
     run("haltgate budget set org/acme 1000.00")
+    watch(*nodes)
     with (place / "prometheus.log").open("w") as log:
         running["prometheus"] = subprocess.Popen(
             ["prometheus", f"--config.file={place}/prometheus.yaml", f"--storage.tsdb.path={place}/tsdb", f"--web.listen-address={prometheus}"],
@@ -465,12 +509,12 @@ try:
         ready = ["curl", "-sf", "-o", "/dev/null", f"http://{address}/-/ready"]
         until(f"{name} is there", 60, lambda: subprocess.run(ready).returncode == 0)
     seen = 'count(count_over_time(up{job="haltgate"}[5m]) > 2) == 3'
-    until("Prometheus has looked at each node", 60, lambda: get("query", query=seen)["result"])
-    if not sys.argv[1:]:
-        quiet()
-        panels()
-    for page in sys.argv[1:] or STATES:
-        day() if page == "day" else state(page)
+    until("Prometheus has looked at each node", 60, lambda: holds(seen))
+    [scene] = sys.argv[1:]
+    {"quiet": quiet, "day": day}.get(scene, lambda: state(scene))()
+except SystemExit:
+    print(run(f"tail -n 10 {hg}/?.log"))
+    raise
 finally:
     for process in running.values():
         if process.poll() is None:
