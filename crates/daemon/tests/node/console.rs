@@ -161,7 +161,13 @@ async fn a_link_signs_one_browser_in_once() {
     );
     assert_eq!(page.header("cache-control"), "no-store");
 
-    let changed = browser.cookie.replace(|c: char| c.is_ascii_digit(), "x");
+    // One bit: the case of its last letter.
+    let mut changed = browser.cookie.as_bytes().to_vec();
+    *changed
+        .iter_mut()
+        .rfind(|byte| byte.is_ascii_alphabetic())
+        .unwrap() ^= 0x20;
+    let changed = String::from_utf8(changed).unwrap();
     let (other, secret) = (
         Browser {
             cookie: &changed,
