@@ -24,7 +24,7 @@ const SEEN_EVERY: Duration = Duration::from_secs(15);
 /// Sessions in one such command.
 const SEEN_MAX: usize = 2_048;
 /// The pause between two seals where nothing waits, so that one covers many entries.
-const SEAL_EVERY: Duration = Duration::from_millis(125);
+const SEAL_EVERY: Duration = Duration::from_millis(50);
 /// Entries that one seal covers: some 12 ms of signing.
 const SEAL_MAX: usize = 512;
 /// How often leadership is handed on for the sake of a new key; where no known one is left, the new one signs all the same.
