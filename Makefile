@@ -61,11 +61,11 @@ build: setup-build ## the binary `haltgate`
 build-next: setup-build ## the binary of a made-up next release, for tests of two builds in one cluster
 	@$(STEP) build-next $(NEXT)
 
-# RocksDB is the one that `build` has made.
+# RocksDB is the one that `build` has made. The cargo that is asked for it must not see ROCKSDB_STATIC: it would build all anew.
 .PHONY: release
 release: build ## the same optimized as a whole, in a folder of its own; a quarter of an hour
-	@ROCKSDB_STATIC=1 ROCKSDB_LIB_DIR=$$($(BUILD) -q --message-format json | grep -oP '"out_dir":"\K[^"]*/librocksdb-sys-[^"]*') \
-	  $(STEP) release $(BUILD) --release
+	@ROCKSDB_LIB_DIR=$$($(BUILD) -q --message-format json | grep -oP '"out_dir":"\K[^"]*/librocksdb-sys-[^"]*') \
+	  ROCKSDB_STATIC=1 $(STEP) release $(BUILD) --release
 
 .PHONY: demo
 demo: build ## three nodes stop a runaway agent, lose their leader, and prove what they decided
@@ -81,7 +81,8 @@ figures: ## lines, circles, lengths, places per setting and RPC; REF=commit, PLA
 	@.ci/figures $(if $(PLACES),--places) $(REF)
 
 .PHONY: dist
-dist: setup build ## what people install, in dist/: tar, .deb, wheels, chart, image where buildah is
+dist dist-check: export HALTGATE_BIN := $(CARGO_TARGET_DIR)/release/haltgate
+dist: setup release ## what people install, in dist/: tar, .deb, wheels, chart, image where buildah is
 	@.ci/dist
 
 .PHONY: dist-check
