@@ -1,9 +1,10 @@
 //! What people and agents do over gRPC that the load does not.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use client::{Registration, nonce, request_id};
 use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::shackle::v1 as sp;
 
 use crate::cluster::Cluster;
@@ -23,6 +24,29 @@ pub async fn put_guard(cluster: &Cluster, scope: &str, config: sp::GuardConfig) 
         .call(&request, PATIENCE)
         .await
         .expect("the guard is put");
+}
+
+/// Engages another halt in each round, at three nodes in turn; gives the wait for the answer.
+pub async fn engage(cluster: &Cluster, round: usize) -> Duration {
+    let mut halts = HaltsClient::new(cluster.pool_of(round % 3, "operator").channel());
+    // The connection is open before the clock starts.
+    halts
+        .list(admin::HaltsListRequest::default())
+        .await
+        .expect("a list");
+    let request = admin::HaltsEngageRequest {
+        request_id: request_id(),
+        scope: format!("org/acme/agent/other-{round}"),
+        mode: admin::HaltMode::Halt.into(),
+        reason: "test".to_owned(),
+        ticket: String::new(),
+        ttl_seconds: 0,
+        two_person: false,
+    };
+    let asked = Instant::now();
+    let engaged = halts.engage(request).await.expect("engaged").into_inner();
+    assert!(engaged.halt_epoch > 0);
+    asked.elapsed()
 }
 
 /// Opens a session through a node.

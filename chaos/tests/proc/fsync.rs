@@ -1,5 +1,5 @@
 //! No reply of the log goes out before its fsync: where syncs are slow, so is every verdict and every vote. And
-//! one fsync serves many verdicts.
+//! one fsync serves many verdicts, which wait for no other write.
 
 #![expect(
     clippy::expect_used,
@@ -12,9 +12,11 @@ use std::time::{Duration, Instant};
 
 use chaos::cluster::{Cluster, signal};
 use chaos::load::{Load, Pace};
-use chaos::people::search;
+use chaos::people::{register, search};
 use client::{Registration, request_id};
 use wire::proto::shackle::v1 as sp;
+
+use crate::due::start_all;
 
 const DELAY: Duration = Duration::from_millis(300);
 
@@ -29,6 +31,26 @@ impl Strace {
     pub fn slowing(cluster: &Cluster, node: usize, by: Duration) -> Self {
         let delay = format!("inject=fsync,fdatasync:delay_exit={}", by.as_micros());
         Self::attach(cluster, node, &["-e", &delay])
+    }
+
+    /// Each write of the node's state begins so much later.
+    fn holding_rows(cluster: &Cluster, node: usize, by: Duration) -> Self {
+        let state = cluster.dir().join(format!("data-{}/state-1", node + 1));
+        let files = state
+            .read_dir()
+            .expect("a state")
+            .flatten()
+            .map(|file| file.path());
+        let written = files
+            .filter(|file| file.extension().is_some_and(|end| end == "log"))
+            .max();
+        let written = written.expect("RocksDB's log").display().to_string();
+        let delay = format!("inject=write:delay_enter={}", by.as_micros());
+        Self::attach(
+            cluster,
+            node,
+            &["-e", "trace=write", "-P", &written, "-e", &delay],
+        )
     }
 
     fn attach(cluster: &Cluster, node: usize, inject: &[&str]) -> Self {
@@ -146,6 +168,71 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
         let syncs = strace.syncs();
         assert!(syncs >= 1, "node {} voted without a sync", node + 1);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_verdict_that_no_state_has_yet_outlives_all_nodes() {
+    let mut cluster = Cluster::form(3, "");
+    cluster.fund("org/acme", "1000.00");
+    let session = register(&cluster, 0, "agent", "bot-1", None).await;
+    let before = cluster.wait_quiet();
+    let leader = cluster.leader();
+    let held = [0, 1, 2].map(|node| Strace::holding_rows(&cluster, node, Duration::from_secs(20)));
+    let call = sp::PreExecRequest {
+        request_id: request_id(),
+        ..search(&session, 1)
+    };
+    let agent = cluster
+        .client_of(leader, "agent")
+        .deadline(Duration::from_secs(10));
+    let first = agent
+        .pre_exec(call.clone())
+        .await
+        .expect("a verdict before the write");
+    let unwritten = cluster.status(leader, false).expect("a status");
+    assert_eq!(unwritten.get("head_sequence"), before.get("head_sequence"));
+    // A traced process is not gone before its tracer, which would wait for it for ever.
+    (0..3).for_each(|node| signal(cluster.pid(node), "KILL"));
+    held.into_iter()
+        .for_each(|mut strace| strace.child.kill().expect("strace ends"));
+    (0..3).for_each(|node| cluster.kill(node));
+    start_all(&mut cluster);
+    let again = agent.pre_exec(call).await.expect("the same verdict");
+    assert!(
+        again.replayed && again.verdict() == sp::Verdict::Allow,
+        "{again:?}"
+    );
+    assert_eq!(again.audit_sequence, first.audit_sequence);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_that_is_a_moment_ahead_of_the_rows_has_not_drifted() {
+    let cluster = Cluster::form(3, "");
+    cluster.fund("org/acme", "1000.00");
+    let leader = cluster.leader();
+    let session = register(&cluster, leader, "agent", "bot-1", None).await;
+    let agent = cluster
+        .client_of(leader, "agent")
+        .deadline(Duration::from_secs(10));
+    let _held = Strace::holding_rows(&cluster, leader, Duration::from_millis(15));
+    let mut agreed = 0;
+    for number in 1..=20 {
+        let call = sp::PreExecRequest {
+            tool_name: format!("tool-{number}"),
+            estimated_cost_nanos: Some(1_000),
+            ..search(&session, number)
+        };
+        let verdict = agent.pre_exec(call).await.expect("a verdict");
+        assert_eq!(verdict.verdict(), sp::Verdict::Allow, "{verdict:?}");
+        let pulse = sp::Heartbeat {
+            session_id: session.clone(),
+            last_call_number: number,
+            local_budget_remaining: verdict.budget_remaining_usd,
+        };
+        agreed += u32::from(!agent.heartbeat(&pulse).await.expect("an answer").drift_detected);
+    }
+    // A heartbeat waits for a moment only, which a busy machine misses at times. One that did not wait would never agree.
+    assert!(agreed >= 5, "{agreed}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,10 +12,8 @@ use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
 use chaos::load::spread;
-use chaos::people::{register, search};
+use chaos::people::{engage, register, search};
 use client::{Client, Registration, request_id};
-use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
@@ -81,9 +79,8 @@ fn kill_engage_is_answered_within_a_second_while_every_queue_is_full() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn under_lasting_overload_few_calls_wait_and_the_others_are_refused() {
-    let felt = on_slow_disks(800).await;
-    // Little's law. The leader's queue alone lets 512 of one identity wait.
-    let waiting = felt.decided.iter().sum::<Duration>().div_duration_f64(COUNTED);
+    // The leader's queue alone lets 512 of one identity wait.
+    let waiting = on_slow_disks(800, "").await;
     assert!(
         (32.0..256.0).contains(&waiting),
         "{waiting} calls waited on average"
@@ -93,7 +90,13 @@ async fn under_lasting_overload_few_calls_wait_and_the_others_are_refused() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "prints times"]
 async fn measure_ten_times_what_is_borne() {
-    on_slow_disks(3_600).await;
+    for limits in ["", "overload_wait_ms = 0"] {
+        println!("[limits] {limits}");
+        println!(
+            "{:.0} calls waited on average",
+            on_slow_disks(3_600, limits).await
+        );
+    }
 }
 
 /// The end of an open loop, which is what counts; and all of it.
@@ -101,9 +104,12 @@ const COUNTED: Duration = Duration::from_secs(4);
 const OPEN_LOOP: Duration = Duration::from_secs(10);
 
 /// So many calls a second at a leader that decides some 360, beside another organization. Its followers' disks are what is short:
-/// ten times what the processors bear could not even be sent from here.
-async fn on_slow_disks(rate: u32) -> Felt {
-    let cluster = Cluster::form(3, "[limits]\ncalls_per_second_per_session = 0\n");
+/// ten times what the processors bear could not even be sent from here. Gives how many waited on average, by Little's law.
+async fn on_slow_disks(rate: u32, limits: &str) -> f64 {
+    let cluster = Cluster::form(
+        3,
+        &format!("[limits]\ncalls_per_second_per_session = 0\n{limits}\n"),
+    );
     cluster.fund("org/acme", "1000.00");
     cluster.fund("org/globex", "1000.00");
     let leader = cluster.leader();
@@ -123,7 +129,7 @@ async fn on_slow_disks(rate: u32) -> Felt {
         tokio::join!(open_loop(&cluster, leader, rate), halt).0
     };
     tokio::select! {
-        felt = calm_then_flood => felt,
+        felt = calm_then_flood => felt.decided.iter().sum::<Duration>().div_duration_f64(COUNTED),
         never = others => never,
     }
 }
@@ -269,31 +275,6 @@ fn operate(cluster: &Cluster) -> Duration {
         println!("slowest call of another organization {seldom:?}");
         slowest
     })
-}
-
-/// Engages another halt in each round, at the nodes in turn; gives the wait for the answer.
-async fn engage(cluster: &Cluster, round: usize) -> Duration {
-    let operator = cluster.pool_of(round % 3, "operator");
-    let mut halts = HaltsClient::new(operator.channel());
-    // The connection is open before the clock starts.
-    halts
-        .list(admin::HaltsListRequest::default())
-        .await
-        .expect("a list");
-    let request = admin::HaltsEngageRequest {
-        request_id: request_id(),
-        scope: format!("org/acme/agent/other-{round}"),
-        mode: admin::HaltMode::Halt.into(),
-        reason: "test".to_owned(),
-        ticket: String::new(),
-        ttl_seconds: 0,
-        two_person: false,
-    };
-    let asked = Instant::now();
-    let engaged = halts.engage(request).await.expect("engaged").into_inner();
-    println!("round {round}: {:?}, {:?}", asked.elapsed(), engaged.nodes);
-    assert!(engaged.halt_epoch > 0);
-    asked.elapsed()
 }
 
 /// Another organization's agent opens a session and makes a few calls, one after the other: none is refused. Gives the

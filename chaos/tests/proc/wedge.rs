@@ -9,12 +9,11 @@
 use std::time::{Duration, Instant};
 
 use chaos::cluster::{Cluster, signal};
-use chaos::people::{register, search};
+use chaos::people::{engage, register, search};
 use client::{Client, nonce, request_id};
 use tokio::task::JoinSet;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
-use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::shackle::v1 as sp;
 
 /// Held calls of one agent, each with parameters as large as a call may bring.
@@ -129,27 +128,4 @@ async fn plain(client: &Client, session: &str, number: u64) -> sp::PreExecRespon
         ..search(session, number)
     };
     client.pre_exec(request).await.expect("a verdict")
-}
-
-/// Engages one halt, and says how long its answer took.
-async fn engage(cluster: &Cluster, round: usize) -> Duration {
-    let mut halts = HaltsClient::new(cluster.pool_of(round % 3, "operator").channel());
-    // The connection is open before the clock starts.
-    halts
-        .list(admin::HaltsListRequest::default())
-        .await
-        .expect("a list");
-    let request = admin::HaltsEngageRequest {
-        request_id: request_id(),
-        scope: format!("org/acme/agent/other-{round}"),
-        mode: admin::HaltMode::Halt.into(),
-        reason: "test".to_owned(),
-        ticket: String::new(),
-        ttl_seconds: 0,
-        two_person: false,
-    };
-    let asked = Instant::now();
-    let engaged = halts.engage(request).await.expect("engaged").into_inner();
-    assert!(engaged.halt_epoch > 0);
-    asked.elapsed()
 }
