@@ -97,7 +97,7 @@ def ask(path: str, key: str, **body: object) -> dict:
             with urllib.request.urlopen(request, context=tls) as answer:
                 return json.load(answer)
         except urllib.error.HTTPError as error:
-            if error.code != 503:
+            if error.code not in (429, 503):
                 raise SystemExit(f"FAILED: {path}: {error.read().decode()}") from error
         time.sleep(1)
     raise SystemExit(f"FAILED: no answer to {path}")
