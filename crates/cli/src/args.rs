@@ -601,14 +601,16 @@ pub enum Kill {
 
 #[derive(Debug, Args)]
 pub struct Bench {
+    /// Spread over the three nodes.
     #[arg(long, default_value_t = 64)]
     pub connections: u32,
+    /// How long the clock runs.
     #[arg(long, default_value_t = 8)]
     pub seconds: u64,
     /// Calls before the clock starts.
     #[arg(long, default_value_t = 2)]
     pub warmup_seconds: u64,
-    /// 1, 2, 3 … : the repeat, which changes the requests and their nonces.
+    /// 1 to 4: the repeat, which changes the requests and their nonces.
     #[arg(long, default_value_t = 1)]
     pub repeat: u64,
     /// Each connection asks in one `PreExecStream`, with so many questions under way; 0: one request after another.
