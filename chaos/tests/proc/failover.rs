@@ -13,6 +13,8 @@ use chaos::load::{Asked, Load, Pace};
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 
+use crate::fsync::Strace;
+
 const COST: i64 = 1_000_000;
 const LIMIT: i64 = 1_000_000_000_000;
 
@@ -98,6 +100,62 @@ async fn leadership_is_handed_on_and_no_call_fails() {
     assert_eq!(asked.iter().map(|call| call.failed).sum::<usize>(), 0);
     // In a quiet hour it is a tenth of that.
     assert!(silences[2] < ELECTION_MIN / 2, "{silences:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_was_just_elected_hands_on_too() {
+    let cluster = Cluster::form(3, "");
+    cluster.fund("org/acme", "1000.00");
+    // At the log's beginning everybody is near.
+    let load = Load::start(&cluster, pace());
+    cluster.wait_for("a long log", || {
+        (cluster.status(0, false)?["applied_index"].as_u64()? > 1_100).then_some(())
+    });
+    load.stop().await;
+    let _slow = [0, 1, 2].map(|node| Strace::slowing(&cluster, node, Duration::from_millis(60)));
+    let ids = [0, 1, 2].map(|node| cluster.status(node, false).unwrap()["raft_id"].as_u64());
+    let admins = [0, 1, 2].map(|node| cluster.pool_of(node, "admin"));
+    let mut leader = cluster.leader();
+    for _ in 0..6 {
+        let order = admin::ClusterTransferLeaderRequest {
+            request_id: request_id(),
+            to_raft_id: 0,
+        };
+        let moved = admins[leader]
+            .call(&order, ELECTION_MIN * 5)
+            .await
+            .expect("it is handed on");
+        leader = ids.iter().position(|id| *id == Some(moved.leader_id)).unwrap();
+    }
+}
+
+#[test]
+fn leadership_finds_the_one_node_that_can_sign() {
+    let cluster = Cluster::form(3, "");
+    cluster.wait_quiet();
+    // The last choice among equals.
+    let able = (0..3)
+        .min_by_key(|node| cluster.status(*node, false).unwrap()["raft_id"].as_u64())
+        .unwrap();
+    if cluster.leader() == able {
+        assert!(cluster.cli_of(able, "admin", &["drain"]).status.success());
+    }
+    for key in cluster
+        .json("admin", &["audit", "key", "list"])
+        .as_array()
+        .unwrap()
+    {
+        let [node, id] = ["node", "key_id"].map(|field| key[field].as_str().unwrap());
+        if node.parse() != Ok(able + 1) {
+            // So that no new key takes its place.
+            std::fs::create_dir(cluster.dir().join(format!("data-{node}/audit.retired"))).unwrap();
+            cluster.json(
+                "admin",
+                &["audit", "key", "retire", id, "--justification", "lost"],
+            );
+        }
+    }
+    cluster.wait_for("a leader that signs", || (cluster.leader() == able).then_some(()));
 }
 
 /// Whichever of the others is dead: the one that lives leads next, and nobody waits for an election.

@@ -23,6 +23,8 @@ use crate::watch::BEHIND_MAX;
 pub(crate) const FOUNDING: Duration = Duration::from_secs(30);
 /// How long a new node may take to catch up, a snapshot included; it is asked to come again after that.
 const CATCH_UP: Duration = Duration::from_secs(300);
+/// How long a leader waits to hear how far the others are: one that was just elected does not know.
+const FIRST_ANSWERS: Duration = Duration::from_millis(500);
 
 /// Whether a member is removed even where the others cannot go on without it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -265,9 +267,7 @@ impl Node {
         }
         let to = match to {
             Some(to) => to,
-            None => self.successor().ok_or_else(|| {
-                MemberError::Refused("there is no other voter that answers and is near".to_owned())
-            })?,
+            None => self.await_successor().await?,
         };
         match status.members.iter().find(|member| member.raft_id == to) {
             None => return Err(MemberError::Unknown(to.to_string())),
@@ -295,6 +295,21 @@ impl Node {
             Ok(Err(_closed)) => Err(Unavailable::Stopped("the status watcher ended".to_owned()).into()),
             Err(_elapsed) => Err(Unavailable::Deadline.into()),
         }
+    }
+
+    async fn await_successor(&self) -> Result<u64, MemberError> {
+        let (mut status, until) = (self.changed(), tokio::time::Instant::now() + FIRST_ANSWERS);
+        while self.status().leads() {
+            if let Some(successor) = self.successor() {
+                return Ok(successor);
+            }
+            let news = tokio::time::timeout_at(until, status.changed());
+            if self.status().members.len() == 1 || !matches!(news.await, Ok(Ok(()))) {
+                let why = "there is no other voter that answers and is near";
+                return Err(MemberError::Refused(why.to_owned()));
+            }
+        }
+        Err(Unavailable::NoLeader.into())
     }
 
     /// Goes on with a newer version of the machine's rules, once every member has said that it has it; the newest of

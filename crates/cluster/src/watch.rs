@@ -232,8 +232,8 @@ async fn hand_on(node: &Node) {
 }
 
 impl Node {
-    /// The voter that can lead at once: it answers, its clock is right, its disk is no fuller than this one's, and its
-    /// log is the furthest.
+    /// The voter that can lead at once: it answers, its clock is right, its disk is no fuller than this one's. Of several,
+    /// one that has a key to sign with, and whose log is the furthest.
     pub(crate) fn successor(&self) -> Option<u64> {
         let median = self
             .clocks()
@@ -246,6 +246,11 @@ impl Node {
         let own = self.disk_space().room_for;
         let room_for = |voter: &MemberStatus| self.room_of(voter.raft_id).unwrap_or_default();
         let near = |voter: &MemberStatus| voter.matched.saturating_add(BEHIND_MAX) >= status.last_log;
+        let keys = self.reader().keys().ok()?;
+        let signs = |voter: &MemberStatus| {
+            keys.iter()
+                .any(|key| key.retired_at.is_none() && key.node == voter.member.name)
+        };
         status
             .members
             .iter()
@@ -256,7 +261,7 @@ impl Node {
                     && near(member)
                     && room_for(member) <= own
             })
-            .max_by_key(|voter| (Reverse(room_for(voter)), voter.matched))
+            .max_by_key(|voter| (Reverse(room_for(voter)), signs(voter), voter.matched))
             .map(|voter| voter.raft_id)
     }
 }
