@@ -271,6 +271,8 @@ async fn agent(mut asker: Asker) -> SimResult {
             any_case: false,
             streaks_any_case: None,
             follows: None,
+            model: None,
+            tokens: None,
         });
         asker.ask(&call, RUN).await;
         tokio::time::sleep(SILENCE).await;

@@ -333,6 +333,8 @@ async fn agent(mut asker: Asker) -> SimResult {
                 any_case: false,
                 streaks_any_case: None,
                 follows: None,
+                model: None,
+                tokens: None,
             };
             let command = Command::PreExec(call);
             let answer = match is_known {

@@ -424,6 +424,9 @@ pub struct CheckPolicy {
     /// The expected cost in dollars; left out: unpriced.
     #[arg(long)]
     pub cost: Option<String>,
+    /// The model that the call is for
+    #[arg(long)]
+    pub model: Option<String>,
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     pub tag: Vec<(String, String)>,
 }

@@ -248,6 +248,8 @@ fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, 
         any_case: false,
         streaks_any_case: None,
         follows: None,
+        model: None,
+        tokens: None,
     })
 }
 

@@ -37,6 +37,9 @@ pub struct Call {
     estimate: Option<Price>,
     #[serde(default)]
     estimated_tokens: Count,
+    /// The model that the call is for; rules and meters look at it.
+    #[serde(default)]
+    model: String,
     /// At most 32. Tags can only tighten.
     #[serde(default, deserialize_with = "pairs")]
     tags: HashMap<String, String>,
@@ -95,6 +98,7 @@ impl Call {
             dry_run: self.dry_run,
             approval_id: self.approval,
             estimated_tokens: self.estimated_tokens.0,
+            model: self.model,
             follow_approval: self.follow_approval,
             ..proto::PreExecRequest::default()
         }

@@ -209,6 +209,10 @@ decision::stored! {
         14 streaks_any_case: Option<bool>,
         /// It cannot name an approval: one of this session for the same tool and arguments releases it.
         15 follows: Option<bool>,
+        /// The model that the call is for, as its caller says.
+        16 model: Option<String>,
+        /// How many tokens it is expected to use.
+        17 tokens: Option<u64>,
     }
 }
 

@@ -8,7 +8,7 @@ use crate::scope::GuardScope;
 
 /// The newest version that this binary has. Raised by every change that changes an answer or an entry; the change
 /// asks `Feature::is_in` whether it holds.
-pub const VERSION: u32 = if cfg!(feature = "made-up-version") { 10 } else { 9 };
+pub const VERSION: u32 = if cfg!(feature = "made-up-version") { 11 } else { 10 };
 /// The oldest version that this binary still behaves as: that of the release before.
 pub const OLDEST: u32 = 3;
 
@@ -76,6 +76,8 @@ pub(crate) enum Feature {
     SilentOnesMakeRoom,
     /// Where the ceiling charges each call its hold at least, no tenant's guard gives back what nobody reported on.
     CeilingsCharge,
+    /// A call says which model it is for, and how many tokens it expects.
+    CallsNameModels,
     /// Exists in builds for tests of mixed versions alone: a session's end is recorded in other words.
     MadeUp,
 }
@@ -108,7 +110,8 @@ impl Feature {
             | Self::RevocationsInTurn => 7,
             Self::ApprovalsAreFollowed => 8,
             Self::SilentOnesMakeRoom | Self::CeilingsCharge => 9,
-            Self::MadeUp => 10,
+            Self::CallsNameModels => 10,
+            Self::MadeUp => 11,
         }
     }
 
@@ -194,9 +197,12 @@ fn of_stateless_callers(command: &Command) -> Option<&'static str> {
     }
 }
 
-/// A call that says of whose names the case is ignored.
+/// A call that says of whose names the case is ignored, and nothing that the active version does not look at.
 pub fn in_case(call: PreExec, active: u32) -> PreExec {
+    let names_models = Feature::CallsNameModels.is_in(active);
     PreExec {
+        model: call.model.filter(|_| names_models),
+        tokens: call.tokens.filter(|_| names_models),
         any_case: Feature::CaseIsIgnored.is_in(active),
         streaks_any_case: Feature::StreaksIgnoreCase.is_in(active).then_some(true),
         ..call

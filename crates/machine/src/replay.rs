@@ -62,6 +62,8 @@ impl<'g> Replay<'g> {
             any_case: false,
             streaks_any_case: Some(true),
             follows: None,
+            model: None,
+            tokens: None,
         };
         let decision = decide(&behaviour(&self.session, self.guard, &call));
         match decision.rule {

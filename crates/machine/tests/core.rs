@@ -196,6 +196,8 @@ fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, P
         any_case: false,
         streaks_any_case: None,
         follows: None,
+        model: None,
+        tokens: None,
     };
     if let Some(transition) = facts.transition {
         call.approval = ApprovalId::parse("apr_1").ok();

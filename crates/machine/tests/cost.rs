@@ -157,6 +157,8 @@ fn call(session: &SessionId, number: u64) -> Command {
         any_case: false,
         streaks_any_case: None,
         follows: None,
+        model: None,
+        tokens: None,
     })
 }
 

@@ -348,6 +348,8 @@ impl Script {
                 .transpose()?,
             session,
             follows: flag(args, "follow")?.then_some(true),
+            model: args.lookup("model").map(|model| model.value.clone()),
+            tokens: args.lookup_parse("tokens")?,
         })
     }
 
@@ -563,6 +565,8 @@ impl Script {
                 any_case: true,
                 streaks_any_case: Some(true),
                 follows: None,
+                model: None,
+                tokens: None,
             });
             let report = Command::PostExec(PostExec {
                 by: by.clone(),

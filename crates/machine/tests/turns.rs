@@ -144,6 +144,8 @@ fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
         any_case: true,
         streaks_any_case: None,
         follows: None,
+        model: None,
+        tokens: None,
     })
 }
 

@@ -63,6 +63,7 @@ pub fn check(message: proto::GuardsCheckRequest) -> Result<(Subject, shackle::Pr
         tool_params_hash,
         nonce: 1,
         tags: message.tags,
+        model: message.model,
         params_json: message.params_json,
         estimated_cost_nanos: message.estimated_cost_nanos,
         ..shackle::PreExecRequest::default()

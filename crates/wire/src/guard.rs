@@ -148,13 +148,7 @@ pub fn pre_exec(message: &proto::PreExecRequest, by: Principal) -> Result<Questi
         numbers,
         value,
     } = inspect(&message.tool_params_hash, &message.params_json)?;
-    let parent_guard = match message.parent_guard_id.as_str() {
-        "" => None,
-        guard => {
-            label("parent_guard_id", guard, 1, LABEL_BYTES_MAX)?;
-            Some(guard.to_owned())
-        }
-    };
+    let parent_guard = said("parent_guard_id", &message.parent_guard_id)?;
     let approval = optional("approval_id", &message.approval_id, ApprovalId::parse)?;
     let request = request(&message.request_id, || {
         let payload = Payload::of("pre_exec")
@@ -166,7 +160,8 @@ pub fn pre_exec(message: &proto::PreExecRequest, by: Principal) -> Result<Questi
             .pairs(message.tags.iter())
             .flag(message.dry_run)
             .number(message.estimated_tokens)
-            .flag(params == Params::HashOnly);
+            .flag(params == Params::HashOnly)
+            .later("model", &message.model);
         match &digest {
             Some(digest) => payload.bytes(digest.as_bytes()),
             // No canonical form: the raw bytes' digest tells one malformed call from another.
@@ -192,6 +187,8 @@ pub fn pre_exec(message: &proto::PreExecRequest, by: Principal) -> Result<Questi
         any_case: false,
         streaks_any_case: None,
         follows: message.follow_approval.then_some(true),
+        model: said("model", &message.model)?,
+        tokens: (message.estimated_tokens > 0).then_some(message.estimated_tokens),
     };
     Ok(Question {
         call,
@@ -201,6 +198,12 @@ pub fn pre_exec(message: &proto::PreExecRequest, by: Principal) -> Result<Questi
             params: value,
         },
     })
+}
+
+/// Reads a name that may be left out.
+fn said(field: &'static str, text: &str) -> Result<Option<String>, Invalid> {
+    label(field, text, 0, LABEL_BYTES_MAX)?;
+    Ok((!text.is_empty()).then(|| text.to_owned()))
 }
 
 struct Inspected<'m> {

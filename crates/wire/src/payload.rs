@@ -28,6 +28,14 @@ impl Payload {
         self
     }
 
+    /// A field that came later leaves no byte where it is empty: retries cross an upgrade.
+    pub fn later(self, field: &str, text: &str) -> Self {
+        match text {
+            "" => self,
+            text => self.text(field).text(text),
+        }
+    }
+
     pub fn number(self, number: u64) -> Self {
         self.bytes(&number.to_be_bytes())
     }

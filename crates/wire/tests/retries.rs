@@ -180,6 +180,7 @@ fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
             ("approval_id", Same, |it| it.approval_id = text("apr_1")),
             ("follow_approval", Same, |it| it.follow_approval = true),
             ("estimated_tokens", Other, |it| it.estimated_tokens = 1),
+            ("model", Other, |it| it.model = text("large")),
         ],
     );
 

@@ -28,6 +28,7 @@ pub async fn run(Policy::Check(check): Policy, output: Output) -> Result<(), Fai
         params_json: check.params.unwrap_or_default().into_bytes(),
         estimated_cost_nanos,
         tags: check.tag.into_iter().collect(),
+        model: check.model.unwrap_or_default(),
     };
     let answer = Remote::open(&check.remote)?.call(request).await?;
     let verdict = answer.verdict();

@@ -106,6 +106,8 @@ impl World {
             any_case: false,
             streaks_any_case: None,
             follows: None,
+            model: None,
+            tokens: None,
         }
     }
 

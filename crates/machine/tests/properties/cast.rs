@@ -313,6 +313,8 @@ impl Cast {
             any_case: false,
             streaks_any_case: None,
             follows: None,
+            model: None,
+            tokens: None,
         };
         asked.rules = facts(rows, &asked, call.digest, call.stale);
         asked.request = call.request.map(|id| called(&asked, id));
@@ -348,6 +350,8 @@ impl Cast {
             any_case: false,
             streaks_any_case: None,
             follows: None,
+            model: None,
+            tokens: None,
         };
         if let (true, Some(next)) = (successor, &approval.successor) {
             call.call_number = next.call_number;

@@ -251,6 +251,8 @@ fn pre_exec(index: u64) -> Command {
         any_case: false,
         streaks_any_case: None,
         follows: None,
+        model: None,
+        tokens: None,
     })
 }
 
