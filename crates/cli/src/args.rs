@@ -424,7 +424,7 @@ pub struct CheckPolicy {
     /// The expected cost in dollars; left out: unpriced.
     #[arg(long)]
     pub cost: Option<String>,
-    /// The model that the call is for
+    /// The model that the call is for.
     #[arg(long)]
     pub model: Option<String>,
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]

@@ -24,13 +24,13 @@ use machine::command::{
     RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, Seen, SessionAct, SetBudget,
 };
 use machine::reply::{Reply, VerdictReply};
-use machine::row::{CREDENTIAL_LEAST, Chain, Cluster, HaltMode, Key, Requester, Row};
+use machine::row::{CREDENTIAL_LEAST, Chain, HaltMode, Key, Row};
 use machine::{Applied, Batch, Command, Position, VERSION, check};
 use machine::{Change, Working};
 use people::person_at_console;
 use read::{Failed, flag, guard, id, number, operator, request, required, root, signer, span};
 use test_each_file::test_each_path;
-use told::{balance, recorded, seconds, tables, told};
+use told::{recorded, told};
 
 #[path = "script/people.rs"]
 mod people;
@@ -348,8 +348,8 @@ impl Script {
                 .transpose()?,
             session,
             follows: flag(args, "follow")?.then_some(true),
-            model: args.lookup("model").map(|model| model.value.clone()),
-            tokens: args.lookup_parse("tokens")?,
+            model: args.take_key("model").map(str::to_owned),
+            tokens: args.take_key("tokens").map(str::parse).transpose()?,
         })
     }
 
@@ -640,63 +640,5 @@ impl Script {
         let mut made = seal(&signer, &range)?;
         (made.from, made.to) = (from, to);
         self.apply(vec![Command::Seal(made)])
-    }
-
-    fn dump(&self, what: &str) -> String {
-        let mut output = String::new();
-        for (key, row) in &self.rows {
-            let line = match (what, key, row) {
-                ("accounts", Key::Account(id), Row::Account(account)) => {
-                    format!("{id}: {}", balance(account))
-                }
-                ("session", Key::Session(id), Row::Session(session)) => format!(
-                    "{id}: {:?} calls {} highest {} last seen {} trip {} waits {}",
-                    session.status,
-                    session.total_calls,
-                    session.highest_call,
-                    seconds(session.last_activity),
-                    session
-                        .trip
-                        .as_ref()
-                        .map_or("-".to_owned(), |trip| trip.reason.to_string()),
-                    session.waiting.first().map_or(0, |waiting| waiting.call_number),
-                ),
-                ("calls", Key::Call(_, number), Row::Call(call)) => {
-                    format!("{number}: nonce {} {:?}", call.nonce, call.phase)
-                }
-                ("holds", Key::Hold(_, number), Row::Hold(hold)) => format!(
-                    "{number}: {} open {} charged {} until {}",
-                    hold.amount,
-                    hold.open,
-                    hold.charged,
-                    seconds(hold.expires_at)
-                ),
-                ("halts", Key::Halt(scope), Row::Halt(halt)) => format!(
-                    "{scope}: engaged {} for {:?} by {} epoch {}, {} changes",
-                    halt.engaged,
-                    halt.reason,
-                    halt.by,
-                    halt.epoch,
-                    halt.history.len()
-                ),
-                ("channels", Key::Channel(name), Row::Channel(channel)) => {
-                    format!("{name}: told to {}", channel.told_to)
-                }
-                ("due", Key::Due(at, work), _) => format!("{}: {work:?}", seconds(*at)),
-                ("requests", Key::Request(Requester::Session(_), id), _) => format!("{id}"),
-                _ => continue,
-            };
-            output.push_str(&line);
-            output.push('\n');
-        }
-        if what == "tables" {
-            output = tables(&self.rows);
-        }
-        if let ("time", Some(Row::Cluster(Cluster { now, halt_epoch, .. }))) =
-            (what, self.rows.get(&Key::Cluster))
-        {
-            output = format!("log time {} halt epoch {halt_epoch}\n", seconds(*now));
-        }
-        output
     }
 }

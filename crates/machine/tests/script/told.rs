@@ -6,7 +6,7 @@ use audit::Entry;
 use decision::{NanoUsd, Timestamp};
 use machine::command::Limit;
 use machine::reply::{Refusal, Reply, VerdictReply};
-use machine::row::{Account, Key, Row};
+use machine::row::{Account, Cluster, Key, Requester, Row};
 
 pub fn told(reply: &Reply) -> String {
     match reply {
@@ -154,4 +154,64 @@ pub fn tables(rows: &BTreeMap<Key, Row>) -> String {
         .iter()
         .map(|(name, count)| format!("{name} {count}\n"))
         .collect()
+}
+
+impl super::Script {
+    pub fn dump(&self, what: &str) -> String {
+        let mut output = String::new();
+        for (key, row) in &self.rows {
+            let line = match (what, key, row) {
+                ("accounts", Key::Account(id), Row::Account(account)) => {
+                    format!("{id}: {}", balance(account))
+                }
+                ("session", Key::Session(id), Row::Session(session)) => format!(
+                    "{id}: {:?} calls {} highest {} last seen {} trip {} waits {}",
+                    session.status,
+                    session.total_calls,
+                    session.highest_call,
+                    seconds(session.last_activity),
+                    session
+                        .trip
+                        .as_ref()
+                        .map_or("-".to_owned(), |trip| trip.reason.to_string()),
+                    session.waiting.first().map_or(0, |waiting| waiting.call_number),
+                ),
+                ("calls", Key::Call(_, number), Row::Call(call)) => {
+                    format!("{number}: nonce {} {:?}", call.nonce, call.phase)
+                }
+                ("holds", Key::Hold(_, number), Row::Hold(hold)) => format!(
+                    "{number}: {} open {} charged {} until {}",
+                    hold.amount,
+                    hold.open,
+                    hold.charged,
+                    seconds(hold.expires_at)
+                ),
+                ("halts", Key::Halt(scope), Row::Halt(halt)) => format!(
+                    "{scope}: engaged {} for {:?} by {} epoch {}, {} changes",
+                    halt.engaged,
+                    halt.reason,
+                    halt.by,
+                    halt.epoch,
+                    halt.history.len()
+                ),
+                ("channels", Key::Channel(name), Row::Channel(channel)) => {
+                    format!("{name}: told to {}", channel.told_to)
+                }
+                ("due", Key::Due(at, work), _) => format!("{}: {work:?}", seconds(*at)),
+                ("requests", Key::Request(Requester::Session(_), id), _) => format!("{id}"),
+                _ => continue,
+            };
+            output.push_str(&line);
+            output.push('\n');
+        }
+        if what == "tables" {
+            output = tables(&self.rows);
+        }
+        if let ("time", Some(Row::Cluster(Cluster { now, halt_epoch, .. }))) =
+            (what, self.rows.get(&Key::Cluster))
+        {
+            output = format!("log time {} halt epoch {halt_epoch}\n", seconds(*now));
+        }
+        output
+    }
 }
