@@ -329,7 +329,7 @@ impl Cluster {
         let known = self.dir.join(format!("keys-{}.json", node + 1));
         std::fs::write(&known, keys.stdout).expect("a file of keys");
         let verified = haltgate()
-            .args(["audit", "verify", &path, "--keys"])
+            .args(["audit", "verify", &path, "--replay", "--keys"])
             .arg(known)
             .output()
             .expect("haltgate runs");

@@ -246,6 +246,7 @@ async fn agent(mut asker: Asker) -> SimResult {
         guard: None,
         session_key: None,
         many_runs: None,
+        software: None,
     });
     let Some(Reply::Registered(registered)) = asker.ask(&register, RUN).await else {
         return Err("no session".into());

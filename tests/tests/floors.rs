@@ -38,6 +38,7 @@ const FLOORS: &[&str] = &[
     "stops",
     "ticket",
     "turn",
+    "step::guards",
     "step::money",
     "step::memory",
     "step::counters",

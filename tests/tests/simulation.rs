@@ -287,6 +287,7 @@ async fn agent(mut asker: Asker) -> SimResult {
             guard: None,
             session_key: key.clone(),
             many_runs: None,
+            software: None,
         };
         let command = Command::Register(register.clone());
         let Some(Reply::Registered(registered)) = asker.ask(&command, TROUBLE).await else {
@@ -379,6 +380,7 @@ async fn settle(asker: &mut Asker, by: &Principal, session: &SessionId, number: 
         model: None,
         result: None,
         call: None,
+        usage: None,
     });
     asker.ask(&report, TROUBLE).await;
     if asker.rng.random_bool(0.2) {

@@ -220,7 +220,7 @@ impl Detail {
                     amount => Limit::Amount(amount.parse().ok()?),
                 },
             },
-            Kind::GuardPut => Self::Version {
+            Kind::GuardPut | Kind::GuardKept => Self::Version {
                 guard: words.next()?.to_owned(),
                 version: words.value("version")?,
             },

@@ -1,6 +1,8 @@
+use decision::Decision;
 use decision::money::NanoUsd;
 use decision::time::Timestamp;
 use decision::verdict::{DenyReason, Verdict};
+use minicbor::bytes::ByteVec;
 use sha2::{Digest as _, Sha256};
 
 decision::stored! {
@@ -66,6 +68,8 @@ decision::stored! {
         /// The key that who asked has shown; empty where it was a certificate.
         #[cbor(default)]
         28 credential_id: String,
+        /// What the entry was made from ([`facts`](crate::facts)), or the body of its guard.
+        29 facts: Option<ByteVec>,
     }
 }
 
@@ -102,8 +106,44 @@ impl Entry {
             detail: String::new(),
             vouched_by: String::new(),
             credential_id: String::new(),
+            facts: None,
         }
     }
+
+    /// The same entry, saying what was decided.
+    #[must_use]
+    pub fn decided(mut self, decision: &Decision) -> Self {
+        let reasons = std::iter::once(&decision.reason).chain(&decision.also);
+        self.verdict = Some(decision.verdict);
+        self.deny_reason = match decision.verdict {
+            Verdict::Deny => decision.reason.deny_reason(),
+            Verdict::Allow | Verdict::Hitl => DenyReason::Unspecified,
+        };
+        self.reason = decision.reason.word().into_owned();
+        self.all_reasons = reasons.map(|reason| reason.word().into_owned()).collect();
+        self
+    }
+
+    /// Empty where it has none.
+    pub fn facts(&self) -> &[u8] {
+        self.facts.as_ref().map_or(&[], |facts| facts)
+    }
+
+    /// The bytes that `policy_digest` is the SHA-256 of, where the entry puts a guard on record.
+    pub fn guard_body(&self) -> Option<&[u8]> {
+        let is_of_guard = matches!(self.kind, Kind::Genesis | Kind::GuardPut | Kind::GuardKept);
+        (is_of_guard && self.facts.is_some()).then(|| self.facts())
+    }
+}
+
+/// Ends a run of entries with the one whose facts fill so many bytes: those with a guard's body are far larger than others.
+pub fn up_to_bytes(mut entries: Vec<Entry>, mut left: usize) -> Vec<Entry> {
+    entries.retain(|entry| {
+        let fits = left > 0;
+        left = left.saturating_sub(entry.facts().len());
+        fits
+    });
+    entries
 }
 
 decision::words! {
@@ -141,6 +181,8 @@ decision::words! {
         23 KeyRetired "key_retired",
         /// An agent, or what runs below a guard, goes on after a trip; `detail` is the scope.
         24 LatchReset "latch_reset",
+        /// The body of a guard that was put before entries had bodies.
+        25 GuardKept "guard_kept",
         /// The parameters of a held call were put before its approvers.
         32 ApprovalShown "approval_shown",
         33 ApprovalDecided "approval_decided",
@@ -166,6 +208,8 @@ decision::words! {
         57 ConsoleSignedIn "console_signed_in",
         /// Browser sessions of a person ended; `detail` is whose, and how many.
         58 ConsoleEnded "console_ended",
+        /// A session's circuit opened; `reason` is why.
+        76 CircuitTripped "circuit_tripped",
     }
 }
 
@@ -231,6 +275,14 @@ mod tests {
             id,
             entry_id(Timestamp::from_nanos(1_700_000_000_123_456_788), "chain", 9)
         );
+    }
+
+    #[test]
+    fn a_run_ends_with_the_entry_that_fills_its_bytes() {
+        let mut entry = Entry::blank(Kind::GuardPut, Timestamp::ZERO);
+        entry.facts = Some(vec![0; 10].into());
+        let kept = |bytes| super::up_to_bytes(vec![entry.clone(); 3], bytes).len();
+        assert_eq!([1, 10, 11, 99].map(kept), [1, 1, 2, 3]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub use nodes::{
     ActivateVersion, Dev, Doctor, Drain, Join, LocalCluster, Members, OfNode, OnMember, Pki, Probe, Server,
     Status,
 };
-pub use record::{Audit, AuditKey, Breakers, Conformance, VerifyAudit};
+pub use record::{Audit, AuditKey, Breakers, Conformance, Explain, VerifyAudit};
 
 /// Decides, before it runs, whether an AI agent's tool call may run.
 #[derive(Debug, Parser)]
@@ -102,6 +102,8 @@ pub enum Command {
     /// The audit log.
     #[command(subcommand)]
     Audit(Audit),
+    /// Says what an audit entry was made from, and decides a verdict again. Ends with 1 where that gives another.
+    Explain(Explain),
     /// The loop breakers, on what agents did before.
     #[command(subcommand)]
     Breakers(Breakers),

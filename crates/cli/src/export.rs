@@ -87,6 +87,8 @@ entry_line! {
     chain_id: String = chain_id;
     detail: String = detail;
     #[serde(default, skip_serializing_if = "String::is_empty")]
+    facts: String = facts;
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     vouched_by: String = vouched_by;
     #[serde(default, skip_serializing_if = "String::is_empty")]
     credential_id: String = credential_id;
@@ -116,6 +118,17 @@ impl Form<String> for Vec<u8> {
 
     fn read(line: String) -> Option<Self> {
         unhex(&line, "").ok()
+    }
+}
+
+impl Form<String> for Option<audit::facts::Bytes> {
+    fn write(&self) -> String {
+        self.as_ref().map_or(String::new(), |bytes| hex(bytes))
+    }
+
+    fn read(line: String) -> Option<Self> {
+        let bytes = decision::unhex(&line)?;
+        Some((!bytes.is_empty()).then(|| bytes.into()))
     }
 }
 
@@ -274,6 +287,7 @@ mod tests {
             all_reasons: vec!["a".to_owned(), "b".to_owned()],
             detail: "x \" y\n".to_owned(),
             vouched_by: "n2".to_owned(),
+            facts: Some(vec![1, 2].into()),
             ..Entry::blank(Kind::Verdict, Timestamp::from_nanos(u64::MAX))
         };
         let text = serde_json::to_string(&Line::Entry(Box::new(EntryLine::from(&entry)))).unwrap();

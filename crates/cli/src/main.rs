@@ -14,6 +14,7 @@ mod command {
     pub mod demo;
     pub mod dev;
     pub mod doctor;
+    pub mod explain;
     pub mod guard;
     pub mod hook;
     pub mod identity;
@@ -95,6 +96,7 @@ async fn run(cli: Cli) -> Result<(), Failed> {
         Command::Panic(args) => command::panic::run(&args, output),
         Command::Approvals(command) => command::approvals::run(command, output).await,
         Command::Audit(command) => command::audit::run(command, output).await,
+        Command::Explain(args) => command::explain::run(args, output).await,
         Command::Breakers(command) => command::breakers::run(&command, output),
         Command::Hook(Hook::ClaudeCode(args)) => command::hook::claude_code(args).await,
         Command::Openapi => {

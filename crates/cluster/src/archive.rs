@@ -20,8 +20,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const NEXT: Duration = Duration::from_secs(30);
 /// Bytes of entries in one message, and one entry more.
 const PART_BYTES: usize = 512 << 10;
-/// Bytes of entries under one seal: thirty times what the busiest leader puts there.
-const RANGE_BYTES_MAX: usize = 64 << 20;
+/// Bytes of entries under one seal: more than 4,096 have of which each holds the largest guard.
+const RANGE_BYTES_MAX: usize = 4_096 * 2 * machine::row::guard::GUARD_BYTES_MAX;
 
 impl Node {
     /// How many audit entries this node has still to fetch from others.

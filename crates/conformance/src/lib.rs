@@ -167,7 +167,7 @@ pub fn with_facts<T>(fixture: &Value<'_>, then: impl FnOnce(&Facts<'_>) -> T) ->
         nonce,
         digest: canonical_json(params).map(|canonical| Digest::of(canonical.as_bytes())),
         nonce_seen,
-        transition: transition.as_ref(),
+        transition,
         budget: Some(BudgetFacts {
             initial: money(state, "budget_initial_usd"),
             available: money(state, "budget_remaining_usd"),

@@ -241,7 +241,17 @@ pub async fn show(
                 ("The hash before it", hex(&entry.previous_entry_hash).into()),
                 ("Signed", (if answer.sealed { "yes" } else { "not yet" }).into()),
             ]),
+            made_from(&entry),
         ])
     });
     guest.page("Entry", Live::Still, None, body)
+}
+
+/// An entry's facts, as `haltgate explain` prints them.
+fn made_from(entry: &AuditEntry) -> Option<Html> {
+    let lines = ::audit::facts::lines(&wire::audit::entry(entry).ok()?)?;
+    let named = lines
+        .iter()
+        .map(|(name, value)| (name.replace('_', " "), value.into()));
+    (!lines.is_empty()).then(|| all![tag("h2").holds("What it was made from"), facts(named)])
 }

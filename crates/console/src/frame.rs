@@ -266,11 +266,10 @@ pub fn document(status: StatusCode, title: &str, body: Html) -> Response {
 // --- pieces of pages --------------------------------------------------------------------------------
 
 /// Names and what they are, as a list of pairs.
-pub fn facts<const N: usize>(pairs: [(&'static str, Html); N]) -> Html {
+pub fn facts<N: Into<Html>>(pairs: impl IntoIterator<Item = (N, Html)>) -> Html {
     let pairs = pairs.into_iter().filter(|(_, value)| !value.is_empty());
-    let pair = |(name, value): (&'static str, Html)| {
-        tag("div").holds(all![tag("dt").holds(name), tag("dd").holds(value)])
-    };
+    let pair =
+        |(name, value): (N, Html)| tag("div").holds(all![tag("dt").holds(name), tag("dd").holds(value)]);
     tag("dl").class("facts").holds(pairs.map(pair).collect::<Html>())
 }
 

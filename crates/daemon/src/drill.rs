@@ -204,6 +204,7 @@ fn register(probe: &Principal) -> Result<Register, Failure> {
         guard: None,
         session_key: None,
         many_runs: None,
+        software: None,
     })
 }
 

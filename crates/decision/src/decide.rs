@@ -186,7 +186,7 @@ enum Resolved {
 
 /// R4: finds what a person's decision means for this call; undecided, the held call waits.
 fn resolve(facts: &Facts<'_>) -> Resolved {
-    match (facts.status, facts.transition) {
+    match (facts.status, &facts.transition) {
         (Status::Paused { decided: true, .. }, Some(transition)) => resolve_transition(transition, facts),
         (Status::Paused { held: true, .. }, _) => Resolved::Asked(Reason::HitlPending),
         (Status::Paused { held: false, .. }, _) => Resolved::Denied(Reason::SessionPaused),

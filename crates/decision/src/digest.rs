@@ -20,6 +20,12 @@ impl Digest {
         Digest(Sha256::digest(bytes).into())
     }
 
+    /// Hashes digests, one behind the other.
+    pub fn of_all(digests: impl Iterator<Item = Digest>) -> Self {
+        let all = digests.fold(Sha256::new(), |all, digest| all.chain_update(digest.0));
+        Digest(all.finalize().into())
+    }
+
     /// Takes exactly 32 bytes.
     pub fn from_slice(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Digest)

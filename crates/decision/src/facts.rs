@@ -9,7 +9,7 @@ use crate::verdict::HaltScope;
 ///
 /// By default every extension is unset, so that the certified core alone decides: nothing is counted, nothing denies, and
 /// R10 answers.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Facts<'a> {
     /// K1: the outermost engaged halt above this call.
     pub halt: Option<HaltScope>,
@@ -27,7 +27,7 @@ pub struct Facts<'a> {
     /// R3.
     pub nonce_seen: bool,
     /// R4: what a person decided about the call that is held.
-    pub transition: Option<&'a Transition>,
+    pub transition: Option<Transition>,
     /// P1: the check of the delegation or ticket that failed.
     pub delegation_failed: Option<&'a str>,
     /// P2: the tool is not on the list.
@@ -89,29 +89,29 @@ pub struct Facts<'a> {
     pub mode: Mode,
 }
 
-/// Says where the session stands (docs/SPEC.md 14).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Status {
-    #[default]
-    Active,
-    /// `held`: this call is the one that waits; `decided`: a person has answered.
-    Paused {
-        held: bool,
-        decided: bool,
-    },
-    Terminated,
-    Stale,
-}
-
-/// Holds the balance of the session's account, or of the account its budget_scope names.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BudgetFacts {
-    pub initial: NanoUsd,
-    /// initial − spent − held; may be negative.
-    pub available: NanoUsd,
-}
-
 crate::stored! {
+    /// Says where the session stands (docs/SPEC.md 14).
+    #[derive(Copy, Default)]
+    pub enum Status {
+        #[default]
+        0 Active,
+        /// `held`: this call is the one that waits; `decided`: a person has answered.
+        1 Paused {
+            0 held: bool,
+            1 decided: bool,
+        },
+        2 Terminated,
+        3 Stale,
+    }
+
+    /// Holds the balance of the session's account, or of the account its budget_scope names.
+    #[derive(Copy)]
+    pub struct BudgetFacts {
+        0 initial: NanoUsd,
+        /// initial − spent − held; may be negative.
+        1 available: NanoUsd,
+    }
+
     /// Holds a person's decision about a held call, and the call it binds (docs/SPEC.md 8.3).
     #[derive(Copy)]
     pub struct Transition {

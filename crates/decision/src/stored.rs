@@ -50,6 +50,9 @@ macro_rules! numbers {
         }
 
         impl $name {
+            /// Every one, in the order of the numbers.
+            pub const ALL: &'static [Self] = &[$(Self::$variant),*];
+
             /// The number that is stored, hashed and sent.
             pub const fn number(self) -> u64 {
                 match self { $(Self::$variant => $number,)* }
@@ -71,9 +74,6 @@ macro_rules! words {
         }
 
         impl $name {
-            /// Every one, in the order of the numbers.
-            pub const ALL: &'static [Self] = &[$(Self::$variant),*];
-
             pub const fn word(self) -> &'static str {
                 match self { $(Self::$variant => $word,)* }
             }

@@ -233,7 +233,7 @@ impl Call {
             nonce: self.nonce,
             digest: self.digest,
             nonce_seen: flag(4),
-            transition: self.transition.as_ref(),
+            transition: self.transition,
             delegation_failed: flag(5).then_some("ttl"),
             tool_not_allowed: flag(6),
             policy_denied: flag(7).then_some("p1"),

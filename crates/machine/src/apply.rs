@@ -54,6 +54,7 @@ pub fn apply<'c, R: Rows>(
             Err(Stop::Refused(refusal)) => Reply::Refused(refusal),
             Err(Stop::Fault(fault)) => return Err(fault),
         });
+        turn.end();
     }
     let (entries, events) = turn.close();
     Ok(Applied {

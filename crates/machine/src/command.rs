@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use audit::Seal;
+use audit::facts::Software;
 use decision::policy::Matched;
 use decision::{
     AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId,
@@ -170,6 +171,7 @@ decision::stored! {
         7 session_key: Option<SessionKey>,
         /// It stands for many runs that nobody tells apart.
         8 many_runs: Option<bool>,
+        9 software: Option<Software>,
     }
 
     /// The retry key of a write and what it must agree with when it comes again.
@@ -287,6 +289,15 @@ decision::stored! {
         11 result: Option<Digest>,
         /// Names the call, in the place of its number.
         12 call: Option<RequestId>,
+        14 usage: Option<Usage>,
+    }
+
+    /// What a report says besides its cost.
+    #[derive(Default)]
+    pub struct Usage {
+        /// Also where it prices nothing.
+        0 model: String,
+        1 duration_ms: u64,
     }
 
     pub struct Seen {

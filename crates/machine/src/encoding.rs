@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use decision::Digest;
-use minicbor::Encode;
+use minicbor::{Decode, Encode};
 
 /// Encodes a value as it rests on disk.
 pub fn bytes<T: Encode<()>>(value: &T) -> Vec<u8> {
@@ -63,6 +63,24 @@ impl Canonical {
 
     pub fn digest(&self) -> Digest {
         Digest::of(&self.0)
+    }
+
+    pub fn into_bytes(self) -> Vec<u8> {
+        self.0
+    }
+
+    /// Reads the field of a tag back from such bytes.
+    pub fn field<'b, T: Decode<'b, ()>>(bytes: &'b [u8], tag: u8) -> Option<T> {
+        let mut rest = bytes.splitn(2, |byte| *byte == b'\n').nth(1)?;
+        while let Some(([found, length @ ..], behind)) = rest.split_first_chunk::<5>() {
+            let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
+            let (value, behind) = behind.split_at_checked(length)?;
+            if *found == tag {
+                return minicbor::decode(value).ok();
+            }
+            rest = behind;
+        }
+        T::nil()
     }
 }
 

@@ -1,7 +1,7 @@
 //! The versions of the rules, and what each brought. `apply` behaves as the version that the cluster's row says is
 //! active at its place in the log, never as the newest that the binary has.
 
-use crate::command::{Command, Identities, Init, PreExec, PutGuard};
+use crate::command::{Command, Identities, Init, PostExec, PreExec, PutGuard, Register};
 use crate::row::reply::Refusal;
 use crate::row::{Fault, Guard};
 use crate::scope::GuardScope;
@@ -78,6 +78,8 @@ pub(crate) enum Feature {
     CeilingsCharge,
     /// A call says which model it is for, and how many tokens it expects.
     CallsNameModels,
+    /// Entries have what they were made from, guards stand in the chain, and so does each trip (docs/SPEC.md 16.4).
+    FactsAreRecorded,
     /// Exists in builds for tests of mixed versions alone: a session's end is recorded in other words.
     MadeUp,
 }
@@ -110,7 +112,7 @@ impl Feature {
             | Self::RevocationsInTurn => 7,
             Self::ApprovalsAreFollowed => 8,
             Self::SilentOnesMakeRoom | Self::CeilingsCharge => 9,
-            Self::CallsNameModels => 10,
+            Self::CallsNameModels | Self::FactsAreRecorded => 10,
             Self::MadeUp => 11,
         }
     }
@@ -146,6 +148,7 @@ pub fn is_known(command: &Command, active: u32) -> Result<(), Refusal> {
 /// It came with a newer version; what to do about it.
 pub fn suited(command: Command, active: u32) -> Result<Command, Refusal> {
     let has_loops = Feature::LoopsAreFound.is_in(active);
+    let has_facts = Feature::FactsAreRecorded.is_in(active);
     let guard = |guard: Guard| match guard.newer_than(active) {
         Some(setting) => Err(too_new(&format!("a guard's {setting}"), active)),
         None if has_loops => Ok(guard),
@@ -163,6 +166,8 @@ pub fn suited(command: Command, active: u32) -> Result<Command, Refusal> {
             ..
         }) if !has_loops => Err(too_new("a ceiling", active)),
         Command::PreExec(call) => Ok(Command::PreExec(in_case(call, active))),
+        Command::Register(it) if !has_facts => Ok(Command::Register(Register { software: None, ..it })),
+        Command::PostExec(it) if !has_facts => Ok(Command::PostExec(PostExec { usage: None, ..it })),
         Command::PutGuard(put) => Ok(Command::PutGuard(PutGuard {
             guard: guard(put.guard)?,
             ..put

@@ -146,13 +146,7 @@ impl GuardPath {
 fn digest_of(guards: &[(GuardScope, SharedGuard)]) -> Digest {
     match guards {
         [(_, only)] => only.digest(),
-        many => {
-            let digests: Vec<u8> = many
-                .iter()
-                .flat_map(|(_, guard)| *guard.digest().as_bytes())
-                .collect();
-            Digest::of(&digests)
-        }
+        many => Digest::of_all(many.iter().map(|(_, guard)| guard.digest())),
     }
 }
 

@@ -2,6 +2,8 @@
 
 pub(crate) mod credential;
 
+pub(crate) mod guards;
+
 pub(crate) mod money;
 
 pub(crate) mod memory;

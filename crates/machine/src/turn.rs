@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use audit::facts::Bytes;
 use audit::{Entry, Kind, Linked, link};
 use decision::{CredentialId, DenyReason, Digest, OrganizationId, RequestId, SessionId, Timestamp, hex};
 
@@ -114,6 +115,8 @@ pub(crate) struct Turn<'t> {
     credential: Option<&'t CredentialId>,
     minted: u32,
     entries: Vec<Entry>,
+    /// Entries of what the command brought about; they follow its own.
+    consequences: Vec<Entry>,
     events: Vec<Event>,
 }
 
@@ -138,6 +141,7 @@ impl<'t> Turn<'t> {
             credential: None,
             minted: 0,
             entries: Vec::new(),
+            consequences: Vec::new(),
             events: Vec::new(),
         })
     }
@@ -157,6 +161,13 @@ impl<'t> Turn<'t> {
         self.vouched_by = batch.vouched_by.get(place).and_then(Option::as_ref);
         let by = batch.commands.get(place).and_then(Command::by);
         self.credential = by.and_then(|by| by.credential.as_ref());
+    }
+
+    /// Ends a command.
+    pub fn end(&mut self) {
+        for entry in std::mem::take(&mut self.consequences) {
+            self.record(entry);
+        }
     }
 
     /// Saves what all commands share, once, with the digest of all changes; gives the entries and events they made.
@@ -398,6 +409,16 @@ impl<'t> Turn<'t> {
         self.chain.head = head;
         self.entries.push(entry);
         self.chain.head.sequence
+    }
+
+    /// Records an entry behind those that the command has still to make: a cause stands before its effect.
+    pub fn record_after(&mut self, entry: Entry) {
+        self.consequences.push(entry);
+    }
+
+    /// An entry's facts, where the active version records any.
+    pub fn facts(&self, bytes: impl FnOnce() -> Bytes) -> Option<Bytes> {
+        self.has(Feature::FactsAreRecorded).then(bytes)
     }
 
     /// Entries that stand, those of this batch included.

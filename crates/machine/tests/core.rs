@@ -199,7 +199,7 @@ fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, P
         model: None,
         tokens: None,
     };
-    if let Some(transition) = facts.transition {
+    if let Some(transition) = &facts.transition {
         call.approval = ApprovalId::parse("apr_1").ok();
         let unbound = effect(&nothing_bound(), facts) == effect(transition, facts);
         // Of an approval that is not there nothing is bound.

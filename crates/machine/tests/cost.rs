@@ -95,6 +95,7 @@ impl Counted {
             guard: None,
             session_key: None,
             many_runs: None,
+            software: None,
         })]);
         let Reply::Registered(registered) = reply else {
             unreachable!("{reply:?}")

@@ -2,7 +2,7 @@
 //!
 //! `UPDATE_GOLDENFILES=1 cargo test -p machine --test scripts` writes the outputs anew: read the difference.
 //!
-//! After every command the invariants of `machine::check` hold, the audit entries follow each other, and log
+//! After every command the invariants of `machine::check` hold, the audit entries follow each other and from their facts, and log
 //! time has not gone back; a script fails where they do not.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
@@ -54,6 +54,7 @@ struct Script {
     last_entry_at: Timestamp,
     head: Option<ChainHead>,
     entries: Vec<Entry>,
+    replayer: audit::replay::Replayer,
     /// The sessions and approvals that were minted, in order: scripts call them by their number.
     sessions: Vec<SessionId>,
     approvals: Vec<ApprovalId>,
@@ -70,6 +71,7 @@ impl Default for Script {
             last_entry_at: Timestamp::ZERO,
             head: None,
             entries: Vec::new(),
+            replayer: Default::default(),
             sessions: Vec::new(),
             approvals: Vec::new(),
         }
@@ -143,6 +145,7 @@ impl Script {
                     agent,
                     session_key: args.take_key("run").map(SessionKey::parse).transpose()?,
                     many_runs: flag(args, "many")?.then_some(true),
+                    software: None,
                 })
             }
             "call" => Command::PreExec(self.pre_exec(args)?),
@@ -369,6 +372,7 @@ impl Script {
             model: Some(args.take_key("model").unwrap_or("").to_owned()),
             result: args.take_key("result").map(|text| Digest::of(text.as_bytes())),
             call: args.take_key("call").map(RequestId::parse).transpose()?,
+            usage: None,
         })
     }
 
@@ -508,6 +512,7 @@ impl Script {
                 return Err(format!("entry {} does not follow", entry.sequence).into());
             }
             self.last_entry_at = entry.timestamp;
+            self.replayer.push(entry)?;
             head = audit::link(&head, entry.clone()).head;
         }
         if let Some(Row::Chain(Chain { head: told, .. })) = self.rows.get(&Key::Chain)
@@ -582,6 +587,7 @@ impl Script {
                 model: None,
                 result: None,
                 call: None,
+                usage: None,
             });
             let commands = if settle { vec![call, report] } else { vec![call] };
             for reply in self.step(commands)?.replies {

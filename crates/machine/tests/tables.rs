@@ -102,6 +102,7 @@ impl World {
             model: None,
             result: None,
             call: None,
+            usage: None,
         })
     }
 
@@ -133,6 +134,7 @@ fn register() -> Command {
         guard: None,
         session_key: None,
         many_runs: None,
+        software: None,
     })
 }
 

@@ -118,6 +118,7 @@ fn begin() -> (World, SessionId) {
         guard: None,
         session_key: None,
         many_runs: None,
+        software: None,
     }));
     let Reply::Registered(registered) = registered else {
         panic!("{registered:?}")

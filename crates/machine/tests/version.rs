@@ -394,3 +394,55 @@ fn digests_of_guards_are_golden() {
         ]
     );
 }
+
+/// Whichever of them a verdict cites after the upgrade, its body is in the chain.
+#[test]
+fn guards_from_before_the_upgrade_come_on_record_once_also_those_that_are_replaced_meanwhile() {
+    let put = |scope: &str, calls: u32| {
+        Command::PutGuard(machine::command::PutGuard {
+            by: root(),
+            scope: scope.parse().unwrap(),
+            guard: Guard {
+                max_total_calls: Some(calls),
+                ..Guard::default()
+            },
+            request: Request {
+                id: decision::RequestId::parse(&calls.to_string()).unwrap(),
+                payload: decision::Digest::of(b""),
+            },
+            justification: String::new(),
+        })
+    };
+    let mut world = World::default();
+    world.send(9, vec![init(), put("ceiling", 1)]).unwrap();
+    // With the default these are two turns' worth: the ceiling has one of its own.
+    world
+        .send(9, (100..227).map(|n| put(&format!("org/o{n}"), n)).collect())
+        .unwrap();
+    assert!(world.entries.iter().all(|entry| entry.facts.is_none()));
+    world.send(9, vec![activate(10, &MEMBERS)]).unwrap();
+    let older = Vec::from_iter(
+        world
+            .entries
+            .iter()
+            .take(129)
+            .map(|entry| entry.policy_digest.clone()),
+    );
+    world
+        .send(10, vec![put("org/o100", 2), put("org/o226", 3)])
+        .unwrap();
+    for _ in 0..3 {
+        world.send(10, vec![Command::Due]).unwrap();
+    }
+    let bodies = Vec::from_iter(
+        world
+            .entries
+            .iter()
+            .filter_map(Entry::guard_body)
+            .map(decision::Digest::of),
+    );
+    for digest in older {
+        assert_eq!(bodies.iter().filter(|body| digest == body.as_bytes()).count(), 1);
+    }
+    assert_eq!(world.rows.cluster().unwrap().unwrap().unrecorded_from, None);
+}

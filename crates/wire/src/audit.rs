@@ -82,6 +82,7 @@ pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry 
         nonce: entry.nonce.unwrap_or(0),
         request_id: entry.request_id.clone(),
         detail: entry.detail.clone(),
+        facts: entry.facts().to_vec(),
         vouched_by: entry.vouched_by.clone(),
         credential_id: entry.credential_id.clone(),
     }
@@ -126,6 +127,7 @@ pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, Invalid> {
         request_id: message.request_id.clone(),
         chain_id: message.chain_id.clone(),
         detail: message.detail.clone(),
+        facts: (!message.facts.is_empty()).then(|| message.facts.clone().into()),
         vouched_by: message.vouched_by.clone(),
         credential_id: message.credential_id.clone(),
     })

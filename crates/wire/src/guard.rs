@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 
+use audit::facts::Software;
 use decision::json::Value;
 use decision::limits::has_error_signal;
 use decision::{
     AgentId, ApprovalId, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId, Reason, RequestId,
     SessionId, SessionKey, Timestamp, ToolName, Verdict, params,
 };
-use machine::command::{AgentPattern, EndSession, Params, PostExec, PreExec, Principal, Register};
+use machine::command::{AgentPattern, EndSession, Params, PostExec, PreExec, Principal, Register, Usage};
 use machine::reply::{Registered, VerdictReply};
 use unicode_normalization::is_nfkc;
 use unicode_security::{MixedScript as _, skeleton};
@@ -53,13 +54,7 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
     if resume.is_some() && message.many_runs {
         return Err(Invalid::new("many_runs", "must be false where a session_id is named").into());
     }
-    for (field, text) in [
-        ("agent_version", &message.agent_version),
-        ("framework", &message.framework),
-        ("runtime", &message.runtime),
-    ] {
-        label(field, text, 0, LABEL_BYTES_MAX)?;
-    }
+    let software = software(message)?;
     bounded_pairs("metadata", message.metadata.iter())?;
     let guard = optional("guard_id", &message.guard_id, GuardId::parse)?;
     let request = request(&message.request_id, || {
@@ -99,9 +94,19 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
             guard,
             session_key,
             many_runs: message.many_runs.then_some(true),
+            software,
         },
         version,
     ))
+}
+
+fn software(message: &proto::RegisterRequest) -> Result<Option<Software>, Invalid> {
+    let software = Software {
+        agent_version: said("agent_version", &message.agent_version)?.unwrap_or_default(),
+        framework: said("framework", &message.framework)?.unwrap_or_default(),
+        runtime: said("runtime", &message.runtime)?.unwrap_or_default(),
+    };
+    Ok((software != Software::default()).then_some(software))
 }
 
 /// A question about one call.
@@ -290,10 +295,7 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
         0,
         ERROR_MESSAGE_BYTES_MAX,
     )?;
-    label("model_used", &message.model_used, 0, LABEL_BYTES_MAX)?;
-    if message.duration_ms < 0 {
-        return Err(Invalid::new("duration_ms", "must be 0 or more"));
-    }
+    let usage = usage(message)?;
     let result =
         match message.result_hash.as_slice() {
             [] => None,
@@ -325,7 +327,17 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
         model,
         result,
         call,
+        usage,
     })
+}
+
+fn usage(message: &proto::PostExecNotification) -> Result<Option<Usage>, Invalid> {
+    let usage = Usage {
+        model: said("model_used", &message.model_used)?.unwrap_or_default(),
+        duration_ms: u64::try_from(message.duration_ms)
+            .map_err(|_| Invalid::new("duration_ms", "must be 0 or more"))?,
+    };
+    Ok((usage != Usage::default()).then_some(usage))
 }
 
 /// What a report that is sent again must agree with.

@@ -101,6 +101,7 @@ fn a_field_after_116_leaves_bytes_only_where_it_is_set() {
     let vouched = Entry {
         vouched_by: "n2".into(),
         credential_id: "k1".into(),
+        facts: None,
         ..golden()
     };
     assert_eq!(

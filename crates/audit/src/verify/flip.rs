@@ -78,4 +78,5 @@ pub(crate) const FIELDS: &[(&str, Signed, Flip)] = &[
     ("detail", Signed::No, |e| e.detail.push('x')),
     ("vouched_by", Signed::No, |e| e.vouched_by.push('x')),
     ("credential_id", Signed::No, |e| e.credential_id.push('x')),
+    ("facts", Signed::No, |e| e.facts = Some(vec![1].into())),
 ];

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::{Arg, Args, Subcommand};
 
 use super::Remote;
 
@@ -97,6 +97,29 @@ pub struct VerifyAudit {
     /// Ends with 0 though nothing from outside vouches for it.
     #[arg(long)]
     pub self_signed_ok: bool,
+    /// Also decides every verdict again from the facts in its entry, and looks that the guards it cites are in the file.
+    #[arg(long)]
+    pub replay: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(
+    mut_arg("ca", unless_file),
+    mut_arg("cert", unless_file),
+    mut_arg("key", unless_file)
+)]
+pub struct Explain {
+    /// The entry: `audit_sequence` of an answer, or what `audit tail` shows.
+    pub sequence: u64,
+    /// Reads it from an export, and asks no node.
+    #[arg(long)]
+    pub file: Option<PathBuf>,
+    #[command(flatten)]
+    pub remote: Option<Remote>,
+}
+
+fn unless_file(arg: Arg) -> Arg {
+    arg.required(false).required_unless_present("file")
 }
 
 #[derive(Debug, Subcommand)]

@@ -23,6 +23,8 @@ use crate::service::Streamed;
 
 /// Entries that are read at once: some hundred kilobytes.
 const CHUNK: u64 = 256;
+/// The same where they have the bodies of guards.
+const CHUNK_FACTS_BYTES: usize = 256 << 10;
 /// Seals that are read at once.
 const SEALS: usize = 64;
 /// Messages that wait for a slow reader.
@@ -234,7 +236,7 @@ impl Reading {
         let reader = self.door.node.reader().clone();
         let read = tokio::task::spawn_blocking(move || {
             Ok::<_, store::StoreError>((
-                reader.entries(next, most)?,
+                audit::entry::up_to_bytes(reader.entries(next, most)?, CHUNK_FACTS_BYTES),
                 reader.seals_from(sealed.saturating_add(1), SEALS)?,
             ))
         });

@@ -164,6 +164,7 @@ fn session_of<R: Rows>(
         guard: guard.clone(),
         session_key: None,
         many_runs: None,
+        software: None,
     };
     let registered = judge::suppose(working, index, register)?;
     Ok(registered.map(|registered| registered.session))

@@ -114,7 +114,7 @@ pub fn released(approval: &Transition) -> Facts<'_> {
             held: true,
             decided: true,
         },
-        transition: Some(approval),
+        transition: Some(*approval),
         ..called()
     }
 }

@@ -221,7 +221,7 @@ fn transition_is_resolved_in_its_order() {
         for status in statuses {
             let facts = Facts {
                 status,
-                transition: Some(&transition),
+                transition: Some(transition),
                 nonce: Some(nonce),
                 ..called()
             };
@@ -241,20 +241,20 @@ fn transition_is_resolved_in_its_order() {
     };
     let facts = Facts {
         status: undecided,
-        transition: Some(&bound),
+        transition: Some(bound),
         ..called()
     };
     assert_eq!(decide(&facts).reason.word(), "hitl_pending");
     let silent = Facts {
         nonce: None,
         digest: None,
-        transition: Some(&bound),
+        transition: Some(bound),
         ..called()
     };
     assert_eq!(decide(&silent).reason.word(), "hitl_transition:nonce_mismatch");
     let seen = Facts {
         nonce_seen: true,
-        transition: Some(&successor),
+        transition: Some(successor),
         ..called()
     };
     assert_eq!(
@@ -263,7 +263,7 @@ fn transition_is_resolved_in_its_order() {
     );
     let seen_open = Facts {
         nonce_seen: true,
-        transition: Some(&bound),
+        transition: Some(bound),
         ..called()
     };
     assert_eq!(

@@ -4,8 +4,10 @@
 use audit::{Detail, Entry, Kind};
 
 use crate::command::ActivateVersion;
-use crate::feature;
+use crate::feature::{self, Feature};
 use crate::row::reply::{Refusal, Reply};
+use crate::scope::GuardScope;
+use crate::step::guards;
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, activate: &ActivateVersion) -> Done {
@@ -38,5 +40,9 @@ pub(crate) fn apply(turn: &mut Turn<'_>, activate: &ActivateVersion) -> Done {
         .to_string(),
         ..turn.entry(Kind::VersionActivated)
     });
+    if turn.has(Feature::FactsAreRecorded) && !Feature::FactsAreRecorded.is_in(active) {
+        turn.cluster.unrecorded_from = Some(GuardScope::Default);
+        guards::keep_older(turn)?;
+    }
     Ok(Reply::Done(turn.place(sequence)))
 }

@@ -29,6 +29,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, init: &Init) -> Done {
         led: turn.cluster.led,
         revoked: None,
         cut_off_at: None,
+        unrecorded_from: None,
     };
     turn.chain = Chain::empty(&init.chain_id);
     let mut guard = init.default_guard.clone();
@@ -36,6 +37,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, init: &Init) -> Done {
     let sequence = turn.record(Entry {
         operator_id: init.by.name.clone(),
         policy_digest: guard.digest().as_bytes().to_vec(),
+        facts: turn.facts(|| guard.body().into()),
         ..turn.entry(Kind::Genesis)
     });
     turn.save(Record::new(GuardScope::Default, SharedGuard::from(guard)));

@@ -1,5 +1,6 @@
 //! PostExec: a hold becomes what the call cost, once.
 
+use audit::facts::{Basis, Map as _, Used};
 use audit::{Detail, Entry, Kind};
 use decision::{Digest, NanoUsd};
 
@@ -67,7 +68,7 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
     may_be_partial(report, &call, late.is_some())?;
 
     let mut hold = turn.need::<Hold>(&id)?;
-    let charge = charge(report, &path, &hold, late.unwrap_or(NanoUsd::ZERO));
+    let (charge, basis) = charge(report, &path, &hold, late.unwrap_or(NanoUsd::ZERO));
     let booked = charge.min(most(turn, guard, &hold));
     let settlement = if report.partial {
         Settle::Part(booked)
@@ -77,6 +78,7 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
     if !settle(turn, &mut hold, settlement)? {
         return Err(Refusal::Invalid("the account could not book this amount".to_owned()).into());
     }
+    let used = used(report, basis);
     let remaining = own_available(turn, guard, &session)?;
     note(turn, report, &mut session, booked);
     trip_if_outgrown(turn, &mut session, path.tripping(), number)?;
@@ -102,6 +104,7 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
         request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
         reason: word.to_owned(),
         detail: detail.to_string(),
+        facts: turn.facts(|| used.bytes()),
         ..turn.entry_of(Kind::Settlement, &session)
     });
     turn.tell(Event::Settled { not_booked });
@@ -198,19 +201,30 @@ fn settled(turn: &Turn<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, sequen
 
 /// What the report adds to what is charged: a part, or the final amount on top of the partial ones and in the place
 /// of what time has charged. An unknown cost is charged at the hold, never at zero.
-fn charge(report: &PostExec, path: &GuardPath, hold: &Hold, by_time: NanoUsd) -> NanoUsd {
-    let actual = report.actual.or_else(|| priced(path, report));
+fn charge(report: &PostExec, path: &GuardPath, hold: &Hold, by_time: NanoUsd) -> (NanoUsd, Basis) {
+    let reported = report.actual.map(|actual| (actual, Basis::Reported));
+    let known = reported.or_else(|| Some((priced(path, report)?, Basis::Priced)));
     if report.partial {
-        return actual.unwrap_or(NanoUsd::ZERO);
+        return known.unwrap_or((NanoUsd::ZERO, Basis::Held));
     }
     let in_parts = hold.charged.saturating_sub(by_time);
     let rest_of_hold = hold.amount.saturating_sub(in_parts).max(NanoUsd::ZERO);
-    let due = match actual {
-        None => rest_of_hold,
-        Some(actual) if hold.at_least => actual.max(rest_of_hold),
-        Some(actual) => actual,
-    };
-    due.saturating_sub(by_time)
+    let (due, basis) = known
+        .filter(|(actual, _)| !hold.at_least || *actual >= rest_of_hold)
+        .unwrap_or((rest_of_hold, Basis::Held));
+    (due.saturating_sub(by_time), basis)
+}
+
+fn used(report: &PostExec, basis: Basis) -> Used<'_> {
+    let usage = report.usage.as_ref();
+    Used {
+        basis: Some(basis),
+        success: (!report.partial).then_some(report.success),
+        model: usage.map_or("", |usage| &usage.model),
+        tokens_in: report.tokens_in,
+        tokens_out: report.tokens_out,
+        duration_ms: usage.map_or(0, |usage| usage.duration_ms),
+    }
 }
 
 fn tokens(report: &PostExec) -> u64 {

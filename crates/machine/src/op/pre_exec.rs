@@ -1,6 +1,7 @@
 //! PreExec: facts are looked up, `decide` decides, and the verdict, the money it holds, the counters it moves and
 //! its audit entry are one change.
 
+use audit::facts::Bytes;
 use decision::policy::Denied;
 use decision::{ApprovalId, Decision, Reason, RequestId, Rule, Verdict};
 
@@ -65,17 +66,18 @@ fn decide(turn: &mut Turn<'_>, call: &PreExec) -> Done {
         dear_is_final: turn.has(Feature::DearIsFinal),
         asks_no_more: false,
     };
-    let mut decision = facts.decide();
+    let (mut decision, mut grounds) = facts.decide(turn);
     let asks_one_more = decision.verdict == Verdict::Hitl && approval.approval.is_none();
     if asks_one_more && session.many_runs == Some(true) && is_full(&session) {
         facts.asks_no_more = true;
-        decision = facts.decide();
+        (decision, grounds) = facts.decide(turn);
     }
     let decided = Decided {
         call,
         path: &path,
         before: accounts.own_available(),
         decision,
+        grounds,
         number_taken: earlier
             .as_ref()
             .is_some_and(|earlier| !matches!(earlier.phase, Phase::Denied | Phase::DeniedForNow)),
@@ -128,6 +130,8 @@ struct Decided<'d> {
     path: &'d GuardPath,
     before: Option<decision::NanoUsd>,
     decision: Decision,
+    /// What it was found on, as its entry has it.
+    grounds: Option<Bytes>,
     /// A plain client's repeated number must not hide the call that ran under it.
     number_taken: bool,
     /// The request that the call came with when it was denied for the time being.
@@ -148,7 +152,7 @@ struct Outcome {
 
 impl Decided<'_> {
     fn carry_out(
-        self,
+        mut self,
         turn: &mut Turn<'_>,
         mut session: Record<Session>,
         mut accounts: Accounts,
@@ -169,8 +173,9 @@ impl Decided<'_> {
             before: self.before,
             after: accounts.own_available(),
             approval: outcome.approval.as_ref(),
+            facts: self.grounds.take(),
         };
-        let sequence = verdict::record(turn, &session, call, &self.decision, &with);
+        let sequence = verdict::record(turn, &session, call, &self.decision, with);
         let mut answer = self.answer(turn, &session, &accounts, &outcome, sequence);
         answer.approval_id = answer.approval_id.or(refused_by);
         if !outcome.waits_on {

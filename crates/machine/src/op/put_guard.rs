@@ -1,7 +1,7 @@
 //! Replaces the guard of a scope. Guards are checked when they are written, and read live at every call's place in
 //! the log.
 
-use audit::{Detail, Entry, Kind};
+use audit::Kind;
 use decision::facts::Mode;
 use decision::{GuardId, OrganizationId};
 
@@ -13,7 +13,7 @@ use crate::row::guard::BudgetScope;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Guard, Read as _, Record, Requester, SharedGuard};
 use crate::scope::{AccountId, GuardScope, Scope};
-use crate::step::money;
+use crate::step::{guards, money};
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, put: &PutGuard) -> Done {
@@ -59,17 +59,11 @@ fn carry_out(turn: &mut Turn<'_>, put: &PutGuard) -> Done {
         let account = AccountId::Guard(organization.clone(), id.clone());
         money::open(turn, account, guard.budget)?;
     }
-    let organization = put.scope.organization();
-    let sequence = turn.record(Entry {
-        organization_id: organization.map_or(String::new(), |of| of.as_str().to_owned()),
-        policy_digest: guard.digest().as_bytes().to_vec(),
-        detail: Detail::Version {
-            guard: put.scope.to_string(),
-            version: guard.version,
-        }
-        .to_string(),
-        ..turn.order(Kind::GuardPut, &put.by, &put.request, &put.justification)
-    });
+    if let Some(earlier) = &earlier {
+        guards::keep_replaced(turn, &put.scope, earlier);
+    }
+    let order = turn.order(Kind::GuardPut, &put.by, &put.request, &put.justification);
+    let sequence = guards::record(turn, &put.scope, &guard, order);
     if put.guard.parent != earlier.as_ref().and_then(|earlier| earlier.parent.clone()) {
         turn.tell(Event::GuardsMoved);
     }

@@ -1,5 +1,6 @@
 //! Opens a session, or resumes one.
 
+use audit::facts::{Bytes, Map as _};
 use audit::{Detail, Entry, Kind};
 use decision::{Reason, SessionId};
 
@@ -80,7 +81,10 @@ fn resume(turn: &mut Turn<'_>, register: &Register, id: &SessionId) -> Done<(Ses
     let path = GuardPath::of(&*turn.rows, &session)?;
     names_what_it_must(&path)?;
     let guard = path.effective().clone();
-    let sequence = turn.record(turn.entry_of(Kind::SessionResumed, &session));
+    let sequence = turn.record(Entry {
+        facts: software(turn, register),
+        ..turn.entry_of(Kind::SessionResumed, &session)
+    });
     turn.save(session);
     Ok((id.clone(), guard, sequence))
 }
@@ -150,6 +154,7 @@ fn open(turn: &mut Turn<'_>, register: &Register) -> Done<(SessionId, Guard, u64
     let sequence = turn.record(Entry {
         policy_digest: path.digest().as_bytes().to_vec(),
         detail: opened.to_string(),
+        facts: software(turn, register),
         ..turn.entry_of(Kind::SessionRegistered, &session)
     });
     if guard.latch_scope == LatchScope::Agent {
@@ -166,6 +171,11 @@ fn open(turn: &mut Turn<'_>, register: &Register) -> Done<(SessionId, Guard, u64
     }
     turn.tell(Event::SessionOpened);
     Ok((id, guard, sequence))
+}
+
+fn software(turn: &Turn<'_>, register: &Register) -> Option<Bytes> {
+    let said = register.software.as_ref()?;
+    turn.facts(|| said.bytes())
 }
 
 /// A new id, unless it is somebody's already: no seed may ever give one session's rows to another.

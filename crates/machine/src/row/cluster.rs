@@ -5,6 +5,8 @@ use decision::{Digest, Timestamp};
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use siphasher::sip128::SipHasher13;
 
+use crate::scope::GuardScope;
+
 decision::stored! {
     /// What the whole cluster agrees on.
     #[derive(Default)]
@@ -24,6 +26,8 @@ decision::stored! {
         7 revoked: Option<u32>,
         /// The halt epoch of the last revocation of a node: whatever was judged before that is judged again.
         8 cut_off_at: Option<u64>,
+        /// For a moment after an upgrade: the bodies of guards from this one on may not be in the chain yet.
+        9 unrecorded_from: Option<GuardScope>,
     }
 
     /// One leader's time in office.

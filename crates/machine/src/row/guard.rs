@@ -59,6 +59,12 @@ macro_rules! guard {
                 Canonical::of("haltgate guard v1")$(.put($number, &self.$setting))*
             }
 
+            /// Reads a [`body`](Self::body) back; none where it is damaged, or says more than this release knows.
+            pub fn from_body(body: &[u8]) -> Option<Self> {
+                let guard = Self { $($setting: Canonical::field(body, $number)?,)* };
+                (guard.body() == body).then_some(guard)
+            }
+
             /// Takes over whatever another guard on the same path limits more.
             pub fn tighten(&mut self, other: &Guard) {
                 $($tighten(&mut self.$setting, &other.$setting);)*
@@ -273,6 +279,11 @@ impl Guard {
     /// SHA-256 over what the guard says; in the audit entry of every verdict it took part in.
     pub fn digest(&self) -> Digest {
         self.canonical().digest()
+    }
+
+    /// The bytes that its digest is of; they stand in the audit chain.
+    pub fn body(&self) -> Vec<u8> {
+        self.canonical().into_bytes()
     }
 
     /// The same guard over many runs that nobody tells apart: equal calls are no loop there, denials no misbehaviour of one, and a

@@ -1,13 +1,14 @@
 //! A call that was decided before gets what was said then, unless that no longer holds.
 
-use decision::{Facts, HumanDecision, Rule, Status, Terminal, Transition, Verdict, decide};
+use audit::facts::Grounds;
+use decision::{Facts, HumanDecision, Rule, Status, Terminal, Transition, Verdict};
 
 use crate::command::{Params, PreExec};
 use crate::feature::Feature;
 use crate::guard_path::GuardPath;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
-use crate::step::facts::status;
+use crate::step::facts::{about, decide_on, status};
 use crate::step::money::own_available;
 use crate::step::verdict::{self, Recorded, blocked_by};
 use crate::stops::Stops;
@@ -27,7 +28,12 @@ pub(crate) fn answer_again(
     let path = GuardPath::of(&*turn.rows, session)?;
     let people = People::of(turn, call, &earlier)?;
     let stops = Stops::on(&*turn.rows, session, Some(&session.id), &path)?;
-    let decision = decide(&facts(session, call, &earlier, &people, &stops));
+    let grounds = Grounds {
+        about: about(&path, call),
+        enforced: facts(session, call, &earlier, &people, &stops),
+        observed: None,
+    };
+    let (decision, facts) = decide_on(turn, &grounds, call);
     match (earlier.phase, decision.verdict) {
         (Phase::Held, Verdict::Allow) => return Ok(repeat(earlier.row.answer)),
         (Phase::Waiting, Verdict::Hitl) => {
@@ -46,8 +52,9 @@ pub(crate) fn answer_again(
         before: available,
         after: available,
         approval: None,
+        facts,
     };
-    let sequence = verdict::record(turn, session, call, &decision, &with);
+    let sequence = verdict::record(turn, session, call, &decision, with);
     // What rule 4 says of a cancelled call is final; a halt above it is not.
     let is_final = earlier.phase == Phase::Cancelled && decision.rule == Rule::R4;
     let names_it = decision.rule == Rule::R4 && turn.has(Feature::ApprovalsAreFollowed);
@@ -111,13 +118,13 @@ impl People {
     }
 }
 
-fn facts<'f>(
+fn facts(
     session: &Session,
     call: &PreExec,
     earlier: &Call,
-    people: &'f People,
+    people: &People,
     stops: &Stops,
-) -> Facts<'f> {
+) -> Facts<'static> {
     let facts = Facts {
         halt: stops.halt.clone(),
         circuit_tripped: session.trip.is_some(),
@@ -143,11 +150,11 @@ fn facts<'f>(
         Phase::Waiting => Facts {
             status: status(session, call.call_number, people.put_off.is_some()),
             malformed: call.params == Params::Malformed,
-            transition: people.put_off.as_ref(),
+            transition: people.put_off,
             ..facts
         },
         Phase::Cancelled => Facts {
-            transition: Some(&people.over),
+            transition: Some(people.over),
             ..facts
         },
     }

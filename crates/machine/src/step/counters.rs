@@ -1,12 +1,14 @@
 //! What a session's calls are counted by: what an allowed call moves, how near that brings the session to its
 //! limits, and the latch of its circuit.
 
+use audit::{Entry, Kind};
 use decision::behaviour::{Candidate, Outcome};
 use decision::loops::Asking;
 use decision::{Breakers, Called, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Timestamp};
 
 use crate::command::{PostExec, PreExec};
 use crate::event::Event;
+use crate::feature::Feature;
 use crate::row::reply::Warning;
 use crate::row::{
     Account, Fault, Guard, LastCall, Record, Session, SessionStatus, Tally, Trip, WINDOW_TOOLS_MAX, Window,
@@ -264,6 +266,13 @@ pub(crate) fn trip(
 ) -> Result<(), Fault> {
     if session.trip.is_some() {
         return Ok(());
+    }
+    if turn.has(Feature::FactsAreRecorded) {
+        turn.record_after(Entry {
+            call_number,
+            reason: reason.to_string(),
+            ..turn.entry_of(Kind::CircuitTripped, session)
+        });
     }
     session.tickets_void_to = turn.next_sequence();
     session.trip = Some(Trip {

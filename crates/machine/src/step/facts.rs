@@ -1,11 +1,12 @@
 //! What is looked up for one call: the facts of every rule, by the guards above it and the approval it comes after.
 
+use audit::facts::{About, Bytes, Grounds};
 use decision::facts::Mode;
 use decision::limits::{timed_out, total_calls_reached};
 use decision::policy::{Denied, Matched};
 use decision::{
     ApprovalId, BudgetFacts, Decision, Digest, Facts, HumanDecision, NanoUsd, ProbabilisticDraw, Status,
-    Timestamp, Transition, Verdict, decide,
+    Timestamp, Transition,
 };
 
 use crate::command::{Params, PreExec};
@@ -256,18 +257,16 @@ pub(crate) struct CallFacts<'a> {
 }
 
 impl CallFacts<'_> {
-    /// Where some guards only observe, those that enforce decide first; what they allow is looked at once more, and
-    /// the answer names what would have stopped it.
-    pub fn decide(&self) -> Decision {
-        let all = self.path.effective();
-        let Some(enforced) = self.path.enforced() else {
-            return decide(&self.facts(all, Mode::Enforce, false));
+    /// Decides; gives the facts of the entry, too.
+    pub fn decide(&self, turn: &Turn<'_>) -> (Decision, Option<Bytes>) {
+        let (all, enforced) = (self.path.effective(), self.path.enforced());
+        let budget_off = enforced.is_some() && !self.path.enforces_own_account();
+        let grounds = Grounds {
+            about: about(self.path, self.call),
+            enforced: self.facts(enforced.unwrap_or(all), Mode::Enforce, budget_off),
+            observed: enforced.map(|_| self.facts(all, Mode::Observe, false)),
         };
-        let strict = decide(&self.facts(enforced, Mode::Enforce, !self.path.enforces_own_account()));
-        match strict.verdict {
-            Verdict::Allow => decide(&self.facts(all, Mode::Observe, false)),
-            Verdict::Deny | Verdict::Hitl => strict,
-        }
+        decide_on(turn, &grounds, self.call)
     }
 
     fn facts(&self, guard: &Guard, mode: Mode, budget_off: bool) -> Facts<'_> {
@@ -295,7 +294,7 @@ impl CallFacts<'_> {
             nonce: Some(call.nonce),
             digest: self.approval.digest(call, accounts.hold),
             nonce_seen: self.nonces.has(call.nonce),
-            transition: self.approval.transition.as_ref(),
+            transition: self.approval.transition,
             delegation_failed: self.delegation_failed(),
             tool_not_allowed: !self.path.allows(&call.tool, enforcing),
             policy_denied: denied.map(|denied| denied.rule.as_str()),
@@ -375,6 +374,24 @@ impl CallFacts<'_> {
         let named = self.session.guard.as_ref()?;
         let (_, guard) = self.path.named().find(|(id, _)| *id == named)?;
         (!guard.is_for(&self.session.agent)).then_some("guard_not_permitted")
+    }
+}
+
+/// INVARIANT: what is recorded is what was decided on (I16).
+pub(crate) fn decide_on(turn: &Turn<'_>, grounds: &Grounds<'_>, call: &PreExec) -> (Decision, Option<Bytes>) {
+    let facts = turn.facts(|| grounds.bytes(Some(call.nonce), call.digest));
+    (grounds.decide(), facts)
+}
+
+/// What every verdict's entry says of its call and its guards.
+pub(crate) fn about<'c>(path: &GuardPath, call: &'c PreExec) -> About<'c> {
+    About {
+        guards: match path.guards() {
+            [_] => Vec::new(),
+            many => many.iter().map(|(_, guard)| guard.digest()).collect(),
+        },
+        model: call.model.as_deref(),
+        estimated_tokens: call.tokens,
     }
 }
 

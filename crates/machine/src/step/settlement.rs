@@ -1,5 +1,6 @@
 //! A hold that nobody settled is settled by time, or by its session's end.
 
+use audit::facts::{Basis, Map as _, Used};
 use audit::{Detail, Entry, Kind};
 use decision::{NanoUsd, SessionId};
 
@@ -36,7 +37,12 @@ pub(crate) fn expire_hold(
         settle(turn, &mut hold, Settle::Close(NanoUsd::ZERO))?;
     }
     let after = own_available(turn, path.effective(), &session)?;
+    let used = Used {
+        basis: Some(Basis::Expired),
+        ..Used::default()
+    };
     let entry = Entry {
+        facts: turn.facts(|| used.bytes()),
         call_number: number,
         tool_name: call.tool.as_str().to_owned(),
         budget_before: before.unwrap_or(NanoUsd::ZERO),

@@ -1,7 +1,8 @@
 //! A verdict on record, and in the agent's words.
 
+use audit::facts::Bytes;
 use audit::{Entry, Kind};
-use decision::{Decision, DenyReason, NanoUsd, Reason, Verdict};
+use decision::{Decision, NanoUsd, Reason};
 
 use crate::command::PreExec;
 use crate::guard_path::GuardPath;
@@ -15,6 +16,7 @@ pub(crate) struct Recorded<'r> {
     pub before: Option<NanoUsd>,
     pub after: Option<NanoUsd>,
     pub approval: Option<&'r decision::ApprovalId>,
+    pub facts: Option<Bytes>,
 }
 
 /// Records a verdict; gives its sequence.
@@ -23,23 +25,15 @@ pub(crate) fn record(
     session: &Record<Session>,
     call: &PreExec,
     decision: &Decision,
-    with: &Recorded<'_>,
+    with: Recorded<'_>,
 ) -> u64 {
-    let mut all_reasons = vec![decision.reason.word().into_owned()];
-    all_reasons.extend(decision.also.iter().map(|reason| reason.word().into_owned()));
     let digest = call.digest.map(|digest| digest.as_bytes().to_vec());
     let request = call.request.as_ref();
     let entry = Entry {
         call_number: call.call_number,
         tool_name: call.tool.as_str().to_owned(),
         tool_params_hash: digest.unwrap_or_default(),
-        verdict: Some(decision.verdict),
-        deny_reason: match decision.verdict {
-            Verdict::Deny => decision.reason.deny_reason(),
-            Verdict::Allow | Verdict::Hitl => DenyReason::Unspecified,
-        },
-        reason: decision.reason.word().into_owned(),
-        all_reasons,
+        facts: with.facts,
         nonce: Some(call.nonce),
         request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
         budget_before: with.before.unwrap_or(NanoUsd::ZERO),
@@ -48,7 +42,7 @@ pub(crate) fn record(
         approval_id: with.approval.map_or(String::new(), |id| id.as_str().to_owned()),
         ..turn.entry_of(Kind::Verdict, session)
     };
-    turn.record(entry)
+    turn.record(entry.decided(decision))
 }
 
 /// The scope that stopped the call, written as operators write it.

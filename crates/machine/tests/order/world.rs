@@ -51,6 +51,7 @@ impl World {
             guard: Some(GuardId::parse("g").unwrap()),
             session_key: None,
             many_runs: None,
+            software: None,
         }));
         let Reply::Registered(registered) = registered else {
             panic!("{registered:?}")
@@ -207,6 +208,7 @@ impl World {
             model: None,
             result: None,
             call: None,
+            usage: None,
         }));
         self.put(wide());
     }

@@ -68,6 +68,7 @@ impl Cast {
                 guard: guard.map(|id| decision::GuardId::parse(id).unwrap()),
                 session_key: None,
                 many_runs: None,
+                software: None,
             })
         };
         vec![
@@ -266,6 +267,7 @@ impl Cast {
             guard,
             session_key: key.map(|key| SessionKey::parse(&format!("run-{key}")).unwrap()),
             many_runs: None,
+            software: None,
         })
     }
 
@@ -397,6 +399,7 @@ impl Cast {
             model: (*tokens > 9).then(|| "model-1".to_owned()),
             result: (*tokens > 0).then(|| Digest::of(&tokens.to_be_bytes())),
             call: None,
+            usage: None,
         })
     }
 

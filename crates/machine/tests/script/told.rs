@@ -204,6 +204,11 @@ impl super::Script {
             output.push_str(&line);
             output.push('\n');
         }
+        // Of the newest entry that has any.
+        if let ("facts", Some(entry)) = (what, self.entries.iter().rfind(|entry| entry.facts.is_some())) {
+            let lines = audit::facts::lines(entry).unwrap().into_iter();
+            output = lines.map(|(name, value)| format!("{name}: {value}\n")).collect();
+        }
         if what == "tables" {
             output = tables(&self.rows);
         }

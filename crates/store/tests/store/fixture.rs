@@ -168,6 +168,7 @@ pub fn crowd(index: u64, agents: std::ops::Range<u64>) -> Entry {
                     guard: None,
                     session_key: None,
                     many_runs: None,
+                    software: None,
                 })
             })
             .collect(),
@@ -230,6 +231,7 @@ fn register(number: u64) -> Command {
         guard: None,
         session_key: None,
         many_runs: None,
+        software: None,
     })
 }
 
@@ -273,6 +275,7 @@ fn post_exec(index: u64) -> Command {
         model: None,
         result: None,
         call: None,
+        usage: None,
     })
 }
 

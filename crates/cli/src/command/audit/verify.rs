@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Read as _};
 use std::path::Path;
 
+use audit::replay::{Replayed, Replayer};
 use audit::{Checkpoint, KeyRing, Start, Unsealed, Verified, Verifier, Voucher};
 use serde_json::{Value, json};
 
@@ -35,12 +36,16 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), Failed> {
     } else {
         Unsealed::Refuse
     };
-    let verified = verify(&args.file, &known, unsealed)?;
+    let (verified, replayed) =
+        verify_file(&args.file, Reading::new(&known)?.replaying(args.replay), unsealed)?;
     let alone = not_vouched(&verified);
     match output {
-        Output::Json => print::outln!("{}", statement(&verified, &known, alone.as_deref())),
+        Output::Json => print::outln!("{}", statement(&verified, replayed, &known, alone.as_deref())),
         Output::Table => {
-            for line in in_words(&verified, &known) {
+            for line in in_words(&verified, &known)
+                .into_iter()
+                .chain(replayed.map(replay_in_words))
+            {
                 print::outln!("{line}");
             }
         }
@@ -139,8 +144,14 @@ fn listed(path: &Path) -> Result<Vec<KnownKey>, Failed> {
 
 /// Checks an export.
 pub fn verify(path: &Path, known: &Known, unsealed: Unsealed) -> Result<Verified, Failed> {
+    Ok(verify_file(path, Reading::new(known)?, unsealed)?.0)
+}
+
+type Checked = Result<(Verified, Option<Replayed>), Failed>;
+
+fn verify_file(path: &Path, reading: Reading, unsealed: Unsealed) -> Checked {
     let lines = BufReader::new(std::fs::File::open(path).map_err(file(path))?);
-    verify_lines(lines, known, unsealed)
+    verify_lines(lines, reading, unsealed)
         .map_err(|broken| Failed::refused(format!("{}: {broken}", path.display())))
 }
 
@@ -148,14 +159,16 @@ pub fn verify(path: &Path, known: &Known, unsealed: Unsealed) -> Result<Verified
 ///
 /// # Errors
 /// What is wrong, and where.
-fn verify_lines(mut lines: impl BufRead, known: &Known, unsealed: Unsealed) -> Result<Verified, Failed> {
-    let mut reading = Reading::new(known)?;
+fn verify_lines(mut lines: impl BufRead, mut reading: Reading, unsealed: Unsealed) -> Checked {
     let mut line = String::new();
     loop {
         line.clear();
         let read = lines.by_ref().take(LINE_MAX).read_line(&mut line);
         match read {
-            Ok(0) => return reading.finish(unsealed),
+            Ok(0) => {
+                let replayed = reading.replayer.take().map(Replayer::finish);
+                return Ok((reading.finish(unsealed)?, replayed.transpose().map_err(broken)?));
+            }
             Ok(_) => reading.line(&line)?,
             Err(error) => return Err(Failed::refused(error.to_string())),
         }
@@ -166,6 +179,7 @@ fn verify_lines(mut lines: impl BufRead, known: &Known, unsealed: Unsealed) -> R
 #[derive(Clone)]
 struct Reading {
     verifier: Verifier,
+    replayer: Option<Replayer>,
     /// Lines so far, and the entry that came last.
     number: u64,
     last: u64,
@@ -181,12 +195,18 @@ impl Reading {
     fn new(known: &Known) -> Result<Self, Failed> {
         Ok(Self {
             verifier: known.verifier()?,
+            replayer: None,
             number: 0,
             last: 0,
             apart: None,
             keys: Vec::new(),
             keys_from: None,
         })
+    }
+
+    fn replaying(self, replay: bool) -> Self {
+        let replayer = replay.then(Replayer::default);
+        Self { replayer, ..self }
     }
 
     fn line(&mut self, line: &str) -> Result<(), Failed> {
@@ -213,6 +233,9 @@ impl Reading {
                     .try_into()
                     .map_err(|error| Failed::refused(format!("{of}: {error}")))?;
                 self.verifier.push_entry(&entry).map_err(broken)?;
+                if let Some(replayer) = &mut self.replayer {
+                    replayer.push(&entry).map_err(broken)?;
+                }
             }
             Line::Seal(seal) => {
                 if seal.to != self.last {
@@ -253,7 +276,7 @@ impl Reading {
     }
 }
 
-fn broken(broken: audit::Broken) -> Failed {
+fn broken(broken: impl std::fmt::Display) -> Failed {
     Failed::refused(broken.to_string())
 }
 
@@ -315,7 +338,20 @@ fn in_words(verified: &Verified, known: &Known) -> Vec<String> {
     lines
 }
 
-fn statement(verified: &Verified, known: &Known, alone: Option<&str>) -> Value {
+fn replay_in_words(
+    Replayed {
+        verdicts,
+        without_facts,
+    }: Replayed,
+) -> String {
+    let words = format!("replayed: {verdicts} verdicts were decided again from their facts, 0 differences");
+    match without_facts {
+        0 => words,
+        older => format!("{words}; not replayed: {older} from before facts were recorded"),
+    }
+}
+
+fn statement(verified: &Verified, replayed: Option<Replayed>, known: &Known, alone: Option<&str>) -> Value {
     let [keys, checkpoint] = &known.sources;
     let by = verified.vouched.by.iter().map(|(voucher, to)| match voucher {
         Voucher::Checkpoint(_) => json!({ "what": "checkpoint", "from": checkpoint, "to": to }),
@@ -335,8 +371,11 @@ fn statement(verified: &Verified, known: &Known, alone: Option<&str>) -> Value {
         "vouched_to": verified.vouched.to,
         "vouched_by": by.collect::<Vec<_>>(),
         "not_vouched": alone,
+        "replayed": replayed.map(|it| json!({ "verdicts": it.verdicts, "without_facts": it.without_facts })),
     })
 }
 
+#[cfg(test)]
+mod replayed;
 #[cfg(test)]
 mod spoiled;

@@ -193,7 +193,9 @@ fn a_forgery_is_found_or_named_as_not_vouched_for() {
     let keys = [signer(1), signer(2), signer(3)];
     let (_, checkpoint) = export(&keys);
     let forged = text(&export(&[signer(4), signer(5), signer(6)]).0).join("\n");
-    let read = |known: &Known| verify_lines(forged.as_bytes(), known, Unsealed::Refuse);
+    let read = |known: &Known| {
+        verify_lines(forged.as_bytes(), Reading::new(known)?, Unsealed::Refuse).map(|(verified, _)| verified)
+    };
     let alone = not_vouched(&read(&Known::default()).unwrap()).unwrap();
     assert!(
         alone.starts_with("nothing outside the file vouches for it"),

@@ -1,0 +1,136 @@
+use decision::facts::Mode;
+use decision::{
+    BudgetFacts, Digest, Facts, HaltScope, HitlRule, HumanDecision, NanoUsd, PerBillion, ProbabilisticDraw,
+    Rule, RuleSet, Status, Terminal, Timestamp, Transition, hex, unhex,
+};
+
+use super::{About, Basis, Bytes, Grounds, Map as _, Software, Used, lines};
+use crate::canonical::canonical_bytes;
+use crate::entry::{Entry, Kind};
+
+fn entry(kind: Kind, facts: Bytes) -> Entry {
+    Entry {
+        nonce: Some(7),
+        facts: Some(facts),
+        ..Entry::blank(kind, Timestamp::ZERO)
+    }
+}
+
+fn golden(text: &str) -> Bytes {
+    unhex(&text.replace(' ', "")).unwrap().into()
+}
+
+/// The bytes were written by hand, from docs/SPEC.md 16.4.
+#[test]
+fn a_verdict_has_these_bytes_and_reads_back() {
+    let enforced = Facts {
+        nonce: Some(7),
+        budget: Some(BudgetFacts {
+            initial: NanoUsd::new(1_000),
+            available: NanoUsd::new(-1),
+        }),
+        estimate: NanoUsd::new(5),
+        hitl: HitlRule::OnThreshold(PerBillion::ONE),
+        on_deny_rules: RuleSet::EMPTY.with(Rule::P2),
+        draw: Some(ProbabilisticDraw {
+            drawn: 9,
+            jitter: PerBillion::ZERO,
+        }),
+        budget_off: true,
+        halt: Some(HaltScope::Guard("g".to_owned())),
+        status: Status::Paused {
+            held: true,
+            decided: false,
+        },
+        transition: Some(Transition {
+            decision: HumanDecision::Approve,
+            original_nonce: Some(7),
+            original_digest: None,
+            successor_nonce: None,
+            successor_digest: None,
+            terminal: Some(Terminal::Expired),
+            resume_attempt: false,
+        }),
+        ..Facts::default()
+    };
+    let observed = Facts {
+        mode: Mode::Observe,
+        budget_off: false,
+        policy_denied: Some("r"),
+        ..enforced.clone()
+    };
+    let grounds = Grounds {
+        about: About {
+            guards: vec![Digest::new([1; 32])],
+            model: Some("m"),
+            ..About::default()
+        },
+        enforced,
+        observed: Some(observed),
+    };
+    let bytes = golden(&format!(
+        "01 bf 00815820{} 01616d ff \
+         bf 00821903e820 0105 098202811a3b9aca00 0a1880 0b820900 0cf5 0d8203816167 0f820182f5f4 15870107f6f6f604f4 ff \
+         bf 0801 0cf4 18186172 ff",
+        "01".repeat(32)
+    ));
+    assert_eq!(hex(&grounds.bytes(Some(7), None)), hex(&bytes));
+    let entry = entry(Kind::Verdict, bytes);
+    assert_eq!(Grounds::of(&entry), Some(grounds));
+    let lines = lines(&entry).unwrap();
+    for (name, value) in [("on_deny_rules", "P2"), ("observed_policy_denied", "r")] {
+        assert!(lines.contains(&(name.to_owned(), value.to_owned())), "{lines:?}");
+    }
+}
+
+#[test]
+fn settlements_and_registrations_have_these_bytes() {
+    let used = Used {
+        basis: Some(Basis::Priced),
+        success: Some(false),
+        model: "m",
+        tokens_in: 300,
+        duration_ms: 2,
+        ..Used::default()
+    };
+    let settled = entry(
+        Kind::Settlement,
+        golden("01 bf 0001 01f4 02616d 0319012c 0502 ff"),
+    );
+    assert_eq!(Used::of(&settled), Some(used));
+    let software = Software {
+        framework: "f".to_owned(),
+        ..Software::default()
+    };
+    assert_eq!(software.bytes(), golden("01 bf 016166 ff"));
+}
+
+#[test]
+fn facts_have_one_spelling() {
+    let reads = |text| Grounds::of(&entry(Kind::Verdict, golden(text))).is_some();
+    assert!(reads("01 bfff bf 0105 04f5 ff"));
+    for (text, what) in [
+        ("02 bfff bf 0105 04f5 ff", "another version"),
+        ("01 bfff bf 04f5 0105 ff", "another order"),
+        ("01 bfff bf 0105 0105 ff", "twice"),
+        ("01 bfff bf 011805 ff", "a longer number"),
+        ("01 bfff bf 04f4 ff", "what is assumed"),
+        ("01 bfff bf 18fff5 ff", "an unknown fact"),
+        ("01 bfff bf 0105 ff 00", "more"),
+        ("01 bfff bf 0105", "less"),
+    ] {
+        assert!(!reads(text), "{what}");
+    }
+}
+
+#[test]
+fn an_entry_without_facts_is_hashed_and_stored_as_before() {
+    let with = entry(Kind::Verdict, golden("01"));
+    let without = Entry {
+        facts: None,
+        ..with.clone()
+    };
+    let more = [canonical_bytes(&without), vec![117, 0, 0, 0, 1, 1]].concat();
+    assert_eq!(canonical_bytes(&with), more);
+    assert_eq!(minicbor::to_vec(&without).unwrap()[..2], [0x98, 29]);
+}

@@ -1,0 +1,92 @@
+//! `haltgate explain`: what one entry was made from, for people.
+
+use std::io::BufReader;
+use std::path::Path;
+
+use audit::replay::decide_again;
+use audit::{Entry, Kind};
+use decision::hex;
+use machine::Guard;
+use serde_json::{Value, json};
+use wire::guard_config::guard_config;
+use wire::proto::haltgate::audit::v1::AuditGetEntryRequest;
+
+use crate::args::{Explain, Output};
+use crate::export::Line;
+use crate::failed::{Failed, file};
+use crate::print::{self, Look};
+use crate::remote::Remote;
+
+const FIELDS: &str = "sequence kind time by organization agent session tool verdict reason rule why all_reasons detail policy_digest";
+
+pub async fn run(args: Explain, output: Output) -> Result<(), Failed> {
+    let sequence = args.sequence;
+    let entry = match (&args.file, &args.remote) {
+        (Some(path), _) => find(path, sequence)?,
+        (None, Some(remote)) => {
+            let answer = Remote::open(remote)?
+                .call(AuditGetEntryRequest { sequence })
+                .await?;
+            wire::audit::entry(&answer.entry.unwrap_or_default()).map_err(wrong)?
+        }
+        (None, None) => return Err(Failed::usage("name a cluster, or a --file")),
+    };
+    let unreadable = || {
+        wrong(format!(
+            "entry {sequence}: its facts are damaged, or of a newer release"
+        ))
+    };
+    let facts = audit::facts::lines(&entry).ok_or_else(unreadable)?;
+    let guard = entry
+        .guard_body()
+        .map(|body| Guard::from_body(body).ok_or_else(unreadable));
+    let guard = guard.transpose()?.as_ref().map(guard_config);
+    let again = (entry.kind == Kind::Verdict && entry.facts.is_some()).then(|| decide_again(&entry));
+    let decision = again.iter().flatten().next().map(|(decision, _)| decision);
+    let facts = Value::from_iter(facts);
+    let shown = json!({
+        "sequence": sequence, "kind": entry.kind.word(), "time_ns": entry.timestamp.nanos(),
+        "by": entry.operator_id, "organization": entry.organization_id, "agent": entry.agent_id,
+        "session": entry.session_id, "tool": entry.tool_name, "verdict": entry.verdict.map(|it| it.word()),
+        "reason": entry.reason, "all_reasons": entry.all_reasons, "detail": entry.detail,
+        "rule": decision.map(|it| format!("{:?}", it.rule)), "why": decision.map(|it| it.reason.text()),
+        "policy_digest": hex(&entry.policy_digest), "facts": facts, "guard": guard,
+    });
+    let nothing = [json!(null), json!(""), json!([])];
+    let says = |field: &&str| shown.get(field).is_none_or(|value| !nothing.contains(value));
+    print::object(
+        output,
+        &shown,
+        &Vec::from_iter(FIELDS.split(' ').filter(says)).join(" "),
+    );
+    match guard {
+        _ if output == Output::Json => {}
+        Some(guard) => print::outln!("\n{}", toml::to_string(&guard).map_err(wrong)?.trim_end()),
+        None if entry.facts.is_none() => print::outln!("\nThis entry has no facts."),
+        None => {
+            print::headline(Look::Heading, "\nFacts (what is not named was unset)");
+            print::object(output, &facts, "");
+        }
+    }
+    match again {
+        Some(Err(how)) => Err(wrong(format!("entry {sequence}: {how}"))),
+        Some(Ok(_)) | None => Ok(()),
+    }
+}
+
+/// An entry of an export, as it stands there: `audit verify` says whether the file is whole.
+fn find(path: &Path, sequence: u64) -> Result<Entry, Failed> {
+    let lines = BufReader::new(std::fs::File::open(path).map_err(file(path))?);
+    for line in serde_json::Deserializer::from_reader(lines).into_iter() {
+        if let Line::Entry(line) = line.map_err(wrong)?
+            && line.sequence == sequence
+        {
+            return Entry::try_from(*line).map_err(wrong);
+        }
+    }
+    Err(wrong(format!("{} has no entry {sequence}", path.display())))
+}
+
+fn wrong(why: impl std::fmt::Display) -> Failed {
+    Failed::refused(why.to_string())
+}
