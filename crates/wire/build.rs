@@ -85,7 +85,8 @@ fn attribute(field: &FieldDescriptor, absent: &Absent) -> Option<String> {
                 || field.kind() == Kind::String
                 || field.name() == "version"
         }
-        Absent::Wrong | Absent::Whole => false,
+        Absent::Wrong => field.field_descriptor_proto().proto3_optional(),
+Absent::Whole => false,
     };
     quiet.then(|| "#[serde(skip_serializing_if = \"crate::guard_config::words::is_empty\")]".to_owned())
 }

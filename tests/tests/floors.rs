@@ -15,6 +15,7 @@ const FLOORS: &[&str] = &[
     "principal",
     "event",
     "row::key",
+    "row::meter",
     "row::account",
     "row::nonces",
     "row::cluster",
@@ -39,6 +40,7 @@ const FLOORS: &[&str] = &[
     "ticket",
     "turn",
     "step::guards",
+    "step::meters",
     "step::money",
     "step::memory",
     "step::counters",
@@ -56,6 +58,7 @@ const FLOORS: &[&str] = &[
     "apply",
     "query",
     "check::tree",
+    "check::meters",
     "check",
     "lib",
 ];

@@ -8,7 +8,7 @@ use client::{nonce, request_id};
 use wire::proto::shackle::v1 as sp;
 
 /// A node whose wall clock is an hour ahead (libfaketime: `make setup`).
-const AHEAD: [&str; 4] = [
+pub const AHEAD: [&str; 4] = [
     "env",
     "LD_PRELOAD=/usr/$LIB/faketime/libfaketime.so.1",
     "FAKETIME=+1h",

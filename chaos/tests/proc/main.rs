@@ -17,6 +17,7 @@ mod hostile;
 mod identity;
 mod kill_switch;
 mod membership;
+mod meters;
 mod money;
 mod order;
 mod overload;

@@ -178,6 +178,9 @@ impl Detail {
             | Kind::CredentialRevoked
             | Kind::ConsoleSignedIn
             | Kind::ConsoleEnded => Self::Words(words.rest()),
+            Kind::BudgetAlert | Kind::PeriodClosed | Kind::Carved => Self::Words(words.rest()),
+            // Of a meter.
+            Kind::BudgetSet if text.contains('#') => Self::Words(words.rest()),
             Kind::HaltEngaged => {
                 let (scope, mode) = (words.next()?.to_owned(), HaltMode::from_word(words.next()?)?);
                 let stays = match words.after("(stays") {

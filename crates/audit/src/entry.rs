@@ -208,6 +208,12 @@ decision::words! {
         57 ConsoleSignedIn "console_signed_in",
         /// Browser sessions of a person ended; `detail` is whose, and how many.
         58 ConsoleEnded "console_ended",
+        /// A meter's use reached one of its thresholds; `reason` is the percentage, `detail` the meter and its figures.
+        69 BudgetAlert "budget_alert",
+        /// A period in which a meter was used is over; `detail` is the same.
+        70 PeriodClosed "period_closed",
+        /// A slice was carved from an account, or returned to it.
+        71 Carved "carved",
         /// A session's circuit opened; `reason` is why.
         76 CircuitTripped "circuit_tripped",
     }

@@ -38,6 +38,8 @@ pub struct About<'f> {
     pub guards: Vec<Digest>,
     pub model: Option<&'f str>,
     pub estimated_tokens: Option<u64>,
+    /// The first meter on the path that does not bear the call, and its figures.
+    pub short_meter: Option<&'f str>,
 }
 
 /// What a call used, as its settlement has it.
@@ -50,6 +52,9 @@ pub struct Used<'f> {
     pub tokens_in: u64,
     pub tokens_out: u64,
     pub duration_ms: u64,
+    pub tokens_cached: u64,
+    /// What is booked to periods that ended while the call ran.
+    pub closed_periods: Vec<String>,
 }
 
 decision::words! {
@@ -139,6 +144,7 @@ macro_rules! maps {
 maps! {
     About<'f> {
         0 guards, 1 model, 2 estimated_tokens,
+        16 short_meter,
     }
     // What most calls have comes first: numbers below 24 take one byte.
     Facts<'f> {
@@ -148,9 +154,10 @@ maps! {
         23 tool_not_allowed, 24 policy_denied, 25 too_dear, 26 params_missing, 27 ancestor_denied,
         28 ancestor_observed, 29 organization_exceeded, 30 timed_out, 31 rate_exceeded, 32 window_exceeded,
         33 total_calls_reached, 34 name_repeat_exceeded, 35 retry_storm, 36 loop_detected, 37 opaque, 38 policy_hitl,
+        48 meter,
     }
     Used<'f> {
-        0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms,
+        0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods,
     }
     Software {
         0 agent_version, 1 framework, 2 runtime,

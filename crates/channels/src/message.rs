@@ -39,6 +39,9 @@ impl Message {
         console: Option<&str>,
         node: &Node,
     ) -> Result<Option<Self>, String> {
+        if entry.kind == Kind::BudgetAlert {
+return Ok(Some(Self::of_alert(entry, console)));
+}
         if entry.approval_id.is_empty() {
             return Ok(Some(Self::of_halt(entry, console)));
         }
@@ -149,6 +152,17 @@ impl Message {
         let data = json!({ "scope": scope, "reason": entry.reason, "detail": entry.detail });
         let url = console.map(|console| format!("{console}/console/stop"));
         Self::new(entry, kind, line, url, data)
+    }
+
+    fn of_alert(entry: &Entry, console: Option<&str>) -> Self {
+        let (named, figures) = entry.detail.split_once(' ').unwrap_or_default();
+        let (scope, meter) = named.split_once('#').unwrap_or_default();
+        let (figures, _) = figures.split_once(" since ").unwrap_or_default();
+        let line = format!("The meter {meter} of {scope} has reached {}: {figures}.", entry.reason);
+        let percent = entry.reason.trim_end_matches('%').parse::<u8>().ok();
+        let data = json!({ "scope": scope, "meter": meter, "percent": percent, "detail": entry.detail });
+        let url = console.map(|console| format!("{console}/console/budgets?scope={scope}"));
+        Self::new(entry, "budget.alert", line, url, data)
     }
 
     fn new(entry: &Entry, kind: &'static str, line: String, url: Option<String>, mut data: Value) -> Self {

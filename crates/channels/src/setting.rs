@@ -35,6 +35,9 @@ pub struct Setting {
     /// Whether it hears of the kill switch. Default: yes.
     #[serde(default = "yes")]
     halts: bool,
+    /// Whether it hears that a meter has reached a threshold. Default: yes.
+    #[serde(default = "yes")]
+    budget_alert: bool,
     /// Whether messages have the calls' arguments. Default: no; they may be secret, and a channel keeps what it hears.
     #[serde(default)]
     pub show_params: bool,
@@ -191,7 +194,7 @@ impl Setting {
         let is_about_call = match entry.kind {
             Kind::Verdict if entry.verdict == Some(Verdict::Hitl) && !entry.approval_id.is_empty() => true,
             Kind::ApprovalDecided | Kind::ApprovalExpired => true,
-            Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired => false,
+            Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired | Kind::BudgetAlert => false,
             _ => return None,
         };
         let of_theirs = |own: &String| {
@@ -207,6 +210,7 @@ impl Setting {
                 let mut tools = tools.iter().filter_map(|tool| Pattern::parse(tool).ok());
                 tools.any(|tool| tool.matches(&entry.tool_name))
             }),
+            false if entry.kind == Kind::BudgetAlert => self.budget_alert,
             // A drill stops nobody.
             false => self.halts && entry.organization_id != cluster::PROBE_ORGANIZATION,
         };

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
+mod budget;
 mod console;
 pub mod nodes;
 mod record;
 
+pub use budget::{Budget, Meter, SetMeter};
 pub use console::{Console, EndConsole};
 pub use nodes::{
     ActivateVersion, Dev, Doctor, Drain, Join, LocalCluster, Members, OfNode, OnMember, Pki, Probe, Server,
@@ -351,52 +353,6 @@ pub struct ClaudeCode {
     /// How long it may take in all: less than the hook's own `timeout`, after which the tool would run.
     #[arg(long, default_value = "25s", value_parser = duration)]
     pub deadline: Duration,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Budget {
-    /// Shows one account, or all in reach.
-    Show {
-        #[command(flatten)]
-        remote: Remote,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`; all when left out.
-        scope: Option<String>,
-    },
-    /// Sets an account's limit: dollars, `unlimited` or `suspended`.
-    Set {
-        #[command(flatten)]
-        remote: Remote,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-        scope: String,
-        /// Dollars such as `5.00`, `unlimited` or `suspended`.
-        limit: String,
-        #[arg(long, default_value = "", alias = "reason")]
-        justification: String,
-    },
-    /// Adds dollars to an account.
-    Grant {
-        #[command(flatten)]
-        remote: Remote,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-        scope: String,
-        /// Dollars, such as `2.50`.
-        amount: String,
-        #[arg(long, default_value = "", alias = "reason")]
-        justification: String,
-    },
-    /// Adds dollars to what was spent, or takes them off it (`-0.25`), by an entry of its own.
-    Correct {
-        #[command(flatten)]
-        remote: Remote,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-        scope: String,
-        /// Dollars, such as `0.25` or `-0.25`.
-        #[arg(allow_negative_numbers = true)]
-        amount: String,
-        /// Why; it stands in the audit log.
-        #[arg(long, alias = "reason")]
-        justification: String,
-    },
 }
 
 #[derive(Debug, Subcommand)]

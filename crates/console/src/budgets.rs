@@ -10,7 +10,7 @@ use wire::rpc::Rpc;
 use wire::{Failure, Invalid};
 
 use crate::approvals::{Wanted, wanted};
-use crate::frame::{Live, Notice, dollars, facts, field, folded, next, reason, rows, text};
+use crate::frame::{Live, Notice, dollars, facts, field, folded, next, reason, rows, text, time};
 use crate::guest::Guest;
 use crate::html::{Html, all, at, tag};
 use crate::posted::Posted;
@@ -131,6 +131,7 @@ async fn page(
 }
 
 fn row(guest: &Guest, account: &admin::Account, may: bool) -> Html {
+let some = |nanos: i64| Html::from((nanos > 0).then(|| dollars(nanos)));
     let limit = match account.limit {
         Some(Has::AmountNanos(amount)) => dollars(amount),
         Some(Has::Unlimited(())) => "unlimited".into(),
@@ -142,17 +143,33 @@ fn row(guest: &Guest, account: &admin::Account, may: bool) -> Html {
         facts([
             ("Limit", limit),
             ("Spent", dollars(account.spent_nanos)),
+("Of that estimated", some(account.estimated_nanos)),
             ("Held", dollars(account.held_nanos)),
+("Of that in slices", some(account.carved_nanos)),
+("A slice of", (&account.slice_of).into()),
             ("Left", account.available_nanos.map(dollars).into()),
             (
                 "Overdrawn",
-                (account.overdraft_nanos > 0)
-                    .then(|| dollars(account.overdraft_nanos))
-                    .into()
+                some(account.overdraft_nanos)
             ),
         ]),
+meters(account),
         may.then(|| folded(format!("Change {}…", account.scope), form(guest, &account.scope))),
     ]
+}
+
+fn meters(account: &admin::Account) -> Html {
+    let lines = wire::meter::of_account(account).map(|(meter, state)| {
+        let figure = |amount| Html::from(meter.unit.written(amount));
+        facts([
+            ("Meter", format!("{}: {meter}", meter.name).into()),
+            ("Spent", figure(state.spent)),
+            ("Held", figure(state.held)),
+            ("Left", figure(state.available)),
+            ("Begins anew", (state.period_end_ns > 0).then(|| time(state.period_end_ns)).into()),
+        ])
+    });
+    lines.collect()
 }
 
 fn form(guest: &Guest, scope: &str) -> Html {

@@ -2,13 +2,13 @@
 //! both.
 
 use machine::command::{
-    Correct, Decide, EndConsole, EndSession, Engage, GrantBudget, Identities, IssueCredential, OpenConsole,
+Carve, ReturnSlice, SetMeter, Correct, Decide, EndConsole, EndSession, Engage, GrantBudget, Identities, IssueCredential, OpenConsole,
     PostExec, PreExec, PutGuard, Redeem, Register, Release, ResetLatch, RetireKey, RevokeCredential,
     SessionAct, SetBudget,
 };
 use machine::reply::{ApprovalReply, HaltReply, Issued, Place, Redeemed, Registered, Settled, VerdictReply};
 use machine::row::{Account, SessionStatus};
-use machine::{Command, Guard, Reply};
+use machine::{AccountId, Command, Guard, Reply};
 use wire::{Code, Failure};
 
 use crate::roles::{Target, of_account, of_guard_change, of_holder, of_scope};
@@ -81,6 +81,11 @@ orders! {
     SetBudget   => SetBudget   { Reply::Account(it, at) => (it, at) } -> (Account, Place), about |it| of_account(&it.account);
     GrantBudget => GrantBudget { Reply::Account(it, at) => (it, at) } -> (Account, Place), about |it| of_account(&it.account);
     Correct     => Correct     { Reply::Account(it, at) => (it, at) } -> (Account, Place), about |it| of_account(&it.account);
+    SetMeter    => SetMeter    { Reply::Account(it, at) => (it, at) } -> (Account, Place), about |it| of_account(&it.account);
+    Carve       => Carve       { Reply::Carved(of, it, at) => (of, it, at) } -> (Account, Account, Place),
+        about |it| of_account(&it.account);
+    ReturnSlice => ReturnSlice { Reply::Returned(id, it, at) => (id, it, at) } -> (AccountId, Account, Place),
+        about |it| of_account(&it.account);
     ResetLatch  => ResetLatch  { Reply::Done(it) => it } -> Place,             about |it| of_account(&it.scope);
     RetireKey   => RetireKey   { Reply::Done(it) => it } -> Place,             about |_| Target::Cluster;
     Identities  => Identities  { Reply::Done(it) => (it, false), Reply::NeedsSecond(it) => (it, true) } -> (Place, bool),

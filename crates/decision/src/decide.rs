@@ -1,8 +1,7 @@
 //! The rules, in the order that is the specification: the first that matches answers (docs/SPEC.md 7).
 
-use crate::facts::{Facts, HitlRule, HumanDecision, Mode, Status, Transition};
+use crate::facts::{Facts, HitlRule, HumanDecision, Lack, Mode, Status, Transition};
 use crate::limits;
-use crate::money::NanoUsd;
 use crate::rule::{Rule, RuleSet};
 use crate::verdict::{Reason, Verdict};
 
@@ -70,16 +69,14 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     if facts.too_dear {
         answer.deny_dear(facts.dear_is_final);
     }
-    if let Some(budget) = facts.budget
-        && !facts.budget_off
-        && own
-    {
-        if budget.available <= NanoUsd::ZERO {
+    if own && !facts.budget_off {
+        let total = facts.budget.and_then(|it| Lack::of(it.available.nanos(), facts.estimate.nanos()));
+        match (total, facts.meter) {
+            (None, None) => {}
             // R5: nothing is left.
-            answer.deny(Rule::R5, Reason::BudgetExhausted);
-        } else if facts.estimate > budget.available {
-            // R5b: less is left than the call is expected to cost; an exact fit passes.
-            answer.deny(Rule::R5b, Reason::BudgetOverrun);
+            (Some(Lack::Exhausted), _) | (_, Some(Lack::Exhausted)) => answer.deny(Rule::R5, Reason::BudgetExhausted),
+            // R5b: less is left than the call is expected to cost.
+            _ => answer.deny(Rule::R5b, Reason::BudgetOverrun),
         }
     }
     // Q1: an account between session and organization.

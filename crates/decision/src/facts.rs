@@ -46,6 +46,8 @@ pub struct Facts<'a> {
     pub budget_off: bool,
     /// R5b: what the call is expected to cost.
     pub estimate: NanoUsd,
+    /// R5, R5b: what a meter of the same account lacks.
+    pub meter: Option<Lack>,
     /// Q1: the first account above the session and below the organization that is exhausted or would be
     /// overrun, among those that enforce.
     pub ancestor_denied: Option<&'a str>,
@@ -136,6 +138,14 @@ crate::words! {
         5 Escalate "escalate",
     }
 
+    /// Says why an account or a meter does not bear a call.
+    pub enum Lack {
+        /// Less is left than the call needs; an exact fit passes.
+        0 Overrun "overrun",
+        /// Nothing is left, not even for a free call.
+        1 Exhausted "exhausted",
+    }
+
     /// Names the states from which an approval no longer releases anything.
     pub enum Terminal {
         0 Rejected "rejected",
@@ -175,5 +185,15 @@ crate::stored! {
         #[default]
         0 Enforce,
         1 Observe,
+    }
+}
+
+impl Lack {
+    pub const fn of(left: i64, needed: i64) -> Option<Self> {
+        match left {
+            ..=0 => Some(Self::Exhausted),
+            _ if needed > left => Some(Self::Overrun),
+            _ => None,
+        }
     }
 }

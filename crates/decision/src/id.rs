@@ -127,6 +127,12 @@ id!(
     }
 );
 id!(
+    /// Names a meter within its account.
+    MeterName, "meter", 64, "1 to 64 of [A-Za-z0-9._-], not starting with a dot, and not `total`", |text| {
+        is_name(text) && text != "total"
+    }
+);
+id!(
     /// Names a signing key.
     KeyId, "key_id", 64, "1 to 64 of [A-Za-z0-9._-], not starting with a dot", is_name
 );

@@ -26,6 +26,7 @@ pub mod loops;
 pub mod money;
 pub mod params;
 pub mod pattern;
+pub mod period;
 pub mod policy;
 pub mod rule;
 mod stored;
@@ -41,12 +42,13 @@ pub use facts::{
 pub use float::billionths;
 pub use halt::HaltMode;
 pub use id::{
-    AgentId, ApprovalId, CredentialId, GuardId, InvalidId, KeyId, OrganizationId, RequestId, RuleId,
+    AgentId, ApprovalId, CredentialId, GuardId, InvalidId, KeyId, MeterName, OrganizationId, RequestId, RuleId,
     SessionId, SessionKey, ToolName,
 };
 pub use loops::Loops;
 pub use money::{Limit, NanoUsd, PerBillion};
 pub use pattern::{Called, Pattern, ToolPattern};
+pub use period::Period;
 pub use rule::{Rule, RuleSet};
 pub use time::{DurationNs, Timestamp};
 pub use verdict::{DenyReason, HaltScope, Reason, Verdict};

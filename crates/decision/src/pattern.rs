@@ -48,6 +48,11 @@ impl Pattern {
             })
             .is_some()
     }
+
+    /// The same whatever the case of ASCII letters.
+    pub fn matches_any_case(&self, text: &str) -> bool {
+        Pattern(self.0.to_ascii_lowercase()).matches(&text.to_ascii_lowercase())
+    }
 }
 
 impl fmt::Display for Pattern {
@@ -94,8 +99,7 @@ impl ToolPattern {
         if !any_case {
             return self.matches(tool);
         }
-        let small = Pattern(self.as_str().to_ascii_lowercase());
-        small.matches(&tool.as_str().to_ascii_lowercase())
+        self.0.matches_any_case(tool.as_str())
     }
 }
 

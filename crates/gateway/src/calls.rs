@@ -167,6 +167,9 @@ pub struct Outcome {
     tokens_in: Count,
     #[serde(default)]
     tokens_out: Count,
+    /// Those of `tokens_in` that came from a cache.
+    #[serde(default)]
+    tokens_cached: Count,
     #[serde(default)]
     model: String,
     #[serde(default)]
@@ -428,6 +431,7 @@ async fn settle(
             .map_err(|_| Invalid::new("duration_ms", "must be below 2^63"))?,
         tokens_in: outcome.tokens_in.0,
         tokens_out: outcome.tokens_out.0,
+tokens_cached: outcome.tokens_cached.0,
         model_used: outcome.model,
         actual_cost_nanos: outcome.cost.map(|amount| amount.0.nanos()),
         result_hash,

@@ -1,5 +1,6 @@
 //! Invariants over all rows: what must hold between any two commands.
 
+mod meters;
 mod tree;
 
 use std::collections::BTreeMap;
@@ -125,6 +126,8 @@ pub fn broken(rows: &BTreeMap<Key, Row>) -> Vec<String> {
             _ => {}
         }
     }
+    check.slices();
+    check.meters();
     check.accounts();
     check.tallies();
     check.broken
@@ -149,6 +152,13 @@ impl Check<'_> {
     fn find_session(&self, id: &SessionId) -> Option<&Session> {
         match self.rows.get(&Key::Session(id.clone())) {
             Some(Row::Session(session)) => Some(session),
+            _ => None,
+        }
+    }
+
+    fn find_account(&self, id: &AccountId) -> Option<&Account> {
+        match self.rows.get(&Key::Account(id.clone())) {
+            Some(Row::Account(account)) => Some(account),
             _ => None,
         }
     }
@@ -311,7 +321,8 @@ impl Check<'_> {
     fn hold(&mut self, id: &SessionId, number: u64, hold: &Hold) {
         self.path(id, number, hold);
         for account in &hold.accounts {
-            let sum = self.held.entry(account.clone()).or_default();
+            let source = self.find_account(account).and_then(|row| hold.returned_to(account, row));
+            let sum = self.held.entry(source.unwrap_or(account).clone()).or_default();
             *sum = sum.saturating_add(hold.open);
         }
         let phase = self.find_call(id, number).map(|call| call.phase);
@@ -363,6 +374,7 @@ impl Check<'_> {
             };
             let sum = self.held.remove(id).unwrap_or_default();
             let Account { spent, held, .. } = *account;
+            self.fail(account.estimated <= Some(spent), || format!("account {id}: more is estimated than spent"));
             self.fail(sum == held, || {
                 format!("account {id}: held {held} but its holds sum to {sum}")
             });

@@ -9,11 +9,12 @@ use audit::Seal;
 use audit::facts::Software;
 use decision::policy::Matched;
 use decision::{
-    AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId,
+    AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number, OrganizationId,
     RequestId, SessionId, SessionKey, Timestamp, ToolName,
 };
 
 use crate::row::Guard;
+use crate::row::meter::Meter;
 use crate::row::cluster::AlwaysFalse;
 use crate::scope::{AccountId, GuardScope, Scope};
 
@@ -102,6 +103,12 @@ decision::stored! {
         30 EndConsole(EndConsole),
         /// An approval channel has been told; as the leader saw it.
         31 ChannelTold(ChannelTold),
+        /// Sets a meter of an account, or removes it.
+        36 SetMeter(SetMeter),
+        /// Carves a slice from an account for a guard below it.
+        37 Carve(Carve),
+        /// Ends a slice.
+        38 ReturnSlice(ReturnSlice),
     }
 }
 
@@ -115,6 +122,9 @@ impl Command {
             Self::EndSession(it) => &it.by,
             Self::SetBudget(it) => &it.by,
             Self::GrantBudget(it) => &it.by,
+Self::SetMeter(it) => &it.by,
+Self::Carve(it) => &it.by,
+Self::ReturnSlice(it) => &it.by,
             Self::Correct(it) => &it.by,
             Self::PutGuard(it) => &it.by,
             Self::Engage(it) => &it.by,
@@ -298,6 +308,8 @@ decision::stored! {
         /// Also where it prices nothing.
         0 model: String,
         1 duration_ms: u64,
+        /// Those of `tokens_in` that came from a cache.
+        2 tokens_cached: u64,
     }
 
     pub struct Seen {
@@ -333,6 +345,37 @@ decision::stored! {
         2 amount: NanoUsd,
         3 request: Request,
         4 justification: String,
+    }
+
+    pub struct SetMeter {
+        0 by: Principal,
+        1 account: AccountId,
+        2 change: MeterChange,
+        3 request: Request,
+        4 justification: String,
+    }
+
+    pub enum MeterChange {
+        0 Put(Meter),
+        1 Remove(MeterName),
+    }
+
+    pub struct Carve {
+        0 by: Principal,
+        /// The source.
+        1 account: AccountId,
+        2 guard: GuardId,
+        3 amount: NanoUsd,
+        4 request: Request,
+        5 justification: String,
+    }
+
+    pub struct ReturnSlice {
+        0 by: Principal,
+        /// The slice.
+        1 account: AccountId,
+        2 request: Request,
+        3 justification: String,
     }
 
     pub struct Redeem {

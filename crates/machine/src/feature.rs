@@ -80,6 +80,8 @@ pub(crate) enum Feature {
     CallsNameModels,
     /// Entries have what they were made from, guards stand in the chain, and so does each trip (docs/SPEC.md 16.4).
     FactsAreRecorded,
+    /// Accounts have meters and slices, and know what of their spending is estimated.
+    Meters,
     /// Exists in builds for tests of mixed versions alone: a session's end is recorded in other words.
     MadeUp,
 }
@@ -112,7 +114,7 @@ impl Feature {
             | Self::RevocationsInTurn => 7,
             Self::ApprovalsAreFollowed => 8,
             Self::SilentOnesMakeRoom | Self::CeilingsCharge => 9,
-            Self::CallsNameModels | Self::FactsAreRecorded => 10,
+            Self::CallsNameModels | Self::FactsAreRecorded | Self::Meters => 10,
             Self::MadeUp => 11,
         }
     }
@@ -137,6 +139,7 @@ pub fn is_known(command: &Command, active: u32) -> Result<(), Refusal> {
         Command::OpenConsole(_) | Command::ConsoleUsed(_) | Command::EndConsole(_) if active < 9 => {
             Err(too_new("the console", active))
         }
+        Command::SetMeter(_) | Command::Carve(_) | Command::ReturnSlice(_) if !Feature::Meters.is_in(active) => Err(too_new("meters and slices", active)),
         Command::ChannelTold(_) if active < 9 => Err(too_new("approval channels", active)),
         _ => Ok(()),
     }
@@ -151,6 +154,7 @@ pub fn suited(command: Command, active: u32) -> Result<Command, Refusal> {
     let has_facts = Feature::FactsAreRecorded.is_in(active);
     let guard = |guard: Guard| match guard.newer_than(active) {
         Some(setting) => Err(too_new(&format!("a guard's {setting}"), active)),
+        None if guard.prices.know_caches() && !Feature::Meters.is_in(active) => Err(too_new("a price of cached input", active)),
         None if has_loops => Ok(guard),
         None => guard
             .before_loops()

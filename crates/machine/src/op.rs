@@ -30,3 +30,6 @@ pub(crate) mod seal;
 pub(crate) mod seen;
 pub(crate) mod session_act;
 pub(crate) mod set_budget;
+pub(crate) mod set_meter;
+pub(crate) mod carve;
+pub(crate) mod return_slice;

@@ -13,6 +13,7 @@ pub mod guard;
 pub mod halt;
 pub mod hold;
 pub mod key;
+pub mod meter;
 pub mod nonces;
 pub mod price;
 pub mod recorded;

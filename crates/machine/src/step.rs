@@ -4,6 +4,8 @@ pub(crate) mod credential;
 
 pub(crate) mod guards;
 
+pub(crate) mod meters;
+
 pub(crate) mod money;
 
 pub(crate) mod memory;

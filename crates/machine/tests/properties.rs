@@ -66,7 +66,7 @@ proptest! {
 }
 
 /// Reasons of verdicts, and kinds of other entries.
-const EXPECTED: [&str; 48] = [
+const EXPECTED: [&str; 52] = [
     "within_thresholds",
     "run_halted",
     "session_terminated",
@@ -114,6 +114,10 @@ const EXPECTED: [&str; 48] = [
     "halt_expired ",
     "ticket_redeemed ",
     "correction ",
+"circuit_tripped ",
+"budget_alert ",
+"period_closed ",
+"carved ",
     "key_registered ",
 ];
 

@@ -19,9 +19,9 @@ use decision::{
 };
 use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use machine::command::{
-    Act, AgentPattern, ChannelTold, Correct, EndSession, Engage, GrantBudget, Identities, Init,
-    IssueCredential, Limit, Params, PostExec, PreExec, Principal, PutGuard, Redeem, RefusedAtEdge, Register,
-    RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, Seen, SessionAct, SetBudget,
+    Act, AgentPattern, ChannelTold, EndSession, Engage, Identities, Init,
+    IssueCredential, Params, PostExec, PreExec, Principal, PutGuard, Redeem, RefusedAtEdge, Register,
+    RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, Seen, SessionAct, Usage,
 };
 use machine::reply::{Reply, VerdictReply};
 use machine::row::{CREDENTIAL_LEAST, Chain, HaltMode, Key, Row};
@@ -32,6 +32,8 @@ use read::{Failed, flag, guard, id, number, operator, request, required, root, s
 use test_each_file::test_each_path;
 use told::{recorded, told};
 
+#[path = "script/money.rs"]
+mod money;
 #[path = "script/people.rs"]
 mod people;
 #[path = "script/read.rs"]
@@ -159,38 +161,7 @@ impl Script {
                 Command::EndSession(EndSession { by, session })
             }
             "due" => Command::Due,
-            "budget" | "grant" => {
-                let by = operator(args)?;
-                let account = args.next_pos().ok_or("which account?")?;
-                let account = match account.strip_prefix("session/") {
-                    Some(session) => machine::AccountId::Session(self.session(session)?),
-                    None => account.parse()?,
-                };
-                let amount = args.next_pos().ok_or("how much?")?;
-                let request = required(request(args)?, &format!("{name}{}", self.index));
-                if name == "grant" {
-                    let amount = amount.parse()?;
-                    return Ok(Command::GrantBudget(GrantBudget {
-                        by,
-                        account,
-                        amount,
-                        request,
-                        justification: String::new(),
-                    }));
-                }
-                let limit = match amount {
-                    "unlimited" => Limit::Unlimited,
-                    "suspended" => Limit::Suspended,
-                    amount => Limit::Amount(amount.parse()?),
-                };
-                Command::SetBudget(SetBudget {
-                    by,
-                    account,
-                    limit,
-                    request,
-                    justification: String::new(),
-                })
-            }
+            "budget" | "grant" | "correct" | "meter" | "carve" | "return" => self.money(name, args)?,
             "guard" => {
                 let by = operator(args)?;
                 let scope = args.next_pos().ok_or("which guard?")?.parse()?;
@@ -223,19 +194,6 @@ impl Script {
                     request: required(request(args)?, &format!("redeem{}", self.index)),
                 })
             }
-            "correct" => Command::Correct(Correct {
-                by: operator(args)?,
-                account: {
-                    let account = args.next_pos().ok_or("which account?")?;
-                    match account.strip_prefix("session/") {
-                        Some(session) => machine::AccountId::Session(self.session(session)?),
-                        None => account.parse()?,
-                    }
-                },
-                amount: args.next_pos().ok_or("how much?")?.parse()?,
-                request: required(request(args)?, &format!("correct{}", self.index)),
-                justification: "looked at".to_owned(),
-            }),
             "engage" | "release" => self.halt(name, args)?,
             "approve" | "reject" | "modify" | "defer" | "escalate" => self.decide(name, args)?,
             "reset" | "pause" | "resume" | "terminate" => Command::Session(SessionAct {
@@ -358,6 +316,7 @@ impl Script {
 
     fn post_exec(&self, args: &mut ArgumentConsumer<'_>) -> Result<PostExec, Failed> {
         let session = self.session(args.take_key("session").unwrap_or("1"))?;
+let model = args.take_key("model").unwrap_or("").to_owned();
         Ok(PostExec {
             by: self.owner(args, &session)?,
             session,
@@ -369,10 +328,10 @@ impl Script {
             request: request(args)?,
             tokens_in: number(args, "in", 0)?,
             tokens_out: number(args, "out", 0)?,
-            model: Some(args.take_key("model").unwrap_or("").to_owned()),
+            model: Some(model.clone()),
             result: args.take_key("result").map(|text| Digest::of(text.as_bytes())),
             call: args.take_key("call").map(RequestId::parse).transpose()?,
-            usage: None,
+usage: Some(Usage { model, duration_ms: number(args, "ms", 0)?, tokens_cached: number(args, "cached", 0)? }),
         })
     }
 

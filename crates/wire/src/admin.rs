@@ -2,9 +2,9 @@
 
 use std::str::FromStr;
 
-use decision::{CredentialId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId};
+use decision::{CredentialId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId, GuardId, MeterName, Timestamp};
 use machine::command::{
-    Act, Correct, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit, Principal, PutGuard,
+    Act, Correct, Carve, MeterChange, ReturnSlice, SetMeter, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit, Principal, PutGuard,
     Release, ResetLatch, RetireKey, RevokeCredential, SessionAct, SetBudget,
 };
 use machine::query::{AccountsWanted, CredentialPlace, SessionsWanted};
@@ -14,7 +14,7 @@ use machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
 use crate::guard::nanoseconds;
 use crate::guard_config::{guard, guard_config};
 use crate::invalid::{Invalid, bounded, id, known, label};
-use crate::money;
+use crate::{meter, money};
 use crate::page::{self, Page, page};
 use crate::payload::{Payload, required_request};
 use crate::proto::haltgate::admin::v1 as proto;
@@ -131,7 +131,7 @@ fn halt_mode(mode: HaltMode) -> proto::HaltMode {
 /// Reads an order to set an account's limit. There is no 0: it is said as `suspended`.
 pub fn set_budget(message: &proto::BudgetsSetRequest, by: Principal) -> Result<SetBudget, Invalid> {
     let account = account_id("scope", &message.scope)?;
-    let limit = limit(message.limit)?;
+    let limit = limit(message.limit.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
         let payload = Payload::of("set_budget")
@@ -152,13 +152,13 @@ pub fn set_budget(message: &proto::BudgetsSetRequest, by: Principal) -> Result<S
     })
 }
 
-fn limit(said: Option<proto::budgets_set_request::Limit>) -> Result<Limit, Invalid> {
+fn limit(said: Option<&proto::budgets_set_request::Limit>) -> Result<Limit, Invalid> {
     use proto::budgets_set_request::Limit as Said;
     match said {
-        Some(Said::AmountNanos(nanos)) => above_zero("amount_nanos", nanos).map(Limit::Amount),
+        Some(Said::AmountNanos(nanos)) => above_zero("amount_nanos", *nanos).map(Limit::Amount),
         Some(Said::Unlimited(())) => Ok(Limit::Unlimited),
         Some(Said::Suspended(())) => Ok(Limit::Suspended),
-        None => Err(Invalid::new(
+Some(Said::Meter(_) | Said::RemoveMeter(_)) |         None => Err(Invalid::new(
             "limit",
             "must be one of amount_nanos, unlimited, suspended",
         )),
@@ -209,6 +209,39 @@ pub fn correct_budget(message: &proto::BudgetsCorrectRequest, by: Principal) -> 
     })
 }
 
+/// Reads an order about a meter; none where the message is about the account's own limit.
+pub fn set_meter(message: &proto::BudgetsSetRequest, by: Principal) -> Result<Option<SetMeter>, Invalid> {
+    use proto::budgets_set_request::Limit as Said;
+    let change = match &message.limit {
+        Some(Said::Meter(said)) => MeterChange::Put(meter::read(said).map_err(|it| it.within("meter"))?),
+        Some(Said::RemoveMeter(name)) => MeterChange::Remove(id("remove_meter", MeterName::parse(name))?),
+        Some(Said::AmountNanos(_) | Said::Unlimited(()) | Said::Suspended(())) | None => return Ok(None),
+    };
+    let (account, justification, payload) = about_account("set_meter", &message.scope, &message.justification)?;
+    let request = required_request(&message.request_id, || payload.bytes(&machine::row::bytes(&change)))?;
+    Ok(Some(SetMeter { by, account, change, request, justification }))
+}
+
+pub fn carve(message: &proto::BudgetsCarveRequest, by: Principal) -> Result<Carve, Invalid> {
+    let (account, justification, payload) = about_account("carve", &message.scope, &message.justification)?;
+    let guard = id("guard_id", GuardId::parse(&message.guard_id))?;
+    let amount = above_zero("amount_nanos", message.amount_nanos)
+        .map_err(|_| Invalid::new("amount_nanos", "must be above 0, and at most 9.2e9 USD"))?;
+    let request = required_request(&message.request_id, || payload.text(guard.as_str()).amount(Some(amount)))?;
+    Ok(Carve { by, account, guard, amount, request, justification })
+}
+
+pub fn return_slice(message: &proto::BudgetsReturnRequest, by: Principal) -> Result<ReturnSlice, Invalid> {
+    let (account, justification, payload) = about_account("return", &message.scope, &message.justification)?;
+    let request = required_request(&message.request_id, || payload)?;
+    Ok(ReturnSlice { by, account, request, justification })
+}
+
+fn about_account(rpc: &str, scope: &str, why: &str) -> Result<(AccountId, String, Payload), Invalid> {
+    bounded("justification", why, 0, REASON_BYTES_MAX)?;
+    Ok((account_id("scope", scope)?, why.to_owned(), Payload::of(rpc).text(scope).text(why)))
+}
+
 pub fn account_id(field: &'static str, text: &str) -> Result<AccountId, Invalid> {
     parsed(field, text)
 }
@@ -222,7 +255,7 @@ pub fn accounts_wanted(message: &proto::BudgetsListRequest) -> Result<AccountsWa
     Ok(AccountsWanted { below, page })
 }
 
-pub fn account(id: &AccountId, account: &Account, open_holds: u64) -> proto::Account {
+pub fn account(id: &AccountId, account: &Account, open_holds: u64, now: Timestamp) -> proto::Account {
     use proto::account::Limit as Said;
     proto::Account {
         scope: id.to_string(),
@@ -239,6 +272,10 @@ pub fn account(id: &AccountId, account: &Account, open_holds: u64) -> proto::Acc
         },
         overdraft_nanos: account.overdraft().nanos(),
         open_holds,
+meters: account.meters().iter().map(|state| meter::state(state, now)).collect(),
+estimated_nanos: account.estimated.map_or(0, NanoUsd::nanos),
+carved_nanos: account.carved.map_or(0, NanoUsd::nanos),
+slice_of: account.slice.as_ref().map_or(String::new(), |slice| slice.of.to_string()),
     }
 }
 

@@ -332,7 +332,11 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
 }
 
 fn usage(message: &proto::PostExecNotification) -> Result<Option<Usage>, Invalid> {
+    if message.tokens_cached > message.tokens_in {
+        return Err(Invalid::new("tokens_cached", "must be a part of tokens_in"));
+    }
     let usage = Usage {
+tokens_cached: message.tokens_cached,
         model: said("model_used", &message.model_used)?.unwrap_or_default(),
         duration_ms: u64::try_from(message.duration_ms)
             .map_err(|_| Invalid::new("duration_ms", "must be 0 or more"))?,
@@ -357,6 +361,10 @@ fn report(
         .number(message.tokens_out)
         .text(&message.model_used)
         .bytes(&message.result_hash);
+    let payload = match message.tokens_cached {
+        0 => payload,
+        cached => payload.text("tokens_cached").number(cached),
+    };
     // Tokens that shall not be priced; all other reports have the bytes that they had before this was told apart.
     let unpriced = message.cost_known == Some(false) && (message.tokens_in, message.tokens_out) != (0, 0);
     let payload = if unpriced {
@@ -474,7 +482,10 @@ pub fn pre_exec_response(answer: &VerdictReply) -> proto::PreExecResponse {
             Verdict::Allow | Verdict::Hitl => proto::DenyReason::Unspecified,
         }
         .into(),
-        human_readable_reason: shown.text().to_owned(),
+        human_readable_reason: match &answer.blocked_by {
+ Some(meter) if meter.contains('#') => format!("The meter {meter} has too little left for this call."),
+ Some(_) | None => shown.text().to_owned(),
+},
         budget_remaining_usd: remaining.map_or(0.0, money::to_dollars),
         repeat_count: i32::try_from(answer.repeats).unwrap_or(i32::MAX),
         daemon_time_ns: nanoseconds(answer.place.time),

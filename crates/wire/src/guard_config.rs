@@ -100,6 +100,7 @@ settings! {
     required_guard = required_guard;
     follow_approvals = follow_approvals;
     many_runs = many_runs;
+    default_tokens = default_tokens;
 }
 
 /// What only a guard of an organization has.

@@ -23,6 +23,7 @@ pub mod guard;
 pub mod guard_config;
 pub mod halts;
 pub mod invalid;
+pub mod meter;
 pub mod money;
 pub mod page;
 mod payload;

@@ -43,6 +43,8 @@ macro_rules! rpcs {
                 BudgetsGet            Get                 get(BudgetsGetRequest)                           BudgetsGetResponse            LOOK            one
                 BudgetsList           List                list(BudgetsListRequest)                         BudgetsListResponse           LOOK            one
                 BudgetsCorrect        Correct             correct(BudgetsCorrectRequest)                   BudgetsCorrectResponse        OPERATE         one
+                BudgetsCarve          Carve               carve(BudgetsCarveRequest)                       BudgetsCarveResponse          OPERATE         one
+                BudgetsReturn         Return              r#return(BudgetsReturnRequest)                   BudgetsReturnResponse         OPERATE         one
             }
             "haltgate.admin.v1.Guards" = admin_v1::guards_server::{Guards, GuardsServer}, guards, Urgent {
                 GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             OPERATE         one

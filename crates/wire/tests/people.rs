@@ -284,9 +284,9 @@ fn a_halt_keeps_the_epoch_of_its_first_engagement() {
 fn an_account_has_a_figure_only_where_it_has_an_amount() {
     let id = "org/acme".parse().unwrap();
     let drawn = |limit| Account {
-        limit,
-        spent: NanoUsd::new(7),
-        held: NanoUsd::new(5),
+spent: NanoUsd::new(7),
+held: NanoUsd::new(5),
+..Account::opened(limit)
     };
     let rows = [
         (Limit::Amount(NanoUsd::new(20)), Some(8), 0),
@@ -295,7 +295,7 @@ fn an_account_has_a_figure_only_where_it_has_an_amount() {
         (Limit::Unlimited, None, 0),
     ];
     for (limit, available, overdraft) in rows {
-        let message = admin::account(&id, &drawn(limit), 1);
+        let message = admin::account(&id, &drawn(limit), 1, Timestamp::ZERO);
         assert_eq!(
             (message.available_nanos, message.overdraft_nanos),
             (available, overdraft),
@@ -420,4 +420,30 @@ fn a_range_is_in_order_and_has_one_end() {
             .map_err(|invalid| invalid.field.into_owned());
         assert_eq!(read, expected.map_err(str::to_owned));
     }
+}
+
+#[test]
+fn what_no_meter_may_say_is_refused_by_its_field() {
+    use wire::proto::haltgate::admin::v1::Meter;
+    let good = Meter { name: "daily".to_owned(), unit: 1, period: 3, offset_minutes: -840, amount: 1, alerts: vec![100, 1], ..Meter::default() };
+    assert_eq!(wire::meter::read(&good).unwrap().alerts, [1, 100]);
+    let refused = |field: &str, spoil: fn(&mut Meter)| {
+        let mut meter = good.clone();
+        spoil(&mut meter);
+        assert_eq!(wire::meter::read(&meter).unwrap_err().field, field);
+    };
+    refused("name", |it| it.name = "total".to_owned());
+    refused("name", |it| it.name = "a#b".to_owned());
+    refused("unit", |it| it.unit = 0);
+    refused("period", |it| it.period = 6);
+    refused("offset_minutes", |it| it.offset_minutes = 841);
+    refused("offset_minutes", |it| it.offset_minutes = i32::MIN);
+    refused("amount", |it| it.amount = 0);
+    refused("amount", |it| it.amount = -1);
+    refused("tools", |it| it.tools = vec![String::new()]);
+    refused("tools", |it| it.tools = vec!["a".to_owned(); 17]);
+    refused("models", |it| it.models = vec!["a".repeat(200); 3]);
+    refused("alerts", |it| it.alerts = vec![0]);
+    refused("alerts", |it| it.alerts = vec![256 + 80]);
+    refused("alerts", |it| it.alerts = vec![80, 80]);
 }

@@ -43,6 +43,7 @@ fn values(key: &str) -> (Together, Value) {
         "parent_guard_id" => (Own, json!(["", "root", "other"])),
         "required_guard" => (Own, json!(["", "root", "other"])),
         "agents" => (Own, json!([[], ["bot-1"], ["bot-*"]])),
+        "default_tokens" => (Tighter, json!([0, 10, 500])),
         "follow_approvals" | "many_runs" => (Tighter, json!([null, true, false])),
         "budget_usd" => (Own, json!([0.0, 1.0, 2.0])),
         "budget_scope" => (Own, json!(["per_session", "per_agent", "per_organization"])),

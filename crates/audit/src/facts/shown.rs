@@ -1,6 +1,6 @@
 //! Values of facts in words.
 
-use decision::facts::Mode;
+use decision::facts::{Lack, Mode};
 use decision::{
     BudgetFacts, Digest, HaltScope, HitlRule, NanoUsd, PerBillion, ProbabilisticDraw, Rule, RuleSet, Status,
     Terminal, Transition,
@@ -35,7 +35,7 @@ macro_rules! shown {
 }
 
 shown! {
-    &str, String, u32, u64, Digest, HaltScope, Terminal => |it| it;
+    &str, String, u32, u64, Digest, HaltScope, Lack, Terminal => |it| it;
     bool => |it| if *it { "yes" } else { "no" };
     NanoUsd => |it| format_args!("{it} USD");
     // Billionths of a whole are written like those of a dollar.

@@ -103,11 +103,7 @@ pub struct VerifyAudit {
 }
 
 #[derive(Debug, Args)]
-#[command(
-    mut_arg("ca", unless_file),
-    mut_arg("cert", unless_file),
-    mut_arg("key", unless_file)
-)]
+#[command(mut_args = unless_file)]
 pub struct Explain {
     /// The entry: `audit_sequence` of an answer, or what `audit tail` shows.
     pub sequence: u64,
@@ -119,7 +115,10 @@ pub struct Explain {
 }
 
 fn unless_file(arg: Arg) -> Arg {
-    arg.required(false).required_unless_present("file")
+    match arg.get_id().as_str() {
+        "ca" | "cert" | "key" => arg.required(false).required_unless_present("file"),
+        _ => arg,
+    }
 }
 
 #[derive(Debug, Subcommand)]

@@ -85,7 +85,7 @@ fn is_about(entry: &Entry, scope: &Scope) -> bool {
     let named = entry.detail.split(' ').next().unwrap_or_default();
     if named
         .strip_prefix(&scope.to_string())
-        .is_some_and(|below| below.is_empty() || below.starts_with('/'))
+        .is_some_and(|below| below.is_empty() || below.starts_with(['/', '#']))
     {
         return true;
     }

@@ -2,18 +2,20 @@
 
 use client::request_id;
 use decision::NanoUsd;
+use machine::row::meter::Unit;
 use serde_json::{Value, json};
 use tonic::Code;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::account::Limit as Shown;
 use wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
 
-use crate::args::{Budget, Output};
+use crate::args::{Budget, Meter, Output, SetMeter};
 use crate::failed::Failed;
 use crate::print;
 use crate::remote::{Remote, dollars};
 
-const COLUMNS: &str = "scope limit spent held available overdraft";
+const COLUMNS: &str = "scope limit spent held available overdraft estimated carved slice_of";
+const METER_COLUMNS: &str = "scope meter amount unit period spent held available period_end tools models alerts";
 
 pub async fn run(command: Budget, output: Output) -> Result<(), Failed> {
     let shown = match command {
@@ -73,10 +75,87 @@ pub async fn run(command: Budget, output: Output) -> Result<(), Failed> {
             let request = admin::BudgetsGetRequest { scope };
             Remote::open(&remote)?.call(request).await?.account
         }
+        Budget::Meter(command) => return meter(command, output).await,
+        Budget::Carve { on, guard, amount } => {
+            let request = admin::BudgetsCarveRequest {
+                request_id: request_id(),
+                scope: on.scope,
+                guard_id: guard,
+                amount_nanos: dollars(&amount)?.nanos(),
+                justification: on.justification,
+            };
+            Remote::open(&on.remote)?.call(request).await?.slice
+        }
+        Budget::Return(on) => {
+            let request = admin::BudgetsReturnRequest { request_id: request_id(), scope: on.scope, justification: on.justification };
+            Remote::open(&on.remote)?.call(request).await?.account
+        }
         Budget::Show { remote, scope: None } => return list(&Remote::open(&remote)?, output).await,
     };
     print::object(output, &shown.as_ref().map_or(Value::Null, account), COLUMNS);
+    print_meters(output, &meters(shown.as_slice()));
     Ok(())
+}
+
+async fn meter(command: Meter, output: Output) -> Result<(), Failed> {
+    let (limit, on) = match command {
+        Meter::Set(set) => (Limit::Meter(meter_of(&set)?), set.on),
+        Meter::Remove { on, name } => (Limit::RemoveMeter(name), on),
+        Meter::Show { remote, scope } => {
+            let wanted = admin::BudgetsListRequest { scope: scope.unwrap_or_default(), ..Default::default() };
+            let accounts = Remote::open(&remote)?.list(wanted).await?;
+            print::list(output, &meters(&accounts), METER_COLUMNS);
+            return Ok(());
+        }
+    };
+    let request = admin::BudgetsSetRequest { request_id: request_id(), scope: on.scope, limit: Some(limit), justification: on.justification };
+    let account = Remote::open(&on.remote)?.call(request).await?.account;
+    print::list(output, &meters(account.as_slice()), METER_COLUMNS);
+    Ok(())
+}
+
+fn meter_of(set: &SetMeter) -> Result<admin::Meter, Failed> {
+    let no_number = |_| Failed::usage(format!("{:?} is no whole number of {}", set.amount, set.unit));
+    Ok(admin::Meter {
+        name: set.name.clone(),
+        unit: wire::meter::unit(set.unit).into(),
+        period: wire::meter::period(set.period).into(),
+        offset_minutes: set.offset,
+        tools: set.tool.clone(),
+        models: set.model.clone(),
+        amount: match set.unit {
+            Unit::Usd => dollars(&set.amount)?.nanos(),
+            Unit::Tokens | Unit::Calls => set.amount.parse().map_err(no_number)?,
+        },
+        alerts: set.alert.clone(),
+    })
+}
+
+/// The meters of accounts, a row each.
+pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
+    let mut rows = Vec::new();
+    for account in accounts {
+        rows.extend(wire::meter::of_account(account).map(|(meter, state)| {
+            let [amount, spent, held, available] = [meter.amount, state.spent, state.held, state.available].map(|it| meter.unit.written(it));
+            let [tools, models] = [&meter.tools, &meter.models].map(|list| Value::from_iter(list.iter().map(ToString::to_string)));
+            json!({
+                "scope": account.scope, "meter": meter.name.as_str(), "unit": meter.unit.word(),
+                "period": meter.period.word(), "offset_minutes": meter.offset_minutes,
+                "period_start_ns": state.period_start_ns, "period_end_ns": state.period_end_ns,
+                "amount": amount, "spent": spent, "held": held, "available": available,
+                "tools": tools, "models": models, "alerts": meter.alerts,
+            })
+        }));
+    }
+    rows
+}
+
+/// Prints them for people below something else, where there are any.
+pub fn print_meters(output: Output, meters: &[Value]) {
+    if output == Output::Table && !meters.is_empty() {
+        print::outln!("");
+        print::table(meters, METER_COLUMNS);
+    }
 }
 
 async fn list(remote: &Remote, output: Output) -> Result<(), Failed> {
@@ -116,6 +195,10 @@ fn account(account: &admin::Account) -> Value {
         "held": usd(account.held_nanos),
         "available": account.available_nanos.map(usd),
         "overdraft": usd(account.overdraft_nanos),
+        "estimated": usd(account.estimated_nanos),
+        "carved": usd(account.carved_nanos),
+        "slice_of": account.slice_of,
+        "meters": meters(std::slice::from_ref(account)),
         "spent_nanos": account.spent_nanos, "held_nanos": account.held_nanos,
         "available_nanos": account.available_nanos,
     })

@@ -36,6 +36,7 @@ pub async fn run(Policy::Check(check): Policy, output: Output) -> Result<(), Fai
         "verdict": verdict.as_str_name(),
         "reason": answer.reason,
         "all_reasons": answer.all_reasons,
+        "blocked_by": answer.blocked_by_scope,
         "guards": answer.guards,
         "hold": NanoUsd::new(answer.hold_nanos).to_string(),
         "log_index": answer.log_index,
@@ -45,7 +46,7 @@ pub async fn run(Policy::Check(check): Policy, output: Output) -> Result<(), Fai
             .map_err(|error| Failed::refused(format!("the guard cannot be shown: {error}")))?;
         fields.insert("effective".to_owned(), effective);
     }
-    let fields = "verdict reason all_reasons hold guards log_index";
+    let fields = "verdict reason all_reasons blocked_by hold guards log_index";
     print::object(output, &shown, fields);
     match verdict {
         Verdict::Allow => Ok(()),

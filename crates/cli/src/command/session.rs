@@ -8,6 +8,7 @@ use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use wire::proto::shackle::v1 as sp;
 
 use crate::args::{Output, ResetCircuit, Session};
+use crate::command::budget;
 use crate::failed::Failed;
 use crate::print;
 use crate::remote::{Listed as _, Remote, credentials};
@@ -62,6 +63,9 @@ pub async fn run(command: Session, output: Output) -> Result<(), Failed> {
                 for_people(&mut shown);
             }
             print::object(output, &shown, FIELDS);
+            if let (Output::Table, Some(session)) = (output, &answer.session) {
+                budget::print_meters(output, &budget::meters(&accounts(&remote, session).await?));
+            }
         }
         Session::Reset(reset) => reset_circuit(reset, output).await?,
         Session::Pause(act) => act!(SessionsPauseRequest, act),
@@ -69,6 +73,22 @@ pub async fn run(command: Session, output: Output) -> Result<(), Failed> {
         Session::Terminate(act) => act!(SessionsTerminateRequest, act),
     }
     Ok(())
+}
+
+/// The accounts on a session's path: their meters may stop it while its own budget is full.
+async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<admin::Account>, Failed> {
+    let organization = format!("org/{}", session.organization_id);
+    let mut scopes = vec![format!("session/{}", session.session_id)];
+    scopes.extend(session.guard_path.iter().rev().filter(|scope| scope.contains("/guard/")).cloned());
+    scopes.extend([format!("{organization}/agent/{}", session.agent_id), organization]);
+    let mut accounts = Vec::new();
+    for scope in scopes {
+        match remote.pool.call(&admin::BudgetsGetRequest { scope }, remote.timeout).await {
+            Err(status) if status.code() == tonic::Code::NotFound => {}
+            answer => accounts.extend(answer?.account),
+        }
+    }
+    Ok(accounts)
 }
 
 async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), Failed> {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use decision::Timestamp;
 use machine::reply::Place;
 use machine::row::{Account, Fault, Read as _};
 use machine::{AccountId, query};
@@ -19,8 +20,12 @@ pub async fn set(
     ask: &Ask,
     message: proto::BudgetsSetRequest,
 ) -> Result<proto::BudgetsSetResponse, Failure> {
-    let set = admin::set_budget(&message, ask.principal())?;
-    let (account, log_index) = change(door, ask, set.account.clone(), set).await?;
+let (account, log_index) = if let Some(set) = admin::set_meter(&message, ask.principal())? {
+ change(door, ask, set.account.clone(), set).await?
+} else {
+ let set = admin::set_budget(&message, ask.principal())?;
+ change(door, ask, set.account.clone(), set).await?
+};
     Ok(proto::BudgetsSetResponse { account, log_index })
 }
 
@@ -44,6 +49,23 @@ pub async fn correct(
     Ok(proto::BudgetsCorrectResponse { account, log_index })
 }
 
+pub async fn carve(door: &Arc<Door>, ask: &Ask, message: proto::BudgetsCarveRequest) -> Result<proto::BudgetsCarveResponse, Failure> {
+    let carve = admin::carve(&message, ask.principal())?;
+    let (id, guard) = (carve.account.clone(), carve.guard.clone());
+    let (source, slice, place) = door.propose(ask, carve).await?;
+    let (account, log_index) = changed(door, ask, &id, &source, place).await?;
+    let of_guard = id.organization().map(|of| AccountId::Guard(of.clone(), guard));
+    let slice = of_guard.map(|id| admin::account(&id, &slice, 0, place.time));
+    Ok(proto::BudgetsCarveResponse { account, slice, log_index })
+}
+
+pub async fn r#return(door: &Arc<Door>, ask: &Ask, message: proto::BudgetsReturnRequest) -> Result<proto::BudgetsReturnResponse, Failure> {
+    let order = admin::return_slice(&message, ask.principal())?;
+    let (id, source, place) = door.propose(ask, order).await?;
+    let (account, log_index) = changed(door, ask, &id, &source, place).await?;
+    Ok(proto::BudgetsReturnResponse { account, log_index })
+}
+
 async fn change(
     door: &Door,
     ask: &Ask,
@@ -51,9 +73,13 @@ async fn change(
     order: impl Order<Answer = (Account, Place)>,
 ) -> Result<(Option<proto::Account>, u64), Failure> {
     let (account, place) = door.propose(ask, order).await?;
+    changed(door, ask, &id, &account, place).await
+}
+
+async fn changed(door: &Door, ask: &Ask, id: &AccountId, account: &Account, place: Place) -> Result<(Option<proto::Account>, u64), Failure> {
     door.applied_here(ask, place.log_index).await;
-    let open_holds = door.local(|view| query::open_holds(view, &id, &account))?;
-    Ok((Some(admin::account(&id, &account, open_holds)), place.log_index))
+    let open_holds = door.local(|view| query::open_holds(view, id, account))?;
+    Ok((Some(admin::account(id, account, open_holds, place.time)), place.log_index))
 }
 
 pub async fn get(
@@ -67,7 +93,7 @@ pub async fn get(
     let ((reached, found), log_index) = door
         .read_at(ask, |view, _| {
             let found = match view.account(&id)? {
-                Some(account) => Some((account, query::open_holds(view, &id, &account)?)),
+                Some(account) => { let open_holds = query::open_holds(view, &id, &account)?; Some(admin::account(&id, &account, open_holds, now(view)?)) }
                 None => None,
             };
             Ok((query::reaches_account(view, &by, &id)?, found))
@@ -78,10 +104,10 @@ pub async fn get(
             .admission
             .refuse(ask, "organization", format!("this identity may not see {id}")));
     }
-    let (account, open_holds) =
+    let account =
         found.ok_or_else(|| Failure::new(Code::NotFound, format!("{id} has no account")))?;
     Ok(proto::BudgetsGetResponse {
-        account: Some(admin::account(&id, &account, open_holds)),
+        account: Some(account),
         log_index,
     })
 }
@@ -117,5 +143,9 @@ fn shown(view: &StateView<'_>, id: &AccountId, account: &Account) -> Result<prot
         AccountId::Session(_) => query::open_holds(view, id, account)?,
         AccountId::Organization(_) | AccountId::Agent(..) | AccountId::Guard(..) => 0,
     };
-    Ok(admin::account(id, account, open_holds))
+    Ok(admin::account(id, account, open_holds, now(view)?))
+}
+
+fn now(view: &StateView<'_>) -> Result<Timestamp, Fault> {
+    Ok(view.cluster()?.unwrap_or_default().now)
 }

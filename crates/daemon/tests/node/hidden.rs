@@ -80,7 +80,7 @@ async fn something(site: &Site) -> Result<Ids, Anything> {
     })
 }
 
-const LOOKUPS: [&str; 36] = [
+const LOOKUPS: [&str; 38] = [
     "PreExec",
     "PostExec",
     "Heartbeat",
@@ -103,6 +103,8 @@ const LOOKUPS: [&str; 36] = [
     "Budgets.Grant, session",
     "Budgets.Correct, session",
     "Budgets.List",
+    "Budgets.Carve, session",
+    "Budgets.Return, session",
     "Guards.Get",
     "Guards.Put",
     "Guards.Check",
@@ -325,6 +327,14 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
                 justification,
             };
             budgets.correct(correct).await.map(drop)
+        }
+        "Budgets.Carve, session" => {
+            let carve = admin::BudgetsCarveRequest { request_id, scope: of_session, guard_id: "team".to_owned(), amount_nanos: 1, ..Default::default() };
+            budgets.carve(carve).await.map(drop)
+        }
+        "Budgets.Return, session" => {
+            let order = admin::BudgetsReturnRequest { request_id, scope: of_session, ..Default::default() };
+            budgets.r#return(order).await.map(drop)
         }
         "Budgets.List" => {
             let list = admin::BudgetsListRequest {

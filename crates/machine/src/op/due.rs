@@ -5,7 +5,7 @@ use decision::Timestamp;
 use crate::row::reply::Reply;
 use crate::row::{DueWork, Fault, Key, Recorded};
 use crate::step::session::{DUE_MAX, idle, remove, settle_ended};
-use crate::step::{approval, credential, guards, halts, settlement};
+use crate::step::{approval, credential, guards, halts, meters, settlement};
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>) -> Done {
@@ -37,6 +37,7 @@ fn carry_out(turn: &mut Turn<'_>, work: DueWork, left: usize) -> Result<usize, F
         DueWork::SessionEnd(id) => return settle_ended(turn, &id, left),
         DueWork::SessionRemoval(id) => return remove(turn, id, left),
         DueWork::OlderGuards => return guards::keep_older(turn),
+        DueWork::PeriodEnd(id) => return meters::end_periods(turn, &id),
         DueWork::HoldExpiry(id, number) => {
             settlement::expire_hold(turn, &id, number, "hold expired")?;
         }

@@ -13,6 +13,7 @@ use crate::row::reply::{Refusal, Reply, Settled};
 use crate::row::{Call, Guard, Hold, PARTIALS_MAX, Phase, Record, Requester, Session, price};
 use crate::step::counters::{heard_from, note_outcome, trip_if_outgrown};
 use crate::step::memory::{call_of, close_call};
+use crate::step::meters;
 use crate::step::money::{self, Settle, own_available, settle};
 use crate::step::settlement::disarm;
 use crate::turn::{Done, Turn};
@@ -68,17 +69,10 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
     may_be_partial(report, &call, late.is_some())?;
 
     let mut hold = turn.need::<Hold>(&id)?;
-    let (charge, basis) = charge(report, &path, &hold, late.unwrap_or(NanoUsd::ZERO));
+let by_time = late.unwrap_or(NanoUsd::ZERO);
+let (charge, basis) = charge(report, &path, &hold, by_time);
     let booked = charge.min(most(turn, guard, &hold));
-    let settlement = if report.partial {
-        Settle::Part(booked)
-    } else {
-        Settle::Close(booked)
-    };
-    if !settle(turn, &mut hold, settlement)? {
-        return Err(Refusal::Invalid("the account could not book this amount".to_owned()).into());
-    }
-    let used = used(report, basis);
+    let used = book(turn, report, &mut hold, booked, by_time, basis)?;
     let remaining = own_available(turn, guard, &session)?;
     note(turn, report, &mut session, booked);
     trip_if_outgrown(turn, &mut session, path.tripping(), number)?;
@@ -112,6 +106,33 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
     close(turn, report, &session, call, hold);
     turn.save(session);
     Ok(reply)
+}
+
+/// Moves accounts and meters; gives the facts of the entry. `booked` is on top of what time has charged.
+fn book<'r>(turn: &mut Turn<'_>, report: &'r PostExec, hold: &mut Hold, booked: NanoUsd, by_time: NanoUsd, basis: Basis) -> Done<Used<'r>> {
+    let (of_money, of_meters) = match report.partial {
+        true => (Settle::Part(booked), meters::Settled::Part),
+        false => (Settle::Close(booked), meters::Settled::Whole),
+    };
+    let estimated = match basis {
+        Basis::Reported => NanoUsd::ZERO.saturating_sub(by_time),
+        Basis::Priced | Basis::Held | Basis::Expired => booked,
+    };
+    if !settle(turn, hold, of_money, estimated)? {
+        return Err(Refusal::Invalid("the account could not book this amount".to_owned()).into());
+    }
+    let usage = report.usage.as_ref();
+    let model = usage.map_or("", |usage| &usage.model);
+    Ok(Used {
+        basis: Some(basis),
+        success: (!report.partial).then_some(report.success),
+        model,
+        tokens_in: report.tokens_in,
+        tokens_out: report.tokens_out,
+        duration_ms: usage.map_or(0, |usage| usage.duration_ms),
+        tokens_cached: cached(report),
+        closed_periods: meters::settle(turn, hold, of_meters, model, tokens(report))?,
+    })
 }
 
 /// Says whether a call was settled by an equal report.
@@ -215,25 +236,20 @@ fn charge(report: &PostExec, path: &GuardPath, hold: &Hold, by_time: NanoUsd) ->
     (due.saturating_sub(by_time), basis)
 }
 
-fn used(report: &PostExec, basis: Basis) -> Used<'_> {
-    let usage = report.usage.as_ref();
-    Used {
-        basis: Some(basis),
-        success: (!report.partial).then_some(report.success),
-        model: usage.map_or("", |usage| &usage.model),
-        tokens_in: report.tokens_in,
-        tokens_out: report.tokens_out,
-        duration_ms: usage.map_or(0, |usage| usage.duration_ms),
-    }
-}
-
 fn tokens(report: &PostExec) -> u64 {
     report.tokens_in.saturating_add(report.tokens_out)
+}
+
+fn cached(report: &PostExec) -> u64 {
+report.usage.as_ref().map_or(0, |usage| usage.tokens_cached)
 }
 
 /// The first bytes of a digest over the model and its tokens: what two equal reports have in common.
 fn use_of(report: &PostExec) -> u64 {
     let mut said = format!("{} {}", report.tokens_in, report.tokens_out);
+    if cached(report) > 0 {
+said = format!("{said}/{}", cached(report));
+}
     if let Some(model) = &report.model {
         said.push(' ');
         said.push_str(model);
@@ -247,7 +263,8 @@ fn use_of(report: &PostExec) -> u64 {
 fn priced(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
     let prices = path.guards().iter().map(|(_, guard)| &guard.prices);
     let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
-    price::of_tokens(prices, model, report.tokens_in, report.tokens_out)
+    let tokens = price::Tokens { input: report.tokens_in, cached: cached(report), output: report.tokens_out };
+price::of_tokens(prices, model, tokens)
 }
 
 /// The most that may still be charged for a call: its hold, and as far beyond it as its guard lets one report go.

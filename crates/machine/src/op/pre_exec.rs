@@ -223,7 +223,7 @@ impl Decided<'_> {
         mut nonces: Record<Nonces>,
     ) -> Result<Outcome, Fault> {
         let guard = self.path.effective();
-        accounts.hold(turn, self.call, self.path);
+        accounts.hold(turn, self.call, self.path)?;
         nonces.add(self.call.nonce);
         turn.save(nonces);
         count(session, self.call, guard, turn.now());
@@ -324,12 +324,19 @@ impl Decided<'_> {
         let guard = self.path.effective();
         let repeats = identical(session, call).map_or(0, |last| last.repeats);
         let is_final = outcome.phase == Phase::Denied && turn.has(Feature::FinalDenials);
-        let again = || retry_after(guard, session, call, &decision.reason, now);
+        let meter = accounts.meter_behind(&decision.reason);
+        let again = || match meter {
+            Some(_) => accounts.meters_bear_at().map(|then| then.since(now)),
+            None => retry_after(guard, session, call, &decision.reason, now),
+        };
         VerdictReply {
             session: call.session.clone(),
             call_number: call.call_number,
             verdict: decision.verdict,
-            blocked_by: blocked_by(&decision.reason, session),
+            blocked_by: match meter {
+ Some(meter) => Some(format!("{}#{}", meter.account, meter.name)),
+ None => blocked_by(&decision.reason, session),
+},
             reason: decision.reason.clone(),
             also: decision.also.clone(),
             remaining: accounts.own_available(),
@@ -355,11 +362,12 @@ impl Decided<'_> {
     }
 
     /// Says whether the same request may fare better without being another: once a halt or a pause is lifted, a window
-    /// has moved on, or a hold was settled.
+    /// or a period has moved on, or a hold was settled.
     fn may_pass(&self, accounts: &Accounts) -> bool {
         match &self.decision.reason {
             Reason::RunHalted(_) | Reason::SessionStale | Reason::SessionPaused => true,
             Reason::RateExceeded | Reason::WindowExceeded => true,
+            reason if accounts.meter_behind(reason).is_some() => true,
             Reason::BudgetExhausted | Reason::BudgetOverrun => accounts.own_waits_for_holds(),
             Reason::ParentGuardDenied(_) | Reason::OrganizationQuotaExceeded => {
                 accounts.shared_wait_for_holds()

@@ -2,13 +2,28 @@
 
 use decision::{Limit, NanoUsd};
 
+use crate::row::meter::MeterState;
+use crate::scope::AccountId;
+
 decision::stored! {
     /// One account. Available is granted − spent − held, and may be below zero.
-    #[derive(Copy)]
     pub struct Account {
         0 limit: Limit,
         1 spent: NanoUsd,
         2 held: NanoUsd,
+        /// What of `spent` no agent reported; none for nothing, here and below.
+        3 estimated: Option<NanoUsd>,
+        4 meters: Option<Vec<MeterState>>,
+        /// What of `held` its slices have.
+        5 carved: Option<NanoUsd>,
+        6 slice: Option<Box<Slice>>,
+    }
+
+    /// A guard's account that is held of another as a whole: the money of calls ends here.
+    pub struct Slice {
+        0 of: AccountId,
+        /// The sequence of the entry that carved it: a later slice of its guard is another one.
+        1 id: u64,
     }
 }
 
@@ -19,7 +34,28 @@ impl Account {
             limit,
             spent: NanoUsd::ZERO,
             held: NanoUsd::ZERO,
+            estimated: None,
+            meters: None,
+            carved: None,
+            slice: None,
         }
+    }
+
+    pub fn meters(&self) -> &[MeterState] {
+        self.meters.as_deref().unwrap_or_default()
+    }
+
+    /// Adds to the estimated part, after `spent` has moved: it is never more than that.
+    pub(crate) fn add_estimated(&mut self, amount: NanoUsd) {
+        let sum = self.estimated.unwrap_or_default().saturating_add(amount);
+        self.estimated = Some(sum.min(self.spent)).filter(|sum| *sum > NanoUsd::ZERO);
+    }
+
+    /// Holds an amount for a slice; below zero, gives it back.
+    pub(crate) fn add_carved(&mut self, amount: NanoUsd) {
+        self.held = self.held.saturating_add(amount);
+        let sum = self.carved.unwrap_or_default().saturating_add(amount);
+        self.carved = Some(sum).filter(|sum| *sum > NanoUsd::ZERO);
     }
 
     /// What it was given: none where it is unlimited, zero where it is suspended.

@@ -163,6 +163,8 @@ guard! {
     38 [8] follow_approvals: Option<bool> = None, least;
     /// Whether a session may stand for many runs; unset says yes.
     39 [8] many_runs: Option<bool> = None, least;
+    /// What a call holds of meters in tokens where it names none.
+    45 [10] default_tokens: Option<u64> = None, larger;
 }
 
 /// A guard as a row: whoever reads it shares it, and its digest is made once.
@@ -523,6 +525,7 @@ fn sound_prices(_: &str, prices: &Prices) -> Result<(), String> {
     for price in models.chain([prices.other_models]) {
         not_negative("model_prices", &price.input)?;
         not_negative("model_prices", &price.output)?;
+not_negative_or_unset("model_prices", &price.cached_input)?;
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use decision::{NanoUsd, Timestamp};
 
+use crate::row::account::{Account, Slice};
 use crate::row::guard::Unsettled;
 use crate::scope::AccountId;
 
@@ -19,5 +20,37 @@ decision::stored! {
         3 expires_at: Timestamp,
         4 unsettled: Unsettled,
         5 at_least: bool,
+        /// Where any meter on its path counts its tool.
+        7 metered: Option<Box<Metered>>,
+        /// Those of its accounts that were slices.
+        8 slices: Option<Vec<(AccountId, Slice)>>,
+    }
+
+    /// What a call has of meters.
+    #[derive(Default)]
+    pub struct Metered {
+        0 tokens_held: i64,
+        1 tokens_reported: i64,
+        2 draws: Vec<(AccountId, Vec<Draw>)>,
+    }
+
+    /// What it has of one meter, in that meter's unit.
+    pub struct Draw {
+        /// [`MeterState::id`](crate::row::meter::MeterState::id)
+        0 meter: u64,
+        /// Of the period in which the call was allowed: all of it is booked there.
+        1 start: Timestamp,
+        /// Else the meter is of other models, unless a report names one of them.
+        2 counts: bool,
+        3 open: i64,
+        4 charged: i64,
+    }
+}
+
+impl Hold {
+    /// Who has taken over from one of its accounts, where that was a slice and has been returned.
+    pub fn returned_to(&self, id: &AccountId, account: &Account) -> Option<&AccountId> {
+        let (_, slice) = self.slices.as_ref()?.iter().find(|(of, _)| of == id)?;
+        (account.slice.as_deref() != Some(slice)).then_some(&slice.of)
     }
 }

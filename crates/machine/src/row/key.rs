@@ -74,6 +74,8 @@ decision::stored! {
         8 CredentialExpiry(CredentialId),
         /// Puts guards on record that are older than the version that records them.
         13 OlderGuards,
+        /// A period of one of its meters is over.
+        14 PeriodEnd(AccountId),
     }
 }
 

@@ -27,7 +27,18 @@ decision::stored! {
     pub struct TokenPrice {
         0 input: NanoUsd,
         1 output: NanoUsd,
+        /// Unset: as other input.
+        2 cached_input: Option<NanoUsd>,
     }
+}
+
+/// What a report counts.
+#[derive(Clone, Copy)]
+pub(crate) struct Tokens {
+    pub input: u64,
+    /// A part of the input.
+    pub cached: u64,
+    pub output: u64,
 }
 
 /// Tokens that a price is for.
@@ -42,12 +53,18 @@ impl Default for Prices {
             other_models: TokenPrice {
                 input: NanoUsd::new(15_000_000_000),
                 output: NanoUsd::new(75_000_000_000),
+cached_input: None,
             },
         }
     }
 }
 
 impl Prices {
+    pub(crate) fn know_caches(&self) -> bool {
+        let mut prices = self.models.iter().map(|row| row.price).chain([self.other_models]);
+        prices.any(|price| price.cached_input.is_some())
+    }
+
     /// What a call of this tool costs by the table.
     pub fn of_tool(&self, called: Called<'_>) -> Option<NanoUsd> {
         let matching = self.tools.iter().filter(|price| price.tool.limits(called));
@@ -55,9 +72,9 @@ impl Prices {
     }
 
     /// What tokens of this model cost by the table: the dearest row that matches.
-    fn of_tokens(&self, model: &str, input: u64, output: u64) -> Option<NanoUsd> {
+    fn of_tokens(&self, model: &str, tokens: Tokens) -> Option<NanoUsd> {
         let matching = self.models.iter().filter(|row| row.model.matches(model));
-        matching.map(|row| row.price.of(input, output)).max()
+        matching.map(|row| row.price.of(tokens)).max()
     }
 }
 
@@ -65,21 +82,19 @@ impl Prices {
 pub(crate) fn of_tokens<'g>(
     guards: impl Iterator<Item = &'g Prices> + Clone,
     model: &str,
-    input: u64,
-    output: u64,
-) -> Option<NanoUsd> {
+tokens: Tokens) -> Option<NanoUsd> {
     let listed = guards
         .clone()
-        .filter_map(|prices| prices.of_tokens(model, input, output));
-    let others = guards.map(|prices| prices.other_models.of(input, output));
+        .filter_map(|prices| prices.of_tokens(model, tokens));
+    let others = guards.map(|prices| prices.other_models.of(tokens));
     listed.max().or_else(|| others.max())
 }
 
 impl TokenPrice {
     /// Rounded up: a token is never free where its price is not.
-    fn of(self, input: u64, output: u64) -> NanoUsd {
+    fn of(self, tokens: Tokens) -> NanoUsd {
         let cost = |price: NanoUsd, tokens: u64| i128::from(price.nanos()).saturating_mul(i128::from(tokens));
-        let sum = cost(self.input, input).saturating_add(cost(self.output, output));
+        let sum = cost(self.input, tokens.input.saturating_sub(tokens.cached)).saturating_add(cost(self.cached_input.unwrap_or(self.input), tokens.cached)).saturating_add(cost(self.output, tokens.output));
         let nanos = sum.saturating_add(PRICED_TOKENS - 1) / PRICED_TOKENS;
         NanoUsd::new(i64::try_from(nanos).unwrap_or(i64::MAX))
     }

@@ -10,6 +10,7 @@ use crate::row::guard::Guard;
 use crate::row::halt::Halt;
 use crate::row::session::SessionStatus;
 use crate::row::ticket::Authorization;
+use crate::scope::AccountId;
 
 decision::stored! {
     /// The answer to one command.
@@ -38,6 +39,10 @@ decision::stored! {
         /// The first of two people has asked: that is recorded, and nothing else is done.
         14 NeedsSecond(Place),
         15 Issued(Issued),
+        /// The source, and its slice.
+        20 Carved(Account, Account, Place),
+        /// The source.
+        21 Returned(AccountId, Account, Place),
     }
 }
 
@@ -99,7 +104,7 @@ decision::stored! {
         11 warnings: Vec<Warning>,
         /// The single-use authorization that goes with an ALLOW, where the guard hands out any.
         12 authorization: Option<Box<Authorization>>,
-        /// When the same call may fare better, of a full rate or window.
+        /// When the same call may fare better, of a full rate, window or meter.
         13 retry_after: Option<DurationNs>,
     }
 }

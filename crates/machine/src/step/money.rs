@@ -2,8 +2,8 @@
 //! Available is granted − spent − held; nothing is derived twice.
 
 use audit::{Detail, Entry, Kind};
-use decision::facts::Mode;
-use decision::{GuardId, Limit, NanoUsd};
+use decision::facts::{Lack, Mode};
+use decision::{GuardId, Limit, NanoUsd, Reason, Timestamp};
 
 use crate::command::{PreExec, Principal, Request};
 use crate::feature::Feature;
@@ -11,18 +11,26 @@ use crate::guard_path::GuardPath;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Account, DueWork, Fault, Guard, Hold, Read as _, Record, Requester, Session, Unsettled};
 use crate::scope::AccountId;
+use crate::row::hold::Metered;
+use crate::step::meters::Short;
 use crate::turn::{Done, Turn};
 
 /// The accounts a call draws on, innermost first, and which of them would not bear it.
 pub(crate) struct Accounts {
     accounts: Vec<Record<Account>>,
-    /// The place in `accounts` of the one that the guard's budget scope names.
+    /// The place in `accounts` of the one that the guard's budget scope names, or of its slice.
     own: Option<usize>,
+    own_id: AccountId,
     denied: Option<String>,
     observed: Option<String>,
     pub organization_exceeded: bool,
     /// What the call holds where it is allowed.
     pub hold: NanoUsd,
+    metered: Metered,
+    /// The meters that do not bear it, and whether that is enforced.
+    short: Vec<(Short, Mode)>,
+    /// What the meters of the own account lack.
+    pub own_meter: Option<Lack>,
 }
 
 impl Accounts {
@@ -33,17 +41,22 @@ impl Accounts {
         path: &GuardPath,
         hold: NanoUsd,
     ) -> Result<Self, Fault> {
+        let own_id = own_account(path.effective(), session);
+        let tokens = call.tokens.or(path.effective().default_tokens).unwrap_or(0);
         let mut accounts = Self {
             accounts: Vec::with_capacity(3),
             own: None,
+own_id: own_id.clone(),
             denied: None,
             observed: None,
             organization_exceeded: false,
             hold,
+            metered: Metered { tokens_held: i64::try_from(tokens).unwrap_or(i64::MAX), ..Metered::default() },
+            short: Vec::new(),
+            own_meter: None,
         };
-        let own_id = own_account(path.effective(), session);
         for (id, mode) in accounts_above(session, path, &own_id) {
-            accounts.draw(turn, id, mode, &own_id)?;
+            accounts.draw(turn, call, id, mode)?;
         }
         // A trip in a session stops what runs below its guard, and not what runs beside it.
         let own_guard = session.guard.as_ref();
@@ -61,30 +74,86 @@ impl Accounts {
     }
 
     /// Takes one account onto the path, where it is there.
-    fn draw(&mut self, turn: &Turn<'_>, id: AccountId, mode: Mode, own: &AccountId) -> Result<(), Fault> {
+    fn draw(&mut self, turn: &Turn<'_>, call: &PreExec, id: AccountId, mode: Mode) -> Result<(), Fault> {
         let is_organization = matches!(id, AccountId::Organization(_));
         let Some(account) = turn.find::<Account>(&id)? else {
             self.organization_exceeded |= is_organization && !turn.cluster.unfunded_organizations;
             return Ok(());
         };
-        let is_own = id == *own;
+        let is_own = id == self.own_id;
         // R5 and R5b ask whether the session's own account bears it, and a person may lift them; an account that
         // others share answers for itself, whosever own it is.
         let left_to_r5 = is_own && matches!(id, AccountId::Session(_));
-        if !fits(&account, self.hold) || !(left_to_r5 || bears(&account, self.hold)) {
-            match &id {
-                AccountId::Organization(_) => self.organization_exceeded = true,
-                id => {
-                    let suspended = account.limit == Limit::Suspended;
-                    self.stop(shown(id), if suspended { Mode::Enforce } else { mode });
+        let payer = self.slice_that_pays(&account);
+        let is_suspended = account.limit == Limit::Suspended;
+        let is_short = match payer {
+            Some(_) => is_suspended,
+            None => !fits(&account, self.hold) || !(left_to_r5 || bears(&account, self.hold)),
+        };
+        if is_short {
+            // Nothing behind a slice would stop the call.
+            let is_firm = is_suspended || account.slice.is_some();
+            self.refuse(&id, shown(&id), if is_firm { Mode::Enforce } else { mode });
+        }
+        if account.meters.is_some() {
+            for short in self.metered.draw(&account, call, self.hold, turn.now()) {
+                let mode = if short.fits { mode } else { Mode::Enforce };
+                if !(left_to_r5 && short.fits) {
+                    self.refuse(&id, shown_meter(&short), mode);
                 }
+                self.own_meter = self.own_meter.max(is_own.then_some(short.lack));
+                self.short.push((short, mode));
             }
         }
         if is_own {
-            self.own = Some(self.accounts.len());
+            self.own = payer.or(Some(self.accounts.len()));
         }
-        self.accounts.push(account);
+        if payer.is_none() {
+            self.accounts.push(account);
+        }
         Ok(())
+    }
+
+    /// The place of the slice that stands in for an account, and for that account's other slices: each nano is counted once.
+    fn slice_that_pays(&self, account: &Record<Account>) -> Option<usize> {
+        let source = account.slice.as_ref().map_or(&account.id, |slice| &slice.of);
+        let pays = |drawn: &Record<Account>| drawn.slice.as_ref().is_some_and(|slice| slice.of == *source);
+        self.accounts.iter().position(pays)
+    }
+
+    /// Q1, Q2: an account does not bear the call.
+    fn refuse(&mut self, id: &AccountId, name: String, mode: Mode) {
+        match id {
+            AccountId::Organization(_) => self.organization_exceeded = true,
+            AccountId::Agent(..) | AccountId::Guard(..) | AccountId::Session(_) => self.stop(name, mode),
+        }
+    }
+
+    /// The meter that a reason is about; none where its account's own limit would deny the call in any period.
+    pub fn meter_behind(&self, reason: &Reason) -> Option<&Short> {
+        let short = self.enforced_short().find(|short| match reason {
+            Reason::BudgetExhausted | Reason::BudgetOverrun => short.account == self.own_id,
+            Reason::ParentGuardDenied(name) => *name == shown_meter(short),
+            Reason::OrganizationQuotaExceeded => matches!(short.account, AccountId::Organization(_)),
+            _ => false,
+        })?;
+        let account = self.accounts.iter().find(|account| account.id == short.account);
+        account.is_none_or(|account| bears(&without_holds(account), self.hold)).then_some(short)
+    }
+
+    /// When every meter will bear the call; none where one never does.
+    pub fn meters_bear_at(&self) -> Option<Timestamp> {
+        self.enforced_short().try_fold(Timestamp::ZERO, |latest, short| Some(latest.max(short.until?)))
+    }
+
+    /// The first meter that does not bear the call, in words; one that is enforced goes first.
+    pub fn short_meter(&self) -> Option<&str> {
+        let (short, _) = self.short.iter().min_by_key(|(_, mode)| *mode)?;
+        Some(&short.words)
+    }
+
+    fn enforced_short(&self) -> impl Iterator<Item = &Short> {
+        self.short.iter().filter_map(|(short, mode)| (*mode == Mode::Enforce).then_some(short))
     }
 
     /// Q1: the first that stops the call, of those that enforce and of those that observe.
@@ -136,7 +205,7 @@ impl Accounts {
     }
 
     /// Takes an allowed call's hold from every account on its path.
-    pub fn hold(&mut self, turn: &mut Turn<'_>, call: &PreExec, path: &GuardPath) {
+    pub fn hold(&mut self, turn: &mut Turn<'_>, call: &PreExec, path: &GuardPath) -> Result<(), Fault> {
         let guard = path.effective();
         let insists = |ceiling: &&Guard| ceiling.settle_at_least_hold && turn.has(Feature::CeilingsCharge);
         let unsettled = guard
@@ -146,6 +215,9 @@ impl Accounts {
             account.held = account.held.saturating_add(self.hold);
             turn.save(account.clone());
         }
+        self.metered.hold(turn)?;
+        let slice = |account: &Record<Account>| account.slice.as_deref().map(|slice| (account.id.clone(), slice.clone()));
+        let slices: Vec<_> = self.accounts.iter().filter_map(slice).collect();
         let hold = Hold {
             amount: self.hold,
             open: self.hold,
@@ -154,10 +226,13 @@ impl Accounts {
             expires_at: turn.now().plus(guard.hold_ttl),
             unsettled,
             at_least: guard.settle_at_least_hold,
+metered: (!self.metered.draws.is_empty()).then(|| Box::new(std::mem::take(&mut self.metered))),
+slices: (!slices.is_empty()).then_some(slices),
         };
         let id = (call.session.clone(), call.call_number);
         turn.arm(hold.expires_at, DueWork::HoldExpiry(id.0.clone(), id.1));
         turn.save(Record::new(id, hold));
+Ok(())
     }
 }
 
@@ -190,6 +265,10 @@ fn shown(id: &AccountId) -> String {
     }
 }
 
+fn shown_meter(short: &Short) -> String {
+    format!("{}#{}", shown(&short.account), short.name)
+}
+
 /// The account that the guard's budget scope names.
 pub(crate) fn own_account(guard: &Guard, session: &Record<Session>) -> AccountId {
     session.account(&session.id, guard.budget_scope)
@@ -216,10 +295,10 @@ pub(crate) fn not_negative(field: &str, amount: Option<NanoUsd>) -> Result<(), R
 }
 
 /// An exact fit passes; an account with nothing left bears nothing, not even a free call.
-fn bears(account: &Account, hold: NanoUsd) -> bool {
+pub(crate) fn bears(account: &Account, hold: NanoUsd) -> bool {
     account
         .available()
-        .is_none_or(|left| left > NanoUsd::ZERO && left.saturating_sub(hold) >= NanoUsd::ZERO)
+        .is_none_or(|left| Lack::of(left.nanos(), hold.nanos()).is_none())
 }
 
 /// The same where every open hold came back.
@@ -229,13 +308,13 @@ fn is_borne_without_holds(account: &Account, hold: NanoUsd) -> bool {
 
 fn without_holds(account: &Account) -> Account {
     Account {
-        held: NanoUsd::ZERO,
-        ..*account
+        spent: account.spent,
+        ..Account::opened(account.limit)
     }
 }
 
 /// What would not fit into the account's sums is denied, whatever its limit.
-fn fits(account: &Account, hold: NanoUsd) -> bool {
+pub(crate) fn fits(account: &Account, hold: NanoUsd) -> bool {
     let used = account.spent.checked_add(account.held);
     used.and_then(|used| used.checked_add(hold)).is_some()
 }
@@ -250,7 +329,8 @@ pub(crate) enum Settle {
 }
 
 /// Moves a settlement along the hold's whole path; false where a sum would not fit, and nothing is moved.
-pub(crate) fn settle(turn: &mut Turn<'_>, hold: &mut Hold, settle: Settle) -> Result<bool, Fault> {
+/// `estimated` is what it adds to the part that no agent reported.
+pub(crate) fn settle(turn: &mut Turn<'_>, hold: &mut Hold, settle: Settle, estimated: NanoUsd) -> Result<bool, Fault> {
     let (charge, freed) = match settle {
         Settle::Part(charge) => (charge, charge.min(hold.open)),
         Settle::Close(charge) => (charge, hold.open),
@@ -258,12 +338,16 @@ pub(crate) fn settle(turn: &mut Turn<'_>, hold: &mut Hold, settle: Settle) -> Re
     let mut moved = Vec::with_capacity(hold.accounts.len());
     for id in &hold.accounts {
         let mut account = turn.need::<Account>(id)?;
+        if let Some(source) = hold.returned_to(id, &account) {
+            account = turn.need(source)?;
+        }
         // A late report may give back what time has charged, but not what a correction gave back already.
         let spent = account.spent.checked_add(charge);
         let Some(spent) = spent.filter(|spent| !spent.is_negative()) else {
             return Ok(false);
         };
         account.spent = spent;
+        if turn.has(Feature::Meters) { account.add_estimated(estimated); }
         account.held = account.held.saturating_sub(freed);
         moved.push(account);
     }
@@ -295,7 +379,7 @@ pub(crate) fn open(turn: &mut Turn<'_>, id: AccountId, budget: Option<NanoUsd>) 
 }
 
 /// Says whether an account has more to give than before; one that was not there had nothing, or no limit.
-fn is_raised(before: Option<Account>, after: Account, was_unlimited: bool) -> bool {
+fn is_raised(before: Option<&Account>, after: &Account, was_unlimited: bool) -> bool {
     let before = before.map(|before| before.available());
     match (before.or(was_unlimited.then_some(None)), after.available()) {
         (Some(None), _) => false,
@@ -303,6 +387,11 @@ fn is_raised(before: Option<Account>, after: Account, was_unlimited: bool) -> bo
         (Some(Some(before)), Some(after)) => after > before,
         (None, Some(after)) => after > NanoUsd::ZERO,
     }
+}
+
+/// What an entry says is left of an account.
+pub(crate) fn left(account: &Account) -> NanoUsd {
+    account.available().unwrap_or(NanoUsd::ZERO)
 }
 
 /// An operator's word about an account.
@@ -315,40 +404,63 @@ pub(crate) struct Order<'o> {
 }
 
 impl Order<'_> {
-    /// The one way for an operator to change an account: in reach, once, recorded.
-    pub fn carry_out(
-        self,
-        turn: &mut Turn<'_>,
-        change: impl FnOnce(Option<Account>) -> Result<Account, Refusal>,
-    ) -> Done {
+    /// What every order about money is: in reach, and carried out once. `act` gets its entry, to fill in and record.
+    pub fn once(&self, turn: &mut Turn<'_>, act: impl FnOnce(&mut Turn<'_>, Entry) -> Done) -> Done {
         let organization = match self.account {
             AccountId::Session(session) => turn.session_in_reach(self.by, session)?.organization.clone(),
             AccountId::Organization(of) | AccountId::Agent(of, _) | AccountId::Guard(of, _) => of.clone(),
         };
         turn.reaches(self.by, Some(&organization), || self.account.to_string())?;
-        turn.once(Requester::identity(self.by), self.request, |turn| {
+        let entry = Entry {
+            organization_id: organization.as_str().to_owned(),
+            ..turn.order(self.kind, self.by, self.request, self.justification)
+        };
+        turn.once(Requester::identity(self.by), self.request, |turn| act(turn, entry))
+    }
+
+    /// The account, where the order needs one.
+    pub fn find(&self, turn: &Turn<'_>) -> Done<Record<Account>> {
+        let none = || format!("{} has no account: set its budget first, to an amount or to unlimited", self.account);
+        Ok(turn.find(self.account)?.ok_or_else(|| Refusal::NotFound(none()))?)
+    }
+
+    /// Says whether a tenant speaks of its organization's own account.
+    pub fn is_tenants_own(&self) -> bool {
+        matches!(self.account, AccountId::Organization(_)) && self.by.organization.is_some()
+    }
+
+    /// The one way for an operator to change an account's limit, or what it has spent.
+    pub fn carry_out(
+        self,
+        turn: &mut Turn<'_>,
+        change: impl FnOnce(Option<Account>) -> Result<Account, Refusal>,
+    ) -> Done {
+        self.once(turn, |turn, entry| {
             let before = turn.rows.account(self.account)?;
-            let after = change(before)?;
-            let own = matches!(self.account, AccountId::Organization(_)) && self.by.organization.is_some();
+            // It would be money that its source never gave, or never gets back.
+            if before.as_ref().is_some_and(|account| account.slice.is_some()) {
+                return Err(Refusal::Precondition(format!("{} is a slice: return it first", self.account)).into());
+            }
+            let mut after = change(before.clone())?;
+            after.add_estimated(NanoUsd::ZERO);
+            let own = self.is_tenants_own();
             let was_unlimited = turn.has(Feature::FirstLimitsAreOwn) && turn.cluster.unfunded_organizations;
-            if own && turn.has(Feature::ProviderAboveTenant) && is_raised(before, after, was_unlimited) {
+            if own && turn.has(Feature::ProviderAboveTenant) && is_raised(before.as_ref(), &after, was_unlimited) {
                 let what = format!("{}: only the cluster's operators raise it", self.account);
                 return Err(turn.not_yours(self.by, what));
             }
-            let left = |account: Account| account.available().unwrap_or(NanoUsd::ZERO);
             let entry = Entry {
-                organization_id: organization.as_str().to_owned(),
-                budget_before: before.map_or(NanoUsd::ZERO, left),
-                budget_after: left(after),
+budget_before: before.as_ref().map_or(NanoUsd::ZERO, left),
+                budget_after: left(&after),
                 detail: Detail::Limited {
                     account: self.account.to_string(),
                     limit: after.limit,
                 }
                 .to_string(),
-                ..turn.order(self.kind, self.by, self.request, self.justification)
+..entry
             };
             let sequence = turn.record(entry);
-            turn.save(Record::new(self.account.clone(), after));
+            turn.save(Record::new(self.account.clone(), after.clone()));
             Ok(Reply::Account(after, turn.place(sequence)))
         })
     }

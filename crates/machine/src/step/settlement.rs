@@ -9,6 +9,7 @@ use crate::guard_path::GuardPath;
 use crate::row::{Call, DueWork, Fault, Hold, Phase, Record, Session};
 use crate::step::counters::trip_if_outgrown;
 use crate::step::memory::close_call;
+use crate::step::meters;
 use crate::step::money::{self, Settle, own_available, settle};
 use crate::turn::Turn;
 
@@ -32,13 +33,14 @@ pub(crate) fn expire_hold(
     let before = own_available(turn, path.effective(), &session)?;
     let in_parts = hold.charged;
     let charge = money::unsettled_charge(&hold);
-    if !settle(turn, &mut hold, Settle::Close(charge))? {
+    if !settle(turn, &mut hold, Settle::Close(charge), charge)? {
         // An account that full can book nothing more: the money is freed instead, and the entry says so.
-        settle(turn, &mut hold, Settle::Close(NanoUsd::ZERO))?;
+        settle(turn, &mut hold, Settle::Close(NanoUsd::ZERO), NanoUsd::ZERO)?;
     }
     let after = own_available(turn, path.effective(), &session)?;
     let used = Used {
         basis: Some(Basis::Expired),
+closed_periods: meters::settle(turn, &mut hold, meters::Settled::ByTime, "", 0)?,
         ..Used::default()
     };
     let entry = Entry {

@@ -17,7 +17,7 @@ use machine::{AccountId, Command, GuardScope, Scope};
 
 use super::found::{approval_at, facts, hold_at, person_about, seal, stopped, used};
 use super::names::{
-    ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, agent_of, digest, guard_at, guards, operators, person, request,
+    ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, agent_of, digest, guard_at, guards, operators, person, request, set_meter, slice,
     root,
 };
 use super::step::{Call, Report, SESSIONS, Step};
@@ -177,6 +177,8 @@ impl Cast {
                 })
             }
             Step::Budget { .. } | Step::Grant { .. } | Step::Correct { .. } => self.money(rows, step)?,
+            Step::Meter { account, meter, amount, request } => set_meter(self.account(*account)?, *meter, *amount, *request),
+            Step::Slice { kind, amount, request } => slice(*kind, *amount, *request),
             Step::Guard {
                 scope,
                 guard,
@@ -315,10 +317,10 @@ impl Cast {
             any_case: false,
             streaks_any_case: None,
             follows: None,
-            model: None,
-            tokens: None,
-        };
-        asked.rules = facts(rows, &asked, call.digest, call.stale);
+model: (call.digest == 1).then(|| "model-1".to_owned()),
+tokens: call.cost.map(i64::unsigned_abs),
+};
+asked.rules = facts(rows, &asked, call.digest, call.stale);
         asked.request = call.request.map(|id| called(&asked, id));
         Some(asked)
     }
@@ -399,7 +401,7 @@ impl Cast {
             model: (*tokens > 9).then(|| "model-1".to_owned()),
             result: (*tokens > 0).then(|| Digest::of(&tokens.to_be_bytes())),
             call: None,
-            usage: None,
+            usage: (*tokens > 9).then(|| machine::command::Usage { model: "model-1".to_owned(), ..Default::default() }),
         })
     }
 

@@ -5,12 +5,13 @@ use decision::behaviour::{Cycle, ErrorRate, Storm};
 use decision::facts::Mode;
 use decision::limits::Rate;
 use decision::policy::{self, Decimal, Effect, Predicate, Scalar, Test};
-use decision::{
+use decision::{Period, 
     AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, RequestId,
     Rule, RuleId, ToolPattern,
 };
-use machine::command::{AgentPattern, Principal, Request};
-use machine::{
+use machine::command::{Carve, MeterChange, ReturnSlice, SetMeter, AgentPattern, Principal, Request};
+use machine::row::meter::{Meter, Unit};
+use machine::{AccountId, Command, 
     BudgetScope, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window,
 };
 
@@ -276,4 +277,44 @@ fn rules() -> Vec<policy::Rule> {
         rule("ask-one", "tool-0", vec![a_is(1)], Effect::Ask),
         rule("dear", "*", Vec::new(), Effect::Cost(NanoUsd::new(3))),
     ]
+}
+
+pub fn set_meter(account: AccountId, place: usize, amount: i64, id: u16) -> Command {
+    let name = decision::MeterName::parse(&format!("m{place}")).unwrap();
+    let only = |at, text| Vec::from_iter((place == at).then(|| decision::Pattern::parse(text).unwrap()));
+    let meter = Meter {
+        name: name.clone(),
+        unit: [Unit::Usd, Unit::Tokens, Unit::Calls, Unit::Usd][place],
+        period: [Period::Hour, Period::Hour, Period::Day, Period::Week][place],
+        // An hour ends a minute after log time begins.
+        offset_minutes: -1,
+        tools: only(2, "*-1"),
+        models: only(3, "model-*"),
+        amount,
+        alerts: vec![50, 100],
+    };
+    Command::SetMeter(SetMeter {
+        by: root(),
+        request: operators(id, &format!("meter {account} {place} {amount}")),
+        account,
+        change: if amount > 0 { MeterChange::Put(meter) } else { MeterChange::Remove(name) },
+        justification: String::new(),
+    })
+}
+
+pub fn slice(kind: usize, amount: Option<i64>, id: u16) -> Command {
+    let (source, guard) = [(0, "team"), (0, "left"), (5, "left")][kind];
+    let (by, justification) = (root(), String::new());
+    let request = operators(id, &format!("slice {kind} {amount:?}"));
+    match amount {
+        Some(amount) => Command::Carve(Carve {
+            by,
+            account: ACCOUNTS[source].parse().unwrap(),
+            guard: decision::GuardId::parse(guard).unwrap(),
+            amount: NanoUsd::new(amount),
+            request,
+            justification,
+        }),
+        None => Command::ReturnSlice(ReturnSlice { by, account: format!("org/acme/guard/{guard}").parse().unwrap(), request, justification }),
+    }
 }

@@ -7,7 +7,7 @@ use audit::{ChainHead, Detail, Entry, Kind};
 use decision::{HaltMode, NanoUsd, Reason, SessionId, Verdict};
 use machine::command::PreExec;
 use machine::reply::{Reply, VerdictReply};
-use machine::row::{Account, Approval, Key, Row};
+use machine::row::{Account, Approval, Hold, Key, Read as _, Row};
 use machine::{AccountId, Applied, Batch, BudgetScope, Command, GuardPath};
 
 use super::cast::Rows;
@@ -35,7 +35,11 @@ pub struct Promises {
     redeemed: BTreeSet<Called>,
     /// What each call was charged, and which accounts its hold was taken from.
     charged: BTreeMap<Called, NanoUsd>,
-    paths: BTreeMap<Called, Vec<AccountId>>,
+    paths: BTreeMap<Called, Hold>,
+    /// Accounts that were slices at some time.
+    carved: BTreeSet<AccountId>,
+    /// Periods of meters that were closed.
+    closed: BTreeSet<(String, String)>,
     /// What was booked by corrections.
     booked: BTreeMap<AccountId, i128>,
 }
@@ -133,6 +137,11 @@ impl Promises {
                 let stopped = self.stops(scopes, HaltMode::Pause);
                 ensure(stopped.is_none(), || "redeemed though stopped".into())?;
                 ensure(self.redeemed.insert(called), || "redeemed twice".into())?;
+            }
+            Kind::Carved => drop(self.carved.insert(entry.detail.split(' ').next().unwrap().parse().unwrap())),
+            Kind::PeriodClosed => {
+                let words = Vec::from_iter(entry.detail.split(' ').map(str::to_owned));
+                ensure(self.closed.insert((words[0].clone(), words[words.len() - 1].clone())), || "closed twice".into())?;
             }
             Kind::Verdict => self.check_verdict(rows, entry, scopes)?,
             _ => {}
@@ -311,7 +320,7 @@ impl Promises {
         for (key, row) in rows {
             if let (Key::Hold(id, number), Row::Hold(hold)) = (key, row) {
                 let call = (id.as_str().to_owned(), *number);
-                self.paths.insert(call, hold.accounts.clone());
+                self.paths.insert(call, hold.clone());
             }
         }
         let mut spent = BTreeMap::<&AccountId, i128>::new();
@@ -320,7 +329,14 @@ impl Promises {
             let Some(path) = self.paths.get(call) else {
                 return Ok(());
             };
-            for account in path {
+            for account in &path.accounts {
+                // A free call that was allowed before the slice, and charged after, is booked in both places.
+                let as_slice = path.slices.iter().flatten().any(|(id, _)| id == account);
+                let source = rows.account(account).unwrap().and_then(|row| path.returned_to(account, &row));
+                if self.carved.contains(account) && !as_slice || source.is_some_and(|it| self.carved.contains(it)) {
+                    return Ok(());
+                }
+                let account = source.unwrap_or(account);
                 *spent.entry(account).or_default() += i128::from(charged.nanos());
             }
         }
@@ -369,6 +385,14 @@ impl Promises {
             ensure(room || excepted, || {
                 format!("{id} could not bear {}", hold.amount)
             })?;
+        }
+        for (id, draws) in hold.metered.iter().flat_map(|metered| &metered.draws) {
+            let is_lifted = released && matches!(id, AccountId::Session(_)) || observed && !matches!(id, AccountId::Organization(_));
+            for state in rows.account(id).unwrap().unwrap().meters() {
+                let counts = draws.iter().any(|draw| draw.meter == state.id && draw.counts);
+                let room = state.figures.available(&state.meter) >= 0;
+                ensure(room || !counts || is_lifted, || format!("{id} could not bear it: {state:?}"))?;
+            }
         }
         Ok(())
     }

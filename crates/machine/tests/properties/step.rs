@@ -50,6 +50,10 @@ pub enum Step {
         amount: Option<i64>,
         request: u16,
     },
+    /// One of a few meters; 0 removes it.
+    Meter { account: usize, meter: usize, amount: i64, request: u16 },
+    /// A slice for `team`, or for `left` from the organization or from `team`; no amount returns it.
+    Slice { kind: usize, amount: Option<i64>, request: u16 },
     Guard {
         scope: usize,
         guard: usize,
@@ -154,7 +158,7 @@ pub fn step() -> impl Strategy<Value = Step> {
         1 => session().prop_map(Step::Seen),
         1 => session().prop_map(Step::End),
         4 => Just(Step::Due),
-        6 => money(),
+        9 => money(),
         2 => (0..GUARD_SCOPES.len(), 0..GUARDS, flag(0.1), request())
             .prop_map(|(scope, guard, stale, request)| Step::Guard { scope, guard, stale, request }),
         2 => engages(),
@@ -236,6 +240,10 @@ fn cost() -> impl Strategy<Value = Option<i64>> {
 fn money() -> impl Strategy<Value = Step> {
     let account = || 0..ACCOUNTS.len() + SESSIONS;
     prop_oneof![
+        1 => (account(), 0..4_usize, 0..40_i64, request())
+            .prop_map(|(account, meter, amount, request)| Step::Meter { account, meter, amount, request }),
+        1 => (0..3_usize, proptest::option::of(0..30_i64), request())
+            .prop_map(|(kind, amount, request)| Step::Slice { kind, amount, request }),
         2 => (account(), 0..12_u8, request()).prop_map(|(account, limit, request)| Step::Budget {
             account,
             limit,

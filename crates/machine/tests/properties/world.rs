@@ -92,13 +92,13 @@ impl World {
                 justification: String::new(),
             })])?;
         }
-        for _ in 0..12 {
+        for _ in 0..16 {
             self.now += 25 * 3_600 * 1_000_000_000;
             self.commit(vec![Command::Due])?;
         }
         for (key, row) in &self.rows {
             match (key, row) {
-                (Key::Account(id), Row::Account(account)) if account.held != NanoUsd::ZERO => {
+                (Key::Account(id), Row::Account(account)) if account.held != account.carved.unwrap_or(NanoUsd::ZERO) => {
                     return Err(format!("{id} still holds {}", account.held));
                 }
                 (Key::Account(AccountId::Session(_)) | Key::Halt(Scope::Session(_)), _)

@@ -191,6 +191,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                     span: span(span_text)?,
                 });
             }
+"default_tokens" => guard.default_tokens = Some(value.parse()?),
             "max_tokens" => guard.max_tokens = Some(value.parse()?),
             "max_cost" => guard.max_cost = Some(value.parse()?),
             "price" => {
@@ -209,6 +210,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                     price: TokenPrice {
                         input: word()?.parse()?,
                         output: word()?.parse()?,
+cached_input: word().ok().map(str::parse).transpose()?,
                     },
                 });
             }

@@ -50,6 +50,8 @@ fn due_work() -> impl Strategy<Value = DueWork> {
         session().prop_map(DueWork::SessionRemoval),
         (requester(), request()).prop_map(|(by, id)| DueWork::RequestExpiry(by, id)),
         credential().prop_map(DueWork::CredentialExpiry),
+        Just(DueWork::OlderGuards),
+        account().prop_map(DueWork::PeriodEnd),
     ]
 }
 

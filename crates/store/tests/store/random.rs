@@ -212,7 +212,7 @@ fn is_accepted(command: &Command, reply: &Reply) -> bool {
     matches!(command, Command::Refused(_)) || !matches!(reply, Reply::Refused(_) | Reply::Reevaluate(_))
 }
 
-const KINDS: [&str; 20] = [
+const KINDS: [&str; 21] = [
     "Init",
     "Register",
     "PreExec",
@@ -221,6 +221,7 @@ const KINDS: [&str; 20] = [
     "EndSession",
     "Due",
     "SetBudget",
+    "SetMeter",
     "GrantBudget",
     "PutGuard",
     "Engage",
@@ -255,6 +256,9 @@ fn kind(command: &Command) -> &'static str {
         Command::Members(_) => "Members",
         Command::Refused(_) => "Refused",
         Command::Decide(_) => "Decide",
+Command::SetMeter(_) => "SetMeter",
+Command::Carve(_) => "Carve",
+Command::ReturnSlice(_) => "ReturnSlice",
         Command::Correct(_) => "Correct",
         Command::Redeem(_) => "Redeem",
         Command::ActivateVersion(_) => "ActivateVersion",

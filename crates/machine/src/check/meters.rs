@@ -1,0 +1,56 @@
+//! What must hold of slices and meters (I14).
+
+use std::collections::BTreeMap;
+
+use decision::NanoUsd;
+
+use super::Check;
+use crate::row::{Account, DueWork, Key, Row};
+use crate::scope::AccountId;
+
+fn accounts(rows: &BTreeMap<Key, Row>) -> impl Iterator<Item = (&AccountId, &Account)> {
+    rows.iter().filter_map(|found| match found {
+        (Key::Account(id), Row::Account(account)) => Some((id, account)),
+        _ => None,
+    })
+}
+
+impl Check<'_> {
+    /// Each slice is held of its source, which is none itself.
+    pub(super) fn slices(&mut self) {
+        let mut carved = BTreeMap::<AccountId, NanoUsd>::new();
+        for (_, account) in accounts(self.rows) {
+            let Some(slice) = &account.slice else { continue };
+            for sums in [&mut carved, &mut self.held] {
+                let sum = sums.entry(slice.of.clone()).or_default();
+                *sum = sum.saturating_add(account.granted().unwrap_or(NanoUsd::MAX));
+            }
+        }
+        for (id, account) in accounts(self.rows) {
+            let sum = carved.remove(id);
+            self.fail(sum == account.carved, || format!("account {id}: carved {:?}, its slices have {sum:?}", account.carved));
+            self.fail(sum.is_none() || account.slice.is_none(), || format!("slice {id} has slices"));
+        }
+    }
+
+    /// A meter holds what the calls of its period hold, and the end of a period that was used is armed.
+    pub(super) fn meters(&mut self) {
+        let mut held = BTreeMap::<_, i128>::new();
+        for row in self.rows.values() {
+            let Row::Hold(hold) = row else { continue };
+            for draw in hold.metered.iter().flat_map(|it| &it.draws).flat_map(|(_, draws)| draws) {
+                *held.entry((draw.meter, draw.start)).or_default() += i128::from(draw.open);
+            }
+        }
+        for (id, account) in accounts(self.rows) {
+            for state in account.meters() {
+                let (name, figures) = (&state.meter.name, &state.figures);
+                let sum = held.remove(&(state.id, figures.start)).unwrap_or(0);
+                self.fail(sum == figures.held.into(), || format!("meter {id}#{name}: held {} but its holds sum to {sum}", figures.held));
+                let end = figures.end(&state.meter).filter(|_| figures.is_used);
+                let is_armed = end.is_none_or(|end| self.rows.contains_key(&Key::Due(end, DueWork::PeriodEnd(id.clone()))));
+                self.fail(is_armed, || format!("meter {id}#{name}: the end of its period is not armed"));
+            }
+        }
+    }
+}

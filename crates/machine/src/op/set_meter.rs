@@ -1,0 +1,77 @@
+//! Sets a meter of an account, or removes it.
+
+use audit::{Entry, Kind};
+
+use crate::command::{MeterChange, SetMeter};
+use crate::row::meter::{Figures, METERS_MAX, Meter, MeterState};
+use crate::row::reply::{Refusal, Reply};
+use crate::step::meters;
+use crate::step::money::Order;
+use crate::turn::{Done, Turn};
+
+pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {
+    let order = Order {
+        by: &it.by,
+        account: &it.account,
+        request: &it.request,
+        justification: &it.justification,
+        kind: Kind::BudgetSet,
+    };
+    order.once(turn, |turn, entry| {
+        let mut account = order.find(turn)?;
+        let (MeterChange::Put(Meter { name, .. }) | MeterChange::Remove(name)) = &it.change;
+        let named = format!("{}#{name}", it.account);
+        let is_named = |state: &MeterState| state.meter.name == *name;
+        let earlier = account.meters().iter().find(|state| is_named(state));
+        if order.is_tenants_own() && earlier.is_some_and(|state| state.by_provider) {
+            return Err(turn.not_yours(&it.by, format!("{named}: the cluster's operators set it")));
+        }
+        let detail = match (&it.change, earlier) {
+            (MeterChange::Put(meter), _) => {
+                may_put(meter, earlier, account.meters().len())?;
+                format!("{named} {meter}")
+            }
+            (MeterChange::Remove(_), Some(state)) => meters::words(&it.account, &state.meter, &state.at(turn.now())) + " removed",
+            (MeterChange::Remove(_), None) => return Err(Refusal::NotFound(format!("there is no meter {named}")).into()),
+        };
+        meters::turn_over(turn, &mut account)?;
+        let sequence = turn.record(Entry { detail, ..entry });
+        let mut all = account.meters.take().unwrap_or_default();
+        let earlier = all.iter().position(is_named).map(|place| all.remove(place));
+        if let MeterChange::Put(meter) = &it.change {
+            let mut state = MeterState {
+                meter: meter.clone(),
+                id: earlier.as_ref().map_or(sequence, |state| state.id),
+                by_provider: it.by.organization.is_none(),
+                figures: earlier.map(|state| kept(&state, meter)).unwrap_or_default(),
+            };
+            meters::alert(turn, &it.account, &mut state)?;
+            all.push(state);
+            all.sort_by_key(|state| state.id);
+        }
+        account.meters = (!all.is_empty()).then_some(all);
+        turn.save(account.clone());
+        Ok(Reply::Account(account.row, turn.place(sequence)))
+    })
+}
+
+fn may_put(meter: &Meter, earlier: Option<&MeterState>, meters: usize) -> Result<(), Refusal> {
+    meter.check().map_err(|(field, why)| Refusal::Invalid(format!("meter.{field} {why}")))?;
+    let measure = |it: &Meter| (it.unit, it.period, it.offset_minutes);
+    match earlier {
+        None if meters >= METERS_MAX => Err(Refusal::Invalid(format!("meter: an account has at most {METERS_MAX}"))),
+        Some(earlier) if measure(&earlier.meter) != measure(meter) => Err(Refusal::Precondition(
+            "a meter keeps its unit, period and offset: set another, and remove this one".to_owned(),
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// What was used stays. A higher amount arms again the thresholds that now lie above it.
+fn kept(earlier: &MeterState, meter: &Meter) -> Figures {
+    let mut figures = earlier.figures.clone();
+    if meter.amount > earlier.meter.amount {
+        figures.alerted.retain(|percent| earlier.figures.reach(meter, *percent));
+    }
+    figures
+}

@@ -1,0 +1,206 @@
+//! Meters along a call's path: whether they bear it, what it takes of them, their alerts and the ends of their periods.
+
+use audit::{Entry, Kind};
+use decision::facts::Lack;
+use decision::{MeterName, NanoUsd, Timestamp};
+
+use crate::command::PreExec;
+use crate::row::hold::{Draw, Metered};
+use crate::row::meter::{Figures, METERS_MAX, Meter, MeterState, Unit};
+use crate::row::{Account, DueWork, Fault, Hold, Record, Session, Unsettled};
+use crate::scope::AccountId;
+use crate::turn::Turn;
+
+/// A meter that does not bear a call.
+pub(crate) struct Short {
+    pub account: AccountId,
+    pub name: MeterName,
+    pub lack: Lack,
+    /// The hold fits into its sums: else no guard and no person lets the call pass.
+    pub fits: bool,
+    /// When it will bear the call; none where no period does.
+    pub until: Option<Timestamp>,
+    /// Its figures, for the record.
+    pub words: String,
+}
+
+impl Metered {
+    /// Notes what a call would take of an account's meters; gives those that do not bear it.
+    pub(crate) fn draw(&mut self, account: &Record<Account>, call: &PreExec, hold: NanoUsd, now: Timestamp) -> Vec<Short> {
+        let (mut draws, mut short) = (Vec::new(), Vec::new());
+        for state in account.meters().iter().filter(|it| it.meter.counts_tool(&call.tool)) {
+            let (meter, figures) = (&state.meter, state.at(now));
+            let counts = meter.counts_model(call.model.as_deref().unwrap_or_default());
+            let open = match meter.unit {
+                _ if !counts => 0,
+                Unit::Usd => hold.nanos(),
+                Unit::Tokens => self.tokens_held,
+                Unit::Calls => 1,
+            };
+            if counts && let Some(lack) = Lack::of(figures.available(meter), open) {
+                short.push(Short {
+                    account: account.id.clone(),
+                    name: meter.name.clone(),
+                    lack,
+                    fits: figures.held.checked_add(open).is_some(),
+                    until: figures.end(meter).filter(|_| open <= meter.amount),
+                    words: words(&account.id, meter, &figures),
+                });
+            }
+            draws.push(Draw { meter: state.id, start: figures.start, counts, open, charged: 0 });
+        }
+        if !draws.is_empty() {
+            self.draws.push((account.id.clone(), draws));
+        }
+        short
+    }
+
+    /// Holds what was noted.
+    pub(crate) fn hold(&mut self, turn: &mut Turn<'_>) -> Result<(), Fault> {
+        self.each(turn, "", |_, state, draw| {
+            state.figures.held = state.figures.held.saturating_add(draw.open);
+        })
+    }
+
+    /// Changes each meter that counts the call, also by the model that it reports. One that was removed is passed over.
+    fn each(
+        &mut self,
+        turn: &mut Turn<'_>,
+        model: &str,
+        mut change: impl FnMut(&AccountId, &mut MeterState, &mut Draw),
+    ) -> Result<(), Fault> {
+        for (id, draws) in &mut self.draws {
+            let mut account = turn.need::<Account>(id)?;
+            turn_over(turn, &mut account)?;
+            for state in account.meters.iter_mut().flatten() {
+                let Some(draw) = draws.iter_mut().find(|draw| draw.meter == state.id) else {
+                    continue;
+                };
+                draw.counts |= state.meter.counts_model(model);
+                if !draw.counts {
+                    continue;
+                }
+                change(id, state, draw);
+                if draw.start == state.figures.start {
+                    mark_used(turn, id, state);
+                    alert(turn, id, state)?;
+                }
+            }
+            turn.save(account);
+        }
+        Ok(())
+    }
+}
+
+/// What is settled.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Settled {
+    Part,
+    Whole,
+    ByTime,
+}
+
+/// Brings the meters up to what a hold has been charged by now; gives in words what of it belongs to periods that are over.
+pub(crate) fn settle(
+    turn: &mut Turn<'_>,
+    hold: &mut Hold,
+    settled: Settled,
+    model: &str,
+    tokens: u64,
+) -> Result<Vec<String>, Fault> {
+    let mut closed = Vec::new();
+    let Some(metered) = &mut hold.metered else {
+        return Ok(closed);
+    };
+    metered.tokens_reported = metered.tokens_reported.saturating_add_unsigned(tokens);
+    let (held, reported) = (metered.tokens_held, metered.tokens_reported);
+    // Tokens that nobody reported are charged as money is: at the hold.
+    let tokens = match settled {
+        Settled::Whole if reported == 0 || hold.at_least => held.max(reported),
+        Settled::ByTime if hold.unsettled == Unsettled::Charge => held.max(reported),
+        Settled::Part | Settled::Whole | Settled::ByTime => reported,
+    };
+    metered.each(turn, model, |id, MeterState { meter, figures, .. }, draw| {
+        let charged = match meter.unit {
+            Unit::Usd => hold.charged.nanos(),
+            Unit::Tokens => tokens,
+            Unit::Calls => 1,
+        };
+        let more = charged.saturating_sub(draw.charged);
+        let freed = if settled == Settled::Part { more.min(draw.open) } else { draw.open };
+        (draw.charged, draw.open) = (charged, draw.open.saturating_sub(freed));
+        if draw.start == figures.start {
+            figures.spent = figures.spent.saturating_add(more).max(0);
+            figures.held = figures.held.saturating_sub(freed);
+        } else if closed.len() < METERS_MAX {
+            let (name, unit) = (&meter.name, meter.unit);
+            closed.push(format!("{id}#{name} {} {unit} since {}", unit.written(more), draw.start));
+        }
+    })?;
+    Ok(closed)
+}
+
+/// A period in which nothing was counted needs no timer, and leaves no entry.
+fn mark_used(turn: &mut Turn<'_>, id: &AccountId, state: &mut MeterState) {
+    if !std::mem::replace(&mut state.figures.is_used, true)
+        && let Some(end) = state.figures.end(&state.meter)
+    {
+        turn.arm(end, DueWork::PeriodEnd(id.clone()));
+    }
+}
+
+/// Tells of each threshold that is reached, once a period.
+pub(crate) fn alert(turn: &mut Turn<'_>, id: &AccountId, state: &mut MeterState) -> Result<(), Fault> {
+    for percent in &state.meter.alerts {
+        if state.figures.reach(&state.meter, *percent) && !state.figures.alerted.contains(percent) {
+            state.figures.alerted.push(*percent);
+            turn.record_after(Entry {
+                reason: format!("{percent}%"),
+                ..entry(turn, Kind::BudgetAlert, id, state)?
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Closes the periods that are over. Whoever writes a meter does this first, and so does due work: once, whichever is first.
+pub(crate) fn turn_over(turn: &mut Turn<'_>, account: &mut Record<Account>) -> Result<(), Fault> {
+    for state in account.row.meters.iter_mut().flatten() {
+        let present = state.at(turn.now());
+        if present.start != state.figures.start && state.figures.is_used {
+            turn.record(entry(turn, Kind::PeriodClosed, &account.id, state)?);
+        }
+        state.figures = present;
+    }
+    Ok(())
+}
+
+/// A period's end is due; gives how many meters were looked at.
+pub(crate) fn end_periods(turn: &mut Turn<'_>, id: &AccountId) -> Result<usize, Fault> {
+    // A session's account goes with the session.
+    let Some(mut account) = turn.find::<Account>(id)? else {
+        return Ok(0);
+    };
+    turn_over(turn, &mut account)?;
+    let meters = account.meters().len();
+    turn.save(account);
+    Ok(meters)
+}
+
+fn entry(turn: &Turn<'_>, kind: Kind, id: &AccountId, state: &MeterState) -> Result<Entry, Fault> {
+    let mut entry = match id {
+        AccountId::Session(session) => turn.entry_of(kind, &turn.need::<Session>(session)?),
+        AccountId::Organization(of) | AccountId::Agent(of, _) | AccountId::Guard(of, _) => Entry {
+            organization_id: of.to_string(),
+            ..turn.entry(kind)
+        },
+    };
+    entry.detail = words(id, &state.meter, &state.figures);
+    Ok(entry)
+}
+
+pub(crate) fn words(id: &AccountId, meter: &Meter, figures: &Figures) -> String {
+    let (name, unit, start) = (&meter.name, meter.unit, figures.start);
+    let [spent, held, amount] = [figures.spent, figures.held, meter.amount].map(|it| unit.written(it));
+    format!("{id}#{name} spent {spent} held {held} of {amount} {unit} since {start}")
+}

@@ -1,0 +1,65 @@
+//! Operators' lines about accounts.
+
+use decision::{GuardId, MeterName, NanoUsd, Pattern, Period};
+use goldenscript::ArgumentConsumer;
+use machine::command::{Carve, Correct, GrantBudget, Limit, MeterChange, ReturnSlice, SetBudget, SetMeter};
+use machine::row::meter::{Meter, Unit};
+use machine::{AccountId, Command};
+
+use super::Script;
+use super::read::{Failed, operator, request, required};
+
+impl Script {
+    pub fn money(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
+        let by = operator(args)?;
+        let account = args.next_pos().ok_or("which account?")?;
+        let account = match account.strip_prefix("session/") {
+            Some(session) => AccountId::Session(self.session(session)?),
+            None => account.parse()?,
+        };
+        let request = required(request(args)?, &format!("{name}{}", self.index));
+        let justification = if name == "correct" { "looked at" } else { "" }.to_owned();
+        let mut word = || args.next_pos().ok_or("a word is missing");
+        macro_rules! order {
+            ($order:ident $(, $field:ident = $value:expr)*) => {
+                Command::$order($order { by, account, request, justification $(, $field: $value)* })
+            };
+        }
+        Ok(match name {
+            "budget" => order!(SetBudget, limit = limit(word()?)?),
+            "grant" => order!(GrantBudget, amount = word()?.parse()?),
+            "correct" => order!(Correct, amount = word()?.parse()?),
+            "carve" => order!(Carve, guard = GuardId::parse(word()?)?, amount = word()?.parse()?),
+            "meter" => order!(SetMeter, change = meter(args)?),
+            _ => order!(ReturnSlice),
+        })
+    }
+}
+
+fn limit(word: &str) -> Result<Limit, Failed> {
+    Ok(match word {
+        "unlimited" => Limit::Unlimited,
+        "suspended" => Limit::Suspended,
+        amount => Limit::Amount(amount.parse()?),
+    })
+}
+
+/// `daily 1.00 unit=usd period=day tool=… model=… alert=80`, or `daily off`.
+fn meter(args: &mut ArgumentConsumer<'_>) -> Result<MeterChange, Failed> {
+    let name = MeterName::parse(args.next_pos().ok_or("which meter?")?)?;
+    let unit = Unit::from_word(args.take_key("unit").unwrap_or("usd")).ok_or("unit?")?;
+    Ok(MeterChange::Put(Meter {
+        amount: match args.next_pos().ok_or("how much?")? {
+            "off" => return Ok(MeterChange::Remove(name)),
+            dollars if unit == Unit::Usd => dollars.parse::<NanoUsd>()?.nanos(),
+            number => number.parse()?,
+        },
+        name,
+        unit,
+        period: Period::from_word(args.take_key("period").unwrap_or("day")).ok_or("period?")?,
+        offset_minutes: args.take_key("offset").unwrap_or("0").parse()?,
+        tools: Vec::from_iter(args.take_key("tool").map(Pattern::parse).transpose()?),
+        models: Vec::from_iter(args.take_key("model").map(Pattern::parse).transpose()?),
+        alerts: Vec::from_iter(args.take_key("alert").map(str::parse).transpose()?),
+    }))
+}
