@@ -86,7 +86,7 @@ fn attribute(field: &FieldDescriptor, absent: &Absent) -> Option<String> {
                 || field.name() == "version"
         }
         Absent::Wrong => field.field_descriptor_proto().proto3_optional(),
-Absent::Whole => false,
+        Absent::Whole => false,
     };
     quiet.then(|| "#[serde(skip_serializing_if = \"crate::guard_config::words::is_empty\")]".to_owned())
 }

@@ -142,7 +142,7 @@ async fn checked(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<Ht
         facts([
             ("Why", why(&answer.reason)),
             ("Every rule that matched", answer.all_reasons.join(", ").into()),
-("Stopped by", (&answer.blocked_by_scope).into()),
+            ("Stopped by", (&answer.blocked_by_scope).into()),
             ("It would hold", dollars(answer.hold_nanos)),
             ("Guards", answer.guards.join(", ").into()),
         ]),

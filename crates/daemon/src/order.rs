@@ -2,9 +2,9 @@
 //! both.
 
 use machine::command::{
-Carve, ReturnSlice, SetMeter, Correct, Decide, EndConsole, EndSession, Engage, GrantBudget, Identities, IssueCredential, OpenConsole,
-    PostExec, PreExec, PutGuard, Redeem, Register, Release, ResetLatch, RetireKey, RevokeCredential,
-    SessionAct, SetBudget,
+    Carve, Correct, Decide, EndConsole, EndSession, Engage, GrantBudget, Identities, IssueCredential,
+    OpenConsole, PostExec, PreExec, PutGuard, Redeem, Register, Release, ResetLatch, RetireKey, ReturnSlice,
+    RevokeCredential, SessionAct, SetBudget, SetMeter,
 };
 use machine::reply::{ApprovalReply, HaltReply, Issued, Place, Redeemed, Registered, Settled, VerdictReply};
 use machine::row::{Account, SessionStatus};

@@ -42,8 +42,8 @@ pub use facts::{
 pub use float::billionths;
 pub use halt::HaltMode;
 pub use id::{
-    AgentId, ApprovalId, CredentialId, GuardId, InvalidId, KeyId, MeterName, OrganizationId, RequestId, RuleId,
-    SessionId, SessionKey, ToolName,
+    AgentId, ApprovalId, CredentialId, GuardId, InvalidId, KeyId, MeterName, OrganizationId, RequestId,
+    RuleId, SessionId, SessionKey, ToolName,
 };
 pub use loops::Loops;
 pub use money::{Limit, NanoUsd, PerBillion};

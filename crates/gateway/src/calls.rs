@@ -431,7 +431,7 @@ async fn settle(
             .map_err(|_| Invalid::new("duration_ms", "must be below 2^63"))?,
         tokens_in: outcome.tokens_in.0,
         tokens_out: outcome.tokens_out.0,
-tokens_cached: outcome.tokens_cached.0,
+        tokens_cached: outcome.tokens_cached.0,
         model_used: outcome.model,
         actual_cost_nanos: outcome.cost.map(|amount| amount.0.nanos()),
         result_hash,

@@ -9,13 +9,13 @@ use audit::Seal;
 use audit::facts::Software;
 use decision::policy::Matched;
 use decision::{
-    AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number, OrganizationId,
-    RequestId, SessionId, SessionKey, Timestamp, ToolName,
+    AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number,
+    OrganizationId, RequestId, SessionId, SessionKey, Timestamp, ToolName,
 };
 
 use crate::row::Guard;
-use crate::row::meter::Meter;
 use crate::row::cluster::AlwaysFalse;
+use crate::row::meter::Meter;
 use crate::scope::{AccountId, GuardScope, Scope};
 
 pub use crate::principal::{AgentPattern, Principal};
@@ -122,9 +122,9 @@ impl Command {
             Self::EndSession(it) => &it.by,
             Self::SetBudget(it) => &it.by,
             Self::GrantBudget(it) => &it.by,
-Self::SetMeter(it) => &it.by,
-Self::Carve(it) => &it.by,
-Self::ReturnSlice(it) => &it.by,
+            Self::SetMeter(it) => &it.by,
+            Self::Carve(it) => &it.by,
+            Self::ReturnSlice(it) => &it.by,
             Self::Correct(it) => &it.by,
             Self::PutGuard(it) => &it.by,
             Self::Engage(it) => &it.by,

@@ -19,9 +19,9 @@ use decision::{
 };
 use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use machine::command::{
-    Act, AgentPattern, ChannelTold, EndSession, Engage, Identities, Init,
-    IssueCredential, Params, PostExec, PreExec, Principal, PutGuard, Redeem, RefusedAtEdge, Register,
-    RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, Seen, SessionAct, Usage,
+    Act, AgentPattern, ChannelTold, EndSession, Engage, Identities, Init, IssueCredential, Params, PostExec,
+    PreExec, Principal, PutGuard, Redeem, RefusedAtEdge, Register, RegisterKey, Release, Request, ResetLatch,
+    RetireKey, RevokeCredential, Seen, SessionAct, Usage,
 };
 use machine::reply::{Reply, VerdictReply};
 use machine::row::{CREDENTIAL_LEAST, Chain, HaltMode, Key, Row};
@@ -316,7 +316,7 @@ impl Script {
 
     fn post_exec(&self, args: &mut ArgumentConsumer<'_>) -> Result<PostExec, Failed> {
         let session = self.session(args.take_key("session").unwrap_or("1"))?;
-let model = args.take_key("model").unwrap_or("").to_owned();
+        let model = args.take_key("model").unwrap_or("").to_owned();
         Ok(PostExec {
             by: self.owner(args, &session)?,
             session,
@@ -331,7 +331,11 @@ let model = args.take_key("model").unwrap_or("").to_owned();
             model: Some(model.clone()),
             result: args.take_key("result").map(|text| Digest::of(text.as_bytes())),
             call: args.take_key("call").map(RequestId::parse).transpose()?,
-usage: Some(Usage { model, duration_ms: number(args, "ms", 0)?, tokens_cached: number(args, "cached", 0)? }),
+            usage: Some(Usage {
+                model,
+                duration_ms: number(args, "ms", 0)?,
+                tokens_cached: number(args, "cached", 0)?,
+            }),
         })
     }
 

@@ -249,7 +249,7 @@ impl Writer {
             DueWork::DrainEnd(scope) => self.byte(7).scope(scope),
             DueWork::CredentialExpiry(id) => self.byte(8).text(id.as_str()),
             DueWork::OlderGuards => self.byte(13),
-DueWork::PeriodEnd(id) => self.byte(14).account(id),
+            DueWork::PeriodEnd(id) => self.byte(14).account(id),
         }
     }
 }
@@ -363,7 +363,7 @@ impl Reader<'_> {
             7 => Ok(DueWork::DrainEnd(self.scope()?)),
             8 => Ok(DueWork::CredentialExpiry(self.credential()?)),
             13 => Ok(DueWork::OlderGuards),
-14 => Ok(DueWork::PeriodEnd(self.account()?)),
+            14 => Ok(DueWork::PeriodEnd(self.account()?)),
             _ => Err(KeyError::Malformed),
         }
     }

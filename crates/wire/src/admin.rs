@@ -2,10 +2,13 @@
 
 use std::str::FromStr;
 
-use decision::{CredentialId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId, GuardId, MeterName, Timestamp};
+use decision::{
+    CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, OrganizationId, SessionId, Timestamp,
+};
 use machine::command::{
-    Act, Correct, Carve, MeterChange, ReturnSlice, SetMeter, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit, Principal, PutGuard,
-    Release, ResetLatch, RetireKey, RevokeCredential, SessionAct, SetBudget,
+    Act, Carve, Correct, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit, MeterChange,
+    Principal, PutGuard, Release, ResetLatch, RetireKey, ReturnSlice, RevokeCredential, SessionAct,
+    SetBudget, SetMeter,
 };
 use machine::query::{AccountsWanted, CredentialPlace, SessionsWanted};
 use machine::row::{Account, Credential, Halt, HaltMode, MARK_BYTES_MAX, Revoked};
@@ -14,11 +17,11 @@ use machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
 use crate::guard::nanoseconds;
 use crate::guard_config::{guard, guard_config};
 use crate::invalid::{Invalid, bounded, id, known, label};
-use crate::{meter, money};
 use crate::page::{self, Page, page};
 use crate::payload::{Payload, required_request};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::same::read_session_status;
+use crate::{meter, money};
 
 /// Longest reason or justification, bytes: a sentence for whoever reads the audit chain.
 pub const REASON_BYTES_MAX: usize = 1_024;
@@ -158,7 +161,7 @@ fn limit(said: Option<&proto::budgets_set_request::Limit>) -> Result<Limit, Inva
         Some(Said::AmountNanos(nanos)) => above_zero("amount_nanos", *nanos).map(Limit::Amount),
         Some(Said::Unlimited(())) => Ok(Limit::Unlimited),
         Some(Said::Suspended(())) => Ok(Limit::Suspended),
-Some(Said::Meter(_) | Said::RemoveMeter(_)) |         None => Err(Invalid::new(
+        Some(Said::Meter(_) | Said::RemoveMeter(_)) | None => Err(Invalid::new(
             "limit",
             "must be one of amount_nanos, unlimited, suspended",
         )),
@@ -217,9 +220,18 @@ pub fn set_meter(message: &proto::BudgetsSetRequest, by: Principal) -> Result<Op
         Some(Said::RemoveMeter(name)) => MeterChange::Remove(id("remove_meter", MeterName::parse(name))?),
         Some(Said::AmountNanos(_) | Said::Unlimited(()) | Said::Suspended(())) | None => return Ok(None),
     };
-    let (account, justification, payload) = about_account("set_meter", &message.scope, &message.justification)?;
-    let request = required_request(&message.request_id, || payload.bytes(&machine::row::bytes(&change)))?;
-    Ok(Some(SetMeter { by, account, change, request, justification }))
+    let (account, justification, payload) =
+        about_account("set_meter", &message.scope, &message.justification)?;
+    let request = required_request(&message.request_id, || {
+        payload.bytes(&machine::row::bytes(&change))
+    })?;
+    Ok(Some(SetMeter {
+        by,
+        account,
+        change,
+        request,
+        justification,
+    }))
 }
 
 pub fn carve(message: &proto::BudgetsCarveRequest, by: Principal) -> Result<Carve, Invalid> {
@@ -227,19 +239,37 @@ pub fn carve(message: &proto::BudgetsCarveRequest, by: Principal) -> Result<Carv
     let guard = id("guard_id", GuardId::parse(&message.guard_id))?;
     let amount = above_zero("amount_nanos", message.amount_nanos)
         .map_err(|_| Invalid::new("amount_nanos", "must be above 0, and at most 9.2e9 USD"))?;
-    let request = required_request(&message.request_id, || payload.text(guard.as_str()).amount(Some(amount)))?;
-    Ok(Carve { by, account, guard, amount, request, justification })
+    let request = required_request(&message.request_id, || {
+        payload.text(guard.as_str()).amount(Some(amount))
+    })?;
+    Ok(Carve {
+        by,
+        account,
+        guard,
+        amount,
+        request,
+        justification,
+    })
 }
 
 pub fn return_slice(message: &proto::BudgetsReturnRequest, by: Principal) -> Result<ReturnSlice, Invalid> {
     let (account, justification, payload) = about_account("return", &message.scope, &message.justification)?;
     let request = required_request(&message.request_id, || payload)?;
-    Ok(ReturnSlice { by, account, request, justification })
+    Ok(ReturnSlice {
+        by,
+        account,
+        request,
+        justification,
+    })
 }
 
 fn about_account(rpc: &str, scope: &str, why: &str) -> Result<(AccountId, String, Payload), Invalid> {
     bounded("justification", why, 0, REASON_BYTES_MAX)?;
-    Ok((account_id("scope", scope)?, why.to_owned(), Payload::of(rpc).text(scope).text(why)))
+    Ok((
+        account_id("scope", scope)?,
+        why.to_owned(),
+        Payload::of(rpc).text(scope).text(why),
+    ))
 }
 
 pub fn account_id(field: &'static str, text: &str) -> Result<AccountId, Invalid> {
@@ -272,10 +302,17 @@ pub fn account(id: &AccountId, account: &Account, open_holds: u64, now: Timestam
         },
         overdraft_nanos: account.overdraft().nanos(),
         open_holds,
-meters: account.meters().iter().map(|state| meter::state(state, now)).collect(),
-estimated_nanos: account.estimated.map_or(0, NanoUsd::nanos),
-carved_nanos: account.carved.map_or(0, NanoUsd::nanos),
-slice_of: account.slice.as_ref().map_or(String::new(), |slice| slice.of.to_string()),
+        meters: account
+            .meters()
+            .iter()
+            .map(|state| meter::state(state, now))
+            .collect(),
+        estimated_nanos: account.estimated.map_or(0, NanoUsd::nanos),
+        carved_nanos: account.carved.map_or(0, NanoUsd::nanos),
+        slice_of: account
+            .slice
+            .as_ref()
+            .map_or(String::new(), |slice| slice.of.to_string()),
     }
 }
 

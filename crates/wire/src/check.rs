@@ -93,7 +93,7 @@ pub fn checked(checked: &Checked) -> proto::GuardsCheckResponse {
         verdict: verdict(answer.verdict).into(),
         reason: answer.reason.word().into_owned(),
         all_reasons: reasons.map(|reason| reason.word().into_owned()).collect(),
-blocked_by_scope: answer.blocked_by.clone().unwrap_or_default(),
+        blocked_by_scope: answer.blocked_by.clone().unwrap_or_default(),
         hold_nanos: hold.nanos(),
         guards: leash
             .guards()

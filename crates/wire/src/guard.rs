@@ -336,7 +336,7 @@ fn usage(message: &proto::PostExecNotification) -> Result<Option<Usage>, Invalid
         return Err(Invalid::new("tokens_cached", "must be a part of tokens_in"));
     }
     let usage = Usage {
-tokens_cached: message.tokens_cached,
+        tokens_cached: message.tokens_cached,
         model: said("model_used", &message.model_used)?.unwrap_or_default(),
         duration_ms: u64::try_from(message.duration_ms)
             .map_err(|_| Invalid::new("duration_ms", "must be 0 or more"))?,
@@ -483,9 +483,11 @@ pub fn pre_exec_response(answer: &VerdictReply) -> proto::PreExecResponse {
         }
         .into(),
         human_readable_reason: match &answer.blocked_by {
- Some(meter) if meter.contains('#') => format!("The meter {meter} has too little left for this call."),
- Some(_) | None => shown.text().to_owned(),
-},
+            Some(meter) if meter.contains('#') => {
+                format!("The meter {meter} has too little left for this call.")
+            }
+            Some(_) | None => shown.text().to_owned(),
+        },
         budget_remaining_usd: remaining.map_or(0.0, money::to_dollars),
         repeat_count: i32::try_from(answer.repeats).unwrap_or(i32::MAX),
         daemon_time_ns: nanoseconds(answer.place.time),

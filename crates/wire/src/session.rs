@@ -31,6 +31,7 @@ pub fn state(view: &SessionView, shown: Shown) -> proto::SessionState {
         now,
         log_index,
     } = view;
+    let account = account.as_ref();
     let last = session.last_call.as_ref();
     let windows = open_windows(session, guard, *now);
     let whole = shown == Shown::Whole;

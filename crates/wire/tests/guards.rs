@@ -97,7 +97,7 @@ fn full() -> Guard {
     let price = |cents| TokenPrice {
         input: usd(cents),
         output: usd(cents * 5),
-cached_input: Some(usd(1)),
+        cached_input: Some(usd(1)),
     };
     Guard {
         version: 7,
@@ -193,7 +193,7 @@ cached_input: Some(usd(1)),
         required_guard: GuardId::parse("root").ok(),
         follow_approvals: Some(false),
         many_runs: Some(false),
-default_tokens: Some(500),
+        default_tokens: Some(500),
     }
 }
 
@@ -344,7 +344,7 @@ fn a_malformed_guard_is_invalid_and_says_where() {
             config.other_models = Some(proto::TokenPrice {
                 input_usd: 0.0,
                 output_usd: -1.0,
-cached_input_usd: None,
+                cached_input_usd: None,
             })
         }),
         ("tool_overrides[0].window_duration_s", |config| {
@@ -544,7 +544,7 @@ fn model(model: &str, input_usd: Option<f64>) -> proto::ModelPrice {
         price: input_usd.map(|input_usd| proto::TokenPrice {
             input_usd,
             output_usd: 0.0,
-cached_input_usd: None,
+            cached_input_usd: None,
         }),
     }
 }

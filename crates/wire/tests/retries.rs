@@ -105,7 +105,7 @@ fn a_request_id_with_any_other_field_is_another_request() {
     of_agents(&mut left);
     of_sessions(&mut left);
     of_money(&mut left);
-of_slices(&mut left);
+    of_slices(&mut left);
     of_operators(&mut left);
     of_keys(&mut left);
     let left: Vec<_> = left.into_keys().collect();
@@ -210,7 +210,7 @@ fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
             ("duration_ms", Same, |it| it.duration_ms = 2),
             ("tokens_in", Other, |it| it.tokens_in = 2),
             ("tokens_out", Other, |it| it.tokens_out = 2),
-("tokens_cached", Other, |it| it.tokens_cached = 1),
+            ("tokens_cached", Other, |it| it.tokens_cached = 1),
             ("model_used", Other, |it| it.model_used = text("small")),
             ("actual_cost_nanos", Other, |it| it.actual_cost_nanos = Some(2)),
             ("cost_known", Other, |it| it.cost_known = Some(false)),
@@ -313,11 +313,23 @@ fn of_sessions(left: &mut BTreeMap<String, BTreeSet<String>>) {
 }
 
 fn meter(amount: i64) -> admin::Meter {
-    admin::Meter { name: text("m"), unit: 1, period: 1, amount, ..Default::default() }
+    admin::Meter {
+        name: text("m"),
+        unit: 1,
+        period: 1,
+        amount,
+        ..Default::default()
+    }
 }
 
 fn of_slices(left: &mut BTreeMap<String, BTreeSet<String>>) {
-    let first = admin::BudgetsCarveRequest { request_id: text("r"), scope: text("org/acme"), guard_id: text("a"), amount_nanos: 1, justification: text("so") };
+    let first = admin::BudgetsCarveRequest {
+        request_id: text("r"),
+        scope: text("org/acme"),
+        guard_id: text("a"),
+        amount_nanos: 1,
+        justification: text("so"),
+    };
     let rows: [Row<admin::BudgetsCarveRequest>; 4] = [
         ("scope", Other, |it| it.scope = text("org/globex")),
         ("guard_id", Other, |it| it.guard_id = text("b")),
@@ -326,7 +338,11 @@ fn of_slices(left: &mut BTreeMap<String, BTreeSet<String>>) {
     ];
     let request = |message: &_| wire::admin::carve(message, by()).unwrap().request;
     look(left, "BudgetsCarveRequest", &first, request, &rows);
-    let first = admin::BudgetsReturnRequest { request_id: text("r"), scope: text("org/acme/guard/a"), justification: text("so") };
+    let first = admin::BudgetsReturnRequest {
+        request_id: text("r"),
+        scope: text("org/acme/guard/a"),
+        justification: text("so"),
+    };
     let rows: [Row<admin::BudgetsReturnRequest>; 2] = [
         ("scope", Other, |it| it.scope = text("org/acme/guard/b")),
         ("justification", Other, |it| it.justification = text("other")),
@@ -343,7 +359,10 @@ fn of_money(left: &mut BTreeMap<String, BTreeSet<String>>) {
         limit: Some(Limit::AmountNanos(1)),
         justification: text("so"),
     };
-    let request = |message: &_| match wire::admin::set_meter(message, by()).unwrap() { Some(set) => set.request, None => wire::admin::set_budget(message, by()).unwrap().request };
+    let request = |message: &_| match wire::admin::set_meter(message, by()).unwrap() {
+        Some(set) => set.request,
+        None => wire::admin::set_budget(message, by()).unwrap().request,
+    };
     look(
         left,
         "BudgetsSetRequest",
@@ -354,9 +373,11 @@ fn of_money(left: &mut BTreeMap<String, BTreeSet<String>>) {
             ("amount_nanos", Other, |it| it.limit = Some(Limit::AmountNanos(2))),
             ("unlimited", Other, |it| it.limit = Some(Limit::Unlimited(()))),
             ("suspended", Other, |it| it.limit = Some(Limit::Suspended(()))),
-("meter", Other, |it| it.limit = Some(Limit::Meter(meter(1)))),
-("meter", Other, |it| it.limit = Some(Limit::Meter(meter(2)))),
-("remove_meter", Other, |it| it.limit = Some(Limit::RemoveMeter(text("m")))),
+            ("meter", Other, |it| it.limit = Some(Limit::Meter(meter(1)))),
+            ("meter", Other, |it| it.limit = Some(Limit::Meter(meter(2)))),
+            ("remove_meter", Other, |it| {
+                it.limit = Some(Limit::RemoveMeter(text("m")))
+            }),
             ("justification", Other, |it| it.justification = text("other")),
         ],
     );

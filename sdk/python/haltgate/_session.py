@@ -255,6 +255,8 @@ class BaseCall:
         wait: Wait | None,
         tags: Mapping[str, str] | None,
         follow_approval: bool,
+        model: str | None,
+        estimated_tokens: int | None,
     ) -> None:
         self._is_own = id is None
         self.id = checked_id(id or new_id())
@@ -264,6 +266,7 @@ class BaseCall:
         self.verdict: Verdict | None = None
         self._session = session
         self._asked: dict[str, Any] = {"tool": tool, "tags": tags, "follow_approval": follow_approval or None}
+        self._asked.update(model=model, estimated_tokens=estimated_tokens)
         self._estimate = None if estimate is None else dollars(estimate)
         self._wait = seconds(wait)
         self._outcome: dict[str, Any] = {"ok": True}

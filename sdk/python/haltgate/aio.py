@@ -177,11 +177,13 @@ class AsyncSession(BaseSession):
         estimate: Money | None = None,
         wait: Wait | None = None,
         tags: Mapping[str, str] | None = None,
+        model: str | None = None,
+        estimated_tokens: int | None = None,
         dry_run: bool = False,
         follow_approval: bool = False,
     ) -> Verdict:
         """As `Session.ask`."""
-        asked = {"tool": tool, "params": dict(params), "tags": tags}
+        asked = {"tool": tool, "params": dict(params), "tags": tags, "model": model, "estimated_tokens": estimated_tokens}
         flags = {"dry_run": dry_run or None, "follow_approval": follow_approval or None}
         return await self._run(self._ask(id, wait, estimate, **asked, **flags))
 
@@ -194,10 +196,12 @@ class AsyncSession(BaseSession):
         estimate: Money | None = None,
         wait: Wait | None = None,
         tags: Mapping[str, str] | None = None,
+        model: str | None = None,
+        estimated_tokens: int | None = None,
         follow_approval: bool = False,
     ) -> AsyncCall:
         """As `Session.call`, with `async with`."""
-        return AsyncCall(self, tool, params, id, estimate, wait, tags, follow_approval)
+        return AsyncCall(self, tool, params, id, estimate, wait, tags, follow_approval, model, estimated_tokens)
 
     def guard(
         self, tool: str | None = None, *, estimate: Money | Callable[..., Money] | None = None, wait: Wait | None = None

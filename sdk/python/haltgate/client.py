@@ -175,6 +175,8 @@ class Session(BaseSession):
         estimate: Money | None = None,
         wait: Wait | None = None,
         tags: Mapping[str, str] | None = None,
+        model: str | None = None,
+        estimated_tokens: int | None = None,
         dry_run: bool = False,
         follow_approval: bool = False,
     ) -> Verdict:
@@ -185,7 +187,7 @@ class Session(BaseSession):
 
         Raises Unavailable where there is no valid answer, and nothing for a verdict.
         """
-        asked = {"tool": tool, "params": dict(params), "tags": tags}
+        asked = {"tool": tool, "params": dict(params), "tags": tags, "model": model, "estimated_tokens": estimated_tokens}
         flags = {"dry_run": dry_run or None, "follow_approval": follow_approval or None}
         return self._hub._run(self._ask(id, wait, estimate, **asked, **flags))
 
@@ -198,13 +200,15 @@ class Session(BaseSession):
         estimate: Money | None = None,
         wait: Wait | None = None,
         tags: Mapping[str, str] | None = None,
+        model: str | None = None,
+        estimated_tokens: int | None = None,
         follow_approval: bool = False,
     ) -> Call:
         """`with s.call("pay", {"amount": 5}) as call:` runs its block only where the call may, and reports how it ended.
 
         Raises Denied, Held while a person is asked, Unavailable where there is no valid answer. The arguments are those of `ask`.
         """
-        return Call(self, tool, params, id, estimate, wait, tags, follow_approval)
+        return Call(self, tool, params, id, estimate, wait, tags, follow_approval, model, estimated_tokens)
 
     def guard(
         self, tool: str | None = None, *, estimate: Money | Callable[..., Money] | None = None, wait: Wait | None = None

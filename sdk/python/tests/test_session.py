@@ -49,6 +49,13 @@ def decided(node: Node, *statuses: str) -> Callable[[Asked], bytes]:
     return script
 
 
+def test_a_call_names_its_model_and_tokens_for_meters(node: Node, session: Session) -> None:
+    with session.call("chat", {}, model="large", estimated_tokens=900):
+        pass
+    (asked,) = node.calls
+    assert asked.body == {"tool": "chat", "params": {}, "model": "large", "estimated_tokens": 900}
+
+
 def test_an_allowed_call_runs_and_is_reported(node: Node, session: Session) -> None:
     with session.call("pay", {"amount": 5}, id="call_1", estimate="0.01", tags={"env": "test"}) as call:
         call.done(cost=Decimal("0.0080000000001"), tokens_in=7, model="m", result={"b": 1, "a": 2})

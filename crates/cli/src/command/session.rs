@@ -79,11 +79,22 @@ pub async fn run(command: Session, output: Output) -> Result<(), Failed> {
 async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<admin::Account>, Failed> {
     let organization = format!("org/{}", session.organization_id);
     let mut scopes = vec![format!("session/{}", session.session_id)];
-    scopes.extend(session.guard_path.iter().rev().filter(|scope| scope.contains("/guard/")).cloned());
+    scopes.extend(
+        session
+            .guard_path
+            .iter()
+            .rev()
+            .filter(|scope| scope.contains("/guard/"))
+            .cloned(),
+    );
     scopes.extend([format!("{organization}/agent/{}", session.agent_id), organization]);
     let mut accounts = Vec::new();
     for scope in scopes {
-        match remote.pool.call(&admin::BudgetsGetRequest { scope }, remote.timeout).await {
+        match remote
+            .pool
+            .call(&admin::BudgetsGetRequest { scope }, remote.timeout)
+            .await
+        {
             Err(status) if status.code() == tonic::Code::NotFound => {}
             answer => accounts.extend(answer?.account),
         }

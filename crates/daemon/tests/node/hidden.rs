@@ -329,11 +329,21 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
             budgets.correct(correct).await.map(drop)
         }
         "Budgets.Carve, session" => {
-            let carve = admin::BudgetsCarveRequest { request_id, scope: of_session, guard_id: "team".to_owned(), amount_nanos: 1, ..Default::default() };
+            let carve = admin::BudgetsCarveRequest {
+                request_id,
+                scope: of_session,
+                guard_id: "team".to_owned(),
+                amount_nanos: 1,
+                ..Default::default()
+            };
             budgets.carve(carve).await.map(drop)
         }
         "Budgets.Return, session" => {
-            let order = admin::BudgetsReturnRequest { request_id, scope: of_session, ..Default::default() };
+            let order = admin::BudgetsReturnRequest {
+                request_id,
+                scope: of_session,
+                ..Default::default()
+            };
             budgets.r#return(order).await.map(drop)
         }
         "Budgets.List" => {

@@ -69,8 +69,8 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
     may_be_partial(report, &call, late.is_some())?;
 
     let mut hold = turn.need::<Hold>(&id)?;
-let by_time = late.unwrap_or(NanoUsd::ZERO);
-let (charge, basis) = charge(report, &path, &hold, by_time);
+    let by_time = late.unwrap_or(NanoUsd::ZERO);
+    let (charge, basis) = charge(report, &path, &hold, by_time);
     let booked = charge.min(most(turn, guard, &hold));
     let used = book(turn, report, &mut hold, booked, by_time, basis)?;
     let remaining = own_available(turn, guard, &session)?;
@@ -109,7 +109,14 @@ let (charge, basis) = charge(report, &path, &hold, by_time);
 }
 
 /// Moves accounts and meters; gives the facts of the entry. `booked` is on top of what time has charged.
-fn book<'r>(turn: &mut Turn<'_>, report: &'r PostExec, hold: &mut Hold, booked: NanoUsd, by_time: NanoUsd, basis: Basis) -> Done<Used<'r>> {
+fn book<'r>(
+    turn: &mut Turn<'_>,
+    report: &'r PostExec,
+    hold: &mut Hold,
+    booked: NanoUsd,
+    by_time: NanoUsd,
+    basis: Basis,
+) -> Done<Used<'r>> {
     let (of_money, of_meters) = match report.partial {
         true => (Settle::Part(booked), meters::Settled::Part),
         false => (Settle::Close(booked), meters::Settled::Whole),
@@ -241,15 +248,15 @@ fn tokens(report: &PostExec) -> u64 {
 }
 
 fn cached(report: &PostExec) -> u64 {
-report.usage.as_ref().map_or(0, |usage| usage.tokens_cached)
+    report.usage.as_ref().map_or(0, |usage| usage.tokens_cached)
 }
 
 /// The first bytes of a digest over the model and its tokens: what two equal reports have in common.
 fn use_of(report: &PostExec) -> u64 {
     let mut said = format!("{} {}", report.tokens_in, report.tokens_out);
     if cached(report) > 0 {
-said = format!("{said}/{}", cached(report));
-}
+        said = format!("{said}/{}", cached(report));
+    }
     if let Some(model) = &report.model {
         said.push(' ');
         said.push_str(model);
@@ -263,8 +270,12 @@ said = format!("{said}/{}", cached(report));
 fn priced(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
     let prices = path.guards().iter().map(|(_, guard)| &guard.prices);
     let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
-    let tokens = price::Tokens { input: report.tokens_in, cached: cached(report), output: report.tokens_out };
-price::of_tokens(prices, model, tokens)
+    let tokens = price::Tokens {
+        input: report.tokens_in,
+        cached: cached(report),
+        output: report.tokens_out,
+    };
+    price::of_tokens(prices, model, tokens)
 }
 
 /// The most that may still be charged for a call: its hold, and as far beyond it as its guard lets one report go.

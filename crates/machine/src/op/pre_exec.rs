@@ -334,9 +334,9 @@ impl Decided<'_> {
             call_number: call.call_number,
             verdict: decision.verdict,
             blocked_by: match meter {
- Some(meter) => Some(format!("{}#{}", meter.account, meter.name)),
- None => blocked_by(&decision.reason, session),
-},
+                Some(meter) => Some(format!("{}#{}", meter.account, meter.name)),
+                None => blocked_by(&decision.reason, session),
+            },
             reason: decision.reason.clone(),
             also: decision.also.clone(),
             remaining: accounts.own_available(),

@@ -525,7 +525,7 @@ fn sound_prices(_: &str, prices: &Prices) -> Result<(), String> {
     for price in models.chain([prices.other_models]) {
         not_negative("model_prices", &price.input)?;
         not_negative("model_prices", &price.output)?;
-not_negative_or_unset("model_prices", &price.cached_input)?;
+        not_negative_or_unset("model_prices", &price.cached_input)?;
     }
     Ok(())
 }

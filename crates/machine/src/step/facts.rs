@@ -262,7 +262,10 @@ impl CallFacts<'_> {
         let (all, enforced) = (self.path.effective(), self.path.enforced());
         let budget_off = enforced.is_some() && !self.path.enforces_own_account();
         let grounds = Grounds {
-            about: About { short_meter: self.accounts.short_meter(), ..about(self.path, self.call) },
+            about: About {
+                short_meter: self.accounts.short_meter(),
+                ..about(self.path, self.call)
+            },
             enforced: self.facts(enforced.unwrap_or(all), Mode::Enforce, budget_off),
             observed: enforced.map(|_| self.facts(all, Mode::Observe, false)),
         };
@@ -304,7 +307,7 @@ impl CallFacts<'_> {
             budget: self.budget(),
             budget_off,
             estimate: accounts.hold,
-meter: accounts.own_meter,
+            meter: accounts.own_meter,
             ancestor_denied: accounts.denied_ancestor(),
             ancestor_observed: accounts.observed_ancestor(),
             organization_exceeded: accounts.organization_exceeded,
@@ -393,7 +396,7 @@ pub(crate) fn about<'c>(path: &GuardPath, call: &'c PreExec) -> About<'c> {
         },
         model: call.model.as_deref(),
         estimated_tokens: call.tokens,
-..About::default()
+        ..About::default()
     }
 }
 

@@ -5,14 +5,15 @@ use decision::behaviour::{Cycle, ErrorRate, Storm};
 use decision::facts::Mode;
 use decision::limits::Rate;
 use decision::policy::{self, Decimal, Effect, Predicate, Scalar, Test};
-use decision::{Period, 
-    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, RequestId,
-    Rule, RuleId, ToolPattern,
+use decision::{
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, Period,
+    RequestId, Rule, RuleId, ToolPattern,
 };
-use machine::command::{Carve, MeterChange, ReturnSlice, SetMeter, AgentPattern, Principal, Request};
+use machine::command::{AgentPattern, Carve, MeterChange, Principal, Request, ReturnSlice, SetMeter};
 use machine::row::meter::{Meter, Unit};
-use machine::{AccountId, Command, 
-    BudgetScope, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window,
+use machine::{
+    AccountId, BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy,
+    Unsettled, Window,
 };
 
 /// Two organizations, one of them with two agents.
@@ -297,7 +298,11 @@ pub fn set_meter(account: AccountId, place: usize, amount: i64, id: u16) -> Comm
         by: root(),
         request: operators(id, &format!("meter {account} {place} {amount}")),
         account,
-        change: if amount > 0 { MeterChange::Put(meter) } else { MeterChange::Remove(name) },
+        change: if amount > 0 {
+            MeterChange::Put(meter)
+        } else {
+            MeterChange::Remove(name)
+        },
         justification: String::new(),
     })
 }
@@ -315,6 +320,11 @@ pub fn slice(kind: usize, amount: Option<i64>, id: u16) -> Command {
             request,
             justification,
         }),
-        None => Command::ReturnSlice(ReturnSlice { by, account: format!("org/acme/guard/{guard}").parse().unwrap(), request, justification }),
+        None => Command::ReturnSlice(ReturnSlice {
+            by,
+            account: format!("org/acme/guard/{guard}").parse().unwrap(),
+            request,
+            justification,
+        }),
     }
 }

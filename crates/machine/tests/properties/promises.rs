@@ -138,10 +138,17 @@ impl Promises {
                 ensure(stopped.is_none(), || "redeemed though stopped".into())?;
                 ensure(self.redeemed.insert(called), || "redeemed twice".into())?;
             }
-            Kind::Carved => drop(self.carved.insert(entry.detail.split(' ').next().unwrap().parse().unwrap())),
+            Kind::Carved => drop(
+                self.carved
+                    .insert(entry.detail.split(' ').next().unwrap().parse().unwrap()),
+            ),
             Kind::PeriodClosed => {
                 let words = Vec::from_iter(entry.detail.split(' ').map(str::to_owned));
-                ensure(self.closed.insert((words[0].clone(), words[words.len() - 1].clone())), || "closed twice".into())?;
+                ensure(
+                    self.closed
+                        .insert((words[0].clone(), words[words.len() - 1].clone())),
+                    || "closed twice".into(),
+                )?;
             }
             Kind::Verdict => self.check_verdict(rows, entry, scopes)?,
             _ => {}
@@ -332,8 +339,13 @@ impl Promises {
             for account in &path.accounts {
                 // A free call that was allowed before the slice, and charged after, is booked in both places.
                 let as_slice = path.slices.iter().flatten().any(|(id, _)| id == account);
-                let source = rows.account(account).unwrap().and_then(|row| path.returned_to(account, &row));
-                if self.carved.contains(account) && !as_slice || source.is_some_and(|it| self.carved.contains(it)) {
+                let source = rows
+                    .account(account)
+                    .unwrap()
+                    .and_then(|row| path.returned_to(account, &row));
+                if self.carved.contains(account) && !as_slice
+                    || source.is_some_and(|it| self.carved.contains(it))
+                {
                     return Ok(());
                 }
                 let account = source.unwrap_or(account);
@@ -387,11 +399,14 @@ impl Promises {
             })?;
         }
         for (id, draws) in hold.metered.iter().flat_map(|metered| &metered.draws) {
-            let is_lifted = released && matches!(id, AccountId::Session(_)) || observed && !matches!(id, AccountId::Organization(_));
+            let is_lifted = released && matches!(id, AccountId::Session(_))
+                || observed && !matches!(id, AccountId::Organization(_));
             for state in rows.account(id).unwrap().unwrap().meters() {
                 let counts = draws.iter().any(|draw| draw.meter == state.id && draw.counts);
                 let room = state.figures.available(&state.meter) >= 0;
-                ensure(room || !counts || is_lifted, || format!("{id} could not bear it: {state:?}"))?;
+                ensure(room || !counts || is_lifted, || {
+                    format!("{id} could not bear it: {state:?}")
+                })?;
             }
         }
         Ok(())

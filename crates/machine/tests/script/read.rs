@@ -191,7 +191,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                     span: span(span_text)?,
                 });
             }
-"default_tokens" => guard.default_tokens = Some(value.parse()?),
+            "default_tokens" => guard.default_tokens = Some(value.parse()?),
             "max_tokens" => guard.max_tokens = Some(value.parse()?),
             "max_cost" => guard.max_cost = Some(value.parse()?),
             "price" => {
@@ -210,7 +210,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                     price: TokenPrice {
                         input: word()?.parse()?,
                         output: word()?.parse()?,
-cached_input: word().ok().map(str::parse).transpose()?,
+                        cached_input: word().ok().map(str::parse).transpose()?,
                     },
                 });
             }

@@ -23,7 +23,9 @@ pub fn told(reply: &Reply) -> String {
             amount(settled.remaining),
             if settled.replayed { " replayed" } else { "" }
         ),
-        Reply::Account(account, _) | Reply::Carved(account, ..) | Reply::Returned(_, account, _) => balance(account),
+        Reply::Account(account, _) | Reply::Carved(account, ..) | Reply::Returned(_, account, _) => {
+            balance(account)
+        }
         Reply::Guard(guard, _) => format!("guard version {}", guard.version),
         Reply::Halt(halt) => format!(
             "{} {} for {:?} epoch {}{}",
@@ -164,11 +166,14 @@ impl super::Script {
                 ("accounts", Key::Account(id), Row::Account(account)) => {
                     format!("{id}: {}", balance(account))
                 }
-                ("estimated", Key::Account(id), Row::Account(account)) => format!("{id}: {} of {}", amount(account.estimated), account.spent),
+                ("estimated", Key::Account(id), Row::Account(account)) => {
+                    format!("{id}: {} of {}", amount(account.estimated), account.spent)
+                }
                 ("meters", Key::Account(id), Row::Account(account)) if account.meters.is_some() => {
                     let lines = account.meters().iter().map(|state| {
                         let figures = state.at(self.now);
-                        let [spent, held] = [figures.spent, figures.held].map(|it| state.meter.unit.written(it));
+                        let [spent, held] =
+                            [figures.spent, figures.held].map(|it| state.meter.unit.written(it));
                         format!("{id}#{}: spent {spent} held {held}", state.meter.name)
                     });
                     Vec::from_iter(lines).join("\n")

@@ -51,7 +51,7 @@ fn due_work() -> impl Strategy<Value = DueWork> {
         (requester(), request()).prop_map(|(by, id)| DueWork::RequestExpiry(by, id)),
         credential().prop_map(DueWork::CredentialExpiry),
         Just(DueWork::OlderGuards),
-        account().prop_map(DueWork::PeriodEnd),
+        session().prop_map(|id| DueWork::PeriodEnd(AccountId::Session(id))),
     ]
 }
 
