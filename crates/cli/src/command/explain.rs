@@ -5,7 +5,7 @@ use std::path::Path;
 
 use audit::replay::decide_again;
 use audit::{Entry, Kind};
-use decision::hex;
+use decision::{Rule, hex};
 use machine::Guard;
 use serde_json::{Value, json};
 use wire::guard_config::guard_config;
@@ -44,12 +44,18 @@ pub async fn run(args: Explain, output: Output) -> Result<(), Failed> {
     let again = (entry.kind == Kind::Verdict && entry.facts.is_some()).then(|| decide_again(&entry));
     let decision = again.iter().flatten().next().map(|(decision, _)| decision);
     let facts = Value::from_iter(facts);
+    let why = decision.map(|it| match (it.rule, facts.get("short_meter")) {
+        (Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2, Some(_)) => {
+            "An account or a meter has too little left: see the facts."
+        }
+        _ => it.reason.text(),
+    });
     let shown = json!({
         "sequence": sequence, "kind": entry.kind.word(), "time_ns": entry.timestamp.nanos(),
         "by": entry.operator_id, "organization": entry.organization_id, "agent": entry.agent_id,
         "session": entry.session_id, "tool": entry.tool_name, "verdict": entry.verdict.map(|it| it.word()),
         "reason": entry.reason, "all_reasons": entry.all_reasons, "detail": entry.detail,
-        "rule": decision.map(|it| format!("{:?}", it.rule)), "why": decision.map(|it| it.reason.text()),
+        "rule": decision.map(|it| format!("{:?}", it.rule)), "why": why,
         "policy_digest": hex(&entry.policy_digest), "facts": facts, "guard": guard,
     });
     let nothing = [json!(null), json!(""), json!([])];

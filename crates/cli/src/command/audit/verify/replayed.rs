@@ -94,7 +94,7 @@ fn the_verdicts_of_a_hundred_thousand_random_commands_follow_from_their_export()
     let mut sizes = Vec::from_iter(verdicts.iter().map(|entry| entry.facts().len()));
     sizes.sort_unstable();
     let (median, most) = (sizes[sizes.len() / 2], sizes[sizes.len() - 1]);
-    println!("{all:?}; bytes of facts: {median} at the median, {most} at most");
+    crate::print::outln!("{all:?}; bytes of facts: {median} at the median, {most} at most");
     assert!(median <= 300 && most <= 2_048);
 }
 
