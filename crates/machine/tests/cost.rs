@@ -21,6 +21,8 @@ struct Counted {
     reads: Cell<usize>,
     scans: Cell<usize>,
     index: u64,
+    /// Another than the newest.
+    version: Option<u32>,
 }
 
 impl Rows for Counted {
@@ -45,7 +47,7 @@ impl Counted {
         let batch = Batch {
             proposed: Timestamp::from_nanos(1_000),
             seed: u128::from(self.index).to_be_bytes(),
-            version: VERSION,
+            version: self.version.unwrap_or(VERSION),
             vouched_by: Vec::new(),
             commands,
         };
@@ -164,7 +166,14 @@ fn call(session: &SessionId, number: u64) -> Command {
 }
 
 fn ready() -> Counted {
-    let mut rows = Counted::default();
+    ready_under(None)
+}
+
+fn ready_under(version: Option<u32>) -> Counted {
+    let mut rows = Counted {
+        version,
+        ..Counted::default()
+    };
     rows.apply(vec![Command::Init(Init {
         chain_id: "chain".into(),
         by: root(),
@@ -227,7 +236,16 @@ fn counted_below(work: &mut dyn FnMut()) {
 #[test]
 #[ignore = "runs under valgrind, as the next test starts it"]
 fn under_valgrind() {
-    let mut rows = ready();
+    count_calls(ready());
+}
+
+#[test]
+#[ignore = "the same"]
+fn under_valgrind_without_facts() {
+    count_calls(ready_under(Some(9)));
+}
+
+fn count_calls(mut rows: Counted) {
     let sessions: Vec<SessionId> = (0..SESSIONS).map(|_| rows.register()).collect();
     for number in 1..=BATCHES * 2 {
         let calls = sessions.iter().map(|session| call(session, number)).collect();
@@ -326,12 +344,25 @@ fn is_allowed(reply: &Reply) -> bool {
 
 #[test]
 fn a_call_takes_no_more_instructions_and_allocations_than_before() {
+    let (instructions, allocations) = counts_of("under_valgrind");
+    let (without, _) = counts_of("under_valgrind_without_facts");
+    println!(
+        "{without} instructions under version 9; facts cost {} more",
+        instructions - without
+    );
+    println!("{instructions} instructions, {allocations} allocations a call");
+    assert!(instructions * 20 <= INSTRUCTIONS * 21, "{instructions}");
+    assert!(allocations * 20 <= ALLOCATIONS * 21, "{allocations}");
+}
+
+/// Instructions and allocations a call.
+fn counts_of(test: &str) -> (u64, u64) {
     let out = format!("{}/callgrind.{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
     let run = std::process::Command::new("valgrind")
         .args(["--tool=callgrind", "--toggle-collect=*counted_below*"])
         .arg(format!("--callgrind-out-file={out}"))
         .arg(std::env::current_exe().unwrap())
-        .args(["--ignored", "--exact", "under_valgrind"])
+        .args(["--ignored", "--exact", test])
         .output()
         .expect("valgrind: `make setup` installs it");
     assert!(run.status.success(), "{run:?}");
@@ -341,9 +372,7 @@ fn a_call_takes_no_more_instructions_and_allocations_than_before() {
     let calls = SESSIONS * BATCHES;
     let instructions = of_totals.unwrap().parse::<u64>().unwrap() / calls;
     let allocations = allocations(&counted) / calls;
-    println!("{instructions} instructions, {allocations} allocations a call");
-    assert!(instructions * 20 <= INSTRUCTIONS * 21, "{instructions}");
-    assert!(allocations * 20 <= ALLOCATIONS * 21, "{allocations}");
+    (instructions, allocations)
 }
 
 /// How often memory was asked for. The file names a function once, `fn=(id) name` or `cfn=(id) name`, and then by its id. A
