@@ -56,9 +56,15 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     if let Some(check) = facts.delegation_failed {
         answer.deny(Rule::P1, Reason::Delegation(check.to_owned()));
     }
-    // P2: the tool is not on the list.
+    // P2: the tool, its type or its operation is not on the list.
     if facts.tool_not_allowed {
         answer.deny(Rule::P2, Reason::ToolNotAllowed);
+    }
+    if facts.type_not_allowed {
+        answer.deny(Rule::P2, Reason::TypeNotAllowed);
+    }
+    if facts.operation_not_allowed {
+        answer.deny(Rule::P2, Reason::OperationNotAllowed);
     }
     // P3: the policy denies.
     if facts.params_missing {

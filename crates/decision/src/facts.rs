@@ -32,6 +32,10 @@ pub struct Facts<'a> {
     pub delegation_failed: Option<&'a str>,
     /// P2: the tool is not on the list.
     pub tool_not_allowed: bool,
+    /// P2: one of its types is not.
+    pub type_not_allowed: bool,
+    /// P2: none of its types has its operation.
+    pub operation_not_allowed: bool,
     /// P3: the id of the first policy rule that denies.
     pub policy_denied: Option<&'a str>,
     /// The call is expected to cost more than any one call may.

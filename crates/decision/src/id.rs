@@ -136,6 +136,20 @@ id!(
     RuleId, "rule_id", 64, "1 to 64 of [A-Za-z0-9._-], not starting with a dot", is_name
 );
 
+id!(
+    /// Names a label, a type of tools or an operation; guards choose them.
+    Word, "word", 32, "1 to 32 of [A-Za-z0-9._-], not starting with a dot", is_name
+);
+
+impl Word {
+    /// The label that counts those which found no room.
+    pub const OVERFLOW: &str = "overflow";
+
+    pub fn overflow() -> Word {
+        Word(Self::OVERFLOW.into())
+    }
+}
+
 impl RuleId {
     /// The id under which a rule denies that could not be judged (`policy:error`).
     pub const ERROR: &str = "error";

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   params_json ──► params::inspect ────► digest, malformed, opaque ─┐
-//!        └──► policy::evaluate ──► denied, asks, cost ───────────────┤
+//!        └──► inspect ──► signals ──► policy ──► denied, asks, cost ─┤
 //!   last calls, results ──► loops, behaviour ──► loop_detected, … ───┤
 //!   counters, windows, draw ──► limits ──► timed_out, window_…  ─────┼─► facts::Facts
 //!   session, accounts, halts, approval, guard ───────────────────────┘        │
@@ -14,13 +14,16 @@
 //! ```
 
 pub mod behaviour;
+pub mod catalogue;
 pub mod decide;
 pub mod digest;
 pub mod facts;
 mod float;
 pub mod halt;
 pub mod id;
+pub mod inspect;
 pub mod json;
+pub mod labels;
 pub mod limits;
 pub mod loops;
 pub mod money;
@@ -28,6 +31,8 @@ pub mod params;
 pub mod pattern;
 pub mod policy;
 pub mod rule;
+pub mod signal;
+pub mod steps;
 mod stored;
 pub mod time;
 pub mod verdict;
@@ -42,11 +47,13 @@ pub use float::billionths;
 pub use halt::HaltMode;
 pub use id::{
     AgentId, ApprovalId, CredentialId, GuardId, InvalidId, KeyId, OrganizationId, RequestId, RuleId,
-    SessionId, SessionKey, ToolName,
+    SessionId, SessionKey, ToolName, Word,
 };
+pub use labels::Labels;
 pub use loops::Loops;
 pub use money::{Limit, NanoUsd, PerBillion};
 pub use pattern::{Called, Pattern, ToolPattern};
 pub use rule::{Rule, RuleSet};
+pub use signal::{Signal, Signals};
 pub use time::{DurationNs, Timestamp};
 pub use verdict::{DenyReason, HaltScope, Reason, Verdict};

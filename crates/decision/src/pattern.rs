@@ -48,6 +48,24 @@ impl Pattern {
             })
             .is_some()
     }
+
+    /// The same, whatever the case of ASCII letters.
+    pub fn matches_any_case(&self, text: &str) -> bool {
+        let (head, _) = self.0.split_once('*').unwrap_or((&self.0, ""));
+        if head.len() == self.0.len() {
+            return head.eq_ignore_ascii_case(text);
+        }
+        text.get(..head.len()).is_some_and(|start| start.eq_ignore_ascii_case(head))
+            && Pattern(self.0.to_ascii_lowercase()).matches(&text.to_ascii_lowercase())
+    }
+
+    /// What it takes to match a text: only what stands between two stars is searched for.
+    pub(crate) fn steps(&self, text: &str) -> usize {
+        match self.0.bytes().filter(|byte| *byte == b'*').count() {
+            0 | 1 => 4 + self.0.len() / 16 + text.len() / 256,
+            stars => stars * 8 + text.len() / 4,
+        }
+    }
 }
 
 impl fmt::Display for Pattern {
@@ -94,8 +112,7 @@ impl ToolPattern {
         if !any_case {
             return self.matches(tool);
         }
-        let small = Pattern(self.as_str().to_ascii_lowercase());
-        small.matches(&tool.as_str().to_ascii_lowercase())
+        self.0.matches_any_case(tool.as_str())
     }
 }
 

@@ -1,22 +1,32 @@
 //! Policy as data: rules that deny, ask, or price a call by its tool, tags and arguments (P3).
 //!
 //! Rules only tighten. Each is looked at, in order; none switches another off, and one that cannot be
-//! judged denies. The proposing node evaluates them where the arguments are, and the entry carries what
-//! matched.
+//! judged denies. A rule has two halves: *when* is judged by the proposing node, where the arguments are, and the entry
+//! carries the result; *given* is judged at the entry's place in the log.
 
+mod asked;
 mod decimal;
+mod expr;
+mod given;
 mod predicate;
+mod value;
 
 use std::collections::BTreeMap;
 
+pub use asked::{Around, Asked};
 pub use decimal::Decimal;
-pub use predicate::{CHOICES_MAX, PATH_MAX, Predicate, Scalar, TEXT_MAX, Test};
+pub use expr::{Expr, InvalidExpr};
+pub use given::{Given, LabelTest};
+pub use predicate::{CHOICES_MAX, PATH_MAX, Predicate, TEXT_MAX, Test};
+pub use value::Scalar;
 
-use crate::id::{RuleId, ToolName};
-use crate::json::Value;
+use crate::catalogue::{LEVEL_MAX, Tool};
+use crate::id::{RuleId, Word};
+use crate::labels::Labels;
 use crate::money::NanoUsd;
 use crate::pattern::{Called, Pattern, ToolPattern};
-use predicate::Unjudged;
+use crate::signal::{Signal, Signals};
+use crate::steps::Steps;
 
 /// A guard has at most this many rules.
 pub const RULES_MAX: usize = 64;
@@ -26,28 +36,70 @@ pub const PREDICATES_MAX: usize = 16;
 pub const TOOLS_MAX: usize = 64;
 /// A rule looks at at most this many tags.
 pub const TAGS_MAX: usize = 16;
+/// A rule gives at most this many points.
+pub const POINTS_MAX: u32 = 100;
 
-/// Evaluates every rule against one call; total.
+/// Evaluates rules that ask nothing but tool, tags and predicates; total.
 pub fn evaluate(rules: &[Rule], call: &Asked<'_>) -> Matched {
-    let mut matched = Matched::default();
-    for rule in rules {
-        match rule.applies(call) {
-            Applies::No => {}
-            Applies::Yes => matched.take(rule),
-            Applies::NeedsParams => matched.params_needed = true,
-            Applies::Unjudged => matched.deny(RuleId::error(), false),
-        }
-    }
-    matched
+    Hits::when(rules, call, &Around::default(), &mut Steps::default()).matched(rules, call.params.is_some())
 }
 
-/// Holds what the rules look at.
-#[derive(Debug, Clone, Copy)]
-pub struct Asked<'a> {
-    pub tool: &'a ToolName,
-    pub tags: &'a BTreeMap<String, String>,
-    /// The arguments' object; unset where the call came without.
-    pub params: Option<&'a Value<'a>>,
+crate::stored! {
+    /// How the rules of one guard stand to a call: a bit for each, by its place.
+    #[derive(Copy, Default)]
+    pub struct Hits {
+        0 hold: u64,
+        1 unjudged: u64,
+    }
+}
+
+impl Hits {
+    /// Judges the first halves.
+    pub fn when(rules: &[Rule], call: &Asked<'_>, around: &Around<'_>, steps: &mut Steps) -> Hits {
+        let mut hits = Hits::default();
+        for (bit, rule) in among(rules, u64::MAX) {
+            match rule.when_holds(call, around, steps) {
+                Some(true) => hits.hold |= bit,
+                Some(false) => {}
+                None => hits.unjudged |= bit,
+            }
+        }
+        hits
+    }
+
+    /// Keeps the rules whose second half holds.
+    #[must_use]
+    pub fn given(self, rules: &[Rule], tool: Tool<'_>, labels: &Labels) -> Hits {
+        let holds = |rule: &Rule| rule.given.as_ref().is_none_or(|given| given.holds(tool, labels));
+        let kept: u64 = among(rules, self.hold | self.unjudged).filter(|(_, rule)| holds(rule)).map(|(bit, _)| bit).sum();
+        Hits { hold: self.hold & kept, unjudged: self.unjudged & kept }
+    }
+
+    /// The rules that hold.
+    pub fn holding(self, rules: &[Rule]) -> impl Iterator<Item = &Rule> {
+        among(rules, self.hold).map(|(_, rule)| rule)
+    }
+
+    /// What follows. Of a call that came without arguments, they are what an unjudged rule lacks.
+    pub fn matched(self, rules: &[Rule], has_params: bool) -> Matched {
+        let mut matched = Matched::default();
+        for (bit, rule) in among(rules, self.hold | self.unjudged) {
+            if self.hold & bit != 0 {
+                matched.take(rule);
+            }
+            match (self.unjudged & bit != 0, has_params) {
+                (true, true) => matched.deny(RuleId::error(), false),
+                (true, false) => matched.params_needed = true,
+                (false, _) => {}
+            }
+        }
+        matched
+    }
+}
+
+/// The rules whose bits are set, each with its bit.
+fn among(rules: &[Rule], bits: u64) -> impl Iterator<Item = (u64, &Rule)> {
+    (0..RULES_MAX).map(|place| 1 << place).zip(rules).filter(move |(bit, _)| bits & bit != 0)
 }
 
 crate::stored! {
@@ -80,6 +132,7 @@ impl Matched {
                 self.asks.get_or_insert_with(|| rule.id.clone());
             }
             Effect::Cost(cost) => self.cost = self.cost.max(Some(cost)),
+            Effect::Note => {}
         }
     }
 
@@ -103,6 +156,15 @@ crate::stored! {
         /// before `amount > 100`. One that cannot be judged makes the call denied by `error`.
         3 when: Vec<Predicate>,
         4 effect: Effect,
+        /// The call has a signal that fits any of these. From here on what says nothing is unset, and leaves no byte.
+        5 signals: Option<Vec<Pattern>>,
+        /// Asked last, where all else of the first half holds.
+        6 expr: Option<Expr>,
+        7 given: Option<Given>,
+        /// What the session gains where it matches.
+        8 labels: Option<Vec<Word>>,
+        9 points: Option<u32>,
+        10 level: Option<u32>,
     }
 
     /// Looks at one tag. Tags are what the caller says of itself.
@@ -125,18 +187,35 @@ crate::stored! {
         1 Ask,
         /// The call is expected to cost at least this.
         2 Cost(NanoUsd),
+        /// Nothing but its labels, points and level, and its bit in the record.
+        3 Note,
     }
 }
 
-enum Applies {
-    No,
-    Yes,
-    NeedsParams,
-    Unjudged,
-}
-
 impl Rule {
-    fn applies(&self, call: &Asked<'_>) -> Applies {
+    /// A rule that matches every call.
+    pub fn new(id: RuleId, effect: Effect) -> Rule {
+        Rule { id, tools: Vec::new(), tags: Vec::new(), when: Vec::new(), effect, signals: None, expr: None, given: None, labels: None, points: None, level: None }
+    }
+
+    /// Says whether [`evaluate`] tells all that follows from it.
+    pub fn is_plain(&self) -> bool {
+        self.effect != Effect::Note && matches!(self, Rule { signals: None, expr: None, given: None, labels: None, points: None, level: None, .. })
+    }
+
+    /// Those of a call's signals that it asks for.
+    pub fn wanted(&self, signals: Signals) -> Signals {
+        let patterns = || self.signals.iter().flatten();
+        signals.iter().filter(|signal| patterns().any(|pattern| pattern.matches(signal.word()))).collect()
+    }
+
+    /// The labels that it asks for.
+    pub fn asks_for(&self) -> impl Iterator<Item = &Word> {
+        self.given.iter().flat_map(|given| &given.labels).map(|test| &test.label)
+    }
+
+    /// The first half; none where it cannot be judged.
+    fn when_holds(&self, call: &Asked<'_>, around: &Around<'_>, steps: &mut Steps) -> Option<bool> {
         // Every effect of a rule tightens.
         let called = Called {
             tool: call.tool,
@@ -144,22 +223,21 @@ impl Rule {
         };
         let named = self.tools.is_empty() || self.tools.iter().any(|pattern| pattern.limits(called));
         if !named || !self.tags.iter().all(|tag| tag.holds(call.tags)) {
-            return Applies::No;
+            return Some(false);
         }
-        if self.when.is_empty() {
-            return Applies::Yes;
+        if let Some(patterns) = &self.signals
+            && self.wanted(around.signals) == Signals::NONE
+        {
+            // Only what is said of the tool is known without arguments.
+            let is_of_tool = |pattern: &Pattern| pattern.as_str().starts_with("tool.");
+            return (call.params.is_some() || patterns.iter().all(is_of_tool)).then_some(false);
         }
-        let Some(params) = call.params else {
-            return Applies::NeedsParams;
-        };
         for predicate in &self.when {
-            match predicate.holds(params) {
-                Ok(true) => {}
-                Ok(false) => return Applies::No,
-                Err(Unjudged) => return Applies::Unjudged,
+            if !predicate.holds(call.params?)? {
+                return Some(false);
             }
         }
-        Applies::Yes
+        self.expr.as_ref().map_or(Some(true), |expr| expr.holds(call, around, steps))
     }
 
     /// Refuses a rule that is out of its bounds, and names the field.
@@ -189,9 +267,15 @@ impl Rule {
                 !matches!(self.effect, Effect::Cost(cost) if cost <= NanoUsd::ZERO),
                 "is a cost above zero",
             ),
+            ("points", self.points <= Some(POINTS_MAX), "is at most 100"),
+            ("level", self.level <= Some(LEVEL_MAX), "is at most 16"),
         ];
         if let Some((field, _, must)) = bounds.into_iter().find(|(_, holds, _)| !holds) {
             return Err(self.invalid(field.to_owned(), must));
+        }
+        let is_dead = |pattern: &Pattern| !Signal::ALL.iter().any(|signal| pattern.matches(signal.word()));
+        if let Some(position) = self.signals.iter().flatten().position(is_dead) {
+            return Err(self.invalid(format!("signals[{position}]"), "fits no signal: docs/GUARDS.md lists them"));
         }
         for (position, predicate) in self.when.iter().enumerate() {
             predicate

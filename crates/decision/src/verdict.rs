@@ -199,6 +199,10 @@ reasons! {
     45 ConsecutiveDenials: "consecutive_denials", CircuitOpen, "Too many calls in a row were denied.";
     // P3: what one call may cost.
     46 CallLimitExceeded: "call_limit_exceeded", BudgetOverrun, "The estimated cost is above what one call may cost.";
+    // P2: what the catalogue says of the tool.
+    47 TypeNotAllowed: "escalation:type_not_allowed", PolicyViolation, "The guard does not allow tools of this type.";
+    48 OperationNotAllowed: "escalation:operation_not_allowed", PolicyViolation,
+        "The guard does not allow this operation for tools of this type.";
 }
 
 impl Reason {

@@ -27,10 +27,51 @@ impl Decimal {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+}
 
-    /// Orders another number, which is written in JSON, relative to this one.
-    pub(crate) fn order_of(&self, number: &str) -> Ordering {
-        Magnitude::read(number).cmp(&Magnitude::read(&self.0))
+/// Orders two numbers that are written in JSON.
+pub(super) fn order(one: &str, other: &str) -> Ordering {
+    match (one.parse::<i64>(), other.parse::<i64>()) {
+        (Ok(one), Ok(other)) => one.cmp(&other),
+        _ => Magnitude::read(one).cmp(&Magnitude::read(other)),
+    }
+}
+
+/// A number to calculate with: units × 10^exponent. What does not fit has no result; nothing is rounded.
+#[derive(Clone, Copy)]
+pub(super) struct Exact {
+    units: i128,
+    exponent: i32,
+}
+
+impl Exact {
+    pub fn read(number: &str) -> Option<Exact> {
+        let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
+        let places = mantissa.split_once('.').map_or(0, |(_, fraction)| fraction.len());
+        Some(Exact {
+            units: mantissa.replace('.', "").parse().ok()?,
+            exponent: exponent.parse::<i32>().ok()?.checked_sub(i32::try_from(places).ok()?)?,
+        })
+    }
+
+    /// Adds or subtracts, in the smaller unit of the two.
+    pub fn aligned(self, other: Exact, op: fn(i128, i128) -> Option<i128>) -> Option<Exact> {
+        let exponent = self.exponent.min(other.exponent);
+        let units = |it: Exact| it.units.checked_mul(10_i128.checked_pow(it.exponent.abs_diff(exponent))?);
+        Some(Exact { units: op(units(self)?, units(other)?)?, exponent })
+    }
+
+    pub fn times(self, other: Exact) -> Option<Exact> {
+        Some(Exact { units: self.units.checked_mul(other.units)?, exponent: self.exponent.checked_add(other.exponent)? })
+    }
+}
+
+impl fmt::Display for Exact {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.exponent {
+            0 => write!(f, "{}", self.units),
+            exponent => write!(f, "{}e{exponent}", self.units),
+        }
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::cmp::Ordering;
 
+use crate::policy::value::{Operand, Scalar};
 use crate::json::Value;
-use crate::params::canonical_number;
 use crate::pattern::Pattern;
 use crate::policy::decimal::Decimal;
 
@@ -41,60 +41,29 @@ crate::stored! {
         /// A text has more characters (Unicode scalar values), or a list more items.
         12 LongerThan(u32),
     }
-
-    /// Holds what a value is compared with. Numbers are equal as numbers: 1 is 1.0.
-    pub enum Scalar {
-        0 Text(String),
-        1 Number(Decimal),
-        2 Bool(bool),
-        3 Null,
-    }
 }
 
-/// Says that a predicate has no answer: the value is missing, or of another type.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Unjudged;
-
 impl Predicate {
-    pub(crate) fn holds(&self, params: &Value<'_>) -> Result<bool, Unjudged> {
-        let found = self.find(params)?;
+    /// None where it has no answer: the value is missing, or of another type.
+    pub(crate) fn holds(&self, params: &Value<'_>) -> Option<bool> {
+        let found = Operand::of(params)?.find(&self.path)?;
+        let value = found.as_ref();
+        let order = |limit: &Decimal| value?.order(&Operand::Number(limit.as_str().into()));
         match &self.test {
-            Test::Exists => return Ok(found.is_some()),
-            Test::Absent => return Ok(found.is_none()),
-            _ => {}
+            Test::Exists => Some(value.is_some()),
+            Test::Absent => Some(value.is_none()),
+            Test::Equals(scalar) => value?.equals(&scalar.into()),
+            Test::NotEquals(scalar) => value?.equals(&scalar.into()).map(|equal| !equal),
+            Test::OneOf(choices) => is_one_of(choices, value?),
+            Test::NoneOf(choices) => is_one_of(choices, value?).map(|one| !one),
+            Test::Less(limit) => order(limit).map(Ordering::is_lt),
+            Test::AtMost(limit) => order(limit).map(Ordering::is_le),
+            Test::More(limit) => order(limit).map(Ordering::is_gt),
+            Test::AtLeast(limit) => order(limit).map(Ordering::is_ge),
+            Test::Matches(pattern) => Some(pattern.matches(value?.text()?)),
+            Test::NotMatches(pattern) => Some(!pattern.matches(value?.text()?)),
+            Test::LongerThan(length) => Some(u32::try_from(value?.size()?).unwrap_or(u32::MAX) > *length),
         }
-        let value = found.ok_or(Unjudged)?;
-        match &self.test {
-            Test::Exists => Ok(true),
-            Test::Absent => Ok(false),
-            Test::Equals(scalar) => scalar.equals(value),
-            Test::NotEquals(scalar) => scalar.equals(value).map(|equal| !equal),
-            Test::OneOf(choices) => is_one_of(choices, value),
-            Test::NoneOf(choices) => is_one_of(choices, value).map(|one| !one),
-            Test::Less(limit) => order(value, limit).map(Ordering::is_lt),
-            Test::AtMost(limit) => order(value, limit).map(Ordering::is_le),
-            Test::More(limit) => order(value, limit).map(Ordering::is_gt),
-            Test::AtLeast(limit) => order(value, limit).map(Ordering::is_ge),
-            Test::Matches(pattern) => text(value).map(|text| pattern.matches(text)),
-            Test::NotMatches(pattern) => text(value).map(|text| !pattern.matches(text)),
-            Test::LongerThan(length) => is_longer(value, *length),
-        }
-    }
-
-    /// Follows the path; nothing is in a null, and what is in a list or a plain value nobody can say.
-    fn find<'v, 'a>(&self, params: &'v Value<'a>) -> Result<Option<&'v Value<'a>>, Unjudged> {
-        let mut at = params;
-        for key in &self.path {
-            match at {
-                Value::Object(_) => match at.field(key) {
-                    Some(inner) => at = inner,
-                    None => return Ok(None),
-                },
-                Value::Null => return Ok(None),
-                _ => return Err(Unjudged),
-            }
-        }
-        Ok(Some(at))
     }
 
     /// Names the part of the predicate that is out of its bounds.
@@ -106,13 +75,13 @@ impl Predicate {
             return Err(("path", "has keys of at most 256 bytes"));
         }
         match &self.test {
-            Test::Equals(scalar) | Test::NotEquals(scalar) if scalar.is_too_long() => {
+            Test::Equals(scalar) | Test::NotEquals(scalar) if is_too_long(scalar) => {
                 Err(("test", "has a text of at most 256 bytes"))
             }
             Test::OneOf(choices) | Test::NoneOf(choices) if !(1..=CHOICES_MAX).contains(&choices.len()) => {
                 Err(("test", "has 1 to 64 choices"))
             }
-            Test::OneOf(choices) | Test::NoneOf(choices) if choices.iter().any(Scalar::is_too_long) => {
+            Test::OneOf(choices) | Test::NoneOf(choices) if choices.iter().any(is_too_long) => {
                 Err(("test", "has texts of at most 256 bytes"))
             }
             _ => Ok(()),
@@ -120,57 +89,20 @@ impl Predicate {
     }
 }
 
-impl Scalar {
-    /// Compares with a value of the same type; whether a value is null can be said of every value.
-    fn equals(&self, value: &Value<'_>) -> Result<bool, Unjudged> {
-        match (self, value) {
-            (Scalar::Null, _) => Ok(*value == Value::Null),
-            (Scalar::Text(text), Value::String(other)) => Ok(text == other),
-            (Scalar::Bool(truth), Value::Bool(other)) => Ok(truth == other),
-            (Scalar::Number(number), _) => order(value, number).map(Ordering::is_eq),
-            (Scalar::Text(_) | Scalar::Bool(_), _) => Err(Unjudged),
-        }
-    }
-
-    fn is_too_long(&self) -> bool {
-        matches!(self, Scalar::Text(text) if text.len() > TEXT_MAX)
-    }
+fn is_too_long(scalar: &Scalar) -> bool {
+    matches!(scalar, Scalar::Text(text) if text.len() > TEXT_MAX)
 }
 
 /// Tells whether the value is one of the choices; unjudged where it is of none of their types.
-fn is_one_of(choices: &[Scalar], value: &Value<'_>) -> Result<bool, Unjudged> {
-    let mut judged = Err(Unjudged);
+fn is_one_of(choices: &[Scalar], value: &Operand<'_>) -> Option<bool> {
+    let mut judged = None;
     for choice in choices {
-        match choice.equals(value) {
-            Ok(true) => return Ok(true),
+        match value.equals(&choice.into()) {
+            Some(true) => return Some(true),
             // That a value is not null says nothing of what it is.
-            Ok(false) if *choice != Scalar::Null => judged = Ok(false),
-            Ok(false) | Err(Unjudged) => {}
+            Some(false) if *choice != Scalar::Null => judged = Some(false),
+            Some(false) | None => {}
         }
     }
     judged
-}
-
-/// Orders a number relative to a limit, as the tool will read it: a fraction or exponent as its double,
-/// so that digits too fine for a double do not slip a value past a limit.
-fn order(value: &Value<'_>, limit: &Decimal) -> Result<Ordering, Unjudged> {
-    match value {
-        Value::Number(written) => canonical_number(written)
-            .map(|number| limit.order_of(&number))
-            .ok_or(Unjudged),
-        _ => Err(Unjudged),
-    }
-}
-
-fn text<'v>(value: &'v Value<'_>) -> Result<&'v str, Unjudged> {
-    value.as_str().ok_or(Unjudged)
-}
-
-fn is_longer(value: &Value<'_>, length: u32) -> Result<bool, Unjudged> {
-    let counted = match value {
-        Value::String(text) => text.chars().count(),
-        Value::Array(items) => items.len(),
-        _ => return Err(Unjudged),
-    };
-    Ok(u32::try_from(counted).unwrap_or(u32::MAX) > length)
 }

@@ -1,0 +1,33 @@
+//! Expressions: a subset of CEL (docs/GUARDS.md). The text is parsed where it is put; what is replicated and run is the tree.
+
+mod eval;
+mod parse;
+mod tree;
+
+pub use parse::InvalidExpr;
+
+use crate::policy::asked::{Around, Asked};
+use crate::steps::Steps;
+use tree::Node;
+
+crate::stored! {
+    pub struct Expr {
+        /// As it was written: for people alone.
+        0 text: String,
+        /// Each after those that it is made of, the root last. Being flat, it is read from disk without recursion.
+        1 nodes: Vec<Node>,
+    }
+}
+
+impl Expr {
+    /// # Errors
+    /// It is not of the subset, is over a bound, or can never hold.
+    pub fn parse(text: &str) -> Result<Self, InvalidExpr> {
+        Ok(Self { nodes: parse::parse(text)?, text: text.to_owned() })
+    }
+
+    /// Says whether it holds; none where it cannot be judged.
+    pub fn holds(&self, asked: &Asked<'_>, around: &Around<'_>, steps: &mut Steps) -> Option<bool> {
+        eval::holds(&self.nodes, asked, around, steps)
+    }
+}

@@ -1,0 +1,23 @@
+//! A bound on work that is counted, not timed: every machine gives up at the same place.
+
+/// What the inspectors may do for one call, and what its expressions may. A step is about one byte read or one operator.
+pub const STEPS_MAX: usize = 200_000;
+
+/// The steps that are left.
+#[derive(Debug)]
+pub struct Steps(Option<usize>);
+
+impl Default for Steps {
+    fn default() -> Self {
+        Self(Some(STEPS_MAX))
+    }
+}
+
+impl Steps {
+    /// Takes some; none where there are too few, and ever after.
+    #[must_use]
+    pub(crate) fn take(&mut self, steps: usize) -> Option<()> {
+        self.0 = self.0?.checked_sub(steps);
+        self.0.map(drop)
+    }
+}
