@@ -246,6 +246,7 @@ async fn agent(mut asker: Asker) -> SimResult {
         guard: None,
         session_key: None,
         many_runs: None,
+        software: None,
     });
     let Some(Reply::Registered(registered)) = asker.ask(&register, RUN).await else {
         return Err("no session".into());
@@ -271,6 +272,8 @@ async fn agent(mut asker: Asker) -> SimResult {
             any_case: false,
             streaks_any_case: None,
             follows: None,
+            model: None,
+            tokens: None,
         });
         asker.ask(&call, RUN).await;
         tokio::time::sleep(SILENCE).await;

@@ -204,6 +204,7 @@ fn register(probe: &Principal) -> Result<Register, Failure> {
         guard: None,
         session_key: None,
         many_runs: None,
+        software: None,
     })
 }
 
@@ -248,6 +249,8 @@ fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, 
         any_case: false,
         streaks_any_case: None,
         follows: None,
+        model: None,
+        tokens: None,
     })
 }
 

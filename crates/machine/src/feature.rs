@@ -1,14 +1,14 @@
 //! The versions of the rules, and what each brought. `apply` behaves as the version that the cluster's row says is
 //! active at its place in the log, never as the newest that the binary has.
 
-use crate::command::{Command, Identities, Init, PreExec, PutGuard};
+use crate::command::{Command, Identities, Init, PostExec, PreExec, PutGuard, Register};
 use crate::row::reply::Refusal;
 use crate::row::{Fault, Guard};
 use crate::scope::GuardScope;
 
 /// The newest version that this binary has. Raised by every change that changes an answer or an entry; the change
 /// asks `Feature::is_in` whether it holds.
-pub const VERSION: u32 = if cfg!(feature = "made-up-version") { 10 } else { 9 };
+pub const VERSION: u32 = if cfg!(feature = "made-up-version") { 11 } else { 10 };
 /// The oldest version that this binary still behaves as: that of the release before.
 pub const OLDEST: u32 = 3;
 
@@ -76,6 +76,10 @@ pub(crate) enum Feature {
     SilentOnesMakeRoom,
     /// Where the ceiling charges each call its hold at least, no tenant's guard gives back what nobody reported on.
     CeilingsCharge,
+    /// A call says which model it is for, and how many tokens it expects.
+    CallsNameModels,
+    /// Entries have what they were made from, guards stand in the chain, and so does each trip (docs/SPEC.md 16.4).
+    FactsAreRecorded,
     /// Exists in builds for tests of mixed versions alone: a session's end is recorded in other words.
     MadeUp,
 }
@@ -108,7 +112,8 @@ impl Feature {
             | Self::RevocationsInTurn => 7,
             Self::ApprovalsAreFollowed => 8,
             Self::SilentOnesMakeRoom | Self::CeilingsCharge => 9,
-            Self::MadeUp => 10,
+            Self::CallsNameModels | Self::FactsAreRecorded => 10,
+            Self::MadeUp => 11,
         }
     }
 
@@ -143,6 +148,7 @@ pub fn is_known(command: &Command, active: u32) -> Result<(), Refusal> {
 /// It came with a newer version; what to do about it.
 pub fn suited(command: Command, active: u32) -> Result<Command, Refusal> {
     let has_loops = Feature::LoopsAreFound.is_in(active);
+    let has_facts = Feature::FactsAreRecorded.is_in(active);
     let guard = |guard: Guard| match guard.newer_than(active) {
         Some(setting) => Err(too_new(&format!("a guard's {setting}"), active)),
         None if has_loops => Ok(guard),
@@ -160,6 +166,8 @@ pub fn suited(command: Command, active: u32) -> Result<Command, Refusal> {
             ..
         }) if !has_loops => Err(too_new("a ceiling", active)),
         Command::PreExec(call) => Ok(Command::PreExec(in_case(call, active))),
+        Command::Register(it) if !has_facts => Ok(Command::Register(Register { software: None, ..it })),
+        Command::PostExec(it) if !has_facts => Ok(Command::PostExec(PostExec { usage: None, ..it })),
         Command::PutGuard(put) => Ok(Command::PutGuard(PutGuard {
             guard: guard(put.guard)?,
             ..put
@@ -194,9 +202,12 @@ fn of_stateless_callers(command: &Command) -> Option<&'static str> {
     }
 }
 
-/// A call that says of whose names the case is ignored.
+/// A call that says of whose names the case is ignored, and nothing that the active version does not look at.
 pub fn in_case(call: PreExec, active: u32) -> PreExec {
+    let names_models = Feature::CallsNameModels.is_in(active);
     PreExec {
+        model: call.model.filter(|_| names_models),
+        tokens: call.tokens.filter(|_| names_models),
         any_case: Feature::CaseIsIgnored.is_in(active),
         streaks_any_case: Feature::StreaksIgnoreCase.is_in(active).then_some(true),
         ..call

@@ -196,8 +196,10 @@ fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, P
         any_case: false,
         streaks_any_case: None,
         follows: None,
+        model: None,
+        tokens: None,
     };
-    if let Some(transition) = facts.transition {
+    if let Some(transition) = &facts.transition {
         call.approval = ApprovalId::parse("apr_1").ok();
         let unbound = effect(&nothing_bound(), facts) == effect(transition, facts);
         // Of an approval that is not there nothing is bound.

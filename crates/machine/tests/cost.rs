@@ -95,6 +95,7 @@ impl Counted {
             guard: None,
             session_key: None,
             many_runs: None,
+            software: None,
         })]);
         let Reply::Registered(registered) = reply else {
             unreachable!("{reply:?}")
@@ -157,6 +158,8 @@ fn call(session: &SessionId, number: u64) -> Command {
         any_case: false,
         streaks_any_case: None,
         follows: None,
+        model: None,
+        tokens: None,
     })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! `UPDATE_GOLDENFILES=1 cargo test -p machine --test scripts` writes the outputs anew: read the difference.
 //!
-//! After every command the invariants of `machine::check` hold, the audit entries follow each other, and log
+//! After every command the invariants of `machine::check` hold, the audit entries follow each other and from their facts, and log
 //! time has not gone back; a script fails where they do not.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
@@ -24,13 +24,13 @@ use machine::command::{
     RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, Seen, SessionAct, SetBudget,
 };
 use machine::reply::{Reply, VerdictReply};
-use machine::row::{CREDENTIAL_LEAST, Chain, Cluster, HaltMode, Key, Requester, Row};
+use machine::row::{CREDENTIAL_LEAST, Chain, HaltMode, Key, Row};
 use machine::{Applied, Batch, Command, Position, VERSION, check};
 use machine::{Change, Working};
 use people::person_at_console;
 use read::{Failed, flag, guard, id, number, operator, request, required, root, signer, span};
 use test_each_file::test_each_path;
-use told::{balance, recorded, seconds, tables, told};
+use told::{recorded, told};
 
 #[path = "script/people.rs"]
 mod people;
@@ -54,6 +54,7 @@ struct Script {
     last_entry_at: Timestamp,
     head: Option<ChainHead>,
     entries: Vec<Entry>,
+    replayer: audit::replay::Replayer,
     /// The sessions and approvals that were minted, in order: scripts call them by their number.
     sessions: Vec<SessionId>,
     approvals: Vec<ApprovalId>,
@@ -70,6 +71,7 @@ impl Default for Script {
             last_entry_at: Timestamp::ZERO,
             head: None,
             entries: Vec::new(),
+            replayer: Default::default(),
             sessions: Vec::new(),
             approvals: Vec::new(),
         }
@@ -143,6 +145,7 @@ impl Script {
                     agent,
                     session_key: args.take_key("run").map(SessionKey::parse).transpose()?,
                     many_runs: flag(args, "many")?.then_some(true),
+                    software: None,
                 })
             }
             "call" => Command::PreExec(self.pre_exec(args)?),
@@ -348,6 +351,8 @@ impl Script {
                 .transpose()?,
             session,
             follows: flag(args, "follow")?.then_some(true),
+            model: args.take_key("model").map(str::to_owned),
+            tokens: args.take_key("tokens").map(str::parse).transpose()?,
         })
     }
 
@@ -367,6 +372,7 @@ impl Script {
             model: Some(args.take_key("model").unwrap_or("").to_owned()),
             result: args.take_key("result").map(|text| Digest::of(text.as_bytes())),
             call: args.take_key("call").map(RequestId::parse).transpose()?,
+            usage: None,
         })
     }
 
@@ -506,6 +512,7 @@ impl Script {
                 return Err(format!("entry {} does not follow", entry.sequence).into());
             }
             self.last_entry_at = entry.timestamp;
+            self.replayer.push(entry)?;
             head = audit::link(&head, entry.clone()).head;
         }
         if let Some(Row::Chain(Chain { head: told, .. })) = self.rows.get(&Key::Chain)
@@ -563,6 +570,8 @@ impl Script {
                 any_case: true,
                 streaks_any_case: Some(true),
                 follows: None,
+                model: None,
+                tokens: None,
             });
             let report = Command::PostExec(PostExec {
                 by: by.clone(),
@@ -578,6 +587,7 @@ impl Script {
                 model: None,
                 result: None,
                 call: None,
+                usage: None,
             });
             let commands = if settle { vec![call, report] } else { vec![call] };
             for reply in self.step(commands)?.replies {
@@ -636,63 +646,5 @@ impl Script {
         let mut made = seal(&signer, &range)?;
         (made.from, made.to) = (from, to);
         self.apply(vec![Command::Seal(made)])
-    }
-
-    fn dump(&self, what: &str) -> String {
-        let mut output = String::new();
-        for (key, row) in &self.rows {
-            let line = match (what, key, row) {
-                ("accounts", Key::Account(id), Row::Account(account)) => {
-                    format!("{id}: {}", balance(account))
-                }
-                ("session", Key::Session(id), Row::Session(session)) => format!(
-                    "{id}: {:?} calls {} highest {} last seen {} trip {} waits {}",
-                    session.status,
-                    session.total_calls,
-                    session.highest_call,
-                    seconds(session.last_activity),
-                    session
-                        .trip
-                        .as_ref()
-                        .map_or("-".to_owned(), |trip| trip.reason.to_string()),
-                    session.waiting.first().map_or(0, |waiting| waiting.call_number),
-                ),
-                ("calls", Key::Call(_, number), Row::Call(call)) => {
-                    format!("{number}: nonce {} {:?}", call.nonce, call.phase)
-                }
-                ("holds", Key::Hold(_, number), Row::Hold(hold)) => format!(
-                    "{number}: {} open {} charged {} until {}",
-                    hold.amount,
-                    hold.open,
-                    hold.charged,
-                    seconds(hold.expires_at)
-                ),
-                ("halts", Key::Halt(scope), Row::Halt(halt)) => format!(
-                    "{scope}: engaged {} for {:?} by {} epoch {}, {} changes",
-                    halt.engaged,
-                    halt.reason,
-                    halt.by,
-                    halt.epoch,
-                    halt.history.len()
-                ),
-                ("channels", Key::Channel(name), Row::Channel(channel)) => {
-                    format!("{name}: told to {}", channel.told_to)
-                }
-                ("due", Key::Due(at, work), _) => format!("{}: {work:?}", seconds(*at)),
-                ("requests", Key::Request(Requester::Session(_), id), _) => format!("{id}"),
-                _ => continue,
-            };
-            output.push_str(&line);
-            output.push('\n');
-        }
-        if what == "tables" {
-            output = tables(&self.rows);
-        }
-        if let ("time", Some(Row::Cluster(Cluster { now, halt_epoch, .. }))) =
-            (what, self.rows.get(&Key::Cluster))
-        {
-            output = format!("log time {} halt epoch {halt_epoch}\n", seconds(*now));
-        }
-        output
     }
 }

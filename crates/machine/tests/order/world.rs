@@ -51,6 +51,7 @@ impl World {
             guard: Some(GuardId::parse("g").unwrap()),
             session_key: None,
             many_runs: None,
+            software: None,
         }));
         let Reply::Registered(registered) = registered else {
             panic!("{registered:?}")
@@ -106,6 +107,8 @@ impl World {
             any_case: false,
             streaks_any_case: None,
             follows: None,
+            model: None,
+            tokens: None,
         }
     }
 
@@ -205,6 +208,7 @@ impl World {
             model: None,
             result: None,
             call: None,
+            usage: None,
         }));
         self.put(wide());
     }

@@ -68,6 +68,7 @@ impl Cast {
                 guard: guard.map(|id| decision::GuardId::parse(id).unwrap()),
                 session_key: None,
                 many_runs: None,
+                software: None,
             })
         };
         vec![
@@ -266,6 +267,7 @@ impl Cast {
             guard,
             session_key: key.map(|key| SessionKey::parse(&format!("run-{key}")).unwrap()),
             many_runs: None,
+            software: None,
         })
     }
 
@@ -313,6 +315,8 @@ impl Cast {
             any_case: false,
             streaks_any_case: None,
             follows: None,
+            model: None,
+            tokens: None,
         };
         asked.rules = facts(rows, &asked, call.digest, call.stale);
         asked.request = call.request.map(|id| called(&asked, id));
@@ -348,6 +352,8 @@ impl Cast {
             any_case: false,
             streaks_any_case: None,
             follows: None,
+            model: None,
+            tokens: None,
         };
         if let (true, Some(next)) = (successor, &approval.successor) {
             call.call_number = next.call_number;
@@ -393,6 +399,7 @@ impl Cast {
             model: (*tokens > 9).then(|| "model-1".to_owned()),
             result: (*tokens > 0).then(|| Digest::of(&tokens.to_be_bytes())),
             call: None,
+            usage: None,
         })
     }
 
