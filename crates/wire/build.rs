@@ -13,7 +13,7 @@ const FILES: [&str; 5] = [
 ];
 
 /// Messages of a guard, and what stands for keys that a file leaves out: what the protocol has, or what is shipped.
-const GUARD: [(&str, Absent); 10] = [
+const GUARD: [(&str, Absent); 15] = [
     ("GuardConfig", Absent::Is("crate::guard_config::shipped")),
     ("Breakers", Absent::Is("crate::guard_config::shipped_breakers")),
     ("ToolPrice", Absent::Wrong),
@@ -23,6 +23,11 @@ const GUARD: [(&str, Absent); 10] = [
     ("Rule", Absent::Empty),
     ("TagTest", Absent::Empty),
     ("Predicate", Absent::Empty),
+("Given", Absent::Empty),
+("LabelTest", Absent::Empty),
+("ToolFact", Absent::Empty),
+("Inspect", Absent::Empty),
+("DecisionType", Absent::Empty),
     // A list, and no table that holds one.
     ("ToolList", Absent::Whole),
 ];

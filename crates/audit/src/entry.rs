@@ -208,6 +208,8 @@ decision::words! {
         57 ConsoleSignedIn "console_signed_in",
         /// Browser sessions of a person ended; `detail` is whose, and how many.
         58 ConsoleEnded "console_ended",
+        /// An operator took labels off a session and its agent; `detail` is which, with their counts.
+        66 LabelsCleared "labels_cleared",
         /// A session's circuit opened; `reason` is why.
         76 CircuitTripped "circuit_tripped",
     }

@@ -5,7 +5,8 @@
 
 mod shown;
 
-use decision::{Decision, Digest, Facts, Verdict, decide};
+use decision::policy::Hits;
+use decision::{Decision, Digest, Facts, Labels, Signals, Verdict, Word, decide};
 pub use minicbor::bytes::ByteVec as Bytes;
 use minicbor::data::Type;
 use minicbor::{Decoder, Encode};
@@ -38,6 +39,15 @@ pub struct About<'f> {
     pub guards: Vec<Digest>,
     pub model: Option<&'f str>,
     pub estimated_tokens: Option<u64>,
+    /// The version of the inspectors that found the signals; 0 where no guard looks at content.
+    pub inspectors: u32,
+    pub signals: Signals,
+    /// The rules of each guard whose two halves hold, or that could not be judged.
+    pub rules: Vec<Hits>,
+    /// As the call was judged with them.
+    pub labels: Labels,
+    pub points: u32,
+    pub level: u32,
 }
 
 /// What a call used, as its settlement has it.
@@ -50,6 +60,8 @@ pub struct Used<'f> {
     pub tokens_in: u64,
     pub tokens_out: u64,
     pub duration_ms: u64,
+    /// What the caller saw in the result.
+    pub labels: Vec<Word>,
 }
 
 decision::words! {
@@ -138,7 +150,7 @@ macro_rules! maps {
 
 maps! {
     About<'f> {
-        0 guards, 1 model, 2 estimated_tokens,
+        0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
     }
     // What most calls have comes first: numbers below 24 take one byte.
     Facts<'f> {
@@ -148,9 +160,10 @@ maps! {
         23 tool_not_allowed, 24 policy_denied, 25 too_dear, 26 params_missing, 27 ancestor_denied,
         28 ancestor_observed, 29 organization_exceeded, 30 timed_out, 31 rate_exceeded, 32 window_exceeded,
         33 total_calls_reached, 34 name_repeat_exceeded, 35 retry_storm, 36 loop_detected, 37 opaque, 38 policy_hitl,
+        39 type_not_allowed, 40 operation_not_allowed,
     }
     Used<'f> {
-        0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms,
+        0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 15 labels,
     }
     Software {
         0 agent_version, 1 framework, 2 runtime,

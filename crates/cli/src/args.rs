@@ -6,10 +6,12 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 mod console;
+mod guards;
 pub mod nodes;
 mod record;
 
 pub use console::{Console, EndConsole};
+pub use guards::{Bundle, Check, CheckPolicy, Guard, Policy, Preset, Tools};
 pub use nodes::{
     ActivateVersion, Dev, Doctor, Drain, Join, LocalCluster, Members, OfNode, OnMember, Pki, Probe, Server,
     Status,
@@ -91,6 +93,9 @@ pub enum Command {
     /// What a call would get, and why; nothing is written.
     #[command(subcommand)]
     Policy(Policy),
+    /// Inspects a command, a statement, a path, a URL or an address, without a server. Ends with 1 where it would be denied,
+    /// with 3 where a person would be asked or nobody can tell.
+    Check(Check),
     /// The kill switch.
     #[command(subcommand)]
     Kill(Kill),
@@ -218,6 +223,8 @@ pub enum Session {
     },
     /// Shows one: status, circuit, budget, guards, counters.
     Show(OnSession),
+    /// Shows what it has touched; with --clear, takes labels off it and off its agent.
+    Labels(SessionLabels),
     /// Closes a tripped circuit, a session's or what is latched for an agent or below a guard.
     Reset(ResetCircuit),
     /// Stops deciding its calls until it is resumed.
@@ -234,6 +241,18 @@ pub struct OnSession {
     pub remote: Remote,
     /// The session, as `session list` shows it.
     pub session: String,
+}
+
+#[derive(Debug, Args)]
+pub struct SessionLabels {
+    #[command(flatten)]
+    pub on: OnSession,
+    /// These labels, separated by commas; all where none is named.
+    #[arg(long, num_args = 0..=1, value_delimiter = ',', requires = "justification")]
+    pub clear: Option<Vec<String>>,
+    /// Why; it stands in the audit log.
+    #[arg(long, alias = "reason", requires = "clear")]
+    pub justification: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -396,69 +415,6 @@ pub enum Budget {
         /// Why; it stands in the audit log.
         #[arg(long, alias = "reason")]
         justification: String,
-    },
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Policy {
-    /// Says what a call would get: verdict, every reason, the guards above it.
-    Check(CheckPolicy),
-}
-
-#[derive(Debug, Args)]
-pub struct CheckPolicy {
-    #[command(flatten)]
-    pub remote: Remote,
-    /// Of this session.
-    #[arg(long, conflicts_with_all = ["agent", "guard"])]
-    pub session: Option<String>,
-    /// Of a session that `org/ORG/agent/AGENT` would open now.
-    #[arg(long)]
-    pub agent: Option<String>,
-    /// The named guard that it would run under.
-    #[arg(long)]
-    pub guard: Option<String>,
-    #[arg(long)]
-    pub tool: String,
-    /// Its parameters, a JSON object; left out: only their digest is known.
-    #[arg(long)]
-    pub params: Option<String>,
-    /// The expected cost in dollars; left out: unpriced.
-    #[arg(long)]
-    pub cost: Option<String>,
-    /// The model that the call is for.
-    #[arg(long)]
-    pub model: Option<String>,
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
-    pub tag: Vec<(String, String)>,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Guard {
-    /// Writes the guard of `default`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD` from a TOML file (keys
-    /// as in `[guard]`).
-    Put {
-        #[command(flatten)]
-        remote: Remote,
-        /// `default`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
-        scope: String,
-        /// The TOML file.
-        file: PathBuf,
-        #[arg(long, default_value = "", alias = "reason")]
-        justification: String,
-    },
-    /// Prints the guard in force as such a file.
-    Show {
-        #[command(flatten)]
-        remote: Remote,
-        /// `default`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
-        #[arg(default_value = "default")]
-        scope: String,
-    },
-    /// Lists the guards in reach, with their main limits.
-    List {
-        #[command(flatten)]
-        remote: Remote,
     },
 }
 
@@ -629,6 +585,12 @@ pub struct Bench {
     /// All healthy calls are of one session.
     #[arg(long)]
     pub hot: bool,
+    /// Calls bring 200 bytes of arguments, a shell command among them, in the place of a digest.
+    #[arg(long)]
+    pub arguments: bool,
+    /// The same under the presets `content` and `flow`, with the command inspected and a label gained by each call.
+    #[arg(long)]
+    pub presets: bool,
     /// Asks the nodes' health service instead, which decides nothing: what the way there and back costs.
     #[arg(long, conflicts_with = "stream")]
     pub echo: bool,

@@ -4,6 +4,7 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use decision::{hex, unhex};
 use gateway::{Asked, Cluster};
+use wire::labels::in_words;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::Ruling;
 use wire::proto::shackle::v1::Successor;
@@ -165,6 +166,7 @@ async fn body(
         facts([
             ("May cost", dollars(approval.estimate_nanos)),
             ("Why a person is asked", why(&approval.reason)),
+("What was noticed", in_words(&approval.signals, &approval.labels).into()),
             ("Budget left", budget(cluster, asked, approval, open).await),
             ("Asked by", (&approval.requested_by).into()),
             ("Session", session.holds(&approval.session_id)),

@@ -6,6 +6,7 @@ use axum::extract::State;
 use axum::response::Response;
 use gateway::{Asked, Cluster};
 use serde_json::Value;
+use wire::labels::in_words;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use wire::proto::shackle::v1::{GuardConfig, Verdict};
@@ -47,11 +48,7 @@ pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, p
             Err(failure) => (Some(Notice::failed("Nothing was compared.", &failure)), again()),
         },
         _ => match replaced(&cluster, &asked, &posted).await {
-            Ok(scope) => {
-                let words =
-                    format!("The guard of {scope} was put. Calls that come from now on are decided by it.");
-                (Some(Notice::done(words)), Html::default())
-            }
+Ok(words) => (Some(Notice::done(words)), Html::default()),
             Err(failure) => (Some(Notice::not_done("No guard was changed.", &failure)), again()),
         },
     };
@@ -66,8 +63,10 @@ async fn replaced(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<S
         config: Some(config(posted)?),
         justification: posted.text("justification"),
     };
-    cluster.ask(asked, request).await?;
-    Ok(scope)
+    let mut words = format!("The guard of {scope} was put. Calls that come from now on are decided by it.");
+    let answer = cluster.ask(asked, request).await?;
+    words.extend(answer.ineffective.iter().map(|said| format!(" Without effect so far: {said}.")));
+    Ok(words)
 }
 
 fn config(posted: &Posted) -> Result<GuardConfig, Failure> {
@@ -142,6 +141,7 @@ async fn checked(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<Ht
         facts([
             ("Why", why(&answer.reason)),
             ("Every rule that matched", answer.all_reasons.join(", ").into()),
+("What was noticed", in_words(&answer.signals, &answer.labels).into()),
             ("It would hold", dollars(answer.hold_nanos)),
             ("Guards", answer.guards.join(", ").into()),
         ]),

@@ -3,6 +3,7 @@
 use axum::extract::{Path, State};
 use axum::response::Response;
 use gateway::{Asked, Cluster};
+use wire::labels::in_words;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1::{SessionState, SessionStatus};
 use wire::rpc::Rpc;
@@ -167,6 +168,11 @@ async fn acted(cluster: &Cluster, asked: &Asked, id: &str, posted: &Posted) -> R
             cluster.ask(asked, request).await?;
             Ok("Ended for good.")
         }
+        "clear" => {
+            let request = admin::SessionsClearLabelsRequest { request_id, session_id, justification, labels: Vec::new() };
+            cluster.ask(asked, request).await?;
+            Ok("Its labels are cleared, and those that were held on its agent.")
+        }
         "reset" => {
             let request = admin::SessionsResetCircuitRequest {
                 request_id,
@@ -207,6 +213,7 @@ fn body(guest: &Guest, session: &SessionState) -> Html {
             ("Agent", (&scope).into()),
             ("Status", status(session)),
             ("Calls", session.total_calls.into()),
+("Labels", in_words(&[], &session.labels).into()),
             ("Last tool", (&session.last_tool_name).into()),
             ("Held now", dollars(session.budget_held_nanos)),
             ("Guards", session.guard_path.join(", ").into()),
@@ -246,6 +253,7 @@ fn acts(guest: &Guest, session: &SessionState) -> Html {
                 session
                     .circuit_tripped
                     .then(|| act("reset", "good", "Close its circuit")),
+(!session.labels.is_empty()).then(|| act("clear", "", "Clear its labels")),
                 act("terminate", "bad", "End this session"),
             ]),
         ],

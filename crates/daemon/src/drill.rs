@@ -260,7 +260,7 @@ fn judged<R: Rows>(rows: &R, call: PreExec) -> Result<PreExec, Fault> {
         tags: &HashMap::new(),
         params: Some(Value::Object(Vec::new())),
     };
-    let rules = about(rows, &call, &nothing)?;
+    let rules = about(rows, &call, &nothing, &mut Default::default())?;
     Ok(PreExec { rules, ..call })
 }
 

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use cluster::{Entropy as _, SystemEntropy};
-use decision::policy::{Asked, evaluate};
-use decision::{Reason, ToolName, Verdict};
+use decision::inspect::Inspectors;
+use decision::{Reason, Verdict};
 use machine::Working;
 use machine::command::{PreExec, RuleFacts};
 use machine::reply::VerdictReply;
 use machine::row::{Fault, Read as _, Rows, Session};
-use machine::{Batch, GuardPath, Position};
+use machine::{Batch, GuardPath, Position, content};
 use wire::guard::{LookedAt, Question};
 use wire::{Code, Failure};
 
@@ -34,7 +34,7 @@ pub async fn dry_run(door: &Door, ask: &Ask, question: &Question<'_>) -> Result<
                 0 => drawn(),
                 own => own,
             },
-            rules: found(view, question)?,
+            rules: found(door, view, question)?,
             ..asked.clone()
         };
         suppose(&mut Working::over(view), log_index(view), call)
@@ -58,42 +58,21 @@ pub fn verdict(judged: Judged) -> Result<VerdictReply, Failure> {
 }
 
 /// What the rules above the call's session say; none where there are none.
-pub fn found<R: Rows>(rows: &R, question: &Question<'_>) -> Result<Option<RuleFacts>, Fault> {
-    about(rows, &question.call, &question.looked_at)
+pub fn found<R: Rows>(door: &Door, rows: &R, question: &Question<'_>) -> Result<Option<RuleFacts>, Fault> {
+    let mut inspectors = Inspectors::default();
+    let found = about(rows, &question.call, &question.looked_at, &mut inspectors);
+    door.metrics.inspector_faults_total.inc_by(inspectors.faults.into());
+    found
 }
 
 /// The same of a call whose arguments these are.
-pub fn about<R: Rows>(
-    rows: &R,
-    call: &PreExec,
-    looked_at: &LookedAt<'_>,
-) -> Result<Option<RuleFacts>, Fault> {
-    match rows.session(&call.session)? {
-        Some(session) => Ok(under(&GuardPath::of(rows, &session)?, &call.tool, looked_at)),
-        None => Ok(None),
-    }
-}
-
-/// What the rules of these guards say; none where there are none.
-pub fn under(leash: &GuardPath, tool: &ToolName, looked_at: &LookedAt<'_>) -> Option<RuleFacts> {
-    if leash.guards().iter().all(|(_, guard)| guard.rules.is_empty()) {
-        return None;
-    }
-    let tags: BTreeMap<String, String> = looked_at
-        .tags
-        .iter()
-        .map(|(key, value)| (key.clone(), value.clone()))
-        .collect();
-    let asked = Asked {
-        tool,
-        tags: &tags,
-        params: looked_at.params.as_ref(),
+pub fn about<R: Rows>(rows: &R, call: &PreExec, looked_at: &LookedAt<'_>, inspectors: &mut Inspectors) -> Result<Option<RuleFacts>, Fault> {
+    let Some(session) = rows.session(&call.session)? else {
+        return Ok(None);
     };
-    let judged = |(_, guard): &(_, machine::row::SharedGuard)| evaluate(&guard.rules, &asked);
-    Some(RuleFacts {
-        policy_digest: leash.digest(),
-        matched: leash.guards().iter().map(judged).collect(),
-    })
+    let tags = BTreeMap::from_iter(looked_at.tags.clone());
+    let path = GuardPath::of(rows, &session)?;
+    Ok(content::judge(&path, &session, call, (&tags, looked_at.params.as_ref()), inspectors))
 }
 
 /// A nonce that no call has had.
@@ -125,84 +104,4 @@ pub fn suppose<R: Rows, O: Order>(
     let term = cluster.led.map_or(0, |led| led.term);
     let applied = machine::apply(working, Position { term, index }, &batch)?;
     Ok(answer_to::<O>(applied.replies.into_iter().next()))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::{BTreeMap, HashMap};
-
-    use decision::json::Value;
-    use decision::policy::{Denied, Effect, Matched, Rule};
-    use decision::{AgentId, GuardId, OrganizationId, RuleId, Timestamp, ToolName};
-    use machine::row::{Key, Row, Session};
-    use machine::{Guard, GuardPath, GuardScope};
-    use wire::guard::LookedAt;
-
-    use super::under;
-
-    fn denying(rule: &str) -> Guard {
-        Guard {
-            rules: vec![Rule {
-                id: RuleId::parse(rule).unwrap(),
-                tools: Vec::new(),
-                tags: Vec::new(),
-                when: Vec::new(),
-                effect: Effect::Deny { trips: false },
-            }],
-            ..Guard::default()
-        }
-    }
-
-    /// The leash of a session that named the guard `leaf`.
-    fn leash(default: Guard, leaf: Guard) -> GuardPath {
-        let acme = OrganizationId::parse("acme").unwrap();
-        let named = GuardId::parse("leaf").unwrap();
-        let rows = BTreeMap::from([
-            (Key::Guard(GuardScope::Default), Row::SharedGuard(default.into())),
-            (
-                Key::Guard(GuardScope::Named(acme.clone(), named.clone())),
-                Row::SharedGuard(leaf.into()),
-            ),
-        ]);
-        let bot = AgentId::parse("bot-1").unwrap();
-        let mut session = Session::opened(acme, bot, BTreeMap::new(), Timestamp::ZERO);
-        session.guard = Some(named);
-        GuardPath::of(&rows, &session).unwrap()
-    }
-
-    #[test]
-    fn each_guard_is_judged_at_its_own_place_and_none_where_none_has_rules() {
-        let tool = ToolName::parse("tool").unwrap();
-        let tags = HashMap::new();
-        let looked_at = LookedAt {
-            tags: &tags,
-            params: Some(Value::Object(Vec::new())),
-        };
-        let plain = leash(Guard::default(), Guard::default());
-        assert_eq!(under(&plain, &tool, &looked_at), None);
-
-        let denied = |rule: &str| Matched {
-            denied: Some(Denied {
-                rule: RuleId::parse(rule).unwrap(),
-                trips: false,
-            }),
-            ..Matched::default()
-        };
-        let rows = [
-            (
-                leash(denying("a"), Guard::default()),
-                [denied("a"), Matched::default()],
-            ),
-            (
-                leash(Guard::default(), denying("b")),
-                [Matched::default(), denied("b")],
-            ),
-            (leash(denying("a"), denying("b")), [denied("a"), denied("b")]),
-        ];
-        for (leash, matched) in rows {
-            let facts = under(&leash, &tool, &looked_at).unwrap();
-            assert_eq!(facts.policy_digest, leash.digest());
-            assert_eq!(facts.matched, matched);
-        }
-    }
 }

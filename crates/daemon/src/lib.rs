@@ -41,6 +41,7 @@ mod limit;
 mod log;
 mod metrics;
 mod observe;
+mod offline;
 mod oidc;
 mod order;
 mod outgoing;
@@ -62,4 +63,6 @@ mod visitor;
 
 pub use config::{Config, ConfigError};
 pub use guard_section::GuardSection;
+pub use offline::Offline;
 pub use run::{Addresses, RunError, Running, check, run};
+pub use signing_key::load_or_make as signing_seed;

@@ -94,6 +94,8 @@ families! {
     verdicts_total: IntCounterVec "haltgate_verdicts_total"
         "Verdicts given by this node, repeated ones included." ["verdict", "reason"];
     replays_total: IntCounter "haltgate_replays_total" "Recorded answers given again by this node.";
+    inspector_faults_total: IntCounter "haltgate_inspector_faults_total"
+        "Inspectors that panicked; what they read counted as unresolved.";
     withheld_allows_total: IntCounter "haltgate_withheld_allows_total"
         "ALLOW answers that a newer halt kept from being sent.";
     halt_confirm_seconds: Histogram "haltgate_halt_confirm_seconds"

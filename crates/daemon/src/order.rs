@@ -2,7 +2,7 @@
 //! both.
 
 use machine::command::{
-    Correct, Decide, EndConsole, EndSession, Engage, GrantBudget, Identities, IssueCredential, OpenConsole,
+    ClearLabels, PutBundle, Correct, Decide, EndConsole, EndSession, Engage, GrantBudget, Identities, IssueCredential, OpenConsole,
     PostExec, PreExec, PutGuard, Redeem, Register, Release, ResetLatch, RetireKey, RevokeCredential,
     SessionAct, SetBudget,
 };
@@ -82,6 +82,8 @@ orders! {
     GrantBudget => GrantBudget { Reply::Account(it, at) => (it, at) } -> (Account, Place), about |it| of_account(&it.account);
     Correct     => Correct     { Reply::Account(it, at) => (it, at) } -> (Account, Place), about |it| of_account(&it.account);
     ResetLatch  => ResetLatch  { Reply::Done(it) => it } -> Place,             about |it| of_account(&it.scope);
+    ClearLabels => ClearLabels { Reply::Done(it) => it } -> Place,             about |_| Target::InState;
+    PutBundle   => PutBundle   { Reply::Bundle(it, at) => (it, at) } -> (Vec<u64>, Place), about |_| Target::InState;
     RetireKey   => RetireKey   { Reply::Done(it) => it } -> Place,             about |_| Target::Cluster;
     Identities  => Identities  { Reply::Done(it) => (it, false), Reply::NeedsSecond(it) => (it, true) } -> (Place, bool),
                                                                                about |_| Target::InState;

@@ -108,7 +108,7 @@ async fn decide(door: &Door, ask: &Ask, question: &Question<'_>) -> Result<Verdi
                 if !door.applied_here(ask, place.log_index).await {
                     break;
                 }
-                rules = door.local(|view| judge::found(view, question))?;
+                rules = door.local(|view| judge::found(door, view, question))?;
             }
         }
     }
@@ -121,7 +121,7 @@ async fn decide(door: &Door, ask: &Ask, question: &Question<'_>) -> Result<Verdi
 /// What this node knows. A session that was opened elsewhere a moment ago may not be here yet.
 async fn first_found(door: &Door, ask: &Ask, question: &Question<'_>) -> Result<Option<RuleFacts>, Failure> {
     let read = |view: &StateView<'_>| match view.session(&question.call.session)? {
-        Some(_) => judge::found(view, question).map(Some),
+        Some(_) => judge::found(door, view, question).map(Some),
         None => Ok(None),
     };
     match door.local(read)? {

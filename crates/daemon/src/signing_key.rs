@@ -28,7 +28,7 @@ pub enum KeyError {
 }
 
 /// Reads the key, or makes one where there is no file.
-fn load_or_make(path: &Path) -> Result<[u8; 32], KeyError> {
+pub fn load_or_make(path: &Path) -> Result<[u8; 32], KeyError> {
     let failed = |source| KeyError::File {
         path: path.to_owned(),
         source,

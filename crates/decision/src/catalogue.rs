@@ -91,14 +91,6 @@ crate::stored! {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Catalogue(pub Arc<[ToolFact]>);
 
-impl Catalogue {
-    /// The rows about a tool. `Send` does not escape what is said of `send`.
-    pub fn about<'c>(&'c self, tool: &ToolName) -> impl Iterator<Item = &'c ToolFact> {
-        let called = Called { tool, any_case: true };
-        self.0.iter().filter(move |row| row.tool.limits(called))
-    }
-}
-
 impl<C> Encode<C> for Catalogue {
     fn encode<W: encode::Write>(&self, e: &mut Encoder<W>, ctx: &mut C) -> Result<(), encode::Error<W::Error>> {
         (*self.0).encode(e, ctx)
@@ -111,45 +103,48 @@ impl<'b, C> Decode<'b, C> for Catalogue {
     }
 }
 
-/// All rows about one tool, those of the highest guard first. One more row takes nothing away.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Tool<'c>(pub &'c [&'c ToolFact]);
+/// What rows say of one tool, joined so that one more row takes nothing away.
+#[derive(Debug, Default)]
+pub struct Tool<'c> {
+    /// How many they are.
+    pub rows: usize,
+    /// One of them has its name in its own case.
+    pub is_listed: bool,
+    pub types: BTreeSet<&'c Word>,
+    pub operations: BTreeSet<&'c Word>,
+    /// As the first row has it that names one.
+    pub target: Option<&'c [String]>,
+    pub reads: BTreeSet<Word>,
+    pub sinks: BTreeSet<Sink>,
+    pub radius: Option<Radius>,
+    pub irreversible: bool,
+    pub level: u32,
+    pub inspect: Vec<&'c Inspect>,
+}
 
 impl<'c> Tool<'c> {
-    pub fn types(self) -> impl Iterator<Item = &'c Word> {
-        self.0.iter().filter_map(|row| row.of_type.as_ref())
-    }
-
-    pub fn reads(self) -> BTreeSet<Word> {
-        self.0.iter().flat_map(|row| &row.reads).cloned().collect()
-    }
-
-    pub fn has_sink(self, sink: Sink) -> bool {
-        self.0.iter().any(|row| row.sinks.contains(&sink))
-    }
-
-    pub fn radius(self) -> Option<Radius> {
-        self.0.iter().filter_map(|row| row.radius).max()
-    }
-
-    pub fn is_irreversible(self) -> bool {
-        self.0.iter().any(|row| row.irreversible)
-    }
-
-    pub fn level(self) -> u32 {
-        self.0.iter().map(|row| row.level).max().unwrap_or(0)
-    }
-
-    /// The keys of the argument that names its target, as the highest guard has them.
-    pub fn target(self) -> Option<&'c [String]> {
-        self.0.iter().map(|row| row.target.as_slice()).find(|keys| !keys.is_empty())
+    /// Takes in a guard's rows about it. `Send` does not escape what is said of `send`.
+    pub fn join(&mut self, catalogue: Option<&'c Catalogue>, tool: &ToolName) {
+        let called = Called { tool, any_case: true };
+        let rows = catalogue.into_iter().flat_map(|rows| rows.0.iter());
+        for row in rows.filter(|row| row.tool.limits(called)) {
+            self.rows += 1;
+            self.is_listed |= row.tool.matches(tool);
+            self.types.extend(&row.of_type);
+            self.operations.extend(&row.operation);
+            self.target = self.target.or((!row.target.is_empty()).then_some(&row.target));
+            self.reads.extend(row.reads.iter().cloned());
+            self.sinks.extend(&row.sinks);
+            self.radius = self.radius.max(row.radius);
+            self.irreversible |= row.irreversible;
+            self.level = self.level.max(row.level);
+            self.inspect.extend(&row.inspect);
+        }
     }
 
     /// P2: each of its operations is one that a type of it has.
-    pub fn fits(self, matrix: &[DecisionType]) -> bool {
-        let types: BTreeSet<_> = self.types().collect();
-        let own = matrix.iter().filter(|row| types.contains(&row.name));
-        let allowed: BTreeSet<_> = own.flat_map(|row| &row.operations).collect();
-        self.0.iter().filter_map(|row| row.operation.as_ref()).all(|operation| allowed.contains(operation))
+    pub fn fits(&self, matrix: &[DecisionType]) -> bool {
+        let own = matrix.iter().filter(|row| self.types.contains(&row.name));
+        self.operations.is_subset(&own.flat_map(|row| &row.operations).collect())
     }
 }

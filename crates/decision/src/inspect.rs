@@ -13,7 +13,6 @@ mod url;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::catalogue::{Dialect, Inspect, Kind, Tool};
-use crate::id::ToolName;
 use crate::json::Value;
 use crate::signal::{Signal, Signals};
 use crate::steps::Steps;
@@ -36,10 +35,10 @@ pub struct Inspectors {
 
 impl Inspectors {
     /// The signals of a call, by what these rows say of its tool.
-    pub fn signals(&mut self, name: &ToolName, tool: Tool<'_>, params: Option<&Value<'_>>) -> Signals {
+    pub fn signals(&mut self, tool: &Tool<'_>, params: Option<&Value<'_>>) -> Signals {
         let mut found = Signals::NONE;
-        found.note(Signal::ToolUnlisted, !tool.0.iter().any(|row| row.tool.matches(name)));
-        let inspections = tool.0.iter().flat_map(|row| &row.inspect);
+        found.note(Signal::ToolUnlisted, !tool.is_listed);
+        let inspections = tool.inspect.iter().copied();
         params.map_or(found, |params| found | self.arguments(inspections, params))
     }
 
@@ -191,7 +190,7 @@ struct Everywhere<'v> {
 }
 
 /// What an inspector says where it cannot tell.
-pub const fn unresolved(kind: Kind) -> Signal {
+const fn unresolved(kind: Kind) -> Signal {
     match kind {
         Kind::Shell => Signal::ShellUnresolved,
         Kind::Sql => Signal::SqlUnresolved,

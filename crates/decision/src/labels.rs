@@ -5,6 +5,7 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
+use crate::signal::Signals;
 use crate::id::Word;
 
 /// Labels that are told apart.
@@ -35,6 +36,16 @@ impl Labels {
         word
     }
 
+    /// Takes the higher count of each label.
+    pub fn unite(&mut self, other: &Labels) {
+        for (label, count) in &mut self.0 {
+            *count = other.count(label).max(*count);
+        }
+        for (label, count) in &other.0 {
+            self.raise(label, *count);
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -45,5 +56,32 @@ impl fmt::Display for Labels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let counts: Vec<_> = self.0.iter().map(|(label, count)| format!("{label}={count}")).collect();
         f.write_str(&counts.join(" "))
+    }
+}
+
+crate::stored! {
+    /// Signals and labels as people and models are told of them.
+    #[derive(Default)]
+    pub struct Noticed {
+        0 signals: Signals,
+        1 labels: Labels,
+    }
+}
+
+impl Noticed {
+    pub fn if_any(self) -> Option<Self> {
+        (self != Self::default()).then_some(self)
+    }
+}
+
+/// A sentence for each.
+impl fmt::Display for Noticed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let signals = self.signals.iter().map(|signal| format!("The call {} ({signal}).", signal.text()));
+        let labels = self.labels.0.iter().map(|(label, count)| match count {
+            1 => format!("The session is labelled {label}."),
+            _ => format!("The session is labelled {label}, {count} times."),
+        });
+        f.write_str(&signals.chain(labels).collect::<Vec<_>>().join(" "))
     }
 }

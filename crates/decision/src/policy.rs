@@ -69,7 +69,7 @@ impl Hits {
 
     /// Keeps the rules whose second half holds.
     #[must_use]
-    pub fn given(self, rules: &[Rule], tool: Tool<'_>, labels: &Labels) -> Hits {
+    pub fn given(self, rules: &[Rule], tool: &Tool<'_>, labels: &Labels) -> Hits {
         let holds = |rule: &Rule| rule.given.as_ref().is_none_or(|given| given.holds(tool, labels));
         let kept: u64 = among(rules, self.hold | self.unjudged).filter(|(_, rule)| holds(rule)).map(|(bit, _)| bit).sum();
         Hits { hold: self.hold & kept, unjudged: self.unjudged & kept }

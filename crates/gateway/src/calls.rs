@@ -174,6 +174,9 @@ pub struct Outcome {
     /// SHA-256 of the result, 64 hexadecimal digits.
     #[serde(default)]
     result_hash: String,
+    /// What the result had in it; the session gains these labels. Its guards must name each.
+    #[serde(default)]
+    labels: Vec<String>,
     /// More will follow.
     #[serde(default)]
     partial: bool,
@@ -318,8 +321,9 @@ fn model_message(answer: &proto::PreExecResponse, ruling: &proto::WaitApprovalRe
         ),
         proto::Verdict::Hitl => format!(
             "Haltgate asks a person about this call (approval {}). Do not repeat it now, and do not try another way to the \
-             same effect.",
-            answer.approval_id
+             same effect.{}",
+            answer.approval_id,
+            if answer.reason.starts_with("policy:") { format!(" {why}") } else { String::new() }
         ),
         _ if answer.reason == "session_paused" => {
             "Haltgate waits for a person to decide about another call. This one may be tried again after that.".to_owned()
@@ -432,6 +436,7 @@ async fn settle(
         actual_cost_nanos: outcome.cost.map(|amount| amount.0.nanos()),
         result_hash,
         partial: outcome.partial,
+labels: outcome.labels,
         request_id: asked.request_id()?,
         call_request_id: call.clone(),
         ..proto::PostExecNotification::default()

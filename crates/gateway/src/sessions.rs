@@ -1,6 +1,6 @@
 //! Sessions: opened or found again, looked at, kept alive, ended.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -54,6 +54,8 @@ pub struct Standing {
     circuit: Option<String>,
     /// The halt or pause that holds its calls back.
     halted_by: Option<String>,
+    /// What it has touched, and how often.
+    labels: BTreeMap<String, u32>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -133,6 +135,7 @@ pub async fn look(
         total_calls: Whole(found.total_calls),
         circuit: some(found.circuit_trip_reason),
         halted_by: some(found.halted_by),
+labels: found.labels.into_iter().collect(),
     }))
 }
 

@@ -102,6 +102,8 @@ fn carry_out(turn: &mut Turn<'_>, command: &Command) -> Done {
         Command::SetBudget(set) => op::set_budget::apply(turn, set),
         Command::GrantBudget(grant) => op::grant_budget::apply(turn, grant),
         Command::PutGuard(put) => op::put_guard::apply(turn, put),
+        Command::PutBundle(bundle) => op::put_guard::apply_bundle(turn, bundle),
+        Command::ClearLabels(clear) => op::clear_labels::apply(turn, clear),
         Command::Engage(engage) => op::engage::apply(turn, engage),
         Command::Release(release) => op::release::apply(turn, release),
         Command::Session(act) => op::session_act::apply(turn, act),

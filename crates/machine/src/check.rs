@@ -127,6 +127,7 @@ pub fn broken(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     }
     check.accounts();
     check.tallies();
+    check.labels();
     check.broken
 }
 

@@ -3,14 +3,15 @@
 //! entered the log.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use audit::bundle::Bundle;
 use audit::Seal;
 use audit::facts::Software;
-use decision::policy::Matched;
+use decision::policy::{Hits, Matched};
 use decision::{
     AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId,
-    RequestId, SessionId, SessionKey, Timestamp, ToolName,
+    RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName, Word,
 };
 
 use crate::row::Guard;
@@ -102,6 +103,10 @@ decision::stored! {
         30 EndConsole(EndConsole),
         /// An approval channel has been told; as the leader saw it.
         31 ChannelTold(ChannelTold),
+        /// Takes labels off a session and its agent.
+        32 ClearLabels(ClearLabels),
+        /// Replaces several guards, or none.
+        33 PutBundle(PutBundle),
     }
 }
 
@@ -117,6 +122,8 @@ impl Command {
             Self::GrantBudget(it) => &it.by,
             Self::Correct(it) => &it.by,
             Self::PutGuard(it) => &it.by,
+Self::PutBundle(it) => &it.by,
+Self::ClearLabels(it) => &it.by,
             Self::Engage(it) => &it.by,
             Self::Release(it) => &it.by,
             Self::Session(it) => &it.by,
@@ -254,6 +261,17 @@ decision::stored! {
         0 policy_digest: Digest,
         /// What each guard's rules say, outermost first.
         1 matched: Vec<Matched>,
+        /// In the place of that, where a guard looks at content.
+        2 inspected: Option<Inspected>,
+    }
+
+    /// What the arguments do, and the first halves of the rules.
+    pub struct Inspected {
+        /// Of the node's inspectors: others may have found other signals, so nobody looks for them again.
+        0 version: u32,
+        1 signals: Signals,
+        /// Of each guard, outermost first.
+        2 hits: Vec<Hits>,
     }
 
     /// What the proposing node found in the parameters. They never enter the log themselves.
@@ -289,6 +307,8 @@ decision::stored! {
         11 result: Option<Digest>,
         /// Names the call, in the place of its number.
         12 call: Option<RequestId>,
+        /// What the caller saw in the result.
+        13 labels: Option<BTreeSet<Word>>,
         14 usage: Option<Usage>,
     }
 
@@ -353,6 +373,26 @@ decision::stored! {
         4 justification: String,
     }
 
+    pub struct PutBundle {
+        0 by: Principal,
+        /// Parents before their children.
+        1 guards: Vec<(GuardScope, Guard)>,
+        2 request: Request,
+        3 justification: String,
+        /// Empty where it has none.
+        #[cbor(with = "minicbor::bytes")]
+        4 signature: Vec<u8>,
+    }
+
+    pub struct ClearLabels {
+        0 by: Principal,
+        1 session: SessionId,
+        /// Empty for all.
+        2 labels: BTreeSet<Word>,
+        3 justification: String,
+        4 request: Request,
+    }
+
     pub struct Engage {
         0 by: Principal,
         1 scope: Scope,
@@ -409,6 +449,16 @@ decision::stored! {
         2 Modify(Successor),
         3 Defer,
         4 Escalate,
+    }
+}
+
+/// Guards of one bundle.
+pub const BUNDLE_GUARDS_MAX: usize = 16;
+
+impl PutBundle {
+    /// What the signature of these guards is over.
+    pub fn signed(guards: &[(GuardScope, Guard)]) -> Bundle {
+        Bundle::of(guards.iter().map(|(scope, guard)| (scope.to_string(), guard.digest())))
     }
 }
 

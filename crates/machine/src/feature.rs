@@ -1,7 +1,7 @@
 //! The versions of the rules, and what each brought. `apply` behaves as the version that the cluster's row says is
 //! active at its place in the log, never as the newest that the binary has.
 
-use crate::command::{Command, Identities, Init, PostExec, PreExec, PutGuard, Register};
+use crate::command::{Command, Identities, Init, PostExec, PreExec, PutBundle, PutGuard, Register};
 use crate::row::reply::Refusal;
 use crate::row::{Fault, Guard};
 use crate::scope::GuardScope;
@@ -137,6 +137,8 @@ pub fn is_known(command: &Command, active: u32) -> Result<(), Refusal> {
         Command::OpenConsole(_) | Command::ConsoleUsed(_) | Command::EndConsole(_) if active < 9 => {
             Err(too_new("the console", active))
         }
+        Command::ClearLabels(_) | Command::PostExec(PostExec { labels: Some(_), .. }) if active < 10 => Err(too_new("labels", active)),
+        Command::PutBundle(_) if active < 10 => Err(too_new("a bundle", active)),
         Command::ChannelTold(_) if active < 9 => Err(too_new("approval channels", active)),
         _ => Ok(()),
     }
@@ -172,6 +174,10 @@ pub fn suited(command: Command, active: u32) -> Result<Command, Refusal> {
             guard: guard(put.guard)?,
             ..put
         })),
+        Command::PutBundle(bundle) => {
+            let guards = bundle.guards.into_iter().map(|(scope, put)| Ok((scope, guard(put)?)));
+            Ok(Command::PutBundle(PutBundle { guards: guards.collect::<Result<_, Refusal>>()?, ..bundle }))
+        }
         Command::Init(init) => Ok(Command::Init(Init {
             default_guard: guard(init.default_guard)?,
             ..init

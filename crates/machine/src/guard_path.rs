@@ -1,7 +1,7 @@
 //! The guards a session runs under, and what they come to together: the tightest of each limit.
 
 use decision::facts::Mode;
-use decision::{AgentId, Digest, GuardId, OrganizationId, ToolName};
+use decision::{AgentId, Called, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
 use crate::row::{Fault, Guard, Key, Read, Rows, Session, SharedGuard};
 use crate::scope::GuardScope;
@@ -115,6 +115,28 @@ impl GuardPath {
     /// The guards themselves, outermost first.
     pub fn guards(&self) -> &[(GuardScope, SharedGuard)] {
         &self.guards
+    }
+
+    /// The same with their places, from the ceiling down.
+    pub(crate) fn downwards(&self) -> impl Iterator<Item = (usize, &Guard)> {
+        let below = self.guards.len() - usize::from(self.ceiling().is_some());
+        let all = self.guards.iter().map(|(_, guard)| &**guard).enumerate();
+        all.clone().skip(below).chain(all.take(below))
+    }
+
+    pub fn has_rules(&self) -> bool {
+        self.guards.iter().any(|(_, guard)| !guard.rules.is_empty())
+    }
+
+    /// Says whether calls are inspected.
+    pub fn reads_content(&self) -> bool {
+        self.guards.iter().any(|(_, guard)| guard.reads_content())
+    }
+
+    /// What a call is expected to cost: what it names, else the dearest price of its tool, else the default.
+    pub(crate) fn price(&self, called: Called<'_>, named: Option<NanoUsd>) -> NanoUsd {
+        let listed = || self.guards.iter().filter_map(|(_, guard)| guard.prices.of_tool(called)).max();
+        named.or_else(listed).unwrap_or(self.effective.default_cost)
     }
 
     /// The named guards above the session, outermost first.

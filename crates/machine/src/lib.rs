@@ -11,14 +11,16 @@
 //! ```
 //!
 //! In floors, each using only those below it: `apply`, `op/`, `step/`, `turn`, what is read of several tables
-//! (`guard_path`, `stops`, `ticket`), `command`, `working`, `row/`, names. `query` and `check` only read.
+//! (`guard_path`, `above`, `content`, `stops`, `ticket`), `command`, `working`, `row/`, names. `query` and `check` only read.
 //! `tests/tests/floors.rs` holds that.
 //!
 //! Pure: no clock, no randomness, no I/O. The same log gives the same bytes on every replica.
 
+mod above;
 mod apply;
 pub mod check;
 pub mod command;
+pub mod content;
 mod encoding;
 mod event;
 pub mod feature;
@@ -35,6 +37,7 @@ pub mod ticket;
 mod turn;
 mod working;
 
+pub use above::ineffective;
 pub use apply::{Applied, apply};
 pub use command::{Batch, Command};
 pub use event::Event;

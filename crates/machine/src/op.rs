@@ -2,6 +2,7 @@
 
 pub(crate) mod activate_version;
 pub(crate) mod channel_told;
+pub(crate) mod clear_labels;
 pub(crate) mod console_used;
 pub(crate) mod correct;
 pub(crate) mod decide;

@@ -163,6 +163,8 @@ pub struct SessionView {
     pub guard_path: Vec<GuardScope>,
     /// The outermost scope that holds its calls back.
     pub halted_by: Option<Scope>,
+    /// Its own, and those held on its agent.
+    pub labels: decision::Labels,
     /// Log time of the position.
     pub now: Timestamp,
     pub log_index: u64,
@@ -265,6 +267,7 @@ pub fn session_view<R: Rows>(rows: &R, id: &SessionId, log_index: u64) -> Result
 fn view_of<R: Rows>(rows: &R, id: SessionId, session: Session, log_index: u64) -> Result<SessionView, Fault> {
     let path = GuardPath::of(rows, &session)?;
     let stops = Stops::on(rows, &session, Some(&id), &path)?;
+let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
     Ok(SessionView {
         halted_by: stops
             .any_call()
@@ -272,7 +275,8 @@ fn view_of<R: Rows>(rows: &R, id: SessionId, session: Session, log_index: u64) -
         account: rows.account(&AccountId::Session(id.clone()))?,
         guard: path.effective().clone(),
         guard_path: path.guards().iter().map(|(scope, _)| scope.clone()).collect(),
-        now: rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default(),
+labels: crate::content::labels(rows, &session, now)?,
+now,
         log_index,
         id,
         session,

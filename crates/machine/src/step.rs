@@ -10,6 +10,8 @@ pub(crate) mod memory;
 
 pub(crate) mod counters;
 
+pub(crate) mod labels;
+
 pub(crate) mod facts;
 
 pub(crate) mod verdict;

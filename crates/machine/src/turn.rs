@@ -224,6 +224,15 @@ impl<'t> Turn<'t> {
         self.rows.put(T::key(&record.id), record.row.into_row());
     }
 
+    /// Saves a row, or removes it where it says nothing.
+    pub fn save_unless_empty<T: Table + Default + PartialEq>(&mut self, record: Record<T>) {
+        if record.row == T::default() {
+            self.remove::<T>(&record.id);
+        } else {
+            self.save(record);
+        }
+    }
+
     pub fn remove<T: Table>(&mut self, id: &T::Id) {
         self.rows.delete(T::key(id));
     }

@@ -23,6 +23,17 @@ pub trait Rewrite: Rows {
     fn append_changes(&mut self, to: &mut Vec<u8>);
 }
 
+/// So that changes can be tried out over them.
+impl Rows for &(dyn Rewrite + '_) {
+    fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
+        (**self).read(key)
+    }
+
+    fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
+        (**self).scan(from, until, limit)
+    }
+}
+
 /// A row as it was laid over the others; none where it was deleted.
 #[derive(Debug)]
 struct Laid {

@@ -248,6 +248,7 @@ impl Writer {
             DueWork::ApprovalRemoval(id) => self.byte(6).text(id.as_str()),
             DueWork::DrainEnd(scope) => self.byte(7).scope(scope),
             DueWork::CredentialExpiry(id) => self.byte(8).text(id.as_str()),
+DueWork::LabelsExpiry(of, agent) => self.byte(9).text(of.as_str()).text(agent.as_str()),
             DueWork::OlderGuards => self.byte(13),
         }
     }
@@ -361,6 +362,7 @@ impl Reader<'_> {
             6 => Ok(DueWork::ApprovalRemoval(self.approval()?)),
             7 => Ok(DueWork::DrainEnd(self.scope()?)),
             8 => Ok(DueWork::CredentialExpiry(self.credential()?)),
+9 => Ok(DueWork::LabelsExpiry(self.organization()?, self.agent()?)),
             13 => Ok(DueWork::OlderGuards),
             _ => Err(KeyError::Malformed),
         }

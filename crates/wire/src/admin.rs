@@ -4,13 +4,15 @@ use std::str::FromStr;
 
 use decision::{CredentialId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId};
 use machine::command::{
-    Act, Correct, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit, Principal, PutGuard,
+    Act, ClearLabels, Correct, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit, Principal, PutGuard,
     Release, ResetLatch, RetireKey, RevokeCredential, SessionAct, SetBudget,
 };
 use machine::query::{AccountsWanted, CredentialPlace, SessionsWanted};
 use machine::row::{Account, Credential, Halt, HaltMode, MARK_BYTES_MAX, Revoked};
 use machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
 
+use crate::labels;
+use crate::proto::shackle::v1::GuardConfig;
 use crate::guard::nanoseconds;
 use crate::guard_config::{guard, guard_config};
 use crate::invalid::{Invalid, bounded, id, known, label};
@@ -255,12 +257,7 @@ fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, Invalid> {
 // --- guards -----------------------------------------------------------------------------------------
 
 pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<PutGuard, Invalid> {
-    let scope = guard_scope("scope", &message.scope)?;
-    let config = message
-        .config
-        .as_ref()
-        .ok_or_else(|| Invalid::new("config", "is needed"))?;
-    let guard = guard(config).map_err(|invalid| invalid.within("config"))?;
+let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
         Payload::of("put_guard")
@@ -275,6 +272,12 @@ pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<Put
         request,
         justification: message.justification.clone(),
     })
+}
+
+pub(crate) fn scoped_guard(scope: &str, config: Option<&GuardConfig>) -> Result<(GuardScope, Guard), Invalid> {
+    let scope = guard_scope("scope", scope)?;
+    let config = config.ok_or_else(|| Invalid::new("config", "is needed"))?;
+    Ok((scope, guard(config).map_err(|invalid| invalid.within("config"))?))
 }
 
 pub fn guard_scope(field: &'static str, text: &str) -> Result<GuardScope, Invalid> {
@@ -349,6 +352,16 @@ pub fn session_act(order: SessionOrder<'_>, by: Principal) -> Result<SessionAct,
         justification: order.justification.to_owned(),
         request,
     })
+}
+
+pub fn clear_labels(message: &proto::SessionsClearLabelsRequest, by: Principal) -> Result<ClearLabels, Invalid> {
+    let session = id("session_id", SessionId::parse(&message.session_id))?;
+    let labels = labels::named(&message.labels)?;
+    justification(&message.justification)?;
+    let request = required_request(&message.request_id, || {
+        Payload::of("clear_labels").text(session.as_str()).text(&message.labels.join(" ")).text(&message.justification)
+    })?;
+    Ok(ClearLabels { by, session, labels, justification: message.justification.clone(), request })
 }
 
 /// Reads an order to let an agent, or what runs below a guard, go on after a trip.

@@ -1,6 +1,7 @@
 //! `Guards.Check`: a call that is only thought of.
 
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, SessionId};
+use machine::content::Weighed;
 use machine::reply::VerdictReply;
 use machine::{GuardPath, Scope};
 
@@ -78,6 +79,7 @@ pub struct Checked {
     /// Of an ALLOW and of a question; a denied call holds nothing.
     pub hold: NanoUsd,
     pub leash: GuardPath,
+pub weighed: Weighed,
     pub log_index: u64,
 }
 
@@ -86,6 +88,7 @@ pub fn checked(checked: &Checked) -> proto::GuardsCheckResponse {
         answer,
         hold,
         leash,
+weighed,
         log_index,
     } = checked;
     let reasons = std::iter::once(&answer.reason).chain(&answer.also);
@@ -94,6 +97,10 @@ pub fn checked(checked: &Checked) -> proto::GuardsCheckResponse {
         reason: answer.reason.word().into_owned(),
         all_reasons: reasons.map(|reason| reason.word().into_owned()).collect(),
         hold_nanos: hold.nanos(),
+signals: weighed.noticed.signals.words(),
+labels: crate::labels::counts(&weighed.noticed.labels),
+points: weighed.points,
+level: weighed.level,
         guards: leash
             .guards()
             .iter()

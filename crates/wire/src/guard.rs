@@ -14,6 +14,7 @@ use machine::reply::{Registered, VerdictReply};
 use unicode_normalization::is_nfkc;
 use unicode_security::{MixedScript as _, skeleton};
 
+use crate::labels;
 use crate::error::Failure;
 use crate::guard_config::guard_config;
 use crate::invalid::{Invalid, bounded, bounded_pairs, id, is_visible, label, optional};
@@ -327,6 +328,7 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
         model,
         result,
         call,
+labels: Some(labels::named(&message.labels)?).filter(|labels| !labels.is_empty()),
         usage,
     })
 }
@@ -356,7 +358,7 @@ fn report(
         .number(message.tokens_in)
         .number(message.tokens_out)
         .text(&message.model_used)
-        .bytes(&message.result_hash);
+        .bytes(&message.result_hash).later("labels", &message.labels.join(" "));
     // Tokens that shall not be priced; all other reports have the bytes that they had before this was told apart.
     let unpriced = message.cost_known == Some(false) && (message.tokens_in, message.tokens_out) != (0, 0);
     let payload = if unpriced {
@@ -474,7 +476,10 @@ pub fn pre_exec_response(answer: &VerdictReply) -> proto::PreExecResponse {
             Verdict::Allow | Verdict::Hitl => proto::DenyReason::Unspecified,
         }
         .into(),
-        human_readable_reason: shown.text().to_owned(),
+        human_readable_reason: match &answer.because {
+Some(because) => format!("{} {because}", shown.text()),
+None => shown.text().to_owned(),
+},
         budget_remaining_usd: remaining.map_or(0.0, money::to_dollars),
         repeat_count: i32::try_from(answer.repeats).unwrap_or(i32::MAX),
         daemon_time_ns: nanoseconds(answer.place.time),

@@ -3,6 +3,7 @@
 //! Files and JSON have the same shape: `build.rs` derives it, and a key that a file leaves out is the shipped guard's.
 
 mod breakers;
+mod catalogue;
 mod prices;
 mod rules;
 pub(crate) mod setting;
@@ -10,7 +11,7 @@ pub(crate) mod words;
 
 use std::collections::BTreeMap;
 
-use decision::{Breakers, ToolPattern};
+use decision::{Breakers, Pattern, ToolPattern};
 use machine::Guard;
 use machine::row::guard::LIST_MAX;
 use prost::Message as _;
@@ -100,6 +101,11 @@ settings! {
     required_guard = required_guard;
     follow_approvals = follow_approvals;
     many_runs = many_runs;
+    tools = tools;
+    types = types;
+    allowed_types = allowed_types;
+    label_hold = label_hold_seconds;
+    policy_keys = policy_keys;
 }
 
 /// What only a guard of an organization has.
@@ -130,6 +136,24 @@ fn tools(field: &'static str, texts: &[String]) -> Result<Vec<ToolPattern>, Inva
 
 fn tool(field: &'static str, text: &str) -> Result<ToolPattern, Invalid> {
     ToolPattern::parse(text).map_err(|invalid| Invalid::new(field, invalid.to_string()))
+}
+
+fn pattern(field: &'static str, text: &str) -> Result<Pattern, Invalid> {
+    Pattern::parse(text).map_err(|invalid| Invalid::new(field, invalid.to_string()))
+}
+
+fn patterns(field: &'static str, texts: &[String]) -> Result<Vec<Pattern>, Invalid> {
+    at_most(field, texts.len())?;
+    texts.iter().map(|text| pattern(field, text)).collect()
+}
+
+fn texts<'t, T: ToString + 't>(list: impl IntoIterator<Item = &'t T>) -> Vec<String> {
+    list.into_iter().map(T::to_string).collect()
+}
+
+/// An empty list is unset.
+fn any<T>(list: Vec<T>) -> Option<Vec<T>> {
+    (!list.is_empty()).then_some(list)
 }
 
 /// Reads a list; what is wrong in one of its rows is named with the row's place.

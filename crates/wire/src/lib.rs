@@ -17,12 +17,14 @@
 pub mod admin;
 pub mod approval;
 pub mod audit;
+pub mod bundle;
 pub mod check;
 pub mod error;
 pub mod guard;
 pub mod guard_config;
 pub mod halts;
 pub mod invalid;
+pub mod labels;
 pub mod money;
 pub mod page;
 mod payload;

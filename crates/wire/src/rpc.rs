@@ -46,6 +46,7 @@ macro_rules! rpcs {
             }
             "haltgate.admin.v1.Guards" = admin_v1::guards_server::{Guards, GuardsServer}, guards, Urgent {
                 GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             OPERATE         one
+                GuardsPutBundle       PutBundle           put_bundle(GuardsPutBundleRequest)               GuardsPutBundleResponse       OPERATE         one
                 GuardsGet             Get                 get(GuardsGetRequest)                            GuardsGetResponse             LOOK            one
                 GuardsList            List                list(GuardsListRequest)                          GuardsListResponse            LOOK            one
                 GuardsCheck           Check               check(GuardsCheckRequest)                        GuardsCheckResponse           LOOK            one
@@ -63,6 +64,7 @@ macro_rules! rpcs {
                 SessionsPause         Pause               pause(SessionsPauseRequest)                      SessionsPauseResponse         OPERATE         one
                 SessionsResume        Resume              resume(SessionsResumeRequest)                    SessionsResumeResponse        OPERATE         one
                 SessionsTerminate     Terminate           terminate(SessionsTerminateRequest)              SessionsTerminateResponse     OPERATE         one
+                SessionsClearLabels   ClearLabels         clear_labels(SessionsClearLabelsRequest)         SessionsClearLabelsResponse   OPERATE         one
             }
             "haltgate.admin.v1.Cluster" = admin_v1::cluster_server::{Cluster, ClusterServer}, cluster, Urgent {
                 ClusterInit           Init                init(ClusterInitRequest)                         ClusterInitResponse           CLUSTER_INIT    one

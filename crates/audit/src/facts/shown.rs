@@ -1,9 +1,10 @@
 //! Values of facts in words.
 
+use decision::policy::Hits;
 use decision::facts::Mode;
 use decision::{
     BudgetFacts, Digest, HaltScope, HitlRule, NanoUsd, PerBillion, ProbabilisticDraw, Rule, RuleSet, Status,
-    Terminal, Transition,
+    Terminal, Transition, Labels, Signals, Word,
 };
 
 pub(super) trait Shown {
@@ -35,7 +36,11 @@ macro_rules! shown {
 }
 
 shown! {
-    &str, String, u32, u64, Digest, HaltScope, Terminal => |it| it;
+    &str, String, u32, u64, Digest, HaltScope, Terminal, Signals, Labels, Word => |it| it;
+    Hits => |it| match it.unjudged {
+        0 => places(it.hold),
+        unjudged => format!("{} unjudged {}", places(it.hold), places(unjudged)),
+    };
     bool => |it| if *it { "yes" } else { "no" };
     NanoUsd => |it| format_args!("{it} USD");
     // Billionths of a whole are written like those of a dollar.
@@ -71,4 +76,9 @@ shown! {
         it.successor_digest.shown(),
         it.terminal.shown(),
     );
+}
+
+/// The places of rules in their guard, counted from 0.
+fn places(bits: u64) -> String {
+    format!("{:?}", Vec::from_iter((0..u64::BITS).filter(|place| bits >> place & 1 == 1)))
 }

@@ -12,7 +12,7 @@ use crate::print;
 use crate::remote::Remote;
 
 /// What `show` tells, in the order in which it is judged.
-const FIELDS: &str = "approval status reason tool params estimate_usd organization agent requested_by session call_number \
+const FIELDS: &str = "approval status reason noticed signals labels tool params estimate_usd organization agent requested_by session call_number \
      opened_at expires_at decided_by decided_at note successor nonce params_hash info_digest";
 
 pub async fn run(command: Approvals, output: Output) -> Result<(), Failed> {
@@ -177,6 +177,9 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "nonce_text": approval.nonce.to_string(),
         "estimate_usd": usd,
         "reason": approval.reason,
+        "signals": approval.signals,
+        "labels": approval.labels,
+        "noticed": wire::labels::in_words(&approval.signals, &approval.labels),
         "opened_at_ns": approval.opened_at_ns,
         "expires_at_ns": approval.expires_at_ns,
         "info_digest": hex(&approval.info_digest),

@@ -61,7 +61,7 @@ async fn measure(cluster: &mut Running, args: &Bench) -> Result<Ran, Failed> {
         cluster.spawn(place)?;
     }
     cluster.form().await?;
-    let sessions = pools::open(cluster, args.idle).await?;
+    let sessions = pools::open(cluster, args).await?;
     let shared = Arc::new(Shared::default());
     let connections = usize::try_from(args.connections).unwrap_or(usize::MAX);
     // The last one counts what the run takes.
@@ -300,11 +300,18 @@ impl Node {
 }
 
 fn question(sessions: &Sessions, call: &Call) -> sp::PreExecRequest {
+    let (tool_params_hash, params_json) = match sessions.bring_arguments {
+        true => {
+            let start = format!(r#"{{"command":"grep -rn timeout src/main.rs","of":{},"why":"Find where it is set"#, call.params);
+            (Vec::new(), format!("{start:.<198}\"}}").into_bytes())
+        }
+        false => (Digest::of(call.params.as_bytes()).as_bytes().to_vec(), Vec::new()),
+    };
     sp::PreExecRequest {
         session_id: sessions.id(call.pool, call.session),
         call_number: call.number,
         tool_name: call.tool.to_owned(),
-        tool_params_hash: Digest::of(call.params.as_bytes()).as_bytes().to_vec(),
+        tool_params_hash, params_json,
         estimated_cost_usd: 0.001,
         nonce: call.nonce,
         ..sp::PreExecRequest::default()

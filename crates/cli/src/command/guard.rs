@@ -1,12 +1,16 @@
 //! `haltgate guard`: the limits that sessions run under, as files that `show` prints and `put` takes.
 
+mod bundle;
+pub mod files;
+mod import;
+
 use client::request_id;
 use serde_json::Value;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1::GuardConfig;
 
-use crate::args::{Guard, Output};
-use crate::failed::{End, Failed, file};
+use crate::args::{Guard, Output, Tools};
+use crate::failed::{End, Failed};
 use crate::print;
 use crate::remote::Remote;
 
@@ -20,17 +24,9 @@ pub async fn run(command: Guard, output: Output) -> Result<(), Failed> {
             scope,
             file: path,
             justification,
-        } => {
-            let text = std::fs::read_to_string(&path).map_err(file(&path))?;
-            let wrong = |error: &dyn std::fmt::Display| Failed::usage(format!("{}: {error}", path.display()));
-            if text.trim().is_empty() {
-                return Err(wrong(
-                    &"it is empty, which would be the shipped guard: name one setting at least",
-                ));
-            }
-            let config: GuardConfig = toml::from_str(&text).map_err(|error| wrong(&error))?;
-            // Refused here with the file's name, before anything is sent.
-            wire::guard_config::guard(&config).map_err(|error| wrong(&error))?;
+signature,
+} => {
+let config = files::read(&path)?;
             let remote = Remote::open(&remote)?;
             let lost = match replaced(&remote, &scope).await? {
                 Some(before) => lost(&before, &config),
@@ -42,12 +38,20 @@ pub async fn run(command: Guard, output: Output) -> Result<(), Failed> {
                 request_id: request_id(),
                 scope: scope.clone(),
                 config: Some(config),
-                justification,
-            };
+justification,
+signature: bundle::signature(&signature)?,
+};
             let answer = remote.call(request).await?;
             lost.iter().for_each(|words| print::note(words));
+bundle::note_ineffective(&answer.ineffective);
             show(output, &scope, answer.guard)
         }
+Guard::Preset { presets } => {
+print::outln!("{}", files::presets(&presets).trim_end());
+Ok(())
+}
+Guard::Tools(Tools::Import { file, prefix }) => import::run(&file, &prefix),
+Guard::Bundle(command) => bundle::run(command, output).await,
         Guard::Show { remote, scope } => {
             let request = admin::GuardsGetRequest {
                 scope: scope.clone(),
@@ -96,10 +100,12 @@ fn lost(before: &GuardConfig, after: &GuardConfig) -> Vec<String> {
         .tool_overrides
         .iter()
         .filter(|tool| after.tool_overrides.iter().all(|kept| kept.tool != tool.tool));
+let rows = before.tools.iter().filter(|row| after.tools.iter().all(|kept| kept.tool != row.tool));
     let every_tool = before.allowed_tools.is_some() && after.allowed_tools.is_none();
     rules
         .map(|rule| format!("removes rule {} from what held here", rule.id))
         .chain(tools.map(|tool| format!("removes the limits of tool {}", tool.tool)))
+.chain(rows.map(|row| format!("removes what the catalogue says of tool {}", row.tool)))
         .chain(every_tool.then(|| "removes the list of allowed tools: every tool is allowed".to_owned()))
         .collect()
 }

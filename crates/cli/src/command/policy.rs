@@ -1,17 +1,26 @@
 //! `haltgate policy`: what a call would get, and why. The exit code is the verdict.
 
+mod cases;
+
 use decision::NanoUsd;
 use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use wire::proto::shackle::v1::Verdict;
 
-use crate::args::{Output, Policy};
+use crate::args::{CheckPolicy, Output, Policy};
 use crate::failed::{End, Failed};
 use crate::print;
 use crate::remote::{Remote, dollars};
 
-pub async fn run(Policy::Check(check): Policy, output: Output) -> Result<(), Failed> {
+pub async fn run(command: Policy, output: Output) -> Result<(), Failed> {
+    match command {
+        Policy::Check(asked) => check(*asked, output).await,
+        Policy::Test { file, guard } => cases::run(&file, guard, output),
+    }
+}
+
+async fn check(check: CheckPolicy, output: Output) -> Result<(), Failed> {
     let subject = match (check.session, check.agent) {
         (Some(session), _) => Subject::SessionId(session),
         (None, Some(agent)) => Subject::Agent(agent),
@@ -36,6 +45,11 @@ pub async fn run(Policy::Check(check): Policy, output: Output) -> Result<(), Fai
         "verdict": verdict.as_str_name(),
         "reason": answer.reason,
         "all_reasons": answer.all_reasons,
+        "signals": answer.signals,
+        "labels": answer.labels,
+        "noticed": wire::labels::in_words(&answer.signals, &answer.labels),
+        "points": answer.points,
+        "level": answer.level,
         "guards": answer.guards,
         "hold": NanoUsd::new(answer.hold_nanos).to_string(),
         "log_index": answer.log_index,
@@ -45,8 +59,13 @@ pub async fn run(Policy::Check(check): Policy, output: Output) -> Result<(), Fai
             .map_err(|error| Failed::refused(format!("the guard cannot be shown: {error}")))?;
         fields.insert("effective".to_owned(), effective);
     }
-    let fields = "verdict reason all_reasons hold guards log_index";
+    let fields = "verdict reason all_reasons noticed signals labels points level hold guards log_index";
     print::object(output, &shown, fields);
+    ended(verdict)
+}
+
+/// The exit code of a verdict.
+pub fn ended(verdict: Verdict) -> Result<(), Failed> {
     match verdict {
         Verdict::Allow => Ok(()),
         Verdict::Hitl => Err(Failed::new(End::NeedsHuman, "a person would be asked")),

@@ -7,13 +7,13 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use wire::proto::shackle::v1 as sp;
 
-use crate::args::{Output, ResetCircuit, Session};
+use crate::args::{Output, ResetCircuit, Session, SessionLabels};
 use crate::failed::Failed;
 use crate::print;
 use crate::remote::{Listed as _, Remote, credentials};
 
 /// What `show` tells, most urgent first.
-const FIELDS: &str = "session status halted_by circuit open_approvals organization agent guards total_calls \
+const FIELDS: &str = "session status halted_by circuit labels open_approvals organization agent guards total_calls \
      budget_remaining_usd budget_spent_usd budget_held_usd budget_initial_usd last_tool last_activity \
      repeat_counts window_counts";
 
@@ -63,6 +63,7 @@ pub async fn run(command: Session, output: Output) -> Result<(), Failed> {
             }
             print::object(output, &shown, FIELDS);
         }
+Session::Labels(args) => labels(args, output).await?,
         Session::Reset(reset) => reset_circuit(reset, output).await?,
         Session::Pause(act) => act!(SessionsPauseRequest, act),
         Session::Resume(act) => act!(SessionsResumeRequest, act),
@@ -92,6 +93,21 @@ async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), Failed
     latched
         .iter()
         .for_each(|scope| print::note(&stays_stopped(scope)));
+    Ok(())
+}
+
+async fn labels(args: SessionLabels, output: Output) -> Result<(), Failed> {
+    let (remote, session_id) = (Remote::open(&args.on.remote)?, args.on.session);
+    if let Some((labels, justification)) = args.clear.zip(args.justification) {
+        let clear = admin::SessionsClearLabelsRequest { request_id: request_id(), session_id: session_id.clone(), labels, justification };
+        remote.call(clear).await?;
+    }
+    let state = remote.call(admin::SessionsGetRequest { session_id }).await?.session.unwrap_or_default();
+    let words = match state.labels.is_empty() {
+        true => "The session has no labels.".to_owned(),
+        false => wire::labels::in_words(&[], &state.labels),
+    };
+    print::done(output, &json!({ "session": state.session_id, "labels": state.labels }), &words);
     Ok(())
 }
 
@@ -205,6 +221,7 @@ fn session(state: &sp::SessionState) -> Value {
         "budget_spent_usd": state.budget_spent_usd,
         "budget_held_usd": budget(held),
         "open_approvals": state.open_approvals,
+        "labels": state.labels,
         "guards": state.guard_path,
         "circuit": if state.circuit_tripped { state.circuit_trip_reason.clone() } else { "closed".to_owned() },
         "circuit_tripped_at_ns": state.circuit_tripped.then_some(state.circuit_tripped_at_ns),

@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use decision::{NanoUsd, SessionId};
+use machine::content::Weighed;
 use machine::Working;
 use machine::command::{PreExec, Principal, Register};
 use machine::query;
 use machine::row::{Fault, Read as _, Rows};
-use machine::{GuardPath, Refusal};
+use machine::{Guard, GuardPath, Refusal, ineffective};
 use store::StateView;
 use wire::check::{self, Checked, Subject};
 use wire::guard::Question;
 use wire::page::page;
 use wire::proto::haltgate::admin::v1 as proto;
-use wire::{Code, Failure, admin};
+use wire::{Code, Failure, admin, bundle};
 
 use crate::admit::Ask;
 use crate::door::{Door, log_index};
@@ -27,13 +28,35 @@ pub async fn put(
     message: proto::GuardsPutRequest,
 ) -> Result<proto::GuardsPutResponse, Failure> {
     let put = admin::put_guard(&message, ask.principal())?;
+    if !message.signature.is_empty() {
+        let mut answer = put_bundle(door, ask, bundle::of_one(message)).await?;
+        return Ok(proto::GuardsPutResponse { guard: answer.guards.pop(), log_index: answer.log_index, ineffective: answer.ineffective });
+    }
     let scope = put.scope.clone();
     let (guard, place) = door.propose(ask, put).await?;
     door.applied_here(ask, place.log_index).await;
     Ok(proto::GuardsPutResponse {
         guard: Some(admin::stored_guard(&scope, &guard)),
         log_index: place.log_index,
+        ineffective: door.local(|view| ineffective(view, &scope, &guard))?,
     })
+}
+
+pub async fn put_bundle(door: &Arc<Door>, ask: &Ask, message: proto::GuardsPutBundleRequest) -> Result<proto::GuardsPutBundleResponse, Failure> {
+    let bundle = bundle::put_bundle(&message, ask.principal())?;
+    let guards = bundle.guards.clone();
+    for (scope, _) in &guards {
+        door.admission.permit(ask, roles::of_guard_change(scope))?;
+    }
+    let (versions, place) = door.propose(ask, bundle).await?;
+    door.applied_here(ask, place.log_index).await;
+    let mut answer = proto::GuardsPutBundleResponse { log_index: place.log_index, ..Default::default() };
+    for ((scope, guard), version) in guards.into_iter().zip(versions) {
+        let said = door.local(|view| ineffective(view, &scope, &guard))?;
+        answer.ineffective.extend(said.iter().map(|words| format!("{scope}: {words}")));
+        answer.guards.push(admin::stored_guard(&scope, &Guard { version, ..guard }));
+    }
+    Ok(answer)
 }
 
 pub async fn get(
@@ -114,14 +137,16 @@ fn checked(
     }
     let leash = GuardPath::of(&working, &session)?;
     let call_number = session.highest_call.saturating_add(1);
-    let call = PreExec {
+    let mut call = PreExec {
         by: Principal::agent(&session.organization, &session.agent),
         session: id.clone(),
         call_number,
         nonce: judge::drawn(),
-        rules: judge::under(&leash, &question.call.tool, &question.looked_at),
         ..question.call.clone()
     };
+call.rules = judge::about(&working, &call, &question.looked_at, &mut Default::default())?;
+let now = working.cluster()?.unwrap_or_default().now;
+let weighed = Weighed::of(&working, &leash, &session, &call, now)?;
     let judged = judge::suppose(&mut working, log_index.saturating_add(2), call)?;
     let answer = match judged.and_then(judge::verdict) {
         Ok(answer) => answer,
@@ -136,6 +161,7 @@ fn checked(
         answer,
         hold: held.or(asked).unwrap_or(NanoUsd::ZERO),
         leash,
+weighed,
         log_index,
     }))
 }

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use decision::{ApprovalId, GuardId, OrganizationId, SessionId, Timestamp};
+use decision::labels::LABELS_MAX;
+use decision::{ApprovalId, GuardId, Labels, OrganizationId, SessionId, Timestamp};
 
 use super::Check;
 use crate::guard_path::{GUARD_DEPTH_MAX, branch};
@@ -121,6 +122,29 @@ impl Check<'_> {
                 format!("tally {of} is not there, its sessions come to {counted:?}")
             });
         }
+    }
+
+    /// Labels are bounded and counted; those that are held on an agent have their times, and one timer.
+    pub(super) fn labels(&mut self) {
+        let is_sound = |labels: &Labels| labels.0.len() <= LABELS_MAX + 1 && labels.0.values().all(|count| *count > 0);
+        let (mut armed, mut holding) = (Vec::new(), Vec::new());
+        for (key, row) in self.rows {
+            let holds = match (key, row) {
+                (Key::Due(_, DueWork::LabelsExpiry(of, agent)), _) => {
+                    armed.push(AccountId::Agent(of.clone(), agent.clone()));
+                    true
+                }
+                (Key::Tally(of), Row::Tally(Tally { labels: Some(held), .. })) => {
+                    holding.push(of.clone());
+                    is_sound(&held.labels) && held.labels.0.keys().eq(held.until.keys())
+                }
+                (_, Row::Session(session)) => session.labels.iter().all(|own| is_sound(own) && !own.is_empty()),
+                _ => true,
+            };
+            self.fail(holds, || format!("the labels of {key:?} are not sound"));
+        }
+        armed.sort();
+        self.fail(armed == holding, || format!("labels are held on {holding:?}, and expire for {armed:?}"));
     }
 
     /// Only a drain ends by itself, and it is armed to; what is released asks nobody any more.

@@ -5,7 +5,7 @@ use decision::Timestamp;
 use crate::row::reply::Reply;
 use crate::row::{DueWork, Fault, Key, Recorded};
 use crate::step::session::{DUE_MAX, idle, remove, settle_ended};
-use crate::step::{approval, credential, guards, halts, settlement};
+use crate::step::{approval, credential, guards, halts, labels, settlement};
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>) -> Done {
@@ -42,6 +42,7 @@ fn carry_out(turn: &mut Turn<'_>, work: DueWork, left: usize) -> Result<usize, F
         }
         DueWork::ApprovalExpiry(id) => approval::expire(turn, &id)?,
         DueWork::ApprovalRemoval(id) => approval::forget(turn, id)?,
+DueWork::LabelsExpiry(organization, agent) => labels::expire(turn, organization, agent)?,
         DueWork::DrainEnd(scope) => halts::end_drain(turn, &scope)?,
         DueWork::RequestExpiry(by, request) => turn.remove::<Recorded>(&(by, request)),
         DueWork::CredentialExpiry(id) => credential::expire(turn, &id)?,

@@ -4,6 +4,7 @@ use audit::facts::{Basis, Map as _, Used};
 use audit::{Detail, Entry, Kind};
 use decision::{Digest, NanoUsd};
 
+use crate::step::labels;
 use crate::command::PostExec;
 use crate::event::Event;
 use crate::feature::Feature;
@@ -66,6 +67,7 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
         }
     };
     may_be_partial(report, &call, late.is_some())?;
+labels_are_known(report, &path)?;
 
     let mut hold = turn.need::<Hold>(&id)?;
     let (charge, basis) = charge(report, &path, &hold, late.unwrap_or(NanoUsd::ZERO));
@@ -81,6 +83,7 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
     let used = used(report, basis);
     let remaining = own_available(turn, guard, &session)?;
     note(turn, report, &mut session, booked);
+labels::gain(turn, &mut session, &path, report.labels.iter().flatten())?;
     trip_if_outgrown(turn, &mut session, path.tripping(), number)?;
     let not_booked = charge.saturating_sub(booked);
     let detail = Detail::Settled {
@@ -168,6 +171,15 @@ fn note(turn: &Turn<'_>, report: &PostExec, session: &mut Session, booked: NanoU
     }
 }
 
+/// Guards alone name labels.
+fn labels_are_known(report: &PostExec, path: &GuardPath) -> Result<(), Refusal> {
+    let named = || path.guards().iter().flat_map(|(_, guard)| guard.names_labels());
+    match report.labels.iter().flatten().find(|label| !named().any(|named| named == *label)) {
+        Some(label) => Err(Refusal::Invalid(format!("labels: no guard of the session names {label}"))),
+        None => Ok(()),
+    }
+}
+
 fn may_be_partial(report: &PostExec, call: &Call, late: bool) -> Result<(), Refusal> {
     let number = report.call_number;
     if report.partial && late {
@@ -219,6 +231,7 @@ fn used(report: &PostExec, basis: Basis) -> Used<'_> {
     let usage = report.usage.as_ref();
     Used {
         basis: Some(basis),
+labels: report.labels.iter().flatten().cloned().collect(),
         success: (!report.partial).then_some(report.success),
         model: usage.map_or("", |usage| &usage.model),
         tokens_in: report.tokens_in,
@@ -231,13 +244,14 @@ fn tokens(report: &PostExec) -> u64 {
     report.tokens_in.saturating_add(report.tokens_out)
 }
 
-/// The first bytes of a digest over the model and its tokens: what two equal reports have in common.
+/// The first bytes of a digest over the model, its tokens and the labels: what two equal reports have in common.
 fn use_of(report: &PostExec) -> u64 {
     let mut said = format!("{} {}", report.tokens_in, report.tokens_out);
     if let Some(model) = &report.model {
         said.push(' ');
         said.push_str(model);
     }
+    said.extend(report.labels.iter().flatten().map(|label| format!("\n{label}")));
     let digest = Digest::of(said.as_bytes());
     let [a, b, c, d, e, f, g, h, ..] = *digest.as_bytes();
     u64::from_be_bytes([a, b, c, d, e, f, g, h])

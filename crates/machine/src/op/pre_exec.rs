@@ -5,15 +5,16 @@ use audit::facts::Bytes;
 use decision::policy::Denied;
 use decision::{ApprovalId, Decision, Reason, RequestId, Rule, Verdict};
 
+use crate::content::{Weighed, is_judged};
 use crate::command::PreExec;
 use crate::feature::{Feature, in_case};
 use crate::guard_path::GuardPath;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, Authorization, Call, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy};
 use crate::step::again::answer_again;
-use crate::step::approval;
+use crate::step::{approval, labels};
 use crate::step::counters::{count, heard_from, identical, is_warned, retry_after, trip, warn, warnings};
-use crate::step::facts::{CallApproval, CallFacts, first_denied, found_by, is_full, price, rules_of};
+use crate::step::facts::{CallApproval, CallFacts, first_denied, found_by, is_full, price};
 use crate::step::memory::{
     Arrival, arrival, forget_request, move_window, nonces, number_in_window, numbered, remember,
 };
@@ -43,10 +44,11 @@ fn decide(turn: &mut Turn<'_>, call: &PreExec) -> Done {
         Arrival::New(earlier) => (None, earlier),
     };
     let path = GuardPath::of(&*turn.rows, &session)?;
-    let Some(matched) = rules_of(&path, call) else {
+    if !is_judged(&path, call) {
         return Ok(Reply::Reevaluate(turn.place(0)));
-    };
-    let hold = price(&path, call, matched);
+    }
+    let weighed = &Weighed::of(&*turn.rows, &path, &session, call, turn.now())?;
+    let hold = price(&path, call, &weighed.matched);
     let accounts = Accounts::of(turn, call, &session, &path, hold)?;
     let approval = CallApproval::of(turn, &session, call, held, earlier.as_ref(), path.effective())?;
     let nonces = nonces(turn, &call.session, call.nonce)?;
@@ -57,7 +59,7 @@ fn decide(turn: &mut Turn<'_>, call: &PreExec) -> Done {
         path: &path,
         accounts: &accounts,
         approval: &approval,
-        matched,
+        weighed,
         stops: Stops::on(&*turn.rows, &session, Some(&call.session), &path)?,
         nonces: &nonces,
         now: turn.now(),
@@ -78,6 +80,8 @@ fn decide(turn: &mut Turn<'_>, call: &PreExec) -> Done {
         before: accounts.own_available(),
         decision,
         grounds,
+weighed,
+was_labelled: approval.held.is_some() || approval.stands_for.is_some() || earlier.as_ref().is_some_and(|earlier| earlier.is_labelled.is_some()),
         number_taken: earlier
             .as_ref()
             .is_some_and(|earlier| !matches!(earlier.phase, Phase::Denied | Phase::DeniedForNow)),
@@ -108,7 +112,7 @@ fn arrive(turn: &mut Turn<'_>, session: &mut Record<Session>, call: &PreExec) ->
         Arrival::Again(earlier) => passed.iter().any(|approval| approval.call_number == earlier.id.1),
     };
     // What is sent back for its rules leaves no trace.
-    if !is_met || rules_of(&GuardPath::of(&*turn.rows, session)?, call).is_none() {
+    if !is_met || !is_judged(&GuardPath::of(&*turn.rows, session)?, call) {
         return Ok(found);
     }
     approval::withdraw(turn, session, passed)?;
@@ -132,6 +136,9 @@ struct Decided<'d> {
     decision: Decision,
     /// What it was found on, as its entry has it.
     grounds: Option<Bytes>,
+    weighed: &'d Weighed,
+    /// The request came as far as the rules before.
+    was_labelled: bool,
     /// A plain client's repeated number must not hide the call that ran under it.
     number_taken: bool,
     /// The request that the call came with when it was denied for the time being.
@@ -163,6 +170,7 @@ impl Decided<'_> {
         let refused_by = self.refused_by(turn, &approval);
         heard_from(&mut session, turn.now());
         enter_guards(turn, &mut session)?;
+let is_labelled = self.label(turn, &mut session)?;
         let outcome = match verdict {
             Verdict::Allow => self.allow(turn, &mut session, &mut accounts, approval, nonces)?,
             Verdict::Deny => self.deny(turn, &mut session, &accounts, approval)?,
@@ -197,6 +205,7 @@ impl Decided<'_> {
                     _ => outcome.approval,
                 },
                 ticket: outcome.ticket,
+is_labelled: is_labelled.then_some(true),
             };
             if !self.number_taken {
                 remember(turn, call, row);
@@ -205,6 +214,32 @@ impl Decided<'_> {
         }
         turn.save(session);
         Ok(Reply::Verdict(answer))
+    }
+
+    /// Gives the session the labels of the rules that matched, once a request, and those of a tool that is to run. Says
+    /// whether the rules' are counted now.
+    fn label(&self, turn: &mut Turn<'_>, session: &mut Session) -> Result<bool, Fault> {
+        let Weighed { marks, reads, .. } = self.weighed;
+        if marks.is_empty() && reads.is_empty() {
+            return Ok(false);
+        }
+        let came_to_the_rules = !matches!(
+            (self.decision.verdict, self.decision.rule),
+            (Verdict::Deny, Rule::K1 | Rule::K2 | Rule::R1 | Rule::R2 | Rule::R3 | Rule::R4 | Rule::P1 | Rule::P2) | (Verdict::Hitl, Rule::R4)
+        );
+        if !came_to_the_rules {
+            return Ok(self.was_labelled);
+        }
+        let mut gained = marks.clone();
+        if let Some(own) = session.labels.as_ref().filter(|_| self.was_labelled) {
+            // A rule may match now that did not then.
+            gained.retain(|label| own.count(label) == 0);
+        }
+        if self.decision.verdict == Verdict::Allow {
+            gained.extend(reads.iter().cloned());
+        }
+        labels::gain(turn, session, self.path, gained.iter())?;
+        Ok(true)
     }
 
     /// The approval that a denial comes from: whoever reads it finds the call that took its place.
@@ -301,6 +336,7 @@ impl Decided<'_> {
                 self.path,
                 accounts.hold,
                 &self.decision.reason,
+&self.weighed.noticed,
             ),
         };
         Outcome {
@@ -332,6 +368,7 @@ impl Decided<'_> {
             blocked_by: blocked_by(&decision.reason, session),
             reason: decision.reason.clone(),
             also: decision.also.clone(),
+because: self.weighed.because(self.path, &decision.reason).map(Box::new),
             remaining: accounts.own_available(),
             repeats,
             warnings: match decision.verdict {
@@ -379,8 +416,7 @@ impl Decided<'_> {
         match self.path.tripping().trip_policy {
             // A policy rule says it itself, of a guard that enforces.
             TripPolicy::Behaviour if decision.rule == Rule::P3 => {
-                let matched = self.call.rules.as_ref().map(|facts| facts.matched.as_slice());
-                let found = found_by(self.path, matched.unwrap_or_default(), true);
+let found = found_by(self.path, &self.weighed.matched, true);
                 let said =
                     |denied: &Denied| decision.reason == Reason::Policy(denied.rule.as_str().to_owned());
                 first_denied(found).is_some_and(|denied| denied.trips && said(denied))

@@ -1,33 +1,91 @@
-//! Replaces the guard of a scope. Guards are checked when they are written, and read live at every call's place in
+//! Replaces the guard of a scope, or several at once. Guards are checked when they are written, and read live at every call's place in
 //! the log.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use audit::Kind;
+use decision::labels::LABELS_MAX;
 use decision::facts::Mode;
 use decision::{GuardId, OrganizationId};
 
-use crate::command::PutGuard;
+use crate::above;
+use crate::command::{PutBundle, PutGuard};
 use crate::event::Event;
 use crate::feature::Feature;
 use crate::guard_path::{GUARD_DEPTH_MAX, assigned, branch};
 use crate::row::guard::BudgetScope;
 use crate::row::reply::{Refusal, Reply};
-use crate::row::{Guard, Read as _, Record, Requester, SharedGuard};
+use crate::row::{Fault, Guard, Key, Read as _, Record, Requester, Row, Rows, SharedGuard};
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::{guards, money};
-use crate::turn::{Done, Turn};
+use crate::turn::{Done, Stop, Turn};
+use crate::working::{Rewrite as _, Working};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, put: &PutGuard) -> Done {
     let what = || format!("guard {}", put.scope);
     turn.reaches(&put.by, put.scope.organization(), what)?;
     turn.once(Requester::identity(&put.by), &put.request, |turn| {
-        carry_out(turn, put)
+        admit(turn, std::slice::from_ref(put), None)?;
+        let (guard, sequence) = write(turn, put)?;
+        Ok(Reply::Guard(Box::new(guard), turn.place(sequence)))
     })
 }
 
-fn carry_out(turn: &mut Turn<'_>, put: &PutGuard) -> Done {
-    let earlier = turn.rows.guard(&put.scope)?;
+pub(crate) fn apply_bundle(turn: &mut Turn<'_>, bundle: &PutBundle) -> Done {
+    let mut puts = Vec::new();
+    for (scope, guard) in bundle.guards.iter().cloned() {
+        turn.reaches(&bundle.by, scope.organization(), || format!("guard {scope}"))?;
+        puts.push(PutGuard { by: bundle.by.clone(), scope, guard, request: bundle.request.clone(), justification: bundle.justification.clone() });
+    }
+    turn.once(Requester::identity(&bundle.by), &bundle.request, |turn| {
+        admit(turn, &puts, Some(bundle).filter(|bundle| !bundle.signature.is_empty()))?;
+        let mut versions = Vec::new();
+        for put in &puts {
+            versions.push(write(turn, put)?.0.version);
+        }
+        Ok(Reply::Bundle(versions, turn.place(turn.chain.head.sequence)))
+    })
+}
+
+/// Refuses all where one may not be put behind those before it. Keys count as they are before the first.
+fn admit(turn: &mut Turn<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> Done<()> {
+    let signed = signed.map(|bundle| (PutBundle::signed(&bundle.guards), &bundle.signature));
+    let mut tried = BTreeMap::new();
+    let mut has_signed = |key: &[u8; 32]| {
+        let check = || signed.as_ref().is_some_and(|(bundle, signature)| bundle.is_signed(key, signature));
+        *tried.entry(*key).or_insert_with(check)
+    };
+    let before = &*turn.rows;
+    let mut after = Working::over(&before);
+    for put in puts {
+        let checked = is_signed(&before, put, &mut has_signed).and_then(|()| check(turn, &after, put, signed.is_some()));
+        if let Err(Stop::Refused(Refusal::NotYours(what))) = checked {
+            return Err(turn.not_yours(&put.by, what));
+        }
+        checked?;
+        after.put(Key::Guard(put.scope.clone()), Row::SharedGuard(put.guard.clone().into()));
+    }
+    Ok(())
+}
+
+/// A key of each guard above has signed. A guard's own keys bind tenants, who could drop them otherwise; whoever runs the
+/// cluster can replace keys that were lost.
+fn is_signed(rows: &impl Rows, put: &PutGuard, has_signed: &mut impl FnMut(&[u8; 32]) -> bool) -> Done<()> {
+    for (scope, guard) in above::governing(rows, &put.scope, &put.guard)? {
+        let binds = scope != put.scope || put.by.organization.is_some();
+        if binds && guard.policy_keys.as_ref().is_some_and(|keys| !keys.iter().any(&mut *has_signed)) {
+            let what = format!("guard {} without the signature of one of the policy_keys of {scope}", put.scope);
+            return Err(Refusal::NotYours(what).into());
+        }
+    }
+    Ok(())
+}
+
+fn check(turn: &Turn<'_>, rows: &impl Rows, put: &PutGuard, is_signed: bool) -> Done<()> {
+    let earlier = rows.guard(&put.scope)?;
     let version = earlier.as_ref().map_or(0, |earlier| earlier.version);
-    if put.guard.version != 0 && put.guard.version != version {
+    // A signature is for one version: nobody brings an old guard back with it.
+    if (put.guard.version != 0 || is_signed) && put.guard.version != version {
         return Err(Refusal::Conflict(format!(
             "{} is at version {version}, not {}: look at it again",
             put.scope, put.guard.version
@@ -47,11 +105,18 @@ fn carry_out(turn: &mut Turn<'_>, put: &PutGuard) -> Done {
             "guard {}: only the cluster's operators fund an organization",
             put.scope
         );
-        return Err(turn.not_yours(&put.by, what));
+        return Err(Refusal::NotYours(what).into());
     }
-    parent_is_above(turn, put)?;
+    parent_is_above(rows, put)?;
     place_is_kept(put, earlier.as_deref())?;
-    leaves_no_halt(turn, put, earlier.as_deref())?;
+    labels_have_room(rows, put)?;
+    leaves_no_halt(rows, put, earlier.as_deref())
+}
+
+/// Gives the guard as it is stored, and the sequence of its entry.
+fn write(turn: &mut Turn<'_>, put: &PutGuard) -> Result<(Guard, u64), Fault> {
+    let earlier = turn.rows.guard(&put.scope)?;
+    let version = earlier.as_ref().map_or(0, |earlier| earlier.version);
     let mut guard = put.guard.clone();
     guard.version = version.saturating_add(1);
     // A named guard's budget opens the account that all below it share; later changes go through budgets.
@@ -68,7 +133,19 @@ fn carry_out(turn: &mut Turn<'_>, put: &PutGuard) -> Done {
         turn.tell(Event::GuardsMoved);
     }
     turn.save(Record::new(put.scope.clone(), SharedGuard::from(guard.clone())));
-    Ok(Reply::Guard(Box::new(guard), turn.place(sequence)))
+    Ok((guard, sequence))
+}
+
+fn labels_have_room(rows: &impl Rows, put: &PutGuard) -> Done<()> {
+    let above = above::on_its_path(rows, &put.scope, &put.guard)?;
+    let mut named: BTreeSet<_> = above.iter().flat_map(|(_, guard)| guard.names_labels()).collect();
+    let most = named.len().max(LABELS_MAX);
+    named.extend(put.guard.names_labels());
+    if named.len() > most {
+        let why = format!("labels: with the guards above it {} names more than {LABELS_MAX}", put.scope);
+        return Err(Refusal::Invalid(why).into());
+    }
+    Ok(())
 }
 
 /// Says whether a tenant would have a registration open its organization's own account with more than was granted.
@@ -81,7 +158,7 @@ fn funds_the_organization(put: &PutGuard, earlier: Option<&Guard>) -> bool {
 }
 
 /// The parent is there, and the guard has a place below it in its organization's tree.
-fn parent_is_above(turn: &Turn<'_>, put: &PutGuard) -> Done<()> {
+fn parent_is_above(rows: &impl Rows, put: &PutGuard) -> Done<()> {
     let Some(parent) = &put.guard.parent else {
         return Ok(());
     };
@@ -90,10 +167,10 @@ fn parent_is_above(turn: &Turn<'_>, put: &PutGuard) -> Done<()> {
         return Err(Refusal::Invalid(none.to_owned()).into());
     };
     let named = GuardScope::Named(organization.clone(), parent.clone());
-    if turn.rows.guard(&named)?.is_none() {
+    if rows.guard(&named)?.is_none() {
         return Err(Refusal::Invalid(format!("the parent {named} is not there")).into());
     }
-    let above = branch(&*turn.rows, organization, Some(parent))?;
+    let above = branch(rows, organization, Some(parent))?;
     if above.iter().any(|(scope, _)| *scope == put.scope) {
         return Err(
             Refusal::Invalid(format!("{} would be above itself: guards form a tree", put.scope)).into(),
@@ -124,30 +201,30 @@ fn place_is_kept(put: &PutGuard, earlier: Option<&Guard>) -> Result<(), Refusal>
 }
 
 /// An agent does not leave what stops it: a halt of the tree that its guard is in holds until it is released.
-fn leaves_no_halt(turn: &Turn<'_>, put: &PutGuard, earlier: Option<&Guard>) -> Done<()> {
+fn leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard>) -> Done<()> {
     let (organization, parent) = match &put.scope {
         GuardScope::Agent(organization, agent) => (
             organization,
-            assigned(&*turn.rows, organization, agent)?.1.parent.clone(),
+            assigned(rows, organization, agent)?.1.parent.clone(),
         ),
         GuardScope::Organization(organization) => {
             (organization, earlier.and_then(|earlier| earlier.parent.clone()))
         }
         GuardScope::Ceiling | GuardScope::Default | GuardScope::Named(..) => return Ok(()),
     };
-    let stays = branch(&*turn.rows, organization, put.guard.parent.as_ref())?;
-    for (scope, _) in branch(&*turn.rows, organization, parent.as_ref())? {
+    let stays = branch(rows, organization, put.guard.parent.as_ref())?;
+    for (scope, _) in branch(rows, organization, parent.as_ref())? {
         let left = stays.iter().all(|(kept, _)| *kept != scope);
         if left && let Some(id) = scope.named() {
-            not_halted(turn, organization, id)?;
+            not_halted(rows, organization, id)?;
         }
     }
     Ok(())
 }
 
-fn not_halted(turn: &Turn<'_>, organization: &OrganizationId, id: &GuardId) -> Done<()> {
+fn not_halted(rows: &impl Rows, organization: &OrganizationId, id: &GuardId) -> Done<()> {
     let of = Scope::Guard(organization.clone(), id.clone());
-    if turn.rows.halt(&of)?.is_some_and(|halt| halt.engaged) {
+    if rows.halt(&of)?.is_some_and(|halt| halt.engaged) {
         return Err(Refusal::Precondition(format!(
             "{of} is stopped: what runs below it stays there until it is released"
         ))

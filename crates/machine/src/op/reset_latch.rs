@@ -24,11 +24,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, reset: &ResetLatch) -> Done {
             return Err(Refusal::Precondition(format!("nothing is latched at {}", reset.scope)).into());
         }
         tally.reset();
-        if tally.row == Tally::default() {
-            turn.remove::<Tally>(&reset.scope);
-        } else {
-            turn.save(tally);
-        }
+        turn.save_unless_empty(tally);
         let sequence = turn.record(Entry {
             organization_id: organization.as_str().to_owned(),
             detail: reset.scope.to_string(),

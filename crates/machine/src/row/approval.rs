@@ -1,5 +1,6 @@
 //! A question to people, and what they said.
 
+use decision::labels::Noticed;
 use decision::{
     AgentId, ApprovalId, Digest, HumanDecision, NanoUsd, OrganizationId, Reason, RequestId, SessionId,
     Terminal, Timestamp, ToolName, Transition,
@@ -32,6 +33,8 @@ decision::stored! {
         16 decided: Option<Decided>,
         /// What may run in the original's place; its parameters are gone once it ran.
         17 successor: Option<Successor>,
+        /// The call's signals and its session's labels, where there are any.
+        18 noticed: Option<Noticed>,
     }
 }
 
@@ -132,7 +135,8 @@ impl Approval {
             number(self.expires_at.nanos()),
         ];
         let mut bytes = b"haltgate approval v2\n".to_vec();
-        for field in fields {
+        let noticed = self.noticed.iter().flat_map(|it| [it.signals.to_string(), it.labels.to_string()]);
+        for field in fields.into_iter().chain(noticed.map(String::into_bytes)) {
             let length = u32::try_from(field.len()).unwrap_or(u32::MAX);
             bytes.extend_from_slice(&length.to_be_bytes());
             bytes.extend_from_slice(&field);

@@ -27,6 +27,8 @@ decision::stored! {
         /// What people were asked about it.
         7 approval: Option<ApprovalId>,
         8 ticket: Option<Ticket>,
+        /// Its rules have counted their labels: they do not again where it is decided anew.
+        9 is_labelled: Option<bool>,
     }
 
     #[derive(Copy)]

@@ -3,13 +3,14 @@
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
+use decision::catalogue::{Catalogue, DecisionType, TOOL_ROWS_MAX, ToolFact};
 use decision::RuleSet;
 use decision::facts::Mode;
 use decision::limits::Rate;
 use decision::policy::{Rule, check_rules};
 use decision::{
     AgentId, Breakers, Called, Digest, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, ToolName,
-    ToolPattern,
+    ToolPattern, Word,
 };
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
@@ -19,6 +20,9 @@ use crate::row::price::Prices;
 
 /// Entries of one list of a guard: it is read with every call.
 pub const LIST_MAX: usize = 64;
+
+/// Keys that may sign below one guard: every node tries each.
+pub const POLICY_KEYS_MAX: usize = 4;
 
 /// Encoded bytes of one guard: some hundred ordinary rules.
 pub const GUARD_BYTES_MAX: usize = 16 << 10;
@@ -84,7 +88,7 @@ macro_rules! guard {
                 $($(if $since > version && self.$setting != shipped.$setting {
                     return Some(stringify!($setting));
                 })?)*
-                None
+                (version < 10 && self.reads_content()).then_some("rules over signals, labels or expressions")
             }
 
             /// Says what no guard may say, wherever it is put. The edge refuses it; so does this.
@@ -163,6 +167,16 @@ guard! {
     38 [8] follow_approvals: Option<bool> = None, least;
     /// Whether a session may stand for many runs; unset says yes.
     39 [8] many_runs: Option<bool> = None, least;
+    /// What tools are.
+    40 [10] tools: Option<Catalogue> = None, own, short_catalogue;
+    /// What tools of each type may do; unset allows every operation.
+    41 [10] types: Option<Vec<DecisionType>> = None, own, short_or_unset;
+    /// Unset allows every type.
+    42 [10] allowed_types: Option<Vec<Word>> = None, own, short_or_unset;
+    /// How long an agent keeps the labels of its sessions.
+    43 [10] label_hold: Option<DurationNs> = None, larger;
+    /// Ed25519 keys, of which one has to sign the guards below this one.
+    44 [10] policy_keys: Option<Vec<[u8; 32]>> = None, own, short_or_unset;
 }
 
 /// A guard as a row: whoever reads it shares it, and its digest is made once.
@@ -348,6 +362,26 @@ impl Guard {
         self.agents.iter().any(|pattern| pattern.matches(agent))
     }
 
+    /// Says whether calls under it are inspected.
+    pub fn reads_content(&self) -> bool {
+        self.tools.is_some() || !self.rules.iter().all(Rule::is_plain)
+    }
+
+    pub fn catalogue(&self) -> &[ToolFact] {
+        self.tools.as_ref().map_or(&[], |rows| &rows.0)
+    }
+
+    /// The labels that its tools and rules give.
+    pub fn gives_labels(&self) -> impl Iterator<Item = &Word> {
+        let of_rules = self.rules.iter().flat_map(|rule| rule.labels.iter().flatten());
+        self.catalogue().iter().flat_map(|row| &row.reads).chain(of_rules)
+    }
+
+    /// Those, and the ones that its rules ask for.
+    pub fn names_labels(&self) -> impl Iterator<Item = &Word> {
+        self.gives_labels().chain(self.rules.iter().flat_map(Rule::asks_for))
+    }
+
     /// P2, of this guard alone.
     pub fn allows(&self, tool: &ToolName) -> bool {
         self.allowed_tools
@@ -494,6 +528,13 @@ fn short<T>(setting: &str, list: &[T]) -> Result<(), String> {
 
 fn short_or_unset<T>(setting: &str, list: &Option<Vec<T>>) -> Result<(), String> {
     short(setting, list.as_deref().unwrap_or_default())
+}
+
+fn short_catalogue(setting: &str, rows: &Option<Catalogue>) -> Result<(), String> {
+    if rows.as_ref().is_some_and(|rows| rows.0.len() > TOOL_ROWS_MAX) {
+        return Err(format!("{setting} has more than {TOOL_ROWS_MAX} rows"));
+    }
+    Ok(())
 }
 
 fn above_zero_rate(setting: &str, rate: &Option<Rate>) -> Result<(), String> {

@@ -72,6 +72,8 @@ decision::stored! {
         7 DrainEnd(Scope),
         /// A key's time is over.
         8 CredentialExpiry(CredentialId),
+        /// Looks whether an agent still has labels held; re-arms itself where it has.
+        9 LabelsExpiry(OrganizationId, AgentId),
         /// Puts guards on record that are older than the version that records them.
         13 OlderGuards,
     }

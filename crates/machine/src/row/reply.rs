@@ -1,5 +1,6 @@
 //! What `apply` answers.
 
+use decision::labels::Noticed;
 use decision::{
     ApprovalId, CredentialId, Digest, DurationNs, HaltMode, NanoUsd, Reason, SessionId, Timestamp, Verdict,
 };
@@ -38,6 +39,8 @@ decision::stored! {
         /// The first of two people has asked: that is recorded, and nothing else is done.
         14 NeedsSecond(Place),
         15 Issued(Issued),
+        /// The versions that the guards of a bundle have now.
+        16 Bundle(Vec<u64>, Place),
     }
 }
 
@@ -101,6 +104,8 @@ decision::stored! {
         12 authorization: Option<Box<Authorization>>,
         /// When the same call may fare better, of a full rate or window.
         13 retry_after: Option<DurationNs>,
+        /// The signals and labels that the deciding rule asked for.
+        14 because: Option<Box<Noticed>>,
     }
 }
 

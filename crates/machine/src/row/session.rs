@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use decision::limits::{self, RateWindow};
 use decision::loops::Trail;
 use decision::{
-    AgentId, ApprovalId, Digest, DurationNs, GuardId, NanoUsd, OrganizationId, Outcomes, Reason, RecentCall,
+    AgentId, ApprovalId, Digest, DurationNs, GuardId, Labels, NanoUsd, OrganizationId, Outcomes, Reason, RecentCall,
     SessionId, SessionKey, Timestamp, ToolName,
 };
 
@@ -83,6 +83,8 @@ decision::stored! {
         29 rejected: Option<Vec<ApprovalId>>,
         /// It stands for many runs that nobody tells apart: `Guard::for_many_runs`.
         30 many_runs: Option<bool>,
+        /// What it has touched; none where that is nothing.
+        31 labels: Option<Labels>,
     }
 
     /// Which session an agent's own name stands for.
@@ -126,6 +128,7 @@ impl Session {
             key: None,
             rejected: None,
             many_runs: None,
+labels: None,
             rate: RateWindow::default(),
             outcomes: Outcomes::default(),
             denials: 0,

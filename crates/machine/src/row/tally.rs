@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use decision::{GuardId, Reason, SessionId, Timestamp};
+use decision::{GuardId, Labels, Reason, SessionId, Timestamp, Word};
 
 use crate::row::session::Session;
 use crate::scope::AccountId;
@@ -21,6 +21,23 @@ decision::stored! {
         /// Of an agent: the guards that its sessions named, and those above them. A halt of one of them goes with the
         /// agent.
         4 guards: Option<BTreeMap<GuardId, Stay>>,
+        /// Of an agent: what counts for all its sessions. As long as this is set, its expiry is armed.
+        5 labels: Option<HeldLabels>,
+    }
+
+    /// Labels, each until a time.
+    #[derive(Default)]
+    pub struct HeldLabels {
+        0 labels: Labels,
+        1 until: BTreeMap<Word, Timestamp>,
+    }
+}
+
+impl HeldLabels {
+    /// Drops those whose time is over.
+    pub fn expire(&mut self, now: Timestamp) {
+        self.until.retain(|_, until| now < *until);
+        self.labels.0.retain(|label, _| self.until.contains_key(label));
     }
 }
 

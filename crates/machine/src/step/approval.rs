@@ -1,6 +1,7 @@
 //! Approvals: a HITL verdict asks people; their decision releases exactly one call, once, or never.
 
 use audit::{Entry, Kind};
+use decision::labels::Noticed;
 use decision::{ApprovalId, Digest, NanoUsd, Reason};
 
 use crate::command::PreExec;
@@ -34,6 +35,7 @@ pub(crate) fn open(
     path: &GuardPath,
     hold: NanoUsd,
     why: &Reason,
+    noticed: &Noticed,
 ) -> Option<ApprovalId> {
     let guard = path.effective();
     let id = ApprovalId::parse(&turn.mint("apr_")).ok()?;
@@ -55,6 +57,7 @@ pub(crate) fn open(
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
+noticed: noticed.clone().if_any(),
     };
     approval.info_digest = Digest::of(&approval.shown(&id));
     if guard.pause_scope == PauseScope::Session {

@@ -298,11 +298,7 @@ pub(crate) fn tally(
     for of in session.tallies() {
         let mut tally = turn.find_or_default::<Tally>(&of)?;
         change(&of, &mut tally);
-        if tally.row == Tally::default() {
-            turn.remove::<Tally>(&of);
-        } else {
-            turn.save(tally);
-        }
+        turn.save_unless_empty(tally);
     }
     Ok(())
 }

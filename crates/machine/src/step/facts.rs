@@ -9,6 +9,7 @@ use decision::{
     Timestamp, Transition,
 };
 
+use crate::content::Weighed;
 use crate::command::{Params, PreExec};
 use crate::feature::Feature;
 use crate::guard_path::GuardPath;
@@ -20,32 +21,10 @@ use crate::step::money::Accounts;
 use crate::stops::Stops;
 use crate::turn::Turn;
 
-/// What the rules found, a guard at a time; none where they are not those that are current.
-pub(crate) fn rules_of<'c>(path: &GuardPath, call: &'c PreExec) -> Option<&'c [Matched]> {
-    let guards = path.guards();
-    if guards.iter().all(|(_, guard)| guard.rules.is_empty()) {
-        return Some(&[]);
-    }
-    call.rules
-        .as_ref()
-        .filter(|facts| facts.policy_digest == path.digest() && facts.matched.len() == guards.len())
-        .map(|facts| facts.matched.as_slice())
-}
-
-/// What the call is held at: what it names, else the dearest price of its tool, else the default; and never less
-/// than a rule says.
+/// What the call is held at: never less than a rule says.
 pub(crate) fn price(path: &GuardPath, call: &PreExec, matched: &[Matched]) -> NanoUsd {
-    let listed = || {
-        let guards = path.guards().iter();
-        guards
-            .filter_map(|(_, guard)| guard.prices.of_tool(call.called()))
-            .max()
-    };
-    let named = call.estimate.or_else(listed);
     let least = matched.iter().filter_map(|found| found.cost).max();
-    named
-        .unwrap_or(path.effective().default_cost)
-        .max(least.unwrap_or(NanoUsd::ZERO))
+    path.price(call.called(), call.estimate).max(least.unwrap_or(NanoUsd::ZERO))
 }
 
 /// What rule 4 looks at: the approval that a call comes after, and the held call where this is it.
@@ -243,7 +222,7 @@ pub(crate) struct CallFacts<'a> {
     pub path: &'a GuardPath,
     pub accounts: &'a Accounts,
     pub approval: &'a CallApproval,
-    pub matched: &'a [Matched],
+    pub weighed: &'a Weighed,
     pub stops: Stops,
     pub nonces: &'a Nonces,
     pub now: Timestamp,
@@ -262,16 +241,33 @@ impl CallFacts<'_> {
         let (all, enforced) = (self.path.effective(), self.path.enforced());
         let budget_off = enforced.is_some() && !self.path.enforces_own_account();
         let grounds = Grounds {
-            about: about(self.path, self.call),
+            about: self.about(),
             enforced: self.facts(enforced.unwrap_or(all), Mode::Enforce, budget_off),
             observed: enforced.map(|_| self.facts(all, Mode::Observe, false)),
         };
         decide_on(turn, &grounds, self.call)
     }
 
+    fn about(&self) -> About<'_> {
+        let (about, weighed) = (about(self.path, self.call), self.weighed);
+        if weighed.hits.is_empty() {
+            return about;
+        }
+        About {
+            inspectors: weighed.inspectors,
+            signals: weighed.noticed.signals,
+            rules: weighed.hits.clone(),
+            labels: weighed.noticed.labels.clone(),
+            points: weighed.points,
+            level: weighed.level,
+            ..about
+        }
+    }
+
     fn facts(&self, guard: &Guard, mode: Mode, budget_off: bool) -> Facts<'_> {
         let (call, session, accounts) = (self.call, self.session, self.accounts);
         let enforcing = mode == Mode::Enforce && self.path.enforced().is_some();
+        let counts = |strictest: &Mode| !enforcing || *strictest == Mode::Enforce;
         let asks = self.matched(enforcing).find_map(|found| found.asks.as_ref());
         let denied = first_denied(self.matched(enforcing));
         Facts {
@@ -297,6 +293,8 @@ impl CallFacts<'_> {
             transition: self.approval.transition,
             delegation_failed: self.delegation_failed(),
             tool_not_allowed: !self.path.allows(&call.tool, enforcing),
+type_not_allowed: self.weighed.type_refused.first().is_some_and(counts),
+operation_not_allowed: self.weighed.operation_refused.first().is_some_and(counts),
             policy_denied: denied.map(|denied| denied.rule.as_str()),
             params_missing: self.params_missing(guard, enforcing),
             too_dear: guard.max_call.is_some_and(|most| accounts.hold > most),
@@ -366,7 +364,7 @@ impl CallFacts<'_> {
 
     /// What the rules of the guards found, outermost first; of those that enforce where the others only observe.
     fn matched(&self, enforcing: bool) -> impl Iterator<Item = &Matched> {
-        found_by(self.path, self.matched, enforcing)
+        found_by(self.path, &self.weighed.matched, enforcing)
     }
 
     /// P1: the guard that the session runs under is no longer for its agent.
@@ -392,6 +390,7 @@ pub(crate) fn about<'c>(path: &GuardPath, call: &'c PreExec) -> About<'c> {
         },
         model: call.model.as_deref(),
         estimated_tokens: call.tokens,
+..About::default()
     }
 }
 

@@ -13,7 +13,7 @@ use crate::row::{
 use crate::scope::{AccountId, Scope};
 use crate::step::counters::tally;
 use crate::step::settlement::expire_hold;
-use crate::step::{approval, halts};
+use crate::step::{approval, halts, labels};
 use crate::stops;
 use crate::turn::Turn;
 
@@ -145,6 +145,7 @@ pub(crate) fn terminate(
         tally.open = tally.open.saturating_sub(1);
     })?;
     of_guards(turn, &session, |tally, guard| tally.leave(guard, now))?;
+labels::leave(turn, &session)?;
     let sequence = turn.record(Entry {
         operator_id: by.to_owned(),
         reason: why.to_owned(),

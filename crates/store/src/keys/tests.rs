@@ -50,6 +50,7 @@ fn due_work() -> impl Strategy<Value = DueWork> {
         session().prop_map(DueWork::SessionRemoval),
         (requester(), request()).prop_map(|(by, id)| DueWork::RequestExpiry(by, id)),
         credential().prop_map(DueWork::CredentialExpiry),
+        (organization(), agent()).prop_map(|(of, agent)| DueWork::LabelsExpiry(of, agent)),
     ]
 }
 

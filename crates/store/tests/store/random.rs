@@ -247,6 +247,8 @@ fn kind(command: &Command) -> &'static str {
         Command::SetBudget(_) => "SetBudget",
         Command::GrantBudget(_) => "GrantBudget",
         Command::PutGuard(_) => "PutGuard",
+Command::PutBundle(_) => "PutBundle",
+Command::ClearLabels(_) => "ClearLabels",
         Command::Engage(_) => "Engage",
         Command::Release(_) => "Release",
         Command::Session(_) => "Session",

@@ -2,16 +2,28 @@
 
 use decision::json::Value;
 use decision::policy::{
-    Decimal, Effect, InvalidRules, Predicate, RULES_MAX, Rule, Scalar, TagTest, Test, check_rules,
+    Decimal, Effect, Expr, InvalidRules, Predicate, RULES_MAX, Rule, Scalar, TagTest, Test, check_rules,
 };
-use decision::{Pattern, RuleId};
+use decision::RuleId;
 
-use super::{at, tools};
+use super::catalogue::{given, words, written_given};
+use super::setting::Setting;
+use super::{above_zero, any, at, pattern, patterns, texts, tools};
 use crate::invalid::{Invalid, id, known};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 
-pub(super) fn read(rules: &[proto::Rule]) -> Result<Vec<Rule>, Invalid> {
+impl Setting<Vec<proto::Rule>> for Vec<Rule> {
+    fn read(_: &'static str, wire: Vec<proto::Rule>, _: Self) -> Result<Self, Invalid> {
+        read(&wire)
+    }
+
+    fn write(&self) -> Vec<proto::Rule> {
+        write(self)
+    }
+}
+
+fn read(rules: &[proto::Rule]) -> Result<Vec<Rule>, Invalid> {
     if rules.len() > RULES_MAX {
         return Err(Invalid::new("rules", format!("must be at most {RULES_MAX}")));
     }
@@ -36,6 +48,15 @@ fn rule(rule: &proto::Rule) -> Result<Rule, Invalid> {
         })?,
         when: at("when", &rule.when, predicate)?,
         effect: effect(rule)?,
+signals: any(patterns("signals", &rule.signals)?),
+expr: match rule.expr.as_str() {
+"" => None,
+text => Some(Expr::parse(text).map_err(|invalid| Invalid::new("expr", invalid.to_string()))?),
+},
+given: rule.given.as_ref().map(given).transpose().map_err(|invalid| invalid.within("given"))?,
+labels: any(words("labels", &rule.labels)?),
+points: above_zero(rule.points),
+level: above_zero(rule.level),
     };
     match read.check() {
         Ok(()) => Ok(read),
@@ -53,6 +74,7 @@ fn effect(rule: &proto::Rule) -> Result<Effect, Invalid> {
     let effect = match known("effect", rule.effect)? {
         proto::RuleEffect::Deny => Effect::Deny { trips: rule.trips },
         proto::RuleEffect::Ask => Effect::Ask,
+proto::RuleEffect::Note => Effect::Note,
         proto::RuleEffect::Cost => Effect::Cost(money::dollars("cost_usd", rule.cost_usd)?),
     };
     if rule.trips && !matches!(effect, Effect::Deny { .. }) {
@@ -133,15 +155,12 @@ fn decimal(text: &str) -> Result<Decimal, Invalid> {
     })
 }
 
-fn pattern(field: &'static str, text: &str) -> Result<Pattern, Invalid> {
-    Pattern::parse(text).map_err(|invalid| Invalid::new(field, invalid.to_string()))
-}
-
-pub(super) fn write(rules: &[Rule]) -> Vec<proto::Rule> {
+fn write(rules: &[Rule]) -> Vec<proto::Rule> {
     let row = |rule: &Rule| {
         let (effect, trips, cost_usd) = match rule.effect {
             Effect::Deny { trips } => (proto::RuleEffect::Deny, trips, 0.0),
             Effect::Ask => (proto::RuleEffect::Ask, false, 0.0),
+Effect::Note => (proto::RuleEffect::Note, false, 0.0),
             Effect::Cost(cost) => (proto::RuleEffect::Cost, false, money::to_dollars(cost)),
         };
         proto::Rule {
@@ -160,6 +179,12 @@ pub(super) fn write(rules: &[Rule]) -> Vec<proto::Rule> {
             effect: effect.into(),
             trips,
             cost_usd,
+signals: texts(rule.signals.iter().flatten()),
+expr: rule.expr.as_ref().map_or(String::new(), |expr| expr.text.clone()),
+given: rule.given.as_ref().map(written_given),
+labels: texts(rule.labels.iter().flatten()),
+points: rule.points.unwrap_or(0),
+level: rule.level.unwrap_or(0),
         }
     };
     rules.iter().map(row).collect()

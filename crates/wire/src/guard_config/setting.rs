@@ -2,12 +2,12 @@
 
 use decision::RuleSet;
 use decision::limits::Rate;
-use decision::policy::Rule as PolicyRule;
-use decision::{AgentId, Breakers, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, Rule, ToolPattern};
+use decision::{AgentId, Breakers, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, Rule, ToolPattern, hex, unhex};
+use machine::row::guard::POLICY_KEYS_MAX;
 use machine::Window;
 use machine::command::AgentPattern;
 
-use super::{above_zero, at_most, breakers, rules, tools};
+use super::{above_zero, any, at_most, breakers, tools};
 use crate::invalid::{Invalid, id, known, optional};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
@@ -300,13 +300,19 @@ impl Setting<Option<proto::Breakers>> for Breakers {
     }
 }
 
-impl Setting<Vec<proto::Rule>> for Vec<PolicyRule> {
-    fn read(_: &'static str, wire: Vec<proto::Rule>, _: Self) -> Result<Self, Invalid> {
-        rules::read(&wire)
+/// Public keys in hexadecimal.
+impl Setting<Vec<String>> for Option<Vec<[u8; 32]>> {
+    fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, Invalid> {
+        if wire.len() > POLICY_KEYS_MAX {
+            return Err(Invalid::new(field, format!("must be at most {POLICY_KEYS_MAX}")));
+        }
+        let key = |text: &String| <[u8; 32]>::try_from(unhex(text)?).ok().filter(audit::bundle::is_key);
+        let keys: Option<_> = wire.iter().map(key).collect();
+        keys.map(any).ok_or_else(|| Invalid::new(field, "must be Ed25519 public keys, 64 hexadecimal digits each"))
     }
 
-    fn write(&self) -> Vec<proto::Rule> {
-        rules::write(self)
+    fn write(&self) -> Vec<String> {
+        self.iter().flatten().map(|key| hex(key)).collect()
     }
 }
 

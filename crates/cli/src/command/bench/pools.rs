@@ -10,6 +10,8 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 use workload::Pool;
 
+use crate::command::guard::files;
+use crate::args::{Bench, Preset};
 use crate::command::running::{PATIENCE, Running};
 use crate::failed::Failed;
 use crate::remote::Remote;
@@ -30,6 +32,7 @@ pub struct Sessions {
     ids: [Vec<String>; 4],
     /// How many of the healthy ones were registered in a second.
     pub registered_s: u128,
+    pub bring_arguments: bool,
 }
 
 impl Sessions {
@@ -47,7 +50,12 @@ impl Sessions {
 }
 
 /// Opens all pools, after so many sessions that never call.
-pub async fn open(cluster: &Running, idle: u64) -> Result<Arc<Sessions>, Failed> {
+pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, Failed> {
+    const TOOLS: &str = r#"tools = [{ tool = "*", reads = ["private"], inspect = [{ path = ["command"], as = "shell", known = ["grep *"] }] }]"#;
+    let guard = match args.presets {
+        true => files::parse(&format!("{TOOLS}\n{}", files::presets(&[Preset::Content, Preset::Flow]))).map_err(Failed::usage)?,
+        false => shipped(),
+    };
     let admin = cluster.remote("admin")?;
     limit(&admin, &format!("org/{ORGANIZATION}"), ALL).await?;
     let put = admin::GuardsPutRequest {
@@ -56,13 +64,13 @@ pub async fn open(cluster: &Running, idle: u64) -> Result<Arc<Sessions>, Failed>
         config: Some(sp::GuardConfig {
             budget_usd: EACH,
             max_sessions_per_organization: u32::MAX,
-            ..shipped()
+            ..guard
         }),
         justification: String::new(),
     };
     admin.call(put).await?;
-    open_pool(cluster, Pool::Healthy, idle).await?;
-    let mut sessions = Sessions::default();
+    open_pool(cluster, Pool::Healthy, args.idle).await?;
+    let mut sessions = Sessions { bring_arguments: args.arguments || args.presets, ..Sessions::default() };
     for (pool, ids) in Pool::ALL.into_iter().zip(&mut sessions.ids) {
         let began = Instant::now();
         *ids = open_pool(cluster, pool, pool.sessions()).await?;

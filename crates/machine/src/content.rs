@@ -1,0 +1,183 @@
+//! A call under the catalogues and rules of its path, in two halves: [`judge`] where its arguments are, [`Weighed`] at its
+//! place in the log.
+//!
+//! INVARIANT: a guard below loosens nothing. Its rows could lend a tool a proof, a type or a place in the catalogue, so each
+//! guard is asked with the rows down to its own, and with all rows; what stops the call in either does.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use decision::catalogue::Tool;
+use decision::facts::Mode;
+use decision::inspect::{INSPECTORS_VERSION, Inspectors};
+use decision::json::Value;
+use decision::labels::Noticed;
+use decision::policy::{Around, Asked, Hits, Matched, Rule, evaluate};
+use decision::steps::Steps;
+use decision::{GuardId, Labels, Reason, Signals, Timestamp, Word};
+
+use crate::command::{Inspected, Params, PreExec, RuleFacts};
+use crate::guard_path::GuardPath;
+use crate::row::{Fault, Guard, Read as _, Rows, Session};
+use crate::scope::AccountId;
+
+/// Judges the first halves of the rules above a session; none where its guards ask nothing.
+pub fn judge(
+    path: &GuardPath,
+    session: &Session,
+    call: &PreExec,
+    (tags, params): (&BTreeMap<String, String>, Option<&Value<'_>>),
+    inspectors: &mut Inspectors,
+) -> Option<RuleFacts> {
+    let asked = Asked { tool: &call.tool, tags, params };
+    let mut facts = RuleFacts { policy_digest: path.digest(), matched: Vec::new(), inspected: None };
+    if path.reads_content() {
+        let around = Around {
+            model: call.model.as_deref().unwrap_or_default(),
+            estimate: path.price(call.called(), call.estimate),
+            agent: session.agent.as_str(),
+            organization: session.organization.as_str(),
+            guard: session.guard.as_ref().map_or("", GuardId::as_str),
+            ..Around::default()
+        };
+        facts.inspected = Some(inspect(path, &asked, around, inspectors));
+    } else if path.has_rules() {
+        facts.matched.extend(path.guards().iter().map(|(_, guard)| evaluate(&guard.rules, &asked)));
+    } else {
+        return None;
+    }
+    Some(facts)
+}
+
+/// From the top, so that no guard below uses up the steps of one above.
+fn inspect<'p>(path: &'p GuardPath, asked: &Asked<'_>, mut around: Around<'p>, inspectors: &mut Inspectors) -> Inspected {
+    let (mut tool, mut steps, mut rows_seen) = (Tool::default(), Steps::default(), None);
+    let mut look = |tool: &Tool<'p>, around: &mut Around<'p>| {
+        if rows_seen.replace(tool.rows) != Some(tool.rows) {
+            around.signals = inspectors.signals(tool, asked.params);
+            around.target = tool.target;
+        }
+    };
+    let mut own = BTreeMap::new();
+    for (place, guard) in path.downwards() {
+        tool.join(guard.tools.as_ref(), asked.tool);
+        if !guard.rules.iter().all(Rule::is_plain) {
+            look(&tool, &mut around);
+        }
+        own.insert(place, (guard, around, Hits::when(&guard.rules, asked, &around, &mut steps)));
+    }
+    look(&tool, &mut around);
+    let mut inspected = Inspected { version: INSPECTORS_VERSION, signals: around.signals, hits: Vec::new() };
+    for (guard, seen, mut hits) in own.into_values() {
+        if (seen.signals, seen.target) != (around.signals, around.target) {
+            inspected.signals |= hits.holding(&guard.rules).map(|rule| rule.wanted(seen.signals)).collect::<Signals>();
+            let with_all = Hits::when(&guard.rules, asked, &around, &mut steps);
+            hits.hold |= with_all.hold;
+            hits.unjudged |= with_all.unjudged;
+        }
+        inspected.hits.push(hits);
+    }
+    inspected
+}
+
+/// Says whether a call was judged under these very guards, where they ask anything.
+pub(crate) fn is_judged(path: &GuardPath, call: &PreExec) -> bool {
+    let facts = call.rules.as_ref().filter(|facts| facts.policy_digest == path.digest());
+    let judged = if path.reads_content() {
+        facts.and_then(|facts| Some(facts.inspected.as_ref()?.hits.len()))
+    } else if path.has_rules() {
+        facts.map(|facts| facts.matched.len())
+    } else {
+        return true;
+    };
+    judged == Some(path.guards().len())
+}
+
+/// A session's labels, with those that are held on its agent.
+pub fn labels(rows: &(impl Rows + ?Sized), session: &Session, now: Timestamp) -> Result<Labels, Fault> {
+    let mut labels = session.labels.clone().unwrap_or_default();
+    let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
+    if let Some(mut held) = rows.tally(&agent)?.and_then(|tally| tally.labels) {
+        held.expire(now);
+        labels.unite(&held.labels);
+    }
+    Ok(labels)
+}
+
+/// What both halves come to.
+#[derive(Debug, Clone, Default)]
+pub struct Weighed {
+    /// The call's signals, and the session's labels with the tool's own among them.
+    pub noticed: Noticed,
+    pub points: u32,
+    pub level: u32,
+    /// The version of the inspectors.
+    pub(crate) inspectors: u32,
+    /// Of each guard, outermost first.
+    pub(crate) hits: Vec<Hits>,
+    pub(crate) matched: Vec<Matched>,
+    /// The labels that the rules give, and those that the tool brings where it runs.
+    pub(crate) marks: BTreeSet<Word>,
+    pub(crate) reads: BTreeSet<Word>,
+    /// P2: the modes of the guards that refuse the tool's type, and of those that refuse its operation.
+    pub(crate) type_refused: BTreeSet<Mode>,
+    pub(crate) operation_refused: BTreeSet<Mode>,
+}
+
+impl Weighed {
+    /// Of a call that was judged under this path.
+    pub fn of(rows: &(impl Rows + ?Sized), path: &GuardPath, session: &Session, call: &PreExec, now: Timestamp) -> Result<Self, Fault> {
+        let mut weighed = Self::default();
+        match call.rules.as_ref().map(|facts| (&facts.matched, &facts.inspected)) {
+            Some((_, Some(inspected))) if path.reads_content() => {
+                weighed.noticed.labels = labels(rows, session, now)?;
+                weighed.weigh(path, call, inspected);
+            }
+            Some((matched, _)) if path.has_rules() => weighed.matched.clone_from(matched),
+            Some(_) | None => {}
+        }
+        Ok(weighed)
+    }
+
+    fn weigh(&mut self, path: &GuardPath, call: &PreExec, inspected: &Inspected) {
+        (self.inspectors, self.noticed.signals) = (inspected.version, inspected.signals);
+        let mut tool = Tool::default();
+        for (_, guard) in path.downwards() {
+            tool.join(guard.tools.as_ref(), &call.tool);
+            self.admit(guard, &tool);
+        }
+        for label in &tool.reads {
+            self.noticed.labels.add(label);
+        }
+        self.level = tool.level;
+        for ((_, guard), hits) in path.guards().iter().zip(&inspected.hits) {
+            self.admit(guard, &tool);
+            let hits = hits.given(&guard.rules, &tool, &self.noticed.labels);
+            for rule in hits.holding(&guard.rules) {
+                self.marks.extend(rule.labels.iter().flatten().cloned());
+                self.points = self.points.saturating_add(rule.points.unwrap_or(0));
+                self.level = self.level.max(rule.level.unwrap_or(0));
+            }
+            self.matched.push(hits.matched(&guard.rules, matches!(call.params, Params::Clear | Params::Opaque)));
+            self.hits.push(hits);
+        }
+        self.reads = tool.reads;
+    }
+
+    fn admit(&mut self, guard: &Guard, tool: &Tool<'_>) {
+        if guard.allowed_types.as_ref().is_some_and(|allowed| !tool.types.iter().all(|own| allowed.contains(own))) {
+            self.type_refused.insert(guard.mode);
+        }
+        if guard.types.as_ref().is_some_and(|matrix| !tool.fits(matrix)) {
+            self.operation_refused.insert(guard.mode);
+        }
+    }
+
+    /// The signals and labels that the deciding rule asked for, where it asked for any.
+    pub(crate) fn because(&self, path: &GuardPath, reason: &Reason) -> Option<Noticed> {
+        let Reason::Policy(id) = reason else { return None };
+        let guards = path.guards().iter().zip(&self.hits);
+        let rule = guards.flat_map(|((_, guard), hits)| hits.holding(&guard.rules)).find(|rule| rule.id.as_str() == id)?;
+        let counted = |label: &Word| (label.clone(), self.noticed.labels.count(label));
+        Noticed { signals: rule.wanted(self.noticed.signals), labels: Labels(rule.asks_for().map(counted).collect()) }.if_any()
+    }
+}

@@ -1,0 +1,44 @@
+//! An operator takes labels off a session, and off its agent: the only way down.
+
+use audit::{Entry, Kind};
+use decision::Word;
+
+use crate::command::ClearLabels;
+use crate::content;
+use crate::row::reply::{Refusal, Reply};
+use crate::row::{Requester, Tally};
+use crate::scope::AccountId;
+use crate::turn::{Done, Turn};
+
+pub(crate) fn apply(turn: &mut Turn<'_>, clear: &ClearLabels) -> Done {
+    let mut session = turn.session_in_reach(&clear.by, &clear.session)?;
+    turn.once(Requester::identity(&clear.by), &clear.request, |turn| {
+        let goes = |label: &Word| clear.labels.is_empty() || clear.labels.contains(label);
+        let mut cleared = content::labels(&*turn.rows, &session, turn.now())?;
+        cleared.0.retain(|label, _| goes(label));
+        let absent = clear.labels.iter().find(|label| !cleared.0.contains_key(*label));
+        if absent.is_some() || cleared.is_empty() {
+            let which = absent.map_or("at all", Word::as_str);
+            return Err(Refusal::Precondition(format!("the session has no label {which}")).into());
+        }
+        let mut own = session.labels.take().unwrap_or_default();
+        own.0.retain(|label, _| !goes(label));
+        session.labels = (!own.is_empty()).then_some(own);
+        let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
+        let mut tally = turn.find_or_default::<Tally>(&agent)?;
+        if let Some(held) = &mut tally.labels {
+            held.until.retain(|label, _| !goes(label));
+            held.expire(turn.now());
+            turn.save(tally);
+        }
+        let sequence = turn.record(Entry {
+            operator_id: clear.by.name.clone(),
+            request_id: clear.request.id.as_str().to_owned(),
+            reason: clear.justification.clone(),
+            detail: cleared.to_string(),
+            ..turn.entry_of(Kind::LabelsCleared, &session)
+        });
+        turn.save(session);
+        Ok(Reply::Done(turn.place(sequence)))
+    })
+}

@@ -1,0 +1,59 @@
+//! Labels are gained by a session, and held on its agent where its guards say so.
+//!
+//! INVARIANT: nothing here takes a label from a session (I13).
+
+use decision::{AgentId, DurationNs, Labels, OrganizationId, Word};
+
+use crate::guard_path::GuardPath;
+use crate::row::{DueWork, Fault, Session, Tally};
+use crate::scope::AccountId;
+use crate::turn::Turn;
+
+/// Counts each label once more. The agent has it from now on, not from the session's end: that it could put off.
+pub(crate) fn gain<'l>(turn: &mut Turn<'_>, session: &mut Session, path: &GuardPath, labels: impl Iterator<Item = &'l Word> + Clone) -> Result<(), Fault> {
+    if labels.clone().next().is_none() {
+        return Ok(());
+    }
+    let add = |to: &mut Labels| labels.clone().map(|label| to.add(label)).collect();
+    add(session.labels.get_or_insert_default());
+    hold(turn, session, path.effective().label_hold, add)
+}
+
+/// The labels of a session that ends are held for the whole time once more.
+pub(crate) fn leave(turn: &mut Turn<'_>, session: &Session) -> Result<(), Fault> {
+    let Some(Labels(own)) = &session.labels else {
+        return Ok(());
+    };
+    let span = GuardPath::of(&*turn.rows, session)?.effective().label_hold;
+    hold(turn, session, span, |held| own.iter().map(|(label, count)| held.raise(label, *count)).collect())
+}
+
+/// Changes the agent's labels, and holds those that the change names.
+fn hold(turn: &mut Turn<'_>, session: &Session, span: Option<DurationNs>, change: impl FnOnce(&mut Labels) -> Vec<Word>) -> Result<(), Fault> {
+    let Some(span) = span else { return Ok(()) };
+    let (organization, agent, until) = (&session.organization, &session.agent, turn.now().plus(span));
+    let mut tally = turn.find_or_default::<Tally>(&AccountId::Agent(organization.clone(), agent.clone()))?;
+    if tally.labels.is_none() {
+        turn.arm(until, DueWork::LabelsExpiry(organization.clone(), agent.clone()));
+    }
+    let held = tally.labels.get_or_insert_default();
+    held.expire(turn.now());
+    for label in change(&mut held.labels) {
+        let longest = held.until.entry(label).or_insert(until);
+        *longest = until.max(*longest);
+    }
+    turn.save(tally);
+    Ok(())
+}
+
+/// Forgets what is held no longer; an agent has one timer for as long as it has any.
+pub(crate) fn expire(turn: &mut Turn<'_>, organization: OrganizationId, agent: AgentId) -> Result<(), Fault> {
+    let mut tally = turn.find_or_default::<Tally>(&AccountId::Agent(organization.clone(), agent.clone()))?;
+    let last = tally.labels.as_ref().and_then(|held| held.until.values().max().copied());
+    match last.filter(|last| *last > turn.now()) {
+        Some(last) => turn.arm(last, DueWork::LabelsExpiry(organization, agent)),
+        None => tally.labels = None,
+    }
+    turn.save_unless_empty(tally);
+    Ok(())
+}
