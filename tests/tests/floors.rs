@@ -15,6 +15,7 @@ const FLOORS: &[&str] = &[
     "principal",
     "event",
     "row::key",
+    "row::meter",
     "row::account",
     "row::nonces",
     "row::cluster",
@@ -41,6 +42,7 @@ const FLOORS: &[&str] = &[
     "ticket",
     "turn",
     "step::guards",
+    "step::meters",
     "step::money",
     "step::memory",
     "step::counters",
@@ -59,6 +61,7 @@ const FLOORS: &[&str] = &[
     "apply",
     "query",
     "check::tree",
+    "check::meters",
     "check",
     "lib",
 ];

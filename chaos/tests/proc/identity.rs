@@ -442,8 +442,8 @@ async fn attempt(rpc: &str, channel: Channel, session: &str) -> Result<(), Statu
                 request_id,
                 scope,
                 config,
-                justification,
-            };
+                justification, signature: Vec::new(),
+};
             GuardsClient::new(channel).put(put).await.map(drop)
         }
         "Sessions.ResetCircuit" => {

@@ -210,6 +210,12 @@ decision::words! {
         58 ConsoleEnded "console_ended",
         /// An operator took labels off a session and its agent; `detail` is which, with their counts.
         66 LabelsCleared "labels_cleared",
+        /// A meter's use reached one of its thresholds; `reason` is the percentage, `detail` the meter and its figures.
+        69 BudgetAlert "budget_alert",
+        /// A period in which a meter was used is over; `detail` is the same.
+        70 PeriodClosed "period_closed",
+        /// A slice was carved from an account, or returned to it.
+        71 Carved "carved",
         /// A session's circuit opened; `reason` is why.
         76 CircuitTripped "circuit_tripped",
     }

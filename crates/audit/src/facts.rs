@@ -48,6 +48,8 @@ pub struct About<'f> {
     pub labels: Labels,
     pub points: u32,
     pub level: u32,
+    /// The first meter on the path that does not bear the call, and its figures.
+    pub short_meter: Option<&'f str>,
 }
 
 /// What a call used, as its settlement has it.
@@ -62,6 +64,9 @@ pub struct Used<'f> {
     pub duration_ms: u64,
     /// What the caller saw in the result.
     pub labels: Vec<Word>,
+    pub tokens_cached: u64,
+    /// What is booked to periods that ended while the call ran.
+    pub closed_periods: Vec<String>,
 }
 
 decision::words! {
@@ -151,6 +156,7 @@ macro_rules! maps {
 maps! {
     About<'f> {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
+        16 short_meter,
     }
     // What most calls have comes first: numbers below 24 take one byte.
     Facts<'f> {
@@ -161,9 +167,10 @@ maps! {
         28 ancestor_observed, 29 organization_exceeded, 30 timed_out, 31 rate_exceeded, 32 window_exceeded,
         33 total_calls_reached, 34 name_repeat_exceeded, 35 retry_storm, 36 loop_detected, 37 opaque, 38 policy_hitl,
         39 type_not_allowed, 40 operation_not_allowed,
+        48 meter,
     }
     Used<'f> {
-        0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 15 labels,
+        0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods, 8 labels,
     }
     Software {
         0 agent_version, 1 framework, 2 runtime,

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
+mod budget;
 mod console;
 mod guards;
 pub mod nodes;
 mod record;
 
+pub use budget::{Budget, Meter, SetMeter};
 pub use console::{Console, EndConsole};
 pub use guards::{Bundle, Check, CheckPolicy, Guard, Policy, Preset, Tools};
 pub use nodes::{
@@ -373,51 +375,6 @@ pub struct ClaudeCode {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Budget {
-    /// Shows one account, or all in reach.
-    Show {
-        #[command(flatten)]
-        remote: Remote,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`; all when left out.
-        scope: Option<String>,
-    },
-    /// Sets an account's limit: dollars, `unlimited` or `suspended`.
-    Set {
-        #[command(flatten)]
-        remote: Remote,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-        scope: String,
-        /// Dollars such as `5.00`, `unlimited` or `suspended`.
-        limit: String,
-        #[arg(long, default_value = "", alias = "reason")]
-        justification: String,
-    },
-    /// Adds dollars to an account.
-    Grant {
-        #[command(flatten)]
-        remote: Remote,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-        scope: String,
-        /// Dollars, such as `2.50`.
-        amount: String,
-        #[arg(long, default_value = "", alias = "reason")]
-        justification: String,
-    },
-    /// Adds dollars to what was spent, or takes them off it (`-0.25`), by an entry of its own.
-    Correct {
-        #[command(flatten)]
-        remote: Remote,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
-        scope: String,
-        /// Dollars, such as `0.25` or `-0.25`.
-        #[arg(allow_negative_numbers = true)]
-        amount: String,
-        /// Why; it stands in the audit log.
-        #[arg(long, alias = "reason")]
-        justification: String,
-    },
-}
-
 /// How hard a scope is stopped.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub enum KillMode {

@@ -61,8 +61,8 @@ async fn replaced(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<S
         request_id: posted.request_id(),
         scope: scope.clone(),
         config: Some(config(posted)?),
-        justification: posted.text("justification"),
-    };
+        justification: posted.text("justification"), signature: Vec::new(),
+};
     let mut words = format!("The guard of {scope} was put. Calls that come from now on are decided by it.");
     let answer = cluster.ask(asked, request).await?;
     words.extend(answer.ineffective.iter().map(|said| format!(" Without effect so far: {said}.")));
@@ -142,6 +142,7 @@ async fn checked(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<Ht
             ("Why", why(&answer.reason)),
             ("Every rule that matched", answer.all_reasons.join(", ").into()),
 ("What was noticed", in_words(&answer.signals, &answer.labels).into()),
+("Stopped by", (&answer.blocked_by_scope).into()),
             ("It would hold", dollars(answer.hold_nanos)),
             ("Guards", answer.guards.join(", ").into()),
         ]),

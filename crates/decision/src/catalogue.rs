@@ -87,6 +87,13 @@ crate::stored! {
     }
 }
 
+impl ToolFact {
+    /// A row that only lists its tools.
+    pub fn of(tool: ToolPattern) -> Self {
+        Self { tool, of_type: None, operation: None, target: Vec::new(), reads: Vec::new(), sinks: Vec::new(), radius: None, irreversible: false, level: 0, inspect: Vec::new(), read_only: false }
+    }
+}
+
 /// The rows of one guard. Copies share them: guards of a path are merged for every call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Catalogue(pub Arc<[ToolFact]>);

@@ -59,13 +59,7 @@ fn decimal(value: &Value<'_>) -> Decimal {
 }
 
 fn rule(id: &str, when: &[&str], effect: Effect) -> Rule {
-    Rule {
-        id: RuleId::parse(id).unwrap(),
-        tools: Vec::new(),
-        tags: Vec::new(),
-        when: when.iter().map(|text| predicate(text)).collect(),
-        effect,
-    }
+    Rule {when: when.iter().map(|text| predicate(text)).collect(), ..Rule::new(RuleId::parse(id).unwrap(), effect) }
 }
 
 fn deny(id: &str, when: &[&str]) -> Rule {

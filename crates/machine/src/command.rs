@@ -10,11 +10,12 @@ use audit::Seal;
 use audit::facts::Software;
 use decision::policy::{Hits, Matched};
 use decision::{
-    AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId,
+    AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number, OrganizationId,
     RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName, Word,
 };
 
 use crate::row::Guard;
+use crate::row::meter::Meter;
 use crate::row::cluster::AlwaysFalse;
 use crate::scope::{AccountId, GuardScope, Scope};
 
@@ -107,6 +108,12 @@ decision::stored! {
         32 ClearLabels(ClearLabels),
         /// Replaces several guards, or none.
         33 PutBundle(PutBundle),
+        /// Sets a meter of an account, or removes it.
+        36 SetMeter(SetMeter),
+        /// Carves a slice from an account for a guard below it.
+        37 Carve(Carve),
+        /// Ends a slice.
+        38 ReturnSlice(ReturnSlice),
     }
 }
 
@@ -120,6 +127,9 @@ impl Command {
             Self::EndSession(it) => &it.by,
             Self::SetBudget(it) => &it.by,
             Self::GrantBudget(it) => &it.by,
+Self::SetMeter(it) => &it.by,
+Self::Carve(it) => &it.by,
+Self::ReturnSlice(it) => &it.by,
             Self::Correct(it) => &it.by,
             Self::PutGuard(it) => &it.by,
 Self::PutBundle(it) => &it.by,
@@ -318,6 +328,8 @@ decision::stored! {
         /// Also where it prices nothing.
         0 model: String,
         1 duration_ms: u64,
+        /// Those of `tokens_in` that came from a cache.
+        2 tokens_cached: u64,
     }
 
     pub struct Seen {
@@ -353,6 +365,37 @@ decision::stored! {
         2 amount: NanoUsd,
         3 request: Request,
         4 justification: String,
+    }
+
+    pub struct SetMeter {
+        0 by: Principal,
+        1 account: AccountId,
+        2 change: MeterChange,
+        3 request: Request,
+        4 justification: String,
+    }
+
+    pub enum MeterChange {
+        0 Put(Meter),
+        1 Remove(MeterName),
+    }
+
+    pub struct Carve {
+        0 by: Principal,
+        /// The source.
+        1 account: AccountId,
+        2 guard: GuardId,
+        3 amount: NanoUsd,
+        4 request: Request,
+        5 justification: String,
+    }
+
+    pub struct ReturnSlice {
+        0 by: Principal,
+        /// The slice.
+        1 account: AccountId,
+        2 request: Request,
+        3 justification: String,
     }
 
     pub struct Redeem {

@@ -328,8 +328,8 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         info_digest: Digest::of(&[]),
         status,
         decided: None,
-        successor,
-    };
+        successor, noticed: None,
+};
     let held = approval.transition(Timestamp::from_nanos(1));
     if effect(&held, facts) == effect(transition, facts) {
         Ok(approval)
@@ -421,8 +421,8 @@ fn hold_for(rows: &mut Rows, session: &mut Session, call: &PreExec, approval: Ap
             place: Place::default(),
             warnings: Vec::new(),
             authorization: None,
-            retry_after: None,
-        },
+            retry_after: None, because: None,
+},
         tool: call.tool.clone(),
         digest: approval.digest,
         reports: Vec::new(),

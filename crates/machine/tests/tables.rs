@@ -102,8 +102,8 @@ impl World {
             model: None,
             result: None,
             call: None,
-            usage: None,
-        })
+            usage: None, labels: None,
+})
     }
 
     fn tripped(&self) -> bool {

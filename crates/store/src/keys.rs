@@ -250,6 +250,7 @@ impl Writer {
             DueWork::CredentialExpiry(id) => self.byte(8).text(id.as_str()),
 DueWork::LabelsExpiry(of, agent) => self.byte(9).text(of.as_str()).text(agent.as_str()),
             DueWork::OlderGuards => self.byte(13),
+DueWork::PeriodEnd(id) => self.byte(14).account(id),
         }
     }
 }
@@ -364,6 +365,7 @@ impl Reader<'_> {
             8 => Ok(DueWork::CredentialExpiry(self.credential()?)),
 9 => Ok(DueWork::LabelsExpiry(self.organization()?, self.agent()?)),
             13 => Ok(DueWork::OlderGuards),
+14 => Ok(DueWork::PeriodEnd(self.account()?)),
             _ => Err(KeyError::Malformed),
         }
     }

@@ -106,6 +106,7 @@ settings! {
     allowed_types = allowed_types;
     label_hold = label_hold_seconds;
     policy_keys = policy_keys;
+    default_tokens = default_tokens;
 }
 
 /// What only a guard of an organization has.

@@ -25,6 +25,7 @@ pub mod guard_config;
 pub mod halts;
 pub mod invalid;
 pub mod labels;
+pub mod meter;
 pub mod money;
 pub mod page;
 mod payload;

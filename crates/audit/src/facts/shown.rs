@@ -1,7 +1,7 @@
 //! Values of facts in words.
 
 use decision::policy::Hits;
-use decision::facts::Mode;
+use decision::facts::{Lack, Mode};
 use decision::{
     BudgetFacts, Digest, HaltScope, HitlRule, NanoUsd, PerBillion, ProbabilisticDraw, Rule, RuleSet, Status,
     Terminal, Transition, Labels, Signals, Word,
@@ -36,7 +36,7 @@ macro_rules! shown {
 }
 
 shown! {
-    &str, String, u32, u64, Digest, HaltScope, Terminal, Signals, Labels, Word => |it| it;
+    &str, String, u32, u64, Digest, HaltScope, Lack, Terminal, Signals, Labels, Word => |it| it;
     Hits => |it| match it.unjudged {
         0 => places(it.hold),
         unjudged => format!("{} unjudged {}", places(it.hold), places(unjudged)),

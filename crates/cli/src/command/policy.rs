@@ -50,6 +50,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), Failed> {
         "noticed": wire::labels::in_words(&answer.signals, &answer.labels),
         "points": answer.points,
         "level": answer.level,
+        "blocked_by": answer.blocked_by_scope,
         "guards": answer.guards,
         "hold": NanoUsd::new(answer.hold_nanos).to_string(),
         "log_index": answer.log_index,
@@ -59,7 +60,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), Failed> {
             .map_err(|error| Failed::refused(format!("the guard cannot be shown: {error}")))?;
         fields.insert("effective".to_owned(), effective);
     }
-    let fields = "verdict reason all_reasons noticed signals labels points level hold guards log_index";
+    let fields = "verdict reason all_reasons blocked_by noticed signals labels points level hold guards log_index";
     print::object(output, &shown, fields);
     ended(verdict)
 }

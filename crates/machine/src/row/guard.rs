@@ -177,6 +177,8 @@ guard! {
     43 [10] label_hold: Option<DurationNs> = None, larger;
     /// Ed25519 keys, of which one has to sign the guards below this one.
     44 [10] policy_keys: Option<Vec<[u8; 32]>> = None, own, short_or_unset;
+    /// What a call holds of meters in tokens where it names none.
+    45 [10] default_tokens: Option<u64> = None, larger;
 }
 
 /// A guard as a row: whoever reads it shares it, and its digest is made once.
@@ -564,6 +566,7 @@ fn sound_prices(_: &str, prices: &Prices) -> Result<(), String> {
     for price in models.chain([prices.other_models]) {
         not_negative("model_prices", &price.input)?;
         not_negative("model_prices", &price.output)?;
+not_negative_or_unset("model_prices", &price.cached_input)?;
     }
     Ok(())
 }

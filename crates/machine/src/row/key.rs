@@ -76,6 +76,8 @@ decision::stored! {
         9 LabelsExpiry(OrganizationId, AgentId),
         /// Puts guards on record that are older than the version that records them.
         13 OlderGuards,
+        /// A period of one of its meters is over.
+        14 PeriodEnd(AccountId),
     }
 }
 

@@ -11,6 +11,7 @@ use crate::row::guard::Guard;
 use crate::row::halt::Halt;
 use crate::row::session::SessionStatus;
 use crate::row::ticket::Authorization;
+use crate::scope::AccountId;
 
 decision::stored! {
     /// The answer to one command.
@@ -41,6 +42,10 @@ decision::stored! {
         15 Issued(Issued),
         /// The versions that the guards of a bundle have now.
         16 Bundle(Vec<u64>, Place),
+        /// The source, and its slice.
+        20 Carved(Account, Account, Place),
+        /// The source.
+        21 Returned(AccountId, Account, Place),
     }
 }
 
@@ -102,7 +107,7 @@ decision::stored! {
         11 warnings: Vec<Warning>,
         /// The single-use authorization that goes with an ALLOW, where the guard hands out any.
         12 authorization: Option<Box<Authorization>>,
-        /// When the same call may fare better, of a full rate or window.
+        /// When the same call may fare better, of a full rate, window or meter.
         13 retry_after: Option<DurationNs>,
         /// The signals and labels that the deciding rule asked for.
         14 because: Option<Box<Noticed>>,

@@ -249,10 +249,7 @@ impl CallFacts<'_> {
     }
 
     fn about(&self) -> About<'_> {
-        let (about, weighed) = (about(self.path, self.call), self.weighed);
-        if weighed.hits.is_empty() {
-            return about;
-        }
+let weighed = self.weighed;
         About {
             inspectors: weighed.inspectors,
             signals: weighed.noticed.signals,
@@ -260,7 +257,8 @@ impl CallFacts<'_> {
             labels: weighed.noticed.labels.clone(),
             points: weighed.points,
             level: weighed.level,
-            ..about
+            short_meter: self.accounts.short_meter(),
+..about(self.path, self.call)
         }
     }
 
@@ -302,6 +300,7 @@ operation_not_allowed: self.weighed.operation_refused.first().is_some_and(counts
             budget: self.budget(),
             budget_off,
             estimate: accounts.hold,
+meter: accounts.own_meter,
             ancestor_denied: accounts.denied_ancestor(),
             ancestor_observed: accounts.observed_ancestor(),
             organization_exceeded: accounts.organization_exceeded,

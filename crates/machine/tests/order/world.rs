@@ -121,8 +121,8 @@ impl World {
         let leash = GuardPath::of(&self.rows, session).unwrap();
         RuleFacts {
             policy_digest: leash.digest(),
-            matched: vec![decision::policy::Matched::default(), matched],
-        }
+            matched: vec![decision::policy::Matched::default(), matched], inspected: None,
+}
     }
 
     pub fn own(&self) -> String {
@@ -208,8 +208,8 @@ impl World {
             model: None,
             result: None,
             call: None,
-            usage: None,
-        }));
+            usage: None, labels: None,
+}));
         self.put(wide());
     }
 

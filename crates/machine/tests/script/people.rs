@@ -49,8 +49,8 @@ impl Script {
         found.params_needed = flag(args, "needs")?;
         Ok(Some(RuleFacts {
             policy_digest,
-            matched,
-        }))
+            matched, inspected: None,
+}))
     }
 
     /// `approve 1`, with the digest of what is shown unless the line says `info=`.

@@ -51,6 +51,8 @@ fn due_work() -> impl Strategy<Value = DueWork> {
         (requester(), request()).prop_map(|(by, id)| DueWork::RequestExpiry(by, id)),
         credential().prop_map(DueWork::CredentialExpiry),
         (organization(), agent()).prop_map(|(of, agent)| DueWork::LabelsExpiry(of, agent)),
+        Just(DueWork::OlderGuards),
+        account().prop_map(DueWork::PeriodEnd),
     ]
 }
 

@@ -275,8 +275,8 @@ fn post_exec(index: u64) -> Command {
         model: None,
         result: None,
         call: None,
-        usage: None,
-    })
+        usage: None, labels: None,
+})
 }
 
 fn operator(index: u64) -> Command {

@@ -66,8 +66,8 @@ pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, Fail
             max_sessions_per_organization: u32::MAX,
             ..guard
         }),
-        justification: String::new(),
-    };
+        justification: String::new(), signature: Vec::new(),
+};
     admin.call(put).await?;
     open_pool(cluster, Pool::Healthy, args.idle).await?;
     let mut sessions = Sessions { bring_arguments: args.arguments || args.presets, ..Sessions::default() };
