@@ -16,8 +16,9 @@ pub async fn put_guard(cluster: &Cluster, scope: &str, config: sp::GuardConfig) 
         request_id: request_id(),
         scope: scope.to_owned(),
         config: Some(config),
-        justification: "test".to_owned(), signature: Vec::new(),
-};
+        justification: "test".to_owned(),
+        signature: Vec::new(),
+    };
     cluster
         .pool_of(0, "operator")
         .call(&request, PATIENCE)

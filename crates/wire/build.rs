@@ -23,11 +23,11 @@ const GUARD: [(&str, Absent); 15] = [
     ("Rule", Absent::Empty),
     ("TagTest", Absent::Empty),
     ("Predicate", Absent::Empty),
-("Given", Absent::Empty),
-("LabelTest", Absent::Empty),
-("ToolFact", Absent::Empty),
-("Inspect", Absent::Empty),
-("DecisionType", Absent::Empty),
+    ("Given", Absent::Empty),
+    ("LabelTest", Absent::Empty),
+    ("ToolFact", Absent::Empty),
+    ("Inspect", Absent::Empty),
+    ("DecisionType", Absent::Empty),
     // A list, and no table that holds one.
     ("ToolList", Absent::Whole),
 ];
@@ -91,7 +91,7 @@ fn attribute(field: &FieldDescriptor, absent: &Absent) -> Option<String> {
                 || field.name() == "version"
         }
         Absent::Wrong => field.field_descriptor_proto().proto3_optional(),
-Absent::Whole => false,
+        Absent::Whole => false,
     };
     quiet.then(|| "#[serde(skip_serializing_if = \"crate::guard_config::words::is_empty\")]".to_owned())
 }

@@ -229,10 +229,13 @@ async fn operator(mut asker: Asker) -> SimResult {
 
 fn large_rule(number: usize) -> Result<Rule, Box<dyn std::error::Error>> {
     let choices = (0..CHOICES_MAX).map(|choice| Scalar::Text(format!("{choice:0>TEXT_MAX$}")));
-    Ok(Rule {when: vec![Predicate {
+    Ok(Rule {
+        when: vec![Predicate {
             path: vec!["to".to_owned()],
             test: Test::OneOf(choices.collect()),
-        }], ..Rule::new(RuleId::parse(&format!("r-{number}"))?, Effect::Ask) })
+        }],
+        ..Rule::new(RuleId::parse(&format!("r-{number}"))?, Effect::Ask)
+    })
 }
 
 fn request(asker: &mut Asker) -> Result<Request, Box<dyn std::error::Error>> {

@@ -380,8 +380,9 @@ async fn settle(asker: &mut Asker, by: &Principal, session: &SessionId, number: 
         model: None,
         result: None,
         call: None,
-        usage: None, labels: None,
-});
+        usage: None,
+        labels: None,
+    });
     asker.ask(&report, TROUBLE).await;
     if asker.rng.random_bool(0.2) {
         asker.attempt(&report).await;

@@ -442,8 +442,9 @@ async fn attempt(rpc: &str, channel: Channel, session: &str) -> Result<(), Statu
                 request_id,
                 scope,
                 config,
-                justification, signature: Vec::new(),
-};
+                justification,
+                signature: Vec::new(),
+            };
             GuardsClient::new(channel).put(put).await.map(drop)
         }
         "Sessions.ResetCircuit" => {

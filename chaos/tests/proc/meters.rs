@@ -1,6 +1,10 @@
 //! Meters and slices on three nodes (I14), and the commands that docs/GUARDS.md shows of them and of the record.
 
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "what goes wrong in a test's helper fails the test")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "what goes wrong in a test's helper fails the test"
+)]
 
 use std::time::{Duration, SystemTime};
 
@@ -19,16 +23,27 @@ fn order(cluster: &Cluster, line: &str) -> Value {
 }
 
 fn call(session: &str, number: u64, nanos: i64) -> sp::PreExecRequest {
-    sp::PreExecRequest { estimated_cost_nanos: Some(nanos), request_id: request_id(), ..search(session, number) }
+    sp::PreExecRequest {
+        estimated_cost_nanos: Some(nanos),
+        request_id: request_id(),
+        ..search(session, number)
+    }
 }
 
 /// Sends calls at once; gives those that were allowed, and the others with their answers.
 async fn at_once(
     calls: impl IntoIterator<Item = (Client, sp::PreExecRequest)>,
-) -> (Vec<sp::PreExecRequest>, Vec<(sp::PreExecRequest, sp::PreExecResponse)>) {
-    let ask = async |(client, call): (Client, sp::PreExecRequest)| (call.clone(), client.pre_exec(call).await.unwrap());
+) -> (
+    Vec<sp::PreExecRequest>,
+    Vec<(sp::PreExecRequest, sp::PreExecResponse)>,
+) {
+    let ask = async |(client, call): (Client, sp::PreExecRequest)| {
+        (call.clone(), client.pre_exec(call).await.unwrap())
+    };
     let answers = JoinSet::from_iter(calls.into_iter().map(ask)).join_all().await;
-    let (allowed, denied): (Vec<_>, _) = answers.into_iter().partition(|(_, it)| it.verdict() == sp::Verdict::Allow);
+    let (allowed, denied): (Vec<_>, _) = answers
+        .into_iter()
+        .partition(|(_, it)| it.verdict() == sp::Verdict::Allow);
     (allowed.into_iter().map(|(call, _)| call).collect(), denied)
 }
 
@@ -50,7 +65,10 @@ async fn settle(client: &Client, call: &sp::PreExecRequest, nanos: i64) {
 }
 
 async fn guard_for_bots(cluster: &Cluster, id: &str) {
-    let config = sp::GuardConfig { agents: vec!["bot-*".to_owned()], ..Default::default() };
+    let config = sp::GuardConfig {
+        agents: vec!["bot-*".to_owned()],
+        ..Default::default()
+    };
     put_guard(cluster, &format!("org/acme/guard/{id}"), config).await;
 }
 
@@ -70,9 +88,16 @@ async fn a_day_ends_once_while_the_leader_dies_and_one_clock_is_an_hour_ahead() 
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap();
     let minute = (now().as_secs() + 10) / 60 + 1;
     let (midnight, past) = (Duration::from_secs(minute * 60), minute % 1_440);
-    let (sign, offset) = if past < 720 { ('-', past) } else { ('+', 1_440 - past) };
+    let (sign, offset) = if past < 720 {
+        ('-', past)
+    } else {
+        ('+', 1_440 - past)
+    };
     let offset = format!("{sign}{}:{}", offset / 60, offset % 60);
-    order(&cluster, &format!("budget meter set org/acme daily 1.00 --period day --offset {offset}"));
+    order(
+        &cluster,
+        &format!("budget meter set org/acme daily 1.00 --period day --offset {offset}"),
+    );
     let (before, denied) = at_once(calls).await;
     assert_eq!(before.len(), 10);
 
@@ -80,7 +105,10 @@ async fn a_day_ends_once_while_the_leader_dies_and_one_clock_is_an_hour_ahead() 
     let mut again = JoinSet::new();
     for (call, answer) in denied {
         assert_eq!(answer.blocked_by_scope, "org/acme#daily");
-        assert_eq!(answer.retry_after_ms, midnight_ns.abs_diff(answer.daemon_time_ns).div_ceil(1_000_000));
+        assert_eq!(
+            answer.retry_after_ms,
+            midnight_ns.abs_diff(answer.daemon_time_ns).div_ceil(1_000_000)
+        );
         let client = agent(&cluster);
         again.spawn(async move {
             // It is the time of day that is waited for.
@@ -102,9 +130,18 @@ async fn a_day_ends_once_while_the_leader_dies_and_one_clock_is_an_hour_ahead() 
     assert_eq!([&today["spent"], &today["held"]], ["0.00", "1.00"]);
     let chain = cluster.chain(cluster.leader());
     let allowed = chaos::checks::verdicts(&chain, "ALLOW");
-    let (old, new): (Vec<_>, Vec<_>) = allowed.partition(|entry| entry["timestamp_ns"].as_i64() < Some(midnight_ns));
+    let (old, new): (Vec<_>, Vec<_>) =
+        allowed.partition(|entry| entry["timestamp_ns"].as_i64() < Some(midnight_ns));
     let count = |kind: &str| chain.iter().filter(|entry| entry["kind"] == kind).count();
-    assert_eq!([old.len(), new.len(), count("period_closed"), count("circuit_tripped")], [10, 10, 1, 0]);
+    assert_eq!(
+        [
+            old.len(),
+            new.len(),
+            count("period_closed"),
+            count("circuit_tripped")
+        ],
+        [10, 10, 1, 0]
+    );
     cluster.wait_quiet();
 }
 
@@ -122,9 +159,23 @@ async fn sixteen_agents_share_tokens_and_calls_exactly() {
         agents.push((cluster.client_of(number % 3, &name).within(PATIENCE), session));
     }
     for (number, unit, amount, fit) in [(1, "tokens", 1_000, 3), (2, "calls", 7, 7)] {
-        order(&cluster, &format!("budget meter set org/acme/guard/team {unit} {amount} --unit {unit} --period total --model m{number}"));
-        let of = |session| sp::PreExecRequest { model: format!("m{number}"), estimated_tokens: 300, ..call(session, number, 1) };
-        let (allowed, denied) = at_once(agents.iter().map(|(client, session)| (client.clone(), of(session)))).await;
+        order(
+            &cluster,
+            &format!(
+                "budget meter set org/acme/guard/team {unit} {amount} --unit {unit} --period total --model m{number}"
+            ),
+        );
+        let of = |session| sp::PreExecRequest {
+            model: format!("m{number}"),
+            estimated_tokens: 300,
+            ..call(session, number, 1)
+        };
+        let (allowed, denied) = at_once(
+            agents
+                .iter()
+                .map(|(client, session)| (client.clone(), of(session))),
+        )
+        .await;
         assert_eq!(allowed.len(), fit);
         for (_, answer) in denied {
             assert_eq!(answer.reason, format!("parent_guard_denied:team#{unit}"));
@@ -135,13 +186,21 @@ async fn sixteen_agents_share_tokens_and_calls_exactly() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_threshold_that_is_crossed_in_each_of_ten_failovers_is_told_once() {
     let told = std::env::temp_dir().join(format!("haltgate-alerts-{}", std::process::id()));
-    let keeps = format!("[[channel]]\nname = \"money\"\nto.command = [\"/bin/sh\", \"-c\", \"cat >> {}\"]\n", told.display());
+    let keeps = format!(
+        "[[channel]]\nname = \"money\"\nto.command = [\"/bin/sh\", \"-c\", \"cat >> {}\"]\n",
+        told.display()
+    );
     let mut cluster = Cluster::form(3, &keeps);
     cluster.fund("org/acme", "unlimited");
-    order(&cluster, "budget meter set org/acme all 1.00 --period total --alert 80");
+    order(
+        &cluster,
+        "budget meter set org/acme all 1.00 --period total --alert 80",
+    );
     let heard = |kind: &str| {
         let text = std::fs::read_to_string(&told).ok()?;
-        let mut messages = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let mut messages = text
+            .lines()
+            .filter_map(|line| serde_json::from_str::<Value>(line).ok());
         messages.find(|message| message["type"] == kind)
     };
     // A channel that is new hears of what happens from then on.
@@ -158,7 +217,13 @@ async fn a_threshold_that_is_crossed_in_each_of_ten_failovers_is_told_once() {
         settle(&agent(&cluster), &asking.await.unwrap().0[0], 0).await;
     }
     let chain = cluster.chain(cluster.leader());
-    assert_eq!(chain.iter().filter(|entry| entry["kind"] == "budget_alert").count(), 1);
+    assert_eq!(
+        chain
+            .iter()
+            .filter(|entry| entry["kind"] == "budget_alert")
+            .count(),
+        1
+    );
     let data = &cluster.wait_for("the alert", || heard("budget.alert"))["data"];
     assert_eq!([&data["scope"], &data["meter"]], ["org/acme", "all"]);
     assert_eq!(data["percent"], 80);
@@ -179,7 +244,13 @@ async fn sixteen_slices_are_spent_to_the_nano_and_add_up() {
             sessions.push(register(&cluster, node, "agent", "bot-1", Some(&id)).await);
         }
     }
-    let each = |number, nanos| at_once(Vec::from_iter(sessions.iter().map(|it| (client.clone(), call(it, number, nanos)))));
+    let each = |number, nanos| {
+        at_once(Vec::from_iter(
+            sessions
+                .iter()
+                .map(|it| (client.clone(), call(it, number, nanos))),
+        ))
+    };
     cluster.fund("org/acme", "suspended");
     assert_eq!(each(1, 1).await.0.len(), 0);
     cluster.fund("org/acme", "1.00");
@@ -212,15 +283,25 @@ async fn the_guide_s_commands_run_and_people_are_told_which_meter_decided() {
     let says = |line: &str| {
         let line = line.replace('\'', "").replace("audit.jsonl", &file);
         let ran = cluster.cli("admin", &Vec::from_iter(line.split(' ')));
-        assert!(ran.status.success() || line.starts_with("policy"), "{line}: {ran:?}");
+        assert!(
+            ran.status.success() || line.starts_with("policy"),
+            "{line}: {ran:?}"
+        );
         String::from_utf8(ran.stdout).unwrap()
     };
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let said: String = guide.lines().filter_map(|line| line.strip_prefix("haltgate ")).map(says).collect();
+    let said: String = guide
+        .lines()
+        .filter_map(|line| line.strip_prefix("haltgate "))
+        .map(says)
+        .collect();
     for words in ["org/acme#large", "0 differences", "max_repeat_calls = 3"] {
         assert!(said.contains(words), "{words}: {said}");
     }
-    let answer = agent(&cluster).pre_exec(call(&session, 1, 101 * DIME)).await.unwrap();
+    let answer = agent(&cluster)
+        .pre_exec(call(&session, 1, 101 * DIME))
+        .await
+        .unwrap();
     assert!(answer.human_readable_reason.contains("org/acme#daily"));
     assert!(says(&format!("session show {session}")).contains("daily"));
     let sequence = answer.audit_sequence.to_string();
@@ -228,6 +309,9 @@ async fn the_guide_s_commands_run_and_people_are_told_which_meter_decided() {
     println!("{said}{explained}");
     assert!(explained.contains("org/acme#daily spent 0.00 held 0.00 of 10.00 usd"));
     says("audit export --to audit.jsonl");
-    let offline = haltgate().args(["explain", &sequence, "--file", &file]).output().unwrap();
+    let offline = haltgate()
+        .args(["explain", &sequence, "--file", &file])
+        .output()
+        .unwrap();
     assert_eq!(String::from_utf8_lossy(&offline.stdout), explained, "{offline:?}");
 }

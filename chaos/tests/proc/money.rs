@@ -82,8 +82,9 @@ async fn amounts_that_are_none_are_refused_everywhere_and_nothing_is_written() {
                     request_id: request_id(),
                     scope: "org/acme".to_owned(),
                     config: Some(config),
-                    justification: "test".to_owned(), signature: Vec::new(),
-};
+                    justification: "test".to_owned(),
+                    signature: Vec::new(),
+                };
                 refused(GuardsClient::new(admin.channel()).put(put).await, usd);
             }
         }

@@ -37,8 +37,9 @@ async fn no_call_is_decided_by_rules_that_were_replaced_before_it_was_asked() {
             request_id: format!("put-{round}"),
             scope: "org/acme".to_owned(),
             config: Some(denying(round)),
-            justification: "test".to_owned(), signature: Vec::new(),
-};
+            justification: "test".to_owned(),
+            signature: Vec::new(),
+        };
         operators[putting].call(&put, PATIENCE).await.expect("a put");
         for (offset, asked) in [(1, round * 2 - 1), (2, round * 2)] {
             let call = sp::PreExecRequest {

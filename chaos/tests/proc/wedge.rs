@@ -119,8 +119,9 @@ fn large_guard(number: usize) -> admin::GuardsPutRequest {
             rules: (0..RULES).map(rule).collect(),
             ..sp::GuardConfig::default()
         }),
-        justification: "large".to_owned(), signature: Vec::new(),
-}
+        justification: "large".to_owned(),
+        signature: Vec::new(),
+    }
 }
 
 async fn plain(client: &Client, session: &str, number: u64) -> sp::PreExecResponse {

@@ -11,8 +11,14 @@ pub struct Bundle(String);
 
 impl Bundle {
     pub fn of(guards: impl IntoIterator<Item = (String, Digest)>) -> Self {
-        let lines = guards.into_iter().map(|(scope, digest)| format!("{scope} {digest}\n"));
-        Self(std::iter::once("haltgate bundle v1\n".to_owned()).chain(lines).collect())
+        let lines = guards
+            .into_iter()
+            .map(|(scope, digest)| format!("{scope} {digest}\n"));
+        Self(
+            std::iter::once("haltgate bundle v1\n".to_owned())
+                .chain(lines)
+                .collect(),
+        )
     }
 
     pub fn text(&self) -> &str {
@@ -24,7 +30,8 @@ impl Bundle {
     }
 
     pub fn is_signed(&self, public: &[u8; 32], signature: &[u8]) -> bool {
-        let checked = VerifyingKey::from_bytes(public).and_then(|key| key.verify_strict(self.0.as_bytes(), &Signature::from_slice(signature)?));
+        let checked = VerifyingKey::from_bytes(public)
+            .and_then(|key| key.verify_strict(self.0.as_bytes(), &Signature::from_slice(signature)?));
         checked.is_ok()
     }
 }
@@ -41,7 +48,10 @@ mod tests {
     #[test]
     fn these_bytes_are_signed_and_no_others() {
         let of = |scope: &str| Bundle::of([(scope.to_owned(), Digest::new([0xab; 32]))]);
-        assert_eq!(of("org/acme").text(), format!("haltgate bundle v1\norg/acme {}\n", "ab".repeat(32)));
+        assert_eq!(
+            of("org/acme").text(),
+            format!("haltgate bundle v1\norg/acme {}\n", "ab".repeat(32))
+        );
         let signer = Signer::from_seed(&[1; 32]);
         let signature = of("org/acme").sign(&signer);
         assert!(of("org/acme").is_signed(&signer.public(), &signature));

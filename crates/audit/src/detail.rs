@@ -177,7 +177,8 @@ impl Detail {
             | Kind::CredentialIssued
             | Kind::CredentialRevoked
             | Kind::ConsoleSignedIn
-            | Kind::LabelsCleared | Kind::ConsoleEnded => Self::Words(words.rest()),
+            | Kind::LabelsCleared
+            | Kind::ConsoleEnded => Self::Words(words.rest()),
             Kind::BudgetAlert | Kind::PeriodClosed | Kind::Carved => Self::Words(words.rest()),
             // Of a meter.
             Kind::BudgetSet if text.contains('#') => Self::Words(words.rest()),

@@ -40,8 +40,8 @@ impl Message {
         node: &Node,
     ) -> Result<Option<Self>, String> {
         if entry.kind == Kind::BudgetAlert {
-return Ok(Some(Self::of_alert(entry, console)));
-}
+            return Ok(Some(Self::of_alert(entry, console)));
+        }
         if entry.approval_id.is_empty() {
             return Ok(Some(Self::of_halt(entry, console)));
         }
@@ -158,7 +158,10 @@ return Ok(Some(Self::of_alert(entry, console)));
         let (named, figures) = entry.detail.split_once(' ').unwrap_or_default();
         let (scope, meter) = named.split_once('#').unwrap_or_default();
         let (figures, _) = figures.split_once(" since ").unwrap_or_default();
-        let line = format!("The meter {meter} of {scope} has reached {}: {figures}.", entry.reason);
+        let line = format!(
+            "The meter {meter} of {scope} has reached {}: {figures}.",
+            entry.reason
+        );
         let percent = entry.reason.trim_end_matches('%').parse::<u8>().ok();
         let data = json!({ "scope": scope, "meter": meter, "percent": percent, "detail": entry.detail });
         let url = console.map(|console| format!("{console}/console/budgets?scope={scope}"));

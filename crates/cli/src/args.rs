@@ -374,7 +374,6 @@ pub struct ClaudeCode {
     pub deadline: Duration,
 }
 
-#[derive(Debug, Subcommand)]
 /// How hard a scope is stopped.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub enum KillMode {

@@ -93,7 +93,7 @@ async fn run(cli: Cli) -> Result<(), Failed> {
         Command::Budget(command) => command::budget::run(command, output).await,
         Command::Guard(command) => command::guard::run(command, output).await,
         Command::Policy(command) => command::policy::run(command, output).await,
-Command::Check(args) => command::check::run(args, output),
+        Command::Check(args) => command::check::run(args, output),
         Command::Kill(command) => command::kill::run(command, output).await,
         Command::Panic(args) => command::panic::run(&args, output),
         Command::Approvals(command) => command::approvals::run(command, output).await,

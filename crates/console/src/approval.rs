@@ -166,7 +166,10 @@ async fn body(
         facts([
             ("May cost", dollars(approval.estimate_nanos)),
             ("Why a person is asked", why(&approval.reason)),
-("What was noticed", in_words(&approval.signals, &approval.labels).into()),
+            (
+                "What was noticed",
+                in_words(&approval.signals, &approval.labels).into()
+            ),
             ("Budget left", budget(cluster, asked, approval, open).await),
             ("Asked by", (&approval.requested_by).into()),
             ("Session", session.holds(&approval.session_id)),

@@ -131,7 +131,7 @@ async fn page(
 }
 
 fn row(guest: &Guest, account: &admin::Account, may: bool) -> Html {
-let some = |nanos: i64| Html::from((nanos > 0).then(|| dollars(nanos)));
+    let some = |nanos: i64| Html::from((nanos > 0).then(|| dollars(nanos)));
     let limit = match account.limit {
         Some(Has::AmountNanos(amount)) => dollars(amount),
         Some(Has::Unlimited(())) => "unlimited".into(),
@@ -143,17 +143,14 @@ let some = |nanos: i64| Html::from((nanos > 0).then(|| dollars(nanos)));
         facts([
             ("Limit", limit),
             ("Spent", dollars(account.spent_nanos)),
-("Of that estimated", some(account.estimated_nanos)),
+            ("Of that estimated", some(account.estimated_nanos)),
             ("Held", dollars(account.held_nanos)),
-("Of that in slices", some(account.carved_nanos)),
-("A slice of", (&account.slice_of).into()),
+            ("Of that in slices", some(account.carved_nanos)),
+            ("A slice of", (&account.slice_of).into()),
             ("Left", account.available_nanos.map(dollars).into()),
-            (
-                "Overdrawn",
-                some(account.overdraft_nanos)
-            ),
+            ("Overdrawn", some(account.overdraft_nanos)),
         ]),
-meters(account),
+        meters(account),
         may.then(|| folded(format!("Change {}…", account.scope), form(guest, &account.scope))),
     ]
 }
@@ -166,7 +163,12 @@ fn meters(account: &admin::Account) -> Html {
             ("Spent", figure(state.spent)),
             ("Held", figure(state.held)),
             ("Left", figure(state.available)),
-            ("Begins anew", (state.period_end_ns > 0).then(|| time(state.period_end_ns)).into()),
+            (
+                "Begins anew",
+                (state.period_end_ns > 0)
+                    .then(|| time(state.period_end_ns))
+                    .into(),
+            ),
         ])
     });
     lines.collect()

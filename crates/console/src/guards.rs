@@ -48,7 +48,7 @@ pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, p
             Err(failure) => (Some(Notice::failed("Nothing was compared.", &failure)), again()),
         },
         _ => match replaced(&cluster, &asked, &posted).await {
-Ok(words) => (Some(Notice::done(words)), Html::default()),
+            Ok(words) => (Some(Notice::done(words)), Html::default()),
             Err(failure) => (Some(Notice::not_done("No guard was changed.", &failure)), again()),
         },
     };
@@ -61,11 +61,17 @@ async fn replaced(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<S
         request_id: posted.request_id(),
         scope: scope.clone(),
         config: Some(config(posted)?),
-        justification: posted.text("justification"), signature: Vec::new(),
-};
+        justification: posted.text("justification"),
+        signature: Vec::new(),
+    };
     let mut words = format!("The guard of {scope} was put. Calls that come from now on are decided by it.");
     let answer = cluster.ask(asked, request).await?;
-    words.extend(answer.ineffective.iter().map(|said| format!(" Without effect so far: {said}.")));
+    words.extend(
+        answer
+            .ineffective
+            .iter()
+            .map(|said| format!(" Without effect so far: {said}.")),
+    );
     Ok(words)
 }
 
@@ -141,8 +147,11 @@ async fn checked(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<Ht
         facts([
             ("Why", why(&answer.reason)),
             ("Every rule that matched", answer.all_reasons.join(", ").into()),
-("What was noticed", in_words(&answer.signals, &answer.labels).into()),
-("Stopped by", (&answer.blocked_by_scope).into()),
+            (
+                "What was noticed",
+                in_words(&answer.signals, &answer.labels).into()
+            ),
+            ("Stopped by", (&answer.blocked_by_scope).into()),
             ("It would hold", dollars(answer.hold_nanos)),
             ("Guards", answer.guards.join(", ").into()),
         ]),

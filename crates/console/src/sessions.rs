@@ -169,7 +169,12 @@ async fn acted(cluster: &Cluster, asked: &Asked, id: &str, posted: &Posted) -> R
             Ok("Ended for good.")
         }
         "clear" => {
-            let request = admin::SessionsClearLabelsRequest { request_id, session_id, justification, labels: Vec::new() };
+            let request = admin::SessionsClearLabelsRequest {
+                request_id,
+                session_id,
+                justification,
+                labels: Vec::new(),
+            };
             cluster.ask(asked, request).await?;
             Ok("Its labels are cleared, and those that were held on its agent.")
         }
@@ -213,7 +218,7 @@ fn body(guest: &Guest, session: &SessionState) -> Html {
             ("Agent", (&scope).into()),
             ("Status", status(session)),
             ("Calls", session.total_calls.into()),
-("Labels", in_words(&[], &session.labels).into()),
+            ("Labels", in_words(&[], &session.labels).into()),
             ("Last tool", (&session.last_tool_name).into()),
             ("Held now", dollars(session.budget_held_nanos)),
             ("Guards", session.guard_path.join(", ").into()),
@@ -253,7 +258,7 @@ fn acts(guest: &Guest, session: &SessionState) -> Html {
                 session
                     .circuit_tripped
                     .then(|| act("reset", "good", "Close its circuit")),
-(!session.labels.is_empty()).then(|| act("clear", "", "Clear its labels")),
+                (!session.labels.is_empty()).then(|| act("clear", "", "Clear its labels")),
                 act("terminate", "bad", "End this session"),
             ]),
         ],

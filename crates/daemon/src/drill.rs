@@ -290,7 +290,10 @@ mod tests {
     /// A guard for everybody with a rule: whoever is asked by other rules than these is asked again.
     fn ruled() -> Guard {
         Guard {
-            rules: vec![Rule::new(RuleId::parse("no-delete").unwrap(), Effect::Deny { trips: false })],
+            rules: vec![Rule::new(
+                RuleId::parse("no-delete").unwrap(),
+                Effect::Deny { trips: false },
+            )],
             ..Guard::default()
         }
     }

@@ -61,18 +61,31 @@ pub fn verdict(judged: Judged) -> Result<VerdictReply, Failure> {
 pub fn found<R: Rows>(door: &Door, rows: &R, question: &Question<'_>) -> Result<Option<RuleFacts>, Fault> {
     let mut inspectors = Inspectors::default();
     let found = about(rows, &question.call, &question.looked_at, &mut inspectors);
-    door.metrics.inspector_faults_total.inc_by(inspectors.faults.into());
+    door.metrics
+        .inspector_faults_total
+        .inc_by(inspectors.faults.into());
     found
 }
 
 /// The same of a call whose arguments these are.
-pub fn about<R: Rows>(rows: &R, call: &PreExec, looked_at: &LookedAt<'_>, inspectors: &mut Inspectors) -> Result<Option<RuleFacts>, Fault> {
+pub fn about<R: Rows>(
+    rows: &R,
+    call: &PreExec,
+    looked_at: &LookedAt<'_>,
+    inspectors: &mut Inspectors,
+) -> Result<Option<RuleFacts>, Fault> {
     let Some(session) = rows.session(&call.session)? else {
         return Ok(None);
     };
     let tags = BTreeMap::from_iter(looked_at.tags.clone());
     let path = GuardPath::of(rows, &session)?;
-    Ok(content::judge(&path, &session, call, (&tags, looked_at.params.as_ref()), inspectors))
+    Ok(content::judge(
+        &path,
+        &session,
+        call,
+        (&tags, looked_at.params.as_ref()),
+        inspectors,
+    ))
 }
 
 /// A nonce that no call has had.

@@ -28,36 +28,73 @@ impl Offline {
     /// Opens a session under a guard, which stands alone. Nobody answers questions here, so one holds up no other call.
     pub fn under(config: &proto::GuardConfig, organization: &str, agent: &str) -> Result<Self, Failure> {
         let named = |error: decision::InvalidId| Invalid::new(error.kind, error.to_string());
-        let by = Principal::agent(&OrganizationId::parse(organization).map_err(named)?, &AgentId::parse(agent).map_err(named)?);
+        let by = Principal::agent(
+            &OrganizationId::parse(organization).map_err(named)?,
+            &AgentId::parse(agent).map_err(named)?,
+        );
         let init = Init {
             chain_id: "offline".to_owned(),
             by: by.clone(),
-            default_guard: Guard { parent: None, required_guard: None, pause_scope: PauseScope::Call, ..wire::guard_config::guard(config)? },
+            default_guard: Guard {
+                parent: None,
+                required_guard: None,
+                pause_scope: PauseScope::Call,
+                ..wire::guard_config::guard(config)?
+            },
             unfunded_organizations: true,
             was_fixtures: Default::default(),
         };
-        let batch = Batch { proposed: Default::default(), seed: [0; 16], version: VERSION, vouched_by: Vec::new(), commands: vec![Command::Init(init)] };
+        let batch = Batch {
+            proposed: Default::default(),
+            seed: [0; 16],
+            version: VERSION,
+            vouched_by: Vec::new(),
+            commands: vec![Command::Init(init)],
+        };
         let mut rows = Working::over(&NO_ROWS);
-        let mut applied = machine::apply(&mut rows, Position { term: 0, index: 0 }, &batch).map_err(internal)?;
+        let mut applied =
+            machine::apply(&mut rows, Position { term: 0, index: 0 }, &batch).map_err(internal)?;
         if let Some(Reply::Refused(refusal)) = applied.replies.pop() {
             return Err(refusal.into());
         }
         let (register, _) = guard::register(&proto::RegisterRequest::default(), by.clone())?;
         let session = suppose(&mut rows, 0, register).map_err(internal)??.session;
-        Ok(Self { rows, by, session, calls: 0 })
+        Ok(Self {
+            rows,
+            by,
+            session,
+            calls: 0,
+        })
     }
 
     /// Decides the session's next call; gives its signals too. What is allowed succeeds at once.
     pub fn ask(&mut self, call: proto::PreExecRequest) -> Result<(proto::PreExecResponse, Signals), Failure> {
         self.calls += 1;
         let (session_id, call_number) = (self.session.to_string(), self.calls);
-        let message = proto::PreExecRequest { session_id: session_id.clone(), call_number, nonce: call_number, ..call };
-        let guard::Question { mut call, looked_at, .. } = guard::pre_exec(&message, self.by.clone())?;
+        let message = proto::PreExecRequest {
+            session_id: session_id.clone(),
+            call_number,
+            nonce: call_number,
+            ..call
+        };
+        let guard::Question {
+            mut call, looked_at, ..
+        } = guard::pre_exec(&message, self.by.clone())?;
         call.rules = about(&self.rows, &call, &looked_at, &mut Inspectors::default()).map_err(internal)?;
-        let signals = call.rules.iter().flat_map(|facts| &facts.inspected).map(|inspected| inspected.signals).collect();
+        let signals = call
+            .rules
+            .iter()
+            .flat_map(|facts| &facts.inspected)
+            .map(|inspected| inspected.signals)
+            .collect();
         let answer = verdict(self.order(call)?)?;
         if answer.verdict == Verdict::Allow {
-            let report = proto::PostExecNotification { session_id, call_number, success: true, ..Default::default() };
+            let report = proto::PostExecNotification {
+                session_id,
+                call_number,
+                success: true,
+                ..Default::default()
+            };
             self.order(guard::post_exec(&report, self.by.clone())?)?;
         }
         Ok((guard::pre_exec_response(&answer), signals))

@@ -2,9 +2,9 @@
 //! both.
 
 use machine::command::{
-Carve, ClearLabels, PutBundle, ReturnSlice, SetMeter, Correct, Decide, EndConsole, EndSession, Engage, GrantBudget, Identities, IssueCredential, OpenConsole,
-    PostExec, PreExec, PutGuard, Redeem, Register, Release, ResetLatch, RetireKey, RevokeCredential,
-    SessionAct, SetBudget,
+    Carve, ClearLabels, Correct, Decide, EndConsole, EndSession, Engage, GrantBudget, Identities,
+    IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release,
+    ResetLatch, RetireKey, ReturnSlice, RevokeCredential, SessionAct, SetBudget, SetMeter,
 };
 use machine::reply::{ApprovalReply, HaltReply, Issued, Place, Redeemed, Registered, Settled, VerdictReply};
 use machine::row::{Account, SessionStatus};

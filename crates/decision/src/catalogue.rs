@@ -90,7 +90,19 @@ crate::stored! {
 impl ToolFact {
     /// A row that only lists its tools.
     pub fn of(tool: ToolPattern) -> Self {
-        Self { tool, of_type: None, operation: None, target: Vec::new(), reads: Vec::new(), sinks: Vec::new(), radius: None, irreversible: false, level: 0, inspect: Vec::new(), read_only: false }
+        Self {
+            tool,
+            of_type: None,
+            operation: None,
+            target: Vec::new(),
+            reads: Vec::new(),
+            sinks: Vec::new(),
+            radius: None,
+            irreversible: false,
+            level: 0,
+            inspect: Vec::new(),
+            read_only: false,
+        }
     }
 }
 
@@ -99,7 +111,11 @@ impl ToolFact {
 pub struct Catalogue(pub Arc<[ToolFact]>);
 
 impl<C> Encode<C> for Catalogue {
-    fn encode<W: encode::Write>(&self, e: &mut Encoder<W>, ctx: &mut C) -> Result<(), encode::Error<W::Error>> {
+    fn encode<W: encode::Write>(
+        &self,
+        e: &mut Encoder<W>,
+        ctx: &mut C,
+    ) -> Result<(), encode::Error<W::Error>> {
         (*self.0).encode(e, ctx)
     }
 }
@@ -152,6 +168,7 @@ impl<'c> Tool<'c> {
     /// P2: each of its operations is one that a type of it has.
     pub fn fits(&self, matrix: &[DecisionType]) -> bool {
         let own = matrix.iter().filter(|row| self.types.contains(&row.name));
-        self.operations.is_subset(&own.flat_map(|row| &row.operations).collect())
+        self.operations
+            .is_subset(&own.flat_map(|row| &row.operations).collect())
     }
 }

@@ -76,11 +76,15 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
         answer.deny_dear(facts.dear_is_final);
     }
     if own && !facts.budget_off {
-        let total = facts.budget.and_then(|it| Lack::of(it.available.nanos(), facts.estimate.nanos()));
+        let total = facts
+            .budget
+            .and_then(|it| Lack::of(it.available.nanos(), facts.estimate.nanos()));
         match (total, facts.meter) {
             (None, None) => {}
             // R5: nothing is left.
-            (Some(Lack::Exhausted), _) | (_, Some(Lack::Exhausted)) => answer.deny(Rule::R5, Reason::BudgetExhausted),
+            (Some(Lack::Exhausted), _) | (_, Some(Lack::Exhausted)) => {
+                answer.deny(Rule::R5, Reason::BudgetExhausted)
+            }
             // R5b: less is left than the call is expected to cost.
             _ => answer.deny(Rule::R5b, Reason::BudgetOverrun),
         }

@@ -43,7 +43,11 @@ impl Inspectors {
     }
 
     /// The signals of arguments: of those that are to be inspected, and of every string.
-    pub fn arguments<'i>(&mut self, inspections: impl IntoIterator<Item = &'i Inspect>, params: &Value<'_>) -> Signals {
+    pub fn arguments<'i>(
+        &mut self,
+        inspections: impl IntoIterator<Item = &'i Inspect>,
+        params: &Value<'_>,
+    ) -> Signals {
         let mut found = Signals::NONE;
         let mut items = Vec::new();
         let mut is_mail = false;
@@ -55,14 +59,22 @@ impl Inspectors {
             found.note(unresolved(inspect.kind), !is_whole || is_missing);
             is_mail |= inspect.kind == Kind::Mail;
         }
-        let declared = |kind| items.iter().filter(move |(inspect, _)| inspect.kind == kind).map(|(_, value)| *value);
+        let declared = |kind| {
+            items
+                .iter()
+                .filter(move |(inspect, _)| inspect.kind == kind)
+                .map(|(_, value)| *value)
+        };
         let everywhere = Everywhere {
             urls: declared(Kind::Url).collect(),
             recipients: is_mail.then(|| declared(Kind::Mail).collect()),
         };
         let is_to_nobody = everywhere.recipients.as_ref().is_some_and(Vec::is_empty);
         found |= self.caught(Kind::Url, |it, found| it.walk(&everywhere, params, false, found));
-        found.note(Signal::MailNone, is_to_nobody && !found.has(Signal::MailUnresolved));
+        found.note(
+            Signal::MailNone,
+            is_to_nobody && !found.has(Signal::MailUnresolved),
+        );
         for (inspect, value) in items {
             found |= self.caught(inspect.kind, |it, found| it.item(inspect, value, found));
         }
@@ -80,9 +92,9 @@ impl Inspectors {
         self.steps.take(1)?;
         match (keys.split_first(), value) {
             (_, Value::Null) => Some(()),
-            (_, Value::Array(list)) if !keys.is_empty() || inspect.kind != Kind::Shell => {
-                list.iter().try_for_each(|item| self.gather(inspect, keys, item, items))
-            }
+            (_, Value::Array(list)) if !keys.is_empty() || inspect.kind != Kind::Shell => list
+                .iter()
+                .try_for_each(|item| self.gather(inspect, keys, item, items)),
             (Some((key, rest)), Value::Object(fields)) => {
                 self.steps.take(fields.len())?;
                 let mut named = fields.iter().filter(|(name, _)| lists::is_key(name, key));
@@ -95,7 +107,11 @@ impl Inspectors {
     }
 
     /// Runs an inspector. What it found before it gave up, or panicked, stands.
-    fn caught(&mut self, kind: Kind, inspector: impl FnOnce(&mut Self, &mut Signals) -> Option<()>) -> Signals {
+    fn caught(
+        &mut self,
+        kind: Kind,
+        inspector: impl FnOnce(&mut Self, &mut Signals) -> Option<()>,
+    ) -> Signals {
         let mut found = Signals::NONE;
         let ended = catch_unwind(AssertUnwindSafe(|| inspector(self, &mut found)));
         self.faults += u32::from(ended.is_err());
@@ -110,13 +126,18 @@ impl Inspectors {
         // A list is a program with its arguments, or several commands: unless the row says which, it is read as both.
         self.steps.take(list.len() * 8)?;
         let words: Vec<_> = list.iter().map(Value::as_str).collect::<Option<_>>()?;
-        let quoted: Vec<_> = words.iter().map(|word| format!("'{}'", word.replace('\'', r"'\''"))).collect();
+        let quoted: Vec<_> = words
+            .iter()
+            .map(|word| format!("'{}'", word.replace('\'', r"'\''")))
+            .collect();
         self.both_forms(inspect, &quoted.join(" "), found)?;
         if inspect.dialect == Dialect::Argv {
             return Some(());
         }
         *found = *found - Signal::ShellUnlisted;
-        words.iter().try_for_each(|script| self.both_forms(inspect, script, found))
+        words
+            .iter()
+            .try_for_each(|script| self.both_forms(inspect, script, found))
     }
 
     fn both_forms(&mut self, inspect: &Inspect, text: &str, found: &mut Signals) -> Option<()> {
@@ -136,7 +157,13 @@ impl Inspectors {
     }
 
     /// Looks at every string, keys included.
-    fn walk(&mut self, with: &Everywhere<'_>, value: &Value<'_>, is_recipient: bool, found: &mut Signals) -> Option<()> {
+    fn walk(
+        &mut self,
+        with: &Everywhere<'_>,
+        value: &Value<'_>,
+        is_recipient: bool,
+        found: &mut Signals,
+    ) -> Option<()> {
         self.steps.take(1)?;
         match value {
             Value::Null | Value::Bool(_) => Some(()),
@@ -158,11 +185,18 @@ impl Inspectors {
                 }
                 self.any_text(text, found)
             }
-            Value::Array(list) => list.iter().try_for_each(|item| self.walk(with, item, is_recipient, found)),
+            Value::Array(list) => list
+                .iter()
+                .try_for_each(|item| self.walk(with, item, is_recipient, found)),
             Value::Object(fields) => fields.iter().try_for_each(|(key, field)| {
                 self.any_text(key, found)?;
                 match with.recipients {
-                    Some(_) if mail::names_sender(key) && let Value::String(text) = field => self.any_text(text, found),
+                    Some(_)
+                        if mail::names_sender(key)
+                            && let Value::String(text) = field =>
+                    {
+                        self.any_text(text, found)
+                    }
                     Some(_) => self.walk(with, field, mail::names_recipients(key), found),
                     None => self.walk(with, field, false, found),
                 }
@@ -203,7 +237,11 @@ const fn unresolved(kind: Kind) -> Signal {
 /// Takes back each proof that some item speaks against.
 fn settled(found: Signals) -> Signals {
     use Signal as S;
-    let of_shell = found.iter().filter(|signal| signal.word().starts_with("shell.")).collect::<Signals>() - S::ShellListed;
+    let of_shell = found
+        .iter()
+        .filter(|signal| signal.word().starts_with("shell."))
+        .collect::<Signals>()
+        - S::ShellListed;
     // Whoever lists `git pull` knows that it uses the network.
     let everyday = Signals::of(&[S::ShellEgress, S::ShellDownload, S::ShellRunFile]);
     let against = [
@@ -213,7 +251,10 @@ fn settled(found: Signals) -> Signals {
         (S::PathInside, Signals::of(&[S::PathOutside, S::PathUnresolved])),
         (S::UrlInside, Signals::of(&[S::UrlOutside, S::UrlUnresolved])),
         // A walk that was cut short may have missed a recipient.
-        (S::MailInside, Signals::of(&[S::MailOutside, S::MailUnresolved, S::UrlUnresolved])),
+        (
+            S::MailInside,
+            Signals::of(&[S::MailOutside, S::MailUnresolved, S::UrlUnresolved]),
+        ),
     ];
     let refuted = against.into_iter().filter(|(_, by)| found.has(*by));
     found - refuted.map(|(proof, _)| proof).collect::<Signals>()

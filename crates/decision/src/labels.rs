@@ -5,8 +5,8 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
-use crate::signal::Signals;
 use crate::id::Word;
+use crate::signal::Signals;
 
 /// Labels that are told apart.
 pub const LABELS_MAX: usize = 32;
@@ -54,7 +54,11 @@ impl Labels {
 /// `blocked=3 untrusted=1`
 impl fmt::Display for Labels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts: Vec<_> = self.0.iter().map(|(label, count)| format!("{label}={count}")).collect();
+        let counts: Vec<_> = self
+            .0
+            .iter()
+            .map(|(label, count)| format!("{label}={count}"))
+            .collect();
         f.write_str(&counts.join(" "))
     }
 }
@@ -77,7 +81,10 @@ impl Noticed {
 /// A sentence for each.
 impl fmt::Display for Noticed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let signals = self.signals.iter().map(|signal| format!("The call {} ({signal}).", signal.text()));
+        let signals = self
+            .signals
+            .iter()
+            .map(|signal| format!("The call {} ({signal}).", signal.text()));
         let labels = self.labels.0.iter().map(|(label, count)| match count {
             1 => format!("The session is labelled {label}."),
             _ => format!("The session is labelled {label}, {count} times."),

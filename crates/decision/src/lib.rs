@@ -47,8 +47,8 @@ pub use facts::{
 pub use float::billionths;
 pub use halt::HaltMode;
 pub use id::{
-    AgentId, ApprovalId, CredentialId, GuardId, InvalidId, KeyId, MeterName, OrganizationId, RequestId, RuleId,
-    SessionId, SessionKey, ToolName, Word,
+    AgentId, ApprovalId, CredentialId, GuardId, InvalidId, KeyId, MeterName, OrganizationId, RequestId,
+    RuleId, SessionId, SessionKey, ToolName, Word,
 };
 pub use labels::Labels;
 pub use loops::Loops;

@@ -55,7 +55,8 @@ impl Pattern {
         if head.len() == self.0.len() {
             return head.eq_ignore_ascii_case(text);
         }
-        text.get(..head.len()).is_some_and(|start| start.eq_ignore_ascii_case(head))
+        text.get(..head.len())
+            .is_some_and(|start| start.eq_ignore_ascii_case(head))
             && Pattern(self.0.to_ascii_lowercase()).matches(&text.to_ascii_lowercase())
     }
 

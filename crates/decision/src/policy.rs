@@ -71,8 +71,14 @@ impl Hits {
     #[must_use]
     pub fn given(self, rules: &[Rule], tool: &Tool<'_>, labels: &Labels) -> Hits {
         let holds = |rule: &Rule| rule.given.as_ref().is_none_or(|given| given.holds(tool, labels));
-        let kept: u64 = among(rules, self.hold | self.unjudged).filter(|(_, rule)| holds(rule)).map(|(bit, _)| bit).sum();
-        Hits { hold: self.hold & kept, unjudged: self.unjudged & kept }
+        let kept: u64 = among(rules, self.hold | self.unjudged)
+            .filter(|(_, rule)| holds(rule))
+            .map(|(bit, _)| bit)
+            .sum();
+        Hits {
+            hold: self.hold & kept,
+            unjudged: self.unjudged & kept,
+        }
     }
 
     /// The rules that hold.
@@ -99,7 +105,10 @@ impl Hits {
 
 /// The rules whose bits are set, each with its bit.
 fn among(rules: &[Rule], bits: u64) -> impl Iterator<Item = (u64, &Rule)> {
-    (0..RULES_MAX).map(|place| 1 << place).zip(rules).filter(move |(bit, _)| bits & bit != 0)
+    (0..RULES_MAX)
+        .map(|place| 1 << place)
+        .zip(rules)
+        .filter(move |(bit, _)| bits & bit != 0)
 }
 
 crate::stored! {
@@ -195,23 +204,53 @@ crate::stored! {
 impl Rule {
     /// A rule that matches every call.
     pub fn new(id: RuleId, effect: Effect) -> Rule {
-        Rule { id, tools: Vec::new(), tags: Vec::new(), when: Vec::new(), effect, signals: None, expr: None, given: None, labels: None, points: None, level: None }
+        Rule {
+            id,
+            tools: Vec::new(),
+            tags: Vec::new(),
+            when: Vec::new(),
+            effect,
+            signals: None,
+            expr: None,
+            given: None,
+            labels: None,
+            points: None,
+            level: None,
+        }
     }
 
     /// Says whether [`evaluate`] tells all that follows from it.
     pub fn is_plain(&self) -> bool {
-        self.effect != Effect::Note && matches!(self, Rule { signals: None, expr: None, given: None, labels: None, points: None, level: None, .. })
+        self.effect != Effect::Note
+            && matches!(
+                self,
+                Rule {
+                    signals: None,
+                    expr: None,
+                    given: None,
+                    labels: None,
+                    points: None,
+                    level: None,
+                    ..
+                }
+            )
     }
 
     /// Those of a call's signals that it asks for.
     pub fn wanted(&self, signals: Signals) -> Signals {
         let patterns = || self.signals.iter().flatten();
-        signals.iter().filter(|signal| patterns().any(|pattern| pattern.matches(signal.word()))).collect()
+        signals
+            .iter()
+            .filter(|signal| patterns().any(|pattern| pattern.matches(signal.word())))
+            .collect()
     }
 
     /// The labels that it asks for.
     pub fn asks_for(&self) -> impl Iterator<Item = &Word> {
-        self.given.iter().flat_map(|given| &given.labels).map(|test| &test.label)
+        self.given
+            .iter()
+            .flat_map(|given| &given.labels)
+            .map(|test| &test.label)
     }
 
     /// The first half; none where it cannot be judged.
@@ -237,7 +276,9 @@ impl Rule {
                 return Some(false);
             }
         }
-        self.expr.as_ref().map_or(Some(true), |expr| expr.holds(call, around, steps))
+        self.expr
+            .as_ref()
+            .map_or(Some(true), |expr| expr.holds(call, around, steps))
     }
 
     /// Refuses a rule that is out of its bounds, and names the field.
@@ -275,7 +316,10 @@ impl Rule {
         }
         let is_dead = |pattern: &Pattern| !Signal::ALL.iter().any(|signal| pattern.matches(signal.word()));
         if let Some(position) = self.signals.iter().flatten().position(is_dead) {
-            return Err(self.invalid(format!("signals[{position}]"), "fits no signal: docs/GUARDS.md lists them"));
+            return Err(self.invalid(
+                format!("signals[{position}]"),
+                "fits no signal: docs/GUARDS.md lists them",
+            ));
         }
         for (position, predicate) in self.when.iter().enumerate() {
             predicate

@@ -91,7 +91,11 @@ impl Signals {
     pub const NONE: Self = Self(0);
     /// What holds only where it holds of every item.
     pub const PROOFS: Self = Self::of(&[
-        Signal::ShellListed, Signal::SqlReadOnly, Signal::PathInside, Signal::UrlInside, Signal::MailInside,
+        Signal::ShellListed,
+        Signal::SqlReadOnly,
+        Signal::PathInside,
+        Signal::UrlInside,
+        Signal::MailInside,
     ]);
 
     pub const fn of(signals: &[Signal]) -> Self {

@@ -16,7 +16,10 @@ fn run(expr: &Expr, args: &str) -> Option<bool> {
         tags: &BTreeMap::from([("env".to_owned(), "prod".to_owned())]),
         params: Some(&Value::parse(args.as_bytes(), 8).unwrap()),
     };
-    let around = Around { signals: Signal::SqlWrite.into(), ..Around::default() };
+    let around = Around {
+        signals: Signal::SqlWrite.into(),
+        ..Around::default()
+    };
     expr.holds(&asked, &around, &mut Steps::default())
 }
 
@@ -25,7 +28,11 @@ fn agree(table: &str) -> usize {
     let (args, lines) = table.split_once('\n').unwrap();
     for line in lines.lines() {
         let (answer, text) = line.trim().split_once(' ').unwrap();
-        assert_eq!(Expr::parse(text).map(|expr| run(&expr, args)), Ok(answer.parse().ok()), "{text}");
+        assert_eq!(
+            Expr::parse(text).map(|expr| run(&expr, args)),
+            Ok(answer.parse().ok()),
+            "{text}"
+        );
     }
     lines.lines().count()
 }
@@ -33,7 +40,10 @@ fn agree(table: &str) -> usize {
 #[test]
 fn cel_gives_the_same_answers() {
     let packed: &[u8] = include_bytes!("cel/answers.txt.gz");
-    assert_eq!(agree(&std::io::read_to_string(flate2::read::GzDecoder::new(packed)).unwrap()), 2_000);
+    assert_eq!(
+        agree(&std::io::read_to_string(flate2::read::GzDecoder::new(packed)).unwrap()),
+        2_000
+    );
 }
 
 #[test]
@@ -60,10 +70,19 @@ fn numbers_are_exact_and_other_types_are_not_judged() {
 #[test]
 fn what_can_never_hold_or_is_too_large_is_refused_with_its_place() {
     for (text, why) in [
-        ("!!((".repeat(16 << 10).as_str(), "1024: an expression has at most 1024 bytes"),
+        (
+            "!!((".repeat(16 << 10).as_str(),
+            "1024: an expression has at most 1024 bytes",
+        ),
         (&"(".repeat(1_000), "16: an expression is at most 16 deep"),
-        (&format!("1{} > 0", "+1".repeat(20)), "33: an expression is at most 16 deep"),
-        (&format!("1 in [{}]", "1,".repeat(200)), "261: an expression has at most 128 nodes"),
+        (
+            &format!("1{} > 0", "+1".repeat(20)),
+            "33: an expression is at most 16 deep",
+        ),
+        (
+            &format!("1 in [{}]", "1,".repeat(200)),
+            "261: an expression has at most 128 nodes",
+        ),
         ("args.a.all(x, args.a.all(y, x < y))", "25: `all` and `exists`"),
         ("true && purpose == ''", "8: unknown variable"),
         ("args.a.all(x, true) && x", "23: unknown variable"),
@@ -89,7 +108,10 @@ fn a_long_list_is_answered_within_the_steps_or_not_judged() {
 #[test]
 fn a_tree_is_stored_as_these_bytes() {
     let bytes = minicbor::to_vec(Expr::parse("args.a>1").unwrap()).unwrap();
-    assert_eq!(hex(&bytes), "8268617267732e613e31858201810182008182008161618203820d820001820081820181613182038208820203");
+    assert_eq!(
+        hex(&bytes),
+        "8268617267732e613e31858201810182008182008161618203820d820001820081820181613182038208820203"
+    );
 }
 
 proptest! {

@@ -59,7 +59,10 @@ fn decimal(value: &Value<'_>) -> Decimal {
 }
 
 fn rule(id: &str, when: &[&str], effect: Effect) -> Rule {
-    Rule {when: when.iter().map(|text| predicate(text)).collect(), ..Rule::new(RuleId::parse(id).unwrap(), effect) }
+    Rule {
+        when: when.iter().map(|text| predicate(text)).collect(),
+        ..Rule::new(RuleId::parse(id).unwrap(), effect)
+    }
 }
 
 fn deny(id: &str, when: &[&str]) -> Rule {

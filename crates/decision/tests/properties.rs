@@ -236,6 +236,8 @@ impl Call {
             transition: self.transition,
             delegation_failed: flag(5).then_some("ttl"),
             tool_not_allowed: flag(6),
+            type_not_allowed: flag(6) && flag(19),
+            operation_not_allowed: flag(6) && flag(18),
             policy_denied: flag(7).then_some("p1"),
             too_dear: false,
             dear_is_final: false,

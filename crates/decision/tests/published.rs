@@ -13,14 +13,14 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use conformance::Check;
-use decision::catalogue::{Dialect, Kind};
-use decision::{Signal, Signals};
 use decision::behaviour::{Breakers, Candidate, Outcome, RecentCall, Storm};
+use decision::catalogue::{Dialect, Kind};
 use decision::id::ToolName;
 use decision::json::Value;
 use decision::money::NanoUsd;
 use decision::params::{canonical_json, inspect};
 use decision::pattern::ToolPattern;
+use decision::{Signal, Signals};
 
 #[test]
 #[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
@@ -174,10 +174,18 @@ fn published_edges_of_content_give_exactly_their_signals() {
     for line in text.lines() {
         let case = Value::parse(line.as_bytes(), 4).expect("JSON");
         let word = |key| case.field(key).and_then(Value::as_str).unwrap_or_default();
-        let words = |key| case.field(key).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
+        let words = |key| {
+            case.field(key)
+                .and_then(Value::as_array)
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+        };
         let dialect = Dialect::from_word(word("dialect")).unwrap_or(Dialect::Generic);
         let inspect = Kind::from_word(word("as")).map(|kind| signals::inspect(kind, dialect, words("known")));
-        let expected: Signals = words("signals").map(|word| Signal::from_word(word).expect("a signal")).collect();
+        let expected: Signals = words("signals")
+            .map(|word| Signal::from_word(word).expect("a signal"))
+            .collect();
         let found = signals::of(inspect.as_ref(), case.field("text").expect("a text").clone());
         assert_eq!(found.to_string(), expected.to_string(), "{line}");
     }
@@ -192,9 +200,22 @@ fn published_strings_that_agent_circuit_breaker_blocks_do_not_pass() {
     for line in text.lines() {
         let case = Value::parse(line.as_bytes(), 8).expect("JSON");
         let word = |key| case.field(key).and_then(Value::as_str).unwrap_or_default();
-        let kind = if word("rule").starts_with("sql") { Kind::Sql } else { Kind::Shell };
-        let found = signals::of(Some(&signals::inspect(kind, Dialect::Generic, [])), Value::String(word("text").into()));
-        let everyday = Signals::of(&[Signal::ShellUnlisted, Signal::ShellEgress, Signal::ShellRunFile, Signal::SqlWrite, Signal::TextDisguised]);
+        let kind = if word("rule").starts_with("sql") {
+            Kind::Sql
+        } else {
+            Kind::Shell
+        };
+        let found = signals::of(
+            Some(&signals::inspect(kind, Dialect::Generic, [])),
+            Value::String(word("text").into()),
+        );
+        let everyday = Signals::of(&[
+            Signal::ShellUnlisted,
+            Signal::ShellEgress,
+            Signal::ShellRunFile,
+            Signal::SqlWrite,
+            Signal::TextDisguised,
+        ]);
         match word("verdict") {
             "block" if found - everyday - Signals::PROOFS != Signals::NONE => blocked += 1,
             "allow" if found == Signal::ShellUnlisted.into() => allowed += 1,

@@ -344,8 +344,16 @@ fn every_reason_has_its_word_its_wire_reason_and_comes_back_from_both_forms() {
         (Reason::CostCeiling, "cost_ceiling_reached", D::BudgetExhausted),
         (Reason::ConsecutiveDenials, "consecutive_denials", D::CircuitOpen),
         (Reason::CallLimitExceeded, "call_limit_exceeded", D::BudgetOverrun),
-(Reason::TypeNotAllowed, "escalation:type_not_allowed", D::PolicyViolation),
-(Reason::OperationNotAllowed, "escalation:operation_not_allowed", D::PolicyViolation),
+        (
+            Reason::TypeNotAllowed,
+            "escalation:type_not_allowed",
+            D::PolicyViolation,
+        ),
+        (
+            Reason::OperationNotAllowed,
+            "escalation:operation_not_allowed",
+            D::PolicyViolation,
+        ),
         (
             Reason::Observed(Box::new(Reason::RetryStorm)),
             "observe:retry_storm",

@@ -135,7 +135,7 @@ pub async fn look(
         total_calls: Whole(found.total_calls),
         circuit: some(found.circuit_trip_reason),
         halted_by: some(found.halted_by),
-labels: found.labels.into_iter().collect(),
+        labels: found.labels.into_iter().collect(),
     }))
 }
 

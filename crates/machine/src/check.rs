@@ -322,7 +322,9 @@ impl Check<'_> {
     fn hold(&mut self, id: &SessionId, number: u64, hold: &Hold) {
         self.path(id, number, hold);
         for account in &hold.accounts {
-            let source = self.find_account(account).and_then(|row| hold.returned_to(account, row));
+            let source = self
+                .find_account(account)
+                .and_then(|row| hold.returned_to(account, row));
             let sum = self.held.entry(source.unwrap_or(account).clone()).or_default();
             *sum = sum.saturating_add(hold.open);
         }
@@ -375,7 +377,9 @@ impl Check<'_> {
             };
             let sum = self.held.remove(id).unwrap_or_default();
             let Account { spent, held, .. } = *account;
-            self.fail(account.estimated <= Some(spent), || format!("account {id}: more is estimated than spent"));
+            self.fail(account.estimated <= Some(spent), || {
+                format!("account {id}: more is estimated than spent")
+            });
             self.fail(sum == held, || {
                 format!("account {id}: held {held} but its holds sum to {sum}")
             });

@@ -5,18 +5,18 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use audit::bundle::Bundle;
 use audit::Seal;
+use audit::bundle::Bundle;
 use audit::facts::Software;
 use decision::policy::{Hits, Matched};
 use decision::{
-    AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number, OrganizationId,
-    RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName, Word,
+    AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number,
+    OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName, Word,
 };
 
 use crate::row::Guard;
-use crate::row::meter::Meter;
 use crate::row::cluster::AlwaysFalse;
+use crate::row::meter::Meter;
 use crate::scope::{AccountId, GuardScope, Scope};
 
 pub use crate::principal::{AgentPattern, Principal};
@@ -127,13 +127,13 @@ impl Command {
             Self::EndSession(it) => &it.by,
             Self::SetBudget(it) => &it.by,
             Self::GrantBudget(it) => &it.by,
-Self::SetMeter(it) => &it.by,
-Self::Carve(it) => &it.by,
-Self::ReturnSlice(it) => &it.by,
+            Self::SetMeter(it) => &it.by,
+            Self::Carve(it) => &it.by,
+            Self::ReturnSlice(it) => &it.by,
             Self::Correct(it) => &it.by,
             Self::PutGuard(it) => &it.by,
-Self::PutBundle(it) => &it.by,
-Self::ClearLabels(it) => &it.by,
+            Self::PutBundle(it) => &it.by,
+            Self::ClearLabels(it) => &it.by,
             Self::Engage(it) => &it.by,
             Self::Release(it) => &it.by,
             Self::Session(it) => &it.by,
@@ -501,7 +501,11 @@ pub const BUNDLE_GUARDS_MAX: usize = 16;
 impl PutBundle {
     /// What the signature of these guards is over.
     pub fn signed(guards: &[(GuardScope, Guard)]) -> Bundle {
-        Bundle::of(guards.iter().map(|(scope, guard)| (scope.to_string(), guard.digest())))
+        Bundle::of(
+            guards
+                .iter()
+                .map(|(scope, guard)| (scope.to_string(), guard.digest())),
+        )
     }
 }
 

@@ -28,8 +28,16 @@ pub fn judge(
     (tags, params): (&BTreeMap<String, String>, Option<&Value<'_>>),
     inspectors: &mut Inspectors,
 ) -> Option<RuleFacts> {
-    let asked = Asked { tool: &call.tool, tags, params };
-    let mut facts = RuleFacts { policy_digest: path.digest(), matched: Vec::new(), inspected: None };
+    let asked = Asked {
+        tool: &call.tool,
+        tags,
+        params,
+    };
+    let mut facts = RuleFacts {
+        policy_digest: path.digest(),
+        matched: Vec::new(),
+        inspected: None,
+    };
     if path.reads_content() {
         let around = Around {
             model: call.model.as_deref().unwrap_or_default(),
@@ -41,7 +49,11 @@ pub fn judge(
         };
         facts.inspected = Some(inspect(path, &asked, around, inspectors));
     } else if path.has_rules() {
-        facts.matched.extend(path.guards().iter().map(|(_, guard)| evaluate(&guard.rules, &asked)));
+        facts.matched.extend(
+            path.guards()
+                .iter()
+                .map(|(_, guard)| evaluate(&guard.rules, &asked)),
+        );
     } else {
         return None;
     }
@@ -49,7 +61,12 @@ pub fn judge(
 }
 
 /// From the top, so that no guard below uses up the steps of one above.
-fn inspect<'p>(path: &'p GuardPath, asked: &Asked<'_>, mut around: Around<'p>, inspectors: &mut Inspectors) -> Inspected {
+fn inspect<'p>(
+    path: &'p GuardPath,
+    asked: &Asked<'_>,
+    mut around: Around<'p>,
+    inspectors: &mut Inspectors,
+) -> Inspected {
     let (mut tool, mut steps, mut rows_seen) = (Tool::default(), Steps::default(), None);
     let mut look = |tool: &Tool<'p>, around: &mut Around<'p>| {
         if rows_seen.replace(tool.rows) != Some(tool.rows) {
@@ -63,13 +80,27 @@ fn inspect<'p>(path: &'p GuardPath, asked: &Asked<'_>, mut around: Around<'p>, i
         if !guard.rules.iter().all(Rule::is_plain) {
             look(&tool, &mut around);
         }
-        own.insert(place, (guard, around, Hits::when(&guard.rules, asked, &around, &mut steps)));
+        own.insert(
+            place,
+            (
+                guard,
+                around,
+                Hits::when(&guard.rules, asked, &around, &mut steps),
+            ),
+        );
     }
     look(&tool, &mut around);
-    let mut inspected = Inspected { version: INSPECTORS_VERSION, signals: around.signals, hits: Vec::new() };
+    let mut inspected = Inspected {
+        version: INSPECTORS_VERSION,
+        signals: around.signals,
+        hits: Vec::new(),
+    };
     for (guard, seen, mut hits) in own.into_values() {
         if (seen.signals, seen.target) != (around.signals, around.target) {
-            inspected.signals |= hits.holding(&guard.rules).map(|rule| rule.wanted(seen.signals)).collect::<Signals>();
+            inspected.signals |= hits
+                .holding(&guard.rules)
+                .map(|rule| rule.wanted(seen.signals))
+                .collect::<Signals>();
             let with_all = Hits::when(&guard.rules, asked, &around, &mut steps);
             hits.hold |= with_all.hold;
             hits.unjudged |= with_all.unjudged;
@@ -81,7 +112,10 @@ fn inspect<'p>(path: &'p GuardPath, asked: &Asked<'_>, mut around: Around<'p>, i
 
 /// Says whether a call was judged under these very guards, where they ask anything.
 pub(crate) fn is_judged(path: &GuardPath, call: &PreExec) -> bool {
-    let facts = call.rules.as_ref().filter(|facts| facts.policy_digest == path.digest());
+    let facts = call
+        .rules
+        .as_ref()
+        .filter(|facts| facts.policy_digest == path.digest());
     let judged = if path.reads_content() {
         facts.and_then(|facts| Some(facts.inspected.as_ref()?.hits.len()))
     } else if path.has_rules() {
@@ -125,9 +159,19 @@ pub struct Weighed {
 
 impl Weighed {
     /// Of a call that was judged under this path.
-    pub fn of(rows: &(impl Rows + ?Sized), path: &GuardPath, session: &Session, call: &PreExec, now: Timestamp) -> Result<Self, Fault> {
+    pub fn of(
+        rows: &(impl Rows + ?Sized),
+        path: &GuardPath,
+        session: &Session,
+        call: &PreExec,
+        now: Timestamp,
+    ) -> Result<Self, Fault> {
         let mut weighed = Self::default();
-        match call.rules.as_ref().map(|facts| (&facts.matched, &facts.inspected)) {
+        match call
+            .rules
+            .as_ref()
+            .map(|facts| (&facts.matched, &facts.inspected))
+        {
             Some((_, Some(inspected))) if path.reads_content() => {
                 weighed.noticed.labels = labels(rows, session, now)?;
                 weighed.weigh(path, call, inspected);
@@ -157,14 +201,21 @@ impl Weighed {
                 self.points = self.points.saturating_add(rule.points.unwrap_or(0));
                 self.level = self.level.max(rule.level.unwrap_or(0));
             }
-            self.matched.push(hits.matched(&guard.rules, matches!(call.params, Params::Clear | Params::Opaque)));
+            self.matched.push(hits.matched(
+                &guard.rules,
+                matches!(call.params, Params::Clear | Params::Opaque),
+            ));
             self.hits.push(hits);
         }
         self.reads = tool.reads;
     }
 
     fn admit(&mut self, guard: &Guard, tool: &Tool<'_>) {
-        if guard.allowed_types.as_ref().is_some_and(|allowed| !tool.types.iter().all(|own| allowed.contains(own))) {
+        if guard
+            .allowed_types
+            .as_ref()
+            .is_some_and(|allowed| !tool.types.iter().all(|own| allowed.contains(own)))
+        {
             self.type_refused.insert(guard.mode);
         }
         if guard.types.as_ref().is_some_and(|matrix| !tool.fits(matrix)) {
@@ -176,8 +227,14 @@ impl Weighed {
     pub(crate) fn because(&self, path: &GuardPath, reason: &Reason) -> Option<Noticed> {
         let Reason::Policy(id) = reason else { return None };
         let guards = path.guards().iter().zip(&self.hits);
-        let rule = guards.flat_map(|((_, guard), hits)| hits.holding(&guard.rules)).find(|rule| rule.id.as_str() == id)?;
+        let rule = guards
+            .flat_map(|((_, guard), hits)| hits.holding(&guard.rules))
+            .find(|rule| rule.id.as_str() == id)?;
         let counted = |label: &Word| (label.clone(), self.noticed.labels.count(label));
-        Noticed { signals: rule.wanted(self.noticed.signals), labels: Labels(rule.asks_for().map(counted).collect()) }.if_any()
+        Noticed {
+            signals: rule.wanted(self.noticed.signals),
+            labels: Labels(rule.asks_for().map(counted).collect()),
+        }
+        .if_any()
     }
 }

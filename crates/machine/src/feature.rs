@@ -139,9 +139,15 @@ pub fn is_known(command: &Command, active: u32) -> Result<(), Refusal> {
         Command::OpenConsole(_) | Command::ConsoleUsed(_) | Command::EndConsole(_) if active < 9 => {
             Err(too_new("the console", active))
         }
-        Command::ClearLabels(_) | Command::PostExec(PostExec { labels: Some(_), .. }) if active < 10 => Err(too_new("labels", active)),
+        Command::ClearLabels(_) | Command::PostExec(PostExec { labels: Some(_), .. }) if active < 10 => {
+            Err(too_new("labels", active))
+        }
         Command::PutBundle(_) if active < 10 => Err(too_new("a bundle", active)),
-        Command::SetMeter(_) | Command::Carve(_) | Command::ReturnSlice(_) if !Feature::Meters.is_in(active) => Err(too_new("meters and slices", active)),
+        Command::SetMeter(_) | Command::Carve(_) | Command::ReturnSlice(_)
+            if !Feature::Meters.is_in(active) =>
+        {
+            Err(too_new("meters and slices", active))
+        }
         Command::ChannelTold(_) if active < 9 => Err(too_new("approval channels", active)),
         _ => Ok(()),
     }
@@ -156,7 +162,9 @@ pub fn suited(command: Command, active: u32) -> Result<Command, Refusal> {
     let has_facts = Feature::FactsAreRecorded.is_in(active);
     let guard = |guard: Guard| match guard.newer_than(active) {
         Some(setting) => Err(too_new(&format!("a guard's {setting}"), active)),
-        None if guard.prices.know_caches() && !Feature::Meters.is_in(active) => Err(too_new("a price of cached input", active)),
+        None if guard.prices.know_caches() && !Feature::Meters.is_in(active) => {
+            Err(too_new("a price of cached input", active))
+        }
         None if has_loops => Ok(guard),
         None => guard
             .before_loops()
@@ -179,8 +187,14 @@ pub fn suited(command: Command, active: u32) -> Result<Command, Refusal> {
             ..put
         })),
         Command::PutBundle(bundle) => {
-            let guards = bundle.guards.into_iter().map(|(scope, put)| Ok((scope, guard(put)?)));
-            Ok(Command::PutBundle(PutBundle { guards: guards.collect::<Result<_, Refusal>>()?, ..bundle }))
+            let guards = bundle
+                .guards
+                .into_iter()
+                .map(|(scope, put)| Ok((scope, guard(put)?)));
+            Ok(Command::PutBundle(PutBundle {
+                guards: guards.collect::<Result<_, Refusal>>()?,
+                ..bundle
+            }))
         }
         Command::Init(init) => Ok(Command::Init(Init {
             default_guard: guard(init.default_guard)?,

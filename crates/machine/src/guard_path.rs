@@ -135,7 +135,12 @@ impl GuardPath {
 
     /// What a call is expected to cost: what it names, else the dearest price of its tool, else the default.
     pub(crate) fn price(&self, called: Called<'_>, named: Option<NanoUsd>) -> NanoUsd {
-        let listed = || self.guards.iter().filter_map(|(_, guard)| guard.prices.of_tool(called)).max();
+        let listed = || {
+            self.guards
+                .iter()
+                .filter_map(|(_, guard)| guard.prices.of_tool(called))
+                .max()
+        };
         named.or_else(listed).unwrap_or(self.effective.default_cost)
     }
 

@@ -1,6 +1,7 @@
 //! The commands, one file each. None uses another.
 
 pub(crate) mod activate_version;
+pub(crate) mod carve;
 pub(crate) mod channel_told;
 pub(crate) mod clear_labels;
 pub(crate) mod console_used;
@@ -26,11 +27,10 @@ pub(crate) mod register_key;
 pub(crate) mod release;
 pub(crate) mod reset_latch;
 pub(crate) mod retire_key;
+pub(crate) mod return_slice;
 pub(crate) mod revoke_credential;
 pub(crate) mod seal;
 pub(crate) mod seen;
 pub(crate) mod session_act;
 pub(crate) mod set_budget;
 pub(crate) mod set_meter;
-pub(crate) mod carve;
-pub(crate) mod return_slice;

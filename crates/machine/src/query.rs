@@ -267,7 +267,7 @@ pub fn session_view<R: Rows>(rows: &R, id: &SessionId, log_index: u64) -> Result
 fn view_of<R: Rows>(rows: &R, id: SessionId, session: Session, log_index: u64) -> Result<SessionView, Fault> {
     let path = GuardPath::of(rows, &session)?;
     let stops = Stops::on(rows, &session, Some(&id), &path)?;
-let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
+    let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
     Ok(SessionView {
         halted_by: stops
             .any_call()
@@ -275,8 +275,8 @@ let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
         account: rows.account(&AccountId::Session(id.clone()))?,
         guard: path.effective().clone(),
         guard_path: path.guards().iter().map(|(scope, _)| scope.clone()).collect(),
-labels: crate::content::labels(rows, &session, now)?,
-now,
+        labels: crate::content::labels(rows, &session, now)?,
+        now,
         log_index,
         id,
         session,

@@ -96,7 +96,7 @@ impl<'g> Replay<'g> {
             model: None,
             result,
             call: None,
-labels: None,
+            labels: None,
             usage: None,
         };
         note_outcome(&mut self.session, &report);

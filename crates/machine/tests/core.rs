@@ -328,8 +328,9 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         info_digest: Digest::of(&[]),
         status,
         decided: None,
-        successor, noticed: None,
-};
+        successor,
+        noticed: None,
+    };
     let held = approval.transition(Timestamp::from_nanos(1));
     if effect(&held, facts) == effect(transition, facts) {
         Ok(approval)
@@ -421,13 +422,15 @@ fn hold_for(rows: &mut Rows, session: &mut Session, call: &PreExec, approval: Ap
             place: Place::default(),
             warnings: Vec::new(),
             authorization: None,
-            retry_after: None, because: None,
-},
+            retry_after: None,
+            because: None,
+        },
         tool: call.tool.clone(),
         digest: approval.digest,
         reports: Vec::new(),
         approval: Some(approval_id.clone()),
         ticket: None,
+        is_labelled: None,
     };
     rows.insert(Key::Call(id(), 1), Row::Call(Box::new(held)));
     rows.insert(Key::Approval(approval_id), Row::Approval(Box::new(approval)));

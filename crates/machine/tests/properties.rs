@@ -114,10 +114,10 @@ const EXPECTED: [&str; 52] = [
     "halt_expired ",
     "ticket_redeemed ",
     "correction ",
-"circuit_tripped ",
-"budget_alert ",
-"period_closed ",
-"carved ",
+    "circuit_tripped ",
+    "budget_alert ",
+    "period_closed ",
+    "carved ",
     "key_registered ",
 ];
 

@@ -358,8 +358,9 @@ fn asked(organization: &str) -> Row {
         info_digest: Digest::of(b""),
         status: ApprovalStatus::Pending,
         decided: None,
-        successor: None, noticed: None,
-}))
+        successor: None,
+        noticed: None,
+    }))
 }
 
 #[test]
@@ -506,8 +507,8 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
             expires_at: Timestamp::ZERO,
             unsettled: Unsettled::Charge,
             at_least: false,
-metered: None,
-slices: None,
+            metered: None,
+            slices: None,
         })
     };
     rows.insert(Key::Hold(id("s1"), 1), hold(3));

@@ -19,9 +19,9 @@ use decision::{
 };
 use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use machine::command::{
-    Act, AgentPattern, ChannelTold, EndSession, Engage, Identities, Init,
-    IssueCredential, Params, PostExec, PreExec, Principal, PutGuard, Redeem, RefusedAtEdge, Register,
-    RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, Seen, SessionAct, Usage,
+    Act, AgentPattern, ChannelTold, EndSession, Engage, Identities, Init, IssueCredential, Params, PostExec,
+    PreExec, Principal, PutGuard, Redeem, RefusedAtEdge, Register, RegisterKey, Release, Request, ResetLatch,
+    RetireKey, RevokeCredential, Seen, SessionAct, Usage,
 };
 use machine::reply::{Reply, VerdictReply};
 use machine::row::{CREDENTIAL_LEAST, Chain, HaltMode, Key, Row};
@@ -32,10 +32,10 @@ use read::{Failed, flag, guard, id, number, operator, request, required, root, s
 use test_each_file::test_each_path;
 use told::{recorded, told};
 
-#[path = "script/money.rs"]
-mod money;
 #[path = "script/content.rs"]
 mod content;
+#[path = "script/money.rs"]
+mod money;
 #[path = "script/people.rs"]
 mod people;
 #[path = "script/read.rs"]
@@ -153,7 +153,7 @@ impl Script {
                 })
             }
             "call" => Command::PreExec(self.pre_exec(args)?),
-"judged" | "saw" | "clear" | "bundle" => self.of_content(name, args)?,
+            "judged" | "saw" | "clear" | "bundle" => self.of_content(name, args)?,
             "post" => Command::PostExec(self.post_exec(args)?),
             "seen" => Command::Seen(Seen {
                 sessions: vec![self.session(args.next_pos().unwrap_or("1"))?],
@@ -319,7 +319,7 @@ impl Script {
 
     fn post_exec(&self, args: &mut ArgumentConsumer<'_>) -> Result<PostExec, Failed> {
         let session = self.session(args.take_key("session").unwrap_or("1"))?;
-let model = args.take_key("model").unwrap_or("").to_owned();
+        let model = args.take_key("model").unwrap_or("").to_owned();
         Ok(PostExec {
             by: self.owner(args, &session)?,
             session,
@@ -334,8 +334,13 @@ let model = args.take_key("model").unwrap_or("").to_owned();
             model: Some(model.clone()),
             result: args.take_key("result").map(|text| Digest::of(text.as_bytes())),
             call: args.take_key("call").map(RequestId::parse).transpose()?,
-usage: Some(Usage { model, duration_ms: number(args, "ms", 0)?, tokens_cached: number(args, "cached", 0)? }), labels: None,
-})
+            usage: Some(Usage {
+                model,
+                duration_ms: number(args, "ms", 0)?,
+                tokens_cached: number(args, "cached", 0)?,
+            }),
+            labels: None,
+        })
     }
 
     fn halt(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
@@ -549,8 +554,9 @@ impl Script {
                 model: None,
                 result: None,
                 call: None,
-                usage: None, labels: None,
-});
+                usage: None,
+                labels: None,
+            });
             let commands = if settle { vec![call, report] } else { vec![call] };
             for reply in self.step(commands)?.replies {
                 let word = match reply {

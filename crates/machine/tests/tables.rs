@@ -102,8 +102,9 @@ impl World {
             model: None,
             result: None,
             call: None,
-            usage: None, labels: None,
-})
+            usage: None,
+            labels: None,
+        })
     }
 
     fn tripped(&self) -> bool {

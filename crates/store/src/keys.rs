@@ -248,9 +248,9 @@ impl Writer {
             DueWork::ApprovalRemoval(id) => self.byte(6).text(id.as_str()),
             DueWork::DrainEnd(scope) => self.byte(7).scope(scope),
             DueWork::CredentialExpiry(id) => self.byte(8).text(id.as_str()),
-DueWork::LabelsExpiry(of, agent) => self.byte(9).text(of.as_str()).text(agent.as_str()),
+            DueWork::LabelsExpiry(of, agent) => self.byte(9).text(of.as_str()).text(agent.as_str()),
             DueWork::OlderGuards => self.byte(13),
-DueWork::PeriodEnd(id) => self.byte(14).account(id),
+            DueWork::PeriodEnd(id) => self.byte(14).account(id),
         }
     }
 }
@@ -363,9 +363,9 @@ impl Reader<'_> {
             6 => Ok(DueWork::ApprovalRemoval(self.approval()?)),
             7 => Ok(DueWork::DrainEnd(self.scope()?)),
             8 => Ok(DueWork::CredentialExpiry(self.credential()?)),
-9 => Ok(DueWork::LabelsExpiry(self.organization()?, self.agent()?)),
+            9 => Ok(DueWork::LabelsExpiry(self.organization()?, self.agent()?)),
             13 => Ok(DueWork::OlderGuards),
-14 => Ok(DueWork::PeriodEnd(self.account()?)),
+            14 => Ok(DueWork::PeriodEnd(self.account()?)),
             _ => Err(KeyError::Malformed),
         }
     }

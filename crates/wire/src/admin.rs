@@ -2,25 +2,28 @@
 
 use std::str::FromStr;
 
-use decision::{CredentialId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId, GuardId, MeterName, Timestamp};
+use decision::{
+    CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, OrganizationId, SessionId, Timestamp,
+};
 use machine::command::{
-    Act, ClearLabels, Correct, Carve, MeterChange, ReturnSlice, SetMeter, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit, Principal, PutGuard,
-    Release, ResetLatch, RetireKey, RevokeCredential, SessionAct, SetBudget,
+    Act, Carve, ClearLabels, Correct, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit,
+    MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey, ReturnSlice, RevokeCredential,
+    SessionAct, SetBudget, SetMeter,
 };
 use machine::query::{AccountsWanted, CredentialPlace, SessionsWanted};
 use machine::row::{Account, Credential, Halt, HaltMode, MARK_BYTES_MAX, Revoked};
 use machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
 
-use crate::labels;
-use crate::proto::shackle::v1::GuardConfig;
 use crate::guard::nanoseconds;
 use crate::guard_config::{guard, guard_config};
 use crate::invalid::{Invalid, bounded, id, known, label};
-use crate::{meter, money};
+use crate::labels;
 use crate::page::{self, Page, page};
 use crate::payload::{Payload, required_request};
 use crate::proto::haltgate::admin::v1 as proto;
+use crate::proto::shackle::v1::GuardConfig;
 use crate::same::read_session_status;
+use crate::{meter, money};
 
 /// Longest reason or justification, bytes: a sentence for whoever reads the audit chain.
 pub const REASON_BYTES_MAX: usize = 1_024;
@@ -160,7 +163,7 @@ fn limit(said: Option<&proto::budgets_set_request::Limit>) -> Result<Limit, Inva
         Some(Said::AmountNanos(nanos)) => above_zero("amount_nanos", *nanos).map(Limit::Amount),
         Some(Said::Unlimited(())) => Ok(Limit::Unlimited),
         Some(Said::Suspended(())) => Ok(Limit::Suspended),
-Some(Said::Meter(_) | Said::RemoveMeter(_)) |         None => Err(Invalid::new(
+        Some(Said::Meter(_) | Said::RemoveMeter(_)) | None => Err(Invalid::new(
             "limit",
             "must be one of amount_nanos, unlimited, suspended",
         )),
@@ -219,9 +222,18 @@ pub fn set_meter(message: &proto::BudgetsSetRequest, by: Principal) -> Result<Op
         Some(Said::RemoveMeter(name)) => MeterChange::Remove(id("remove_meter", MeterName::parse(name))?),
         Some(Said::AmountNanos(_) | Said::Unlimited(()) | Said::Suspended(())) | None => return Ok(None),
     };
-    let (account, justification, payload) = about_account("set_meter", &message.scope, &message.justification)?;
-    let request = required_request(&message.request_id, || payload.bytes(&machine::row::bytes(&change)))?;
-    Ok(Some(SetMeter { by, account, change, request, justification }))
+    let (account, justification, payload) =
+        about_account("set_meter", &message.scope, &message.justification)?;
+    let request = required_request(&message.request_id, || {
+        payload.bytes(&machine::row::bytes(&change))
+    })?;
+    Ok(Some(SetMeter {
+        by,
+        account,
+        change,
+        request,
+        justification,
+    }))
 }
 
 pub fn carve(message: &proto::BudgetsCarveRequest, by: Principal) -> Result<Carve, Invalid> {
@@ -229,19 +241,37 @@ pub fn carve(message: &proto::BudgetsCarveRequest, by: Principal) -> Result<Carv
     let guard = id("guard_id", GuardId::parse(&message.guard_id))?;
     let amount = above_zero("amount_nanos", message.amount_nanos)
         .map_err(|_| Invalid::new("amount_nanos", "must be above 0, and at most 9.2e9 USD"))?;
-    let request = required_request(&message.request_id, || payload.text(guard.as_str()).amount(Some(amount)))?;
-    Ok(Carve { by, account, guard, amount, request, justification })
+    let request = required_request(&message.request_id, || {
+        payload.text(guard.as_str()).amount(Some(amount))
+    })?;
+    Ok(Carve {
+        by,
+        account,
+        guard,
+        amount,
+        request,
+        justification,
+    })
 }
 
 pub fn return_slice(message: &proto::BudgetsReturnRequest, by: Principal) -> Result<ReturnSlice, Invalid> {
     let (account, justification, payload) = about_account("return", &message.scope, &message.justification)?;
     let request = required_request(&message.request_id, || payload)?;
-    Ok(ReturnSlice { by, account, request, justification })
+    Ok(ReturnSlice {
+        by,
+        account,
+        request,
+        justification,
+    })
 }
 
 fn about_account(rpc: &str, scope: &str, why: &str) -> Result<(AccountId, String, Payload), Invalid> {
     bounded("justification", why, 0, REASON_BYTES_MAX)?;
-    Ok((account_id("scope", scope)?, why.to_owned(), Payload::of(rpc).text(scope).text(why)))
+    Ok((
+        account_id("scope", scope)?,
+        why.to_owned(),
+        Payload::of(rpc).text(scope).text(why),
+    ))
 }
 
 pub fn account_id(field: &'static str, text: &str) -> Result<AccountId, Invalid> {
@@ -274,10 +304,17 @@ pub fn account(id: &AccountId, account: &Account, open_holds: u64, now: Timestam
         },
         overdraft_nanos: account.overdraft().nanos(),
         open_holds,
-meters: account.meters().iter().map(|state| meter::state(state, now)).collect(),
-estimated_nanos: account.estimated.map_or(0, NanoUsd::nanos),
-carved_nanos: account.carved.map_or(0, NanoUsd::nanos),
-slice_of: account.slice.as_ref().map_or(String::new(), |slice| slice.of.to_string()),
+        meters: account
+            .meters()
+            .iter()
+            .map(|state| meter::state(state, now))
+            .collect(),
+        estimated_nanos: account.estimated.map_or(0, NanoUsd::nanos),
+        carved_nanos: account.carved.map_or(0, NanoUsd::nanos),
+        slice_of: account
+            .slice
+            .as_ref()
+            .map_or(String::new(), |slice| slice.of.to_string()),
     }
 }
 
@@ -294,7 +331,7 @@ fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, Invalid> {
 // --- guards -----------------------------------------------------------------------------------------
 
 pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<PutGuard, Invalid> {
-let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
+    let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
         Payload::of("put_guard")
@@ -311,7 +348,10 @@ let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
     })
 }
 
-pub(crate) fn scoped_guard(scope: &str, config: Option<&GuardConfig>) -> Result<(GuardScope, Guard), Invalid> {
+pub(crate) fn scoped_guard(
+    scope: &str,
+    config: Option<&GuardConfig>,
+) -> Result<(GuardScope, Guard), Invalid> {
     let scope = guard_scope("scope", scope)?;
     let config = config.ok_or_else(|| Invalid::new("config", "is needed"))?;
     Ok((scope, guard(config).map_err(|invalid| invalid.within("config"))?))
@@ -391,14 +431,26 @@ pub fn session_act(order: SessionOrder<'_>, by: Principal) -> Result<SessionAct,
     })
 }
 
-pub fn clear_labels(message: &proto::SessionsClearLabelsRequest, by: Principal) -> Result<ClearLabels, Invalid> {
+pub fn clear_labels(
+    message: &proto::SessionsClearLabelsRequest,
+    by: Principal,
+) -> Result<ClearLabels, Invalid> {
     let session = id("session_id", SessionId::parse(&message.session_id))?;
     let labels = labels::named(&message.labels)?;
     justification(&message.justification)?;
     let request = required_request(&message.request_id, || {
-        Payload::of("clear_labels").text(session.as_str()).text(&message.labels.join(" ")).text(&message.justification)
+        Payload::of("clear_labels")
+            .text(session.as_str())
+            .text(&message.labels.join(" "))
+            .text(&message.justification)
     })?;
-    Ok(ClearLabels { by, session, labels, justification: message.justification.clone(), request })
+    Ok(ClearLabels {
+        by,
+        session,
+        labels,
+        justification: message.justification.clone(),
+        request,
+    })
 }
 
 /// Reads an order to let an agent, or what runs below a guard, go on after a trip.

@@ -6,10 +6,10 @@ use machine::query::ApprovalPlace;
 use machine::reply::ApprovalReply;
 use machine::row::{Approval, ApprovalStatus};
 
-use crate::labels;
 use crate::admin::REASON_BYTES_MAX;
 use crate::guard::{PARAMS_BYTES_MAX, nanoseconds};
 use crate::invalid::{Invalid, bounded, id, known, optional};
+use crate::labels;
 use crate::page::{self, Page};
 use crate::payload::{Payload, required_request};
 use crate::proto::haltgate::admin::v1 as admin;
@@ -110,7 +110,7 @@ fn successor(said: &proto::Successor) -> Result<Successor, Invalid> {
 /// Writes an approval as people see it; one of many is shown without arguments.
 pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Arguments) -> admin::Approval {
     let decided = approval.decided.as_ref();
-let noticed = approval.noticed.clone().unwrap_or_default();
+    let noticed = approval.noticed.clone().unwrap_or_default();
     admin::Approval {
         approval_id: approval_id.as_str().to_owned(),
         session_id: approval.session.as_str().to_owned(),
@@ -130,8 +130,8 @@ let noticed = approval.noticed.clone().unwrap_or_default();
         opened_at_ns: nanoseconds(approval.opened_at),
         expires_at_ns: nanoseconds(approval.expires_at),
         params_json: arguments.call,
-signals: noticed.signals.words(),
-labels: labels::counts(&noticed.labels),
+        signals: noticed.signals.words(),
+        labels: labels::counts(&noticed.labels),
         info_digest: approval.info_digest.as_bytes().to_vec(),
         status: status(approval.status).into(),
         decided_by: decided.map_or(String::new(), |decided| decided.by.clone()),
@@ -176,7 +176,7 @@ pub fn info_digest(shown: &admin::Approval) -> Result<Digest, Invalid> {
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
-noticed: labels::noticed(&shown.signals, &shown.labels)?.if_any(),
+        noticed: labels::noticed(&shown.signals, &shown.labels)?.if_any(),
     };
     Ok(Digest::of(&approval.shown(&approval_id(&shown.approval_id)?)))
 }

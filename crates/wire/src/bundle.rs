@@ -15,14 +15,26 @@ pub fn put_bundle(message: &proto::GuardsPutBundleRequest, by: Principal) -> Res
         return Err(Invalid::new("signature", "must be 64 bytes, or empty"));
     }
     let request = required_request(&message.request_id, || {
-        Payload::of("put_bundle").text(PutBundle::signed(&guards).text()).text(&message.justification).bytes(&message.signature)
+        Payload::of("put_bundle")
+            .text(PutBundle::signed(&guards).text())
+            .text(&message.justification)
+            .bytes(&message.signature)
     })?;
-    Ok(PutBundle { by, guards, request, justification: message.justification.clone(), signature: message.signature.clone() })
+    Ok(PutBundle {
+        by,
+        guards,
+        request,
+        justification: message.justification.clone(),
+        signature: message.signature.clone(),
+    })
 }
 
 pub fn guards(said: &[proto::Guard]) -> Result<Vec<(GuardScope, Guard)>, Invalid> {
     if !(1..=BUNDLE_GUARDS_MAX).contains(&said.len()) {
-        return Err(Invalid::new("guards", format!("must be 1 to {BUNDLE_GUARDS_MAX}")));
+        return Err(Invalid::new(
+            "guards",
+            format!("must be 1 to {BUNDLE_GUARDS_MAX}"),
+        ));
     }
     let mut guards: Vec<(GuardScope, Guard)> = Vec::new();
     for (place, said) in said.iter().enumerate() {
@@ -40,7 +52,11 @@ pub fn guards(said: &[proto::Guard]) -> Result<Vec<(GuardScope, Guard)>, Invalid
 pub fn of_one(put: proto::GuardsPutRequest) -> proto::GuardsPutBundleRequest {
     proto::GuardsPutBundleRequest {
         request_id: put.request_id,
-        guards: vec![proto::Guard { scope: put.scope, config: put.config, ..proto::Guard::default() }],
+        guards: vec![proto::Guard {
+            scope: put.scope,
+            config: put.config,
+            ..proto::Guard::default()
+        }],
         justification: put.justification,
         signature: put.signature,
     }

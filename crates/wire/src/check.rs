@@ -79,7 +79,7 @@ pub struct Checked {
     /// Of an ALLOW and of a question; a denied call holds nothing.
     pub hold: NanoUsd,
     pub leash: GuardPath,
-pub weighed: Weighed,
+    pub weighed: Weighed,
     pub log_index: u64,
 }
 
@@ -88,7 +88,7 @@ pub fn checked(checked: &Checked) -> proto::GuardsCheckResponse {
         answer,
         hold,
         leash,
-weighed,
+        weighed,
         log_index,
     } = checked;
     let reasons = std::iter::once(&answer.reason).chain(&answer.also);
@@ -96,12 +96,12 @@ weighed,
         verdict: verdict(answer.verdict).into(),
         reason: answer.reason.word().into_owned(),
         all_reasons: reasons.map(|reason| reason.word().into_owned()).collect(),
-blocked_by_scope: answer.blocked_by.clone().unwrap_or_default(),
+        blocked_by_scope: answer.blocked_by.clone().unwrap_or_default(),
         hold_nanos: hold.nanos(),
-signals: weighed.noticed.signals.words(),
-labels: crate::labels::counts(&weighed.noticed.labels),
-points: weighed.points,
-level: weighed.level,
+        signals: weighed.noticed.signals.words(),
+        labels: crate::labels::counts(&weighed.noticed.labels),
+        points: weighed.points,
+        level: weighed.level,
         guards: leash
             .guards()
             .iter()

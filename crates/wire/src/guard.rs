@@ -14,10 +14,10 @@ use machine::reply::{Registered, VerdictReply};
 use unicode_normalization::is_nfkc;
 use unicode_security::{MixedScript as _, skeleton};
 
-use crate::labels;
 use crate::error::Failure;
 use crate::guard_config::guard_config;
 use crate::invalid::{Invalid, bounded, bounded_pairs, id, is_visible, label, optional};
+use crate::labels;
 use crate::money;
 use crate::payload::{Payload, request, request_id};
 use crate::proto::shackle::v1 as proto;
@@ -328,7 +328,7 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
         model,
         result,
         call,
-labels: Some(labels::named(&message.labels)?).filter(|labels| !labels.is_empty()),
+        labels: Some(labels::named(&message.labels)?).filter(|labels| !labels.is_empty()),
         usage,
     })
 }
@@ -338,7 +338,7 @@ fn usage(message: &proto::PostExecNotification) -> Result<Option<Usage>, Invalid
         return Err(Invalid::new("tokens_cached", "must be a part of tokens_in"));
     }
     let usage = Usage {
-tokens_cached: message.tokens_cached,
+        tokens_cached: message.tokens_cached,
         model: said("model_used", &message.model_used)?.unwrap_or_default(),
         duration_ms: u64::try_from(message.duration_ms)
             .map_err(|_| Invalid::new("duration_ms", "must be 0 or more"))?,
@@ -362,7 +362,8 @@ fn report(
         .number(message.tokens_in)
         .number(message.tokens_out)
         .text(&message.model_used)
-        .bytes(&message.result_hash).later("labels", &message.labels.join(" "));
+        .bytes(&message.result_hash)
+        .later("labels", &message.labels.join(" "));
     let payload = match message.tokens_cached {
         0 => payload,
         cached => payload.text("tokens_cached").number(cached),
@@ -485,10 +486,12 @@ pub fn pre_exec_response(answer: &VerdictReply) -> proto::PreExecResponse {
         }
         .into(),
         human_readable_reason: match &answer.blocked_by {
- Some(meter) if meter.contains('#') => format!("The meter {meter} has too little left for this call."),
-_ if let Some(because) = &answer.because => format!("{} {because}", shown.text()),
- Some(_) | None => shown.text().to_owned(),
-},
+            Some(meter) if meter.contains('#') => {
+                format!("The meter {meter} has too little left for this call.")
+            }
+            _ if let Some(because) = &answer.because => format!("{} {because}", shown.text()),
+            Some(_) | None => shown.text().to_owned(),
+        },
         budget_remaining_usd: remaining.map_or(0.0, money::to_dollars),
         repeat_count: i32::try_from(answer.repeats).unwrap_or(i32::MAX),
         daemon_time_ns: nanoseconds(answer.place.time),

@@ -12,11 +12,18 @@ pub(crate) fn named(labels: &[String]) -> Result<BTreeSet<Word>, Invalid> {
     if labels.len() > LABELS_MAX {
         return Err(Invalid::new("labels", format!("must be at most {LABELS_MAX}")));
     }
-    labels.iter().map(|label| id("labels", Word::parse(label))).collect()
+    labels
+        .iter()
+        .map(|label| id("labels", Word::parse(label)))
+        .collect()
 }
 
 pub(crate) fn counts(labels: &Labels) -> HashMap<String, u32> {
-    labels.0.iter().map(|(label, count)| (label.to_string(), *count)).collect()
+    labels
+        .0
+        .iter()
+        .map(|(label, count)| (label.to_string(), *count))
+        .collect()
 }
 
 /// Reads back what an answer shows.

@@ -13,7 +13,8 @@ use crate::proto::haltgate::admin::v1::{MeterPeriod, MeterUnit};
 pub fn read(message: &proto::Meter) -> Result<Meter, Invalid> {
     let patterns = |field, texts: &[String]| {
         let read = texts.iter().map(|text| Pattern::parse(text));
-        read.collect::<Result<_, _>>().map_err(|why| Invalid::new(field, why.to_string()))
+        read.collect::<Result<_, _>>()
+            .map_err(|why| Invalid::new(field, why.to_string()))
     };
     let said = (known("unit", message.unit)?, known("period", message.period)?);
     let unit = Unit::ALL.iter().find(|it| unit(**it) == said.0);
@@ -27,7 +28,11 @@ pub fn read(message: &proto::Meter) -> Result<Meter, Invalid> {
         tools: patterns("tools", &message.tools)?,
         models: patterns("models", &message.models)?,
         amount: message.amount,
-        alerts: message.alerts.iter().map(|it| u8::try_from(*it).unwrap_or(u8::MAX)).collect(),
+        alerts: message
+            .alerts
+            .iter()
+            .map(|it| u8::try_from(*it).unwrap_or(u8::MAX))
+            .collect(),
     };
     meter.alerts.sort_unstable();
     meter.check().map_err(|(field, why)| Invalid::new(field, why))?;
@@ -76,5 +81,8 @@ pub(crate) fn state(state: &MeterState, now: Timestamp) -> proto::MeterState {
 
 /// The meters of an account that a node sent, each beside its figures.
 pub fn of_account(account: &proto::Account) -> impl Iterator<Item = (Meter, &proto::MeterState)> {
-    account.meters.iter().filter_map(|state| Some((read(state.meter.as_ref()?).ok()?, state)))
+    account
+        .meters
+        .iter()
+        .filter_map(|state| Some((read(state.meter.as_ref()?).ok()?, state)))
 }

@@ -28,7 +28,7 @@ pub fn state(view: &SessionView, shown: Shown) -> proto::SessionState {
         guard,
         guard_path,
         halted_by,
-labels,
+        labels,
         now,
         log_index,
     } = view;
@@ -92,7 +92,7 @@ labels,
         overdraft_nanos: account.map_or(0, |account| account.overdraft().nanos()),
         open_approvals: u32::try_from(session.waiting.len()).unwrap_or(u32::MAX),
         guard_path: guard_path.iter().map(ToString::to_string).collect(),
-labels: crate::labels::counts(labels),
+        labels: crate::labels::counts(labels),
         log_index: *log_index,
         halted_by: halted_by.as_ref().map_or(String::new(), ToString::to_string),
     }

@@ -474,8 +474,9 @@ fn answer(verdict: Verdict, reason: Reason) -> VerdictReply {
             sequence: 9,
             halt_epoch: 3,
             time: Timestamp::from_nanos(5),
-        }, because: None,
-}
+        },
+        because: None,
+    }
 }
 
 #[test]

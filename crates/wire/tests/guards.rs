@@ -91,7 +91,7 @@ fn full() -> Guard {
     let price = |cents| TokenPrice {
         input: usd(cents),
         output: usd(cents * 5),
-cached_input: Some(usd(1)),
+        cached_input: Some(usd(1)),
     };
     Guard {
         version: 7,
@@ -187,7 +187,7 @@ cached_input: Some(usd(1)),
         required_guard: GuardId::parse("root").ok(),
         follow_approvals: Some(false),
         many_runs: Some(false),
-default_tokens: Some(500),
+        default_tokens: Some(500),
     }
 }
 
@@ -242,10 +242,13 @@ fn keys_that_a_file_leaves_out_are_the_shipped_guards() {
     assert_eq!(read("allowed_tools = []").allowed_tools, Some(Vec::new()));
     let rule = "[[rules]]\nid = \"big\"\neffect = \"ask\"\n\
                 when = [{ path = [\"amount\"], op = \"more\", values = [\"100\"] }]";
-    let big = Rule {when: vec![Predicate {
+    let big = Rule {
+        when: vec![Predicate {
             path: vec!["amount".to_owned()],
             test: Test::More(number("100")),
-        }], ..Rule::new(RuleId::parse("big").unwrap(), Effect::Ask) };
+        }],
+        ..Rule::new(RuleId::parse("big").unwrap(), Effect::Ask)
+    };
     assert_eq!(read(rule).rules, [big]);
 }
 
@@ -332,7 +335,7 @@ fn a_malformed_guard_is_invalid_and_says_where() {
             config.other_models = Some(proto::TokenPrice {
                 input_usd: 0.0,
                 output_usd: -1.0,
-cached_input_usd: None,
+                cached_input_usd: None,
             })
         }),
         ("tool_overrides[0].window_duration_s", |config| {
@@ -532,7 +535,7 @@ fn model(model: &str, input_usd: Option<f64>) -> proto::ModelPrice {
         price: input_usd.map(|input_usd| proto::TokenPrice {
             input_usd,
             output_usd: 0.0,
-cached_input_usd: None,
+            cached_input_usd: None,
         }),
     }
 }

@@ -90,7 +90,10 @@ fn no_spelling_escapes_what_limits_the_name() {
         }],
         ..Guard::default()
     };
-    let rule = |effect| Rule {tools: vec![tool()], ..Rule::new(RuleId::parse("r").unwrap(), effect) };
+    let rule = |effect| Rule {
+        tools: vec![tool()],
+        ..Rule::new(RuleId::parse("r").unwrap(), effect)
+    };
     let (mut refused, mut met) = (0, 0);
     for name in PAY {
         let message = call(name);

@@ -169,8 +169,9 @@ fn a_guard_is_invalid_with_the_path_of_its_field() {
             budget_usd: f64::NAN,
             ..Default::default()
         }),
-        justification: String::new(), signature: Vec::new(),
-};
+        justification: String::new(),
+        signature: Vec::new(),
+    };
     assert_eq!(
         admin::put_guard(&message, root()).unwrap_err().field,
         "config.budget_usd"
@@ -284,9 +285,9 @@ fn a_halt_keeps_the_epoch_of_its_first_engagement() {
 fn an_account_has_a_figure_only_where_it_has_an_amount() {
     let id = "org/acme".parse().unwrap();
     let drawn = |limit| Account {
-spent: NanoUsd::new(7),
-held: NanoUsd::new(5),
-..Account::opened(limit)
+        spent: NanoUsd::new(7),
+        held: NanoUsd::new(5),
+        ..Account::opened(limit)
     };
     let rows = [
         (Limit::Amount(NanoUsd::new(20)), Some(8), 0),
@@ -425,7 +426,15 @@ fn a_range_is_in_order_and_has_one_end() {
 #[test]
 fn what_no_meter_may_say_is_refused_by_its_field() {
     use wire::proto::haltgate::admin::v1::Meter;
-    let good = Meter { name: "daily".to_owned(), unit: 1, period: 3, offset_minutes: -840, amount: 1, alerts: vec![100, 1], ..Meter::default() };
+    let good = Meter {
+        name: "daily".to_owned(),
+        unit: 1,
+        period: 3,
+        offset_minutes: -840,
+        amount: 1,
+        alerts: vec![100, 1],
+        ..Meter::default()
+    };
     assert_eq!(wire::meter::read(&good).unwrap().alerts, [1, 100]);
     let refused = |field: &str, spoil: fn(&mut Meter)| {
         let mut meter = good.clone();

@@ -105,7 +105,7 @@ fn a_request_id_with_any_other_field_is_another_request() {
     of_agents(&mut left);
     of_sessions(&mut left);
     of_money(&mut left);
-of_slices(&mut left);
+    of_slices(&mut left);
     of_operators(&mut left);
     of_keys(&mut left);
     let left: Vec<_> = left.into_keys().collect();
@@ -210,13 +210,13 @@ fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
             ("duration_ms", Same, |it| it.duration_ms = 2),
             ("tokens_in", Other, |it| it.tokens_in = 2),
             ("tokens_out", Other, |it| it.tokens_out = 2),
-("tokens_cached", Other, |it| it.tokens_cached = 1),
+            ("tokens_cached", Other, |it| it.tokens_cached = 1),
             ("model_used", Other, |it| it.model_used = text("small")),
             ("actual_cost_nanos", Other, |it| it.actual_cost_nanos = Some(2)),
             ("cost_known", Other, |it| it.cost_known = Some(false)),
             ("cost_known", Other, |it| it.cost_known = Some(true)),
             ("labels", Other, |it| it.labels = vec![text("a")]),
-("result_hash", Other, |it| it.result_hash = vec![1; 32]),
+            ("result_hash", Other, |it| it.result_hash = vec![1; 32]),
             ("partial", Other, |it| it.partial = true),
             ("call_request_id", Other, |it| {
                 (it.call_number, it.call_request_id) = (0, text("call-1"));
@@ -314,11 +314,23 @@ fn of_sessions(left: &mut BTreeMap<String, BTreeSet<String>>) {
 }
 
 fn meter(amount: i64) -> admin::Meter {
-    admin::Meter { name: text("m"), unit: 1, period: 1, amount, ..Default::default() }
+    admin::Meter {
+        name: text("m"),
+        unit: 1,
+        period: 1,
+        amount,
+        ..Default::default()
+    }
 }
 
 fn of_slices(left: &mut BTreeMap<String, BTreeSet<String>>) {
-    let first = admin::BudgetsCarveRequest { request_id: text("r"), scope: text("org/acme"), guard_id: text("a"), amount_nanos: 1, justification: text("so") };
+    let first = admin::BudgetsCarveRequest {
+        request_id: text("r"),
+        scope: text("org/acme"),
+        guard_id: text("a"),
+        amount_nanos: 1,
+        justification: text("so"),
+    };
     let rows: [Row<admin::BudgetsCarveRequest>; 4] = [
         ("scope", Other, |it| it.scope = text("org/globex")),
         ("guard_id", Other, |it| it.guard_id = text("b")),
@@ -327,7 +339,11 @@ fn of_slices(left: &mut BTreeMap<String, BTreeSet<String>>) {
     ];
     let request = |message: &_| wire::admin::carve(message, by()).unwrap().request;
     look(left, "BudgetsCarveRequest", &first, request, &rows);
-    let first = admin::BudgetsReturnRequest { request_id: text("r"), scope: text("org/acme/guard/a"), justification: text("so") };
+    let first = admin::BudgetsReturnRequest {
+        request_id: text("r"),
+        scope: text("org/acme/guard/a"),
+        justification: text("so"),
+    };
     let rows: [Row<admin::BudgetsReturnRequest>; 2] = [
         ("scope", Other, |it| it.scope = text("org/acme/guard/b")),
         ("justification", Other, |it| it.justification = text("other")),
@@ -344,7 +360,10 @@ fn of_money(left: &mut BTreeMap<String, BTreeSet<String>>) {
         limit: Some(Limit::AmountNanos(1)),
         justification: text("so"),
     };
-    let request = |message: &_| match wire::admin::set_meter(message, by()).unwrap() { Some(set) => set.request, None => wire::admin::set_budget(message, by()).unwrap().request };
+    let request = |message: &_| match wire::admin::set_meter(message, by()).unwrap() {
+        Some(set) => set.request,
+        None => wire::admin::set_budget(message, by()).unwrap().request,
+    };
     look(
         left,
         "BudgetsSetRequest",
@@ -355,9 +374,11 @@ fn of_money(left: &mut BTreeMap<String, BTreeSet<String>>) {
             ("amount_nanos", Other, |it| it.limit = Some(Limit::AmountNanos(2))),
             ("unlimited", Other, |it| it.limit = Some(Limit::Unlimited(()))),
             ("suspended", Other, |it| it.limit = Some(Limit::Suspended(()))),
-("meter", Other, |it| it.limit = Some(Limit::Meter(meter(1)))),
-("meter", Other, |it| it.limit = Some(Limit::Meter(meter(2)))),
-("remove_meter", Other, |it| it.limit = Some(Limit::RemoveMeter(text("m")))),
+            ("meter", Other, |it| it.limit = Some(Limit::Meter(meter(1)))),
+            ("meter", Other, |it| it.limit = Some(Limit::Meter(meter(2)))),
+            ("remove_meter", Other, |it| {
+                it.limit = Some(Limit::RemoveMeter(text("m")))
+            }),
             ("justification", Other, |it| it.justification = text("other")),
         ],
     );
@@ -546,8 +567,9 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
         scope: text("org/acme"),
         config: Some(guard_config::shipped()),
-        justification: text("so"), signature: Vec::new(),
-};
+        justification: text("so"),
+        signature: Vec::new(),
+    };
     let request = |message: &_| wire::admin::put_guard(message, by()).unwrap().request;
     look(
         left,
@@ -556,8 +578,8 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         request,
         &[
             ("scope", Other, |it| it.scope = text("default")),
-// With one it goes on as a bundle.
-("signature", Same, |it| it.signature = vec![1; 64]),
+            // With one it goes on as a bundle.
+            ("signature", Same, |it| it.signature = vec![1; 64]),
             // Its settings one by one: `settings.rs`, and the digest of a guard.
             ("config", Other, |it| {
                 it.config = Some(proto::GuardConfig::default())
@@ -567,19 +589,38 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
     );
 
     let request = |message: &_| wire::bundle::put_bundle(message, by()).unwrap().request;
-    look(left, "GuardsPutBundleRequest", &wire::bundle::of_one(first), request, &[
-        ("guards", Other, |it| it.guards.first_mut().unwrap().scope = text("default")),
-        ("justification", Other, |it| it.justification = text("other")),
-        ("signature", Other, |it| it.signature = vec![1; 64]),
-    ]);
+    look(
+        left,
+        "GuardsPutBundleRequest",
+        &wire::bundle::of_one(first),
+        request,
+        &[
+            ("guards", Other, |it| {
+                it.guards.first_mut().unwrap().scope = text("default")
+            }),
+            ("justification", Other, |it| it.justification = text("other")),
+            ("signature", Other, |it| it.signature = vec![1; 64]),
+        ],
+    );
 
-    let first = admin::SessionsClearLabelsRequest { request_id: text("r"), session_id: text("ses_1"), labels: Vec::new(), justification: text("so") };
+    let first = admin::SessionsClearLabelsRequest {
+        request_id: text("r"),
+        session_id: text("ses_1"),
+        labels: Vec::new(),
+        justification: text("so"),
+    };
     let request = |message: &_| wire::admin::clear_labels(message, by()).unwrap().request;
-    look(left, "SessionsClearLabelsRequest", &first, request, &[
-        ("session_id", Other, |it| it.session_id = text("ses_2")),
-        ("labels", Other, |it| it.labels = vec![text("a")]),
-        ("justification", Other, |it| it.justification = text("other")),
-    ]);
+    look(
+        left,
+        "SessionsClearLabelsRequest",
+        &first,
+        request,
+        &[
+            ("session_id", Other, |it| it.session_id = text("ses_2")),
+            ("labels", Other, |it| it.labels = vec![text("a")]),
+            ("justification", Other, |it| it.justification = text("other")),
+        ],
+    );
 
     let first = admin::ApprovalsDecideRequest {
         request_id: text("r"),

@@ -5,12 +5,12 @@
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test that breaks says where")]
 
-use machine::feature::suited;
 use machine::command::{Command, Principal};
+use machine::feature::suited;
 use machine::{Guard, ToolLimit};
 use serde_json::{Map, Value, json};
-use wire::proto::haltgate::admin::v1::GuardsPutRequest;
 use wire::guard_config::{guard, guard_config, keys};
+use wire::proto::haltgate::admin::v1::GuardsPutRequest;
 use wire::proto::shackle::v1::GuardConfig;
 
 /// What two guards of one path come to in a setting.
@@ -64,20 +64,26 @@ fn values(key: &str) -> (Together, Value) {
                 "id": "a", "effect": "note", "signals": ["sql.*"], "expr": "args.a > 1", "given": given,
                 "labels": ["m"], "points": 3, "level": 4,
             });
-(Own, json!([[], [{ "id": "a", "effect": "ask" }], [whole]]))
-}
-"tools" => {
+            (Own, json!([[], [{ "id": "a", "effect": "ask" }], [whole]]))
+        }
+        "tools" => {
             let inspect = json!({ "path": ["q"], "as": "sql", "known": ["f"], "dialect": "mysql" });
             let row = json!({
                 "tool": "a", "type": "t", "operation": "o", "target": ["x"], "reads": ["l"], "sinks": ["spend"],
                 "radius": "limited", "irreversible": true, "level": 2, "inspect": [inspect], "read_only": true,
             });
             (Own, json!([[], [{ "tool": "a" }], [row]]))
-}
-"types" => (Own, json!([[], [{ "type": "a" }], [{ "type": "a", "operations": ["b"] }]])),
-"allowed_types" => (Own, json!([[], ["a"]])),
-"policy_keys" => (Own, json!([[], [decision::hex(&audit::Signer::from_seed(&[1; 32]).public())]])),
-"label_hold_seconds" => (Tighter, json!([0, 10, 20])),
+        }
+        "types" => (
+            Own,
+            json!([[], [{ "type": "a" }], [{ "type": "a", "operations": ["b"] }]]),
+        ),
+        "allowed_types" => (Own, json!([[], ["a"]])),
+        "policy_keys" => (
+            Own,
+            json!([[], [decision::hex(&audit::Signer::from_seed(&[1; 32]).public())]]),
+        ),
+        "label_hold_seconds" => (Tighter, json!([0, 10, 20])),
         // A longer span holds the same number of calls.
         "window_duration_s" | "rate_window_seconds" => (Tighter, json!([10, 20, 30])),
         // A person is asked, or a call denied, from more on.
@@ -247,12 +253,37 @@ fn what_is_wrong_in_a_catalogue_or_a_rule_is_named() {
 #[test]
 fn nothing_about_content_is_proposed_before_version_ten() {
     let rule = |more| format!("rules = [{{ id = 'a', {more} }}]");
-    let rules = ["effect = 'note'", "signals = ['*']", "expr = 'true'", "given = {}", "labels = ['a']", "points = 1", "level = 1"];
-    let others = ["tools = [{ tool = 'a' }]", "allowed_types = ['a']", "label_hold_seconds = 1"];
+    let rules = [
+        "effect = 'note'",
+        "signals = ['*']",
+        "expr = 'true'",
+        "given = {}",
+        "labels = ['a']",
+        "points = 1",
+        "level = 1",
+    ];
+    let others = [
+        "tools = [{ tool = 'a' }]",
+        "allowed_types = ['a']",
+        "label_hold_seconds = 1",
+    ];
     for file in rules.map(rule).into_iter().chain(others.map(str::to_owned)) {
-        let put = GuardsPutRequest { request_id: "r".to_owned(), scope: "default".to_owned(), config: Some(toml::from_str(&file).unwrap()), ..Default::default() };
-        let by = Principal { name: String::new(), organization: None, agents: Vec::new(), credential: None };
+        let put = GuardsPutRequest {
+            request_id: "r".to_owned(),
+            scope: "default".to_owned(),
+            config: Some(toml::from_str(&file).unwrap()),
+            ..Default::default()
+        };
+        let by = Principal {
+            name: String::new(),
+            organization: None,
+            agents: Vec::new(),
+            credential: None,
+        };
         let put = Command::PutGuard(wire::admin::put_guard(&put, by).unwrap());
-        assert!(suited(put.clone(), 9).is_err() && suited(put, 10).is_ok(), "{file}");
+        assert!(
+            suited(put.clone(), 9).is_err() && suited(put, 10).is_ok(),
+            "{file}"
+        );
     }
 }

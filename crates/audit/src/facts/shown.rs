@@ -1,10 +1,10 @@
 //! Values of facts in words.
 
-use decision::policy::Hits;
 use decision::facts::{Lack, Mode};
+use decision::policy::Hits;
 use decision::{
-    BudgetFacts, Digest, HaltScope, HitlRule, NanoUsd, PerBillion, ProbabilisticDraw, Rule, RuleSet, Status,
-    Terminal, Transition, Labels, Signals, Word,
+    BudgetFacts, Digest, HaltScope, HitlRule, Labels, NanoUsd, PerBillion, ProbabilisticDraw, Rule, RuleSet,
+    Signals, Status, Terminal, Transition, Word,
 };
 
 pub(super) trait Shown {
@@ -80,5 +80,8 @@ shown! {
 
 /// The places of rules in their guard, counted from 0.
 fn places(bits: u64) -> String {
-    format!("{:?}", Vec::from_iter((0..u64::BITS).filter(|place| bits >> place & 1 == 1)))
+    format!(
+        "{:?}",
+        Vec::from_iter((0..u64::BITS).filter(|place| bits >> place & 1 == 1))
+    )
 }

@@ -302,7 +302,10 @@ impl Node {
 fn question(sessions: &Sessions, call: &Call) -> sp::PreExecRequest {
     let (tool_params_hash, params_json) = match sessions.bring_arguments {
         true => {
-            let start = format!(r#"{{"command":"grep -rn timeout src/main.rs","of":{},"why":"Find where it is set"#, call.params);
+            let start = format!(
+                r#"{{"command":"grep -rn timeout src/main.rs","of":{},"why":"Find where it is set"#,
+                call.params
+            );
             (Vec::new(), format!("{start:.<198}\"}}").into_bytes())
         }
         false => (Digest::of(call.params.as_bytes()).as_bytes().to_vec(), Vec::new()),
@@ -311,7 +314,8 @@ fn question(sessions: &Sessions, call: &Call) -> sp::PreExecRequest {
         session_id: sessions.id(call.pool, call.session),
         call_number: call.number,
         tool_name: call.tool.to_owned(),
-        tool_params_hash, params_json,
+        tool_params_hash,
+        params_json,
         estimated_cost_usd: 0.001,
         nonce: call.nonce,
         ..sp::PreExecRequest::default()

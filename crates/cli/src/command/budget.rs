@@ -15,7 +15,8 @@ use crate::print;
 use crate::remote::{Remote, dollars};
 
 const COLUMNS: &str = "scope limit spent held available overdraft estimated carved slice_of";
-const METER_COLUMNS: &str = "scope meter amount unit period spent held available period_end tools models alerts";
+const METER_COLUMNS: &str =
+    "scope meter amount unit period spent held available period_end tools models alerts";
 
 pub async fn run(command: Budget, output: Output) -> Result<(), Failed> {
     let shown = match command {
@@ -87,7 +88,11 @@ pub async fn run(command: Budget, output: Output) -> Result<(), Failed> {
             Remote::open(&on.remote)?.call(request).await?.slice
         }
         Budget::Return(on) => {
-            let request = admin::BudgetsReturnRequest { request_id: request_id(), scope: on.scope, justification: on.justification };
+            let request = admin::BudgetsReturnRequest {
+                request_id: request_id(),
+                scope: on.scope,
+                justification: on.justification,
+            };
             Remote::open(&on.remote)?.call(request).await?.account
         }
         Budget::Show { remote, scope: None } => return list(&Remote::open(&remote)?, output).await,
@@ -102,13 +107,21 @@ async fn meter(command: Meter, output: Output) -> Result<(), Failed> {
         Meter::Set(set) => (Limit::Meter(meter_of(&set)?), set.on),
         Meter::Remove { on, name } => (Limit::RemoveMeter(name), on),
         Meter::Show { remote, scope } => {
-            let wanted = admin::BudgetsListRequest { scope: scope.unwrap_or_default(), ..Default::default() };
+            let wanted = admin::BudgetsListRequest {
+                scope: scope.unwrap_or_default(),
+                ..Default::default()
+            };
             let accounts = Remote::open(&remote)?.list(wanted).await?;
             print::list(output, &meters(&accounts), METER_COLUMNS);
             return Ok(());
         }
     };
-    let request = admin::BudgetsSetRequest { request_id: request_id(), scope: on.scope, limit: Some(limit), justification: on.justification };
+    let request = admin::BudgetsSetRequest {
+        request_id: request_id(),
+        scope: on.scope,
+        limit: Some(limit),
+        justification: on.justification,
+    };
     let account = Remote::open(&on.remote)?.call(request).await?.account;
     print::list(output, &meters(account.as_slice()), METER_COLUMNS);
     Ok(())
@@ -136,8 +149,10 @@ pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
     let mut rows = Vec::new();
     for account in accounts {
         rows.extend(wire::meter::of_account(account).map(|(meter, state)| {
-            let [amount, spent, held, available] = [meter.amount, state.spent, state.held, state.available].map(|it| meter.unit.written(it));
-            let [tools, models] = [&meter.tools, &meter.models].map(|list| Value::from_iter(list.iter().map(ToString::to_string)));
+            let [amount, spent, held, available] =
+                [meter.amount, state.spent, state.held, state.available].map(|it| meter.unit.written(it));
+            let [tools, models] = [&meter.tools, &meter.models]
+                .map(|list| Value::from_iter(list.iter().map(ToString::to_string)));
             json!({
                 "scope": account.scope, "meter": meter.name.as_str(), "unit": meter.unit.word(),
                 "period": meter.period.word(), "offset_minutes": meter.offset_minutes,

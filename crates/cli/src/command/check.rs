@@ -17,18 +17,41 @@ pub fn run(check: Check, output: Output) -> Result<(), Failed> {
         None => files::parse(&files::presets(&[Preset::Team])).map_err(Failed::usage)?,
     };
     let of_kind = |inspect: &&Inspect| inspect.r#as == check.kind;
-    let described = guard.tools.iter().find_map(|row| Some((row.tool.replace('*', "x"), row.inspect.iter().find(of_kind)?.path.clone())));
+    let described = guard.tools.iter().find_map(|row| {
+        Some((
+            row.tool.replace('*', "x"),
+            row.inspect.iter().find(of_kind)?.path.clone(),
+        ))
+    });
     let (tool_name, keys) = described.unwrap_or_else(|| {
         let keys = vec!["text".to_owned()];
-        let inspect = Inspect { path: keys.clone(), r#as: check.kind.clone(), known: check.known, dialect: check.dialect.unwrap_or_default() };
-        guard.tools.push(ToolFact { tool: check.kind.clone(), inspect: vec![inspect], ..ToolFact::default() });
+        let inspect = Inspect {
+            path: keys.clone(),
+            r#as: check.kind.clone(),
+            known: check.known,
+            dialect: check.dialect.unwrap_or_default(),
+        };
+        guard.tools.push(ToolFact {
+            tool: check.kind.clone(),
+            inspect: vec![inspect],
+            ..ToolFact::default()
+        });
         (check.kind, keys)
     });
-    let params = keys.iter().rfold(json!(check.text), |inner, key| json!({ key: inner }));
-    let call = PreExecRequest { tool_name, params_json: params.to_string().into_bytes(), ..PreExecRequest::default() };
+    let params = keys
+        .iter()
+        .rfold(json!(check.text), |inner, key| json!({ key: inner }));
+    let call = PreExecRequest {
+        tool_name,
+        params_json: params.to_string().into_bytes(),
+        ..PreExecRequest::default()
+    };
     let asked = Offline::under(&guard, "local", "agent").and_then(|mut session| session.ask(call));
     let (answer, signals) = asked.map_err(|failure| Failed::usage(failure.to_string()))?;
-    let noticed = Noticed { signals, ..Noticed::default() };
+    let noticed = Noticed {
+        signals,
+        ..Noticed::default()
+    };
     let shown = json!({
         "verdict": answer.verdict().as_str_name(),
         "reason": answer.reason,
@@ -37,8 +60,14 @@ pub fn run(check: Check, output: Output) -> Result<(), Failed> {
     });
     print::object(output, &shown, "verdict reason signals noticed");
     ended(answer.verdict())?;
-    match signals.iter().any(|signal| signal.word().ends_with(".unresolved")) {
-        true => Err(Failed::new(End::NeedsHuman, "the guard allows it, and nobody can tell what it does")),
+    match signals
+        .iter()
+        .any(|signal| signal.word().ends_with(".unresolved"))
+    {
+        true => Err(Failed::new(
+            End::NeedsHuman,
+            "the guard allows it, and nobody can tell what it does",
+        )),
         false => Ok(()),
     }
 }

@@ -24,9 +24,9 @@ pub async fn run(command: Guard, output: Output) -> Result<(), Failed> {
             scope,
             file: path,
             justification,
-signature,
-} => {
-let config = files::read(&path)?;
+            signature,
+        } => {
+            let config = files::read(&path)?;
             let remote = Remote::open(&remote)?;
             let lost = match replaced(&remote, &scope).await? {
                 Some(before) => lost(&before, &config),
@@ -38,20 +38,20 @@ let config = files::read(&path)?;
                 request_id: request_id(),
                 scope: scope.clone(),
                 config: Some(config),
-justification,
-signature: bundle::signature(&signature)?,
-};
+                justification,
+                signature: bundle::signature(&signature)?,
+            };
             let answer = remote.call(request).await?;
             lost.iter().for_each(|words| print::note(words));
-bundle::note_ineffective(&answer.ineffective);
+            bundle::note_ineffective(&answer.ineffective);
             show(output, &scope, answer.guard)
         }
-Guard::Preset { presets } => {
-print::outln!("{}", files::presets(&presets).trim_end());
-Ok(())
-}
-Guard::Tools(Tools::Import { file, prefix }) => import::run(&file, &prefix),
-Guard::Bundle(command) => bundle::run(command, output).await,
+        Guard::Preset { presets } => {
+            print::outln!("{}", files::presets(&presets).trim_end());
+            Ok(())
+        }
+        Guard::Tools(Tools::Import { file, prefix }) => import::run(&file, &prefix),
+        Guard::Bundle(command) => bundle::run(command, output).await,
         Guard::Show { remote, scope } => {
             let request = admin::GuardsGetRequest {
                 scope: scope.clone(),
@@ -100,12 +100,15 @@ fn lost(before: &GuardConfig, after: &GuardConfig) -> Vec<String> {
         .tool_overrides
         .iter()
         .filter(|tool| after.tool_overrides.iter().all(|kept| kept.tool != tool.tool));
-let rows = before.tools.iter().filter(|row| after.tools.iter().all(|kept| kept.tool != row.tool));
+    let rows = before
+        .tools
+        .iter()
+        .filter(|row| after.tools.iter().all(|kept| kept.tool != row.tool));
     let every_tool = before.allowed_tools.is_some() && after.allowed_tools.is_none();
     rules
         .map(|rule| format!("removes rule {} from what held here", rule.id))
         .chain(tools.map(|tool| format!("removes the limits of tool {}", tool.tool)))
-.chain(rows.map(|row| format!("removes what the catalogue says of tool {}", row.tool)))
+        .chain(rows.map(|row| format!("removes what the catalogue says of tool {}", row.tool)))
         .chain(every_tool.then(|| "removes the list of allowed tools: every tool is allowed".to_owned()))
         .collect()
 }

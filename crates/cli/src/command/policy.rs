@@ -60,7 +60,8 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), Failed> {
             .map_err(|error| Failed::refused(format!("the guard cannot be shown: {error}")))?;
         fields.insert("effective".to_owned(), effective);
     }
-    let fields = "verdict reason all_reasons blocked_by noticed signals labels points level hold guards log_index";
+    let fields =
+        "verdict reason all_reasons blocked_by noticed signals labels points level hold guards log_index";
     print::object(output, &shown, fields);
     ended(verdict)
 }

@@ -67,7 +67,7 @@ pub async fn run(command: Session, output: Output) -> Result<(), Failed> {
                 budget::print_meters(output, &budget::meters(&accounts(&remote, session).await?));
             }
         }
-Session::Labels(args) => labels(args, output).await?,
+        Session::Labels(args) => labels(args, output).await?,
         Session::Reset(reset) => reset_circuit(reset, output).await?,
         Session::Pause(act) => act!(SessionsPauseRequest, act),
         Session::Resume(act) => act!(SessionsResumeRequest, act),
@@ -80,11 +80,22 @@ Session::Labels(args) => labels(args, output).await?,
 async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<admin::Account>, Failed> {
     let organization = format!("org/{}", session.organization_id);
     let mut scopes = vec![format!("session/{}", session.session_id)];
-    scopes.extend(session.guard_path.iter().rev().filter(|scope| scope.contains("/guard/")).cloned());
+    scopes.extend(
+        session
+            .guard_path
+            .iter()
+            .rev()
+            .filter(|scope| scope.contains("/guard/"))
+            .cloned(),
+    );
     scopes.extend([format!("{organization}/agent/{}", session.agent_id), organization]);
     let mut accounts = Vec::new();
     for scope in scopes {
-        match remote.pool.call(&admin::BudgetsGetRequest { scope }, remote.timeout).await {
+        match remote
+            .pool
+            .call(&admin::BudgetsGetRequest { scope }, remote.timeout)
+            .await
+        {
             Err(status) if status.code() == tonic::Code::NotFound => {}
             answer => accounts.extend(answer?.account),
         }
@@ -119,15 +130,28 @@ async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), Failed
 async fn labels(args: SessionLabels, output: Output) -> Result<(), Failed> {
     let (remote, session_id) = (Remote::open(&args.on.remote)?, args.on.session);
     if let Some((labels, justification)) = args.clear.zip(args.justification) {
-        let clear = admin::SessionsClearLabelsRequest { request_id: request_id(), session_id: session_id.clone(), labels, justification };
+        let clear = admin::SessionsClearLabelsRequest {
+            request_id: request_id(),
+            session_id: session_id.clone(),
+            labels,
+            justification,
+        };
         remote.call(clear).await?;
     }
-    let state = remote.call(admin::SessionsGetRequest { session_id }).await?.session.unwrap_or_default();
+    let state = remote
+        .call(admin::SessionsGetRequest { session_id })
+        .await?
+        .session
+        .unwrap_or_default();
     let words = match state.labels.is_empty() {
         true => "The session has no labels.".to_owned(),
         false => wire::labels::in_words(&[], &state.labels),
     };
-    print::done(output, &json!({ "session": state.session_id, "labels": state.labels }), &words);
+    print::done(
+        output,
+        &json!({ "session": state.session_id, "labels": state.labels }),
+        &words,
+    );
     Ok(())
 }
 

@@ -20,12 +20,12 @@ pub async fn set(
     ask: &Ask,
     message: proto::BudgetsSetRequest,
 ) -> Result<proto::BudgetsSetResponse, Failure> {
-let (account, log_index) = if let Some(set) = admin::set_meter(&message, ask.principal())? {
- change(door, ask, set.account.clone(), set).await?
-} else {
- let set = admin::set_budget(&message, ask.principal())?;
- change(door, ask, set.account.clone(), set).await?
-};
+    let (account, log_index) = if let Some(set) = admin::set_meter(&message, ask.principal())? {
+        change(door, ask, set.account.clone(), set).await?
+    } else {
+        let set = admin::set_budget(&message, ask.principal())?;
+        change(door, ask, set.account.clone(), set).await?
+    };
     Ok(proto::BudgetsSetResponse { account, log_index })
 }
 
@@ -49,17 +49,29 @@ pub async fn correct(
     Ok(proto::BudgetsCorrectResponse { account, log_index })
 }
 
-pub async fn carve(door: &Arc<Door>, ask: &Ask, message: proto::BudgetsCarveRequest) -> Result<proto::BudgetsCarveResponse, Failure> {
+pub async fn carve(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::BudgetsCarveRequest,
+) -> Result<proto::BudgetsCarveResponse, Failure> {
     let carve = admin::carve(&message, ask.principal())?;
     let (id, guard) = (carve.account.clone(), carve.guard.clone());
     let (source, slice, place) = door.propose(ask, carve).await?;
     let (account, log_index) = changed(door, ask, &id, &source, place).await?;
     let of_guard = id.organization().map(|of| AccountId::Guard(of.clone(), guard));
     let slice = of_guard.map(|id| admin::account(&id, &slice, 0, place.time));
-    Ok(proto::BudgetsCarveResponse { account, slice, log_index })
+    Ok(proto::BudgetsCarveResponse {
+        account,
+        slice,
+        log_index,
+    })
 }
 
-pub async fn r#return(door: &Arc<Door>, ask: &Ask, message: proto::BudgetsReturnRequest) -> Result<proto::BudgetsReturnResponse, Failure> {
+pub async fn r#return(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::BudgetsReturnRequest,
+) -> Result<proto::BudgetsReturnResponse, Failure> {
     let order = admin::return_slice(&message, ask.principal())?;
     let (id, source, place) = door.propose(ask, order).await?;
     let (account, log_index) = changed(door, ask, &id, &source, place).await?;
@@ -76,10 +88,19 @@ async fn change(
     changed(door, ask, &id, &account, place).await
 }
 
-async fn changed(door: &Door, ask: &Ask, id: &AccountId, account: &Account, place: Place) -> Result<(Option<proto::Account>, u64), Failure> {
+async fn changed(
+    door: &Door,
+    ask: &Ask,
+    id: &AccountId,
+    account: &Account,
+    place: Place,
+) -> Result<(Option<proto::Account>, u64), Failure> {
     door.applied_here(ask, place.log_index).await;
     let open_holds = door.local(|view| query::open_holds(view, id, account))?;
-    Ok((Some(admin::account(id, account, open_holds, place.time)), place.log_index))
+    Ok((
+        Some(admin::account(id, account, open_holds, place.time)),
+        place.log_index,
+    ))
 }
 
 pub async fn get(
@@ -93,7 +114,10 @@ pub async fn get(
     let ((reached, found), log_index) = door
         .read_at(ask, |view, _| {
             let found = match view.account(&id)? {
-                Some(account) => { let open_holds = query::open_holds(view, &id, &account)?; Some(admin::account(&id, &account, open_holds, now(view)?)) }
+                Some(account) => {
+                    let open_holds = query::open_holds(view, &id, &account)?;
+                    Some(admin::account(&id, &account, open_holds, now(view)?))
+                }
                 None => None,
             };
             Ok((query::reaches_account(view, &by, &id)?, found))
@@ -104,8 +128,7 @@ pub async fn get(
             .admission
             .refuse(ask, "organization", format!("this identity may not see {id}")));
     }
-    let account =
-        found.ok_or_else(|| Failure::new(Code::NotFound, format!("{id} has no account")))?;
+    let account = found.ok_or_else(|| Failure::new(Code::NotFound, format!("{id} has no account")))?;
     Ok(proto::BudgetsGetResponse {
         account: Some(account),
         log_index,

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use decision::{NanoUsd, SessionId};
-use machine::content::Weighed;
 use machine::Working;
 use machine::command::{PreExec, Principal, Register};
+use machine::content::Weighed;
 use machine::query;
 use machine::row::{Fault, Read as _, Rows};
 use machine::{Guard, GuardPath, Refusal, ineffective};
@@ -30,7 +30,11 @@ pub async fn put(
     let put = admin::put_guard(&message, ask.principal())?;
     if !message.signature.is_empty() {
         let mut answer = put_bundle(door, ask, bundle::of_one(message)).await?;
-        return Ok(proto::GuardsPutResponse { guard: answer.guards.pop(), log_index: answer.log_index, ineffective: answer.ineffective });
+        return Ok(proto::GuardsPutResponse {
+            guard: answer.guards.pop(),
+            log_index: answer.log_index,
+            ineffective: answer.ineffective,
+        });
     }
     let scope = put.scope.clone();
     let (guard, place) = door.propose(ask, put).await?;
@@ -42,7 +46,11 @@ pub async fn put(
     })
 }
 
-pub async fn put_bundle(door: &Arc<Door>, ask: &Ask, message: proto::GuardsPutBundleRequest) -> Result<proto::GuardsPutBundleResponse, Failure> {
+pub async fn put_bundle(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::GuardsPutBundleRequest,
+) -> Result<proto::GuardsPutBundleResponse, Failure> {
     let bundle = bundle::put_bundle(&message, ask.principal())?;
     let guards = bundle.guards.clone();
     for (scope, _) in &guards {
@@ -50,11 +58,18 @@ pub async fn put_bundle(door: &Arc<Door>, ask: &Ask, message: proto::GuardsPutBu
     }
     let (versions, place) = door.propose(ask, bundle).await?;
     door.applied_here(ask, place.log_index).await;
-    let mut answer = proto::GuardsPutBundleResponse { log_index: place.log_index, ..Default::default() };
+    let mut answer = proto::GuardsPutBundleResponse {
+        log_index: place.log_index,
+        ..Default::default()
+    };
     for ((scope, guard), version) in guards.into_iter().zip(versions) {
         let said = door.local(|view| ineffective(view, &scope, &guard))?;
-        answer.ineffective.extend(said.iter().map(|words| format!("{scope}: {words}")));
-        answer.guards.push(admin::stored_guard(&scope, &Guard { version, ..guard }));
+        answer
+            .ineffective
+            .extend(said.iter().map(|words| format!("{scope}: {words}")));
+        answer
+            .guards
+            .push(admin::stored_guard(&scope, &Guard { version, ..guard }));
     }
     Ok(answer)
 }
@@ -144,9 +159,9 @@ fn checked(
         nonce: judge::drawn(),
         ..question.call.clone()
     };
-call.rules = judge::about(&working, &call, &question.looked_at, &mut Default::default())?;
-let now = working.cluster()?.unwrap_or_default().now;
-let weighed = Weighed::of(&working, &leash, &session, &call, now)?;
+    call.rules = judge::about(&working, &call, &question.looked_at, &mut Default::default())?;
+    let now = working.cluster()?.unwrap_or_default().now;
+    let weighed = Weighed::of(&working, &leash, &session, &call, now)?;
     let judged = judge::suppose(&mut working, log_index.saturating_add(2), call)?;
     let answer = match judged.and_then(judge::verdict) {
         Ok(answer) => answer,
@@ -161,7 +176,7 @@ let weighed = Weighed::of(&working, &leash, &session, &call, now)?;
         answer,
         hold: held.or(asked).unwrap_or(NanoUsd::ZERO),
         leash,
-weighed,
+        weighed,
         log_index,
     }))
 }

@@ -65,7 +65,11 @@ pub async fn get(
     })
 }
 
-pub async fn clear_labels(door: &Arc<Door>, ask: &Ask, message: proto::SessionsClearLabelsRequest) -> Result<proto::SessionsClearLabelsResponse, Failure> {
+pub async fn clear_labels(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::SessionsClearLabelsRequest,
+) -> Result<proto::SessionsClearLabelsResponse, Failure> {
     let clear = admin::clear_labels(&message, ask.principal())?;
     let log_index = door.propose(ask, clear).await?.log_index;
     door.applied_here(ask, log_index).await;

@@ -94,8 +94,9 @@ pub async fn held(site: &Site, root: &Channel, key: &str, id: &str, params: &str
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
         config: Some(toml::from_str("hitl_mode = \"always\"\npause_scope = \"call\"").unwrap()),
-        justification: String::new(), signature: Vec::new(),
-};
+        justification: String::new(),
+        signature: Vec::new(),
+    };
     GuardsClient::new(root.clone()).put(put).await.unwrap();
     let by = By {
         key,

@@ -49,8 +49,9 @@ impl Acme {
             request_id: format!("put-{}", self.requests),
             scope: scope.to_owned(),
             config: Some(config),
-            justification: String::new(), signature: Vec::new(),
-};
+            justification: String::new(),
+            signature: Vec::new(),
+        };
         let answer = GuardsClient::new(self.root.clone()).put(put).await?.into_inner();
         Ok(answer.guard.unwrap().config.unwrap().version)
     }

@@ -282,10 +282,15 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
             };
             sessions.resume(resume).await.map(drop)
         }
-"Sessions.ClearLabels" => {
-let clear = admin::SessionsClearLabelsRequest { request_id, session_id, justification, labels: Vec::new() };
-sessions.clear_labels(clear).await.map(drop)
-}
+        "Sessions.ClearLabels" => {
+            let clear = admin::SessionsClearLabelsRequest {
+                request_id,
+                session_id,
+                justification,
+                labels: Vec::new(),
+            };
+            sessions.clear_labels(clear).await.map(drop)
+        }
         "Sessions.Terminate" => {
             let terminate = admin::SessionsTerminateRequest {
                 request_id,
@@ -337,11 +342,21 @@ sessions.clear_labels(clear).await.map(drop)
             budgets.correct(correct).await.map(drop)
         }
         "Budgets.Carve, session" => {
-            let carve = admin::BudgetsCarveRequest { request_id, scope: of_session, guard_id: "team".to_owned(), amount_nanos: 1, ..Default::default() };
+            let carve = admin::BudgetsCarveRequest {
+                request_id,
+                scope: of_session,
+                guard_id: "team".to_owned(),
+                amount_nanos: 1,
+                ..Default::default()
+            };
             budgets.carve(carve).await.map(drop)
         }
         "Budgets.Return, session" => {
-            let order = admin::BudgetsReturnRequest { request_id, scope: of_session, ..Default::default() };
+            let order = admin::BudgetsReturnRequest {
+                request_id,
+                scope: of_session,
+                ..Default::default()
+            };
             budgets.r#return(order).await.map(drop)
         }
         "Budgets.List" => {
@@ -363,12 +378,13 @@ sessions.clear_labels(clear).await.map(drop)
                 request_id,
                 scope,
                 config: Some(shackle::GuardConfig::default()),
-                justification, signature: Vec::new(),
-};
+                justification,
+                signature: Vec::new(),
+            };
             match lookup {
-"Guards.Put" => guards.put(put).await.map(drop),
-_ => guards.put_bundle(wire::bundle::of_one(put)).await.map(drop),
-}
+                "Guards.Put" => guards.put(put).await.map(drop),
+                _ => guards.put_bundle(wire::bundle::of_one(put)).await.map(drop),
+            }
         }
         "Guards.Check" => {
             let check = admin::GuardsCheckRequest {

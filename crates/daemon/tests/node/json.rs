@@ -194,8 +194,9 @@ async fn an_answer_waits_for_people() {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
         config: Some(toml::from_str("hitl_mode = \"always\"").unwrap()),
-        justification: String::new(), signature: Vec::new(),
-};
+        justification: String::new(),
+        signature: Vec::new(),
+    };
     GuardsClient::new(root.clone()).put(ask_always).await.unwrap();
     let by = By {
         key: &key.key,

@@ -194,8 +194,9 @@ async fn what_is_no_money_is_refused_everywhere_and_changes_nothing() {
                 request_id: "guard".to_owned(),
                 scope: "default".to_owned(),
                 config: Some(config),
-                justification: String::new(), signature: Vec::new(),
-};
+                justification: String::new(),
+                signature: Vec::new(),
+            };
             refused.push(guards.put(put).await.unwrap_err());
         }
         for status in refused {

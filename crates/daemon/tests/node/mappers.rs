@@ -35,8 +35,9 @@ async fn guard(root: &tonic::transport::Channel) {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
         config: Some(toml::from_str(config).unwrap()),
-        justification: String::new(), signature: Vec::new(),
-};
+        justification: String::new(),
+        signature: Vec::new(),
+    };
     GuardsClient::new(root.clone()).put(put).await.unwrap();
 }
 

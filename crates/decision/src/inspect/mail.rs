@@ -17,7 +17,9 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &
 
 pub(super) fn is_address(text: &str) -> bool {
     let is_of = |part: &str, more: &[u8]| {
-        let is_plain = part.bytes().all(|byte| byte.is_ascii_alphanumeric() || more.contains(&byte));
+        let is_plain = part
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || more.contains(&byte));
         is_plain && !part.is_empty() && !part.starts_with('-')
     };
     text.len() <= 254
@@ -32,7 +34,9 @@ pub(super) fn names_recipients(key: &str) -> bool {
     let mut words = key.split(['_', '-']);
     let is_of_a_reply = key.starts_with("in");
     words.any(|word| matches!(word, "cc" | "bcc") || word == "to" && !is_of_a_reply)
-        || ["recipient", "participant", "attendee", "address"].iter().any(|word| key.contains(word))
+        || ["recipient", "participant", "attendee", "address"]
+            .iter()
+            .any(|word| key.contains(word))
 }
 
 /// Says whether a key names whom the mail is from: that address receives nothing.

@@ -12,7 +12,10 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &
     steps.take(text.len() * 2 + 32)?;
     let first = inspect.known.first().map_or("", |root| root.as_str());
     let place = Place::of(first, text);
-    found.note(Signal::PathTraversal, text.split(['/', '\\']).any(|part| part == ".."));
+    found.note(
+        Signal::PathTraversal,
+        text.split(['/', '\\']).any(|part| part == ".."),
+    );
     found.note(Signal::PathSecret, place.is_secret());
     let mut deepest = None;
     for root in &inspect.known {
@@ -32,13 +35,26 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &
 /// Says whether every tool takes the text for the same file.
 fn is_literal(text: &str, place: &Place<'_>) -> bool {
     let is_of_windows = place.root.ends_with(':');
-    let after_drive = text.strip_prefix(place.root).filter(|_| is_of_windows).unwrap_or(text);
-    let has_scheme = after_drive.split(['/', '\\']).next().is_some_and(|first| first.contains(':'));
-    let is_odd = |c: char| c.is_control() || matches!(c, '$' | '%' | '`' | '*' | '?' | '{' | '|') || c == '\\' && !is_of_windows;
+    let after_drive = text
+        .strip_prefix(place.root)
+        .filter(|_| is_of_windows)
+        .unwrap_or(text);
+    let has_scheme = after_drive
+        .split(['/', '\\'])
+        .next()
+        .is_some_and(|first| first.contains(':'));
+    let is_odd = |c: char| {
+        c.is_control() || matches!(c, '$' | '%' | '`' | '*' | '?' | '{' | '|') || c == '\\' && !is_of_windows
+    };
     let is_of_another = place.root.starts_with('~') && (place.root != "~" || place.has_left());
     // Windows drops the blanks and dots that a name ends with.
     let is_dots = |part: &&str| *part != ".." && part.trim_matches(['.', ' ']).is_empty();
-    !(text.is_empty() || text.trim() != text || text.contains(is_odd) || has_scheme || is_of_another || place.parts.iter().any(is_dots))
+    !(text.is_empty()
+        || text.trim() != text
+        || text.contains(is_odd)
+        || has_scheme
+        || is_of_another
+        || place.parts.iter().any(is_dots))
 }
 
 /// A path without `.`, and with `..` only where it leaves a root that is not known.
@@ -51,7 +67,10 @@ pub(super) struct Place<'t> {
 impl<'t> Place<'t> {
     /// Where a path leads from a folder.
     pub fn of(folder: &'t str, path: &'t str) -> Self {
-        let mut place = Self { root: "", parts: Vec::new() };
+        let mut place = Self {
+            root: "",
+            parts: Vec::new(),
+        };
         place.go(folder);
         place.go(path);
         place
@@ -103,11 +122,20 @@ impl<'t> Place<'t> {
 
     /// Enough `..` lead to the root from anywhere.
     pub fn is_system(&self) -> bool {
-        let mut parts = self.parts.iter().skip_while(|part| **part == "..").map(|part| part.to_ascii_lowercase());
+        let mut parts = self
+            .parts
+            .iter()
+            .skip_while(|part| **part == "..")
+            .map(|part| part.to_ascii_lowercase());
         match parts.next().as_deref() {
             Some("etc" | "usr" | "proc" | "boot") => self.is_absolute() || self.has_left(),
-            Some("bin" | "sbin" | "lib" | "lib64" | "dev" | "sys" | "run" | "system" | "windows" | "program files") => self.is_absolute(),
-            Some("var" | "private") => self.is_absolute() && !matches!(parts.next().as_deref(), Some("tmp" | "folders")),
+            Some(
+                "bin" | "sbin" | "lib" | "lib64" | "dev" | "sys" | "run" | "system" | "windows"
+                | "program files",
+            ) => self.is_absolute(),
+            Some("var" | "private") => {
+                self.is_absolute() && !matches!(parts.next().as_deref(), Some("tmp" | "folders"))
+            }
             _ => false,
         }
     }
@@ -129,7 +157,9 @@ impl<'t> Place<'t> {
                 name.starts_with(".env.")
                     || is_in("run") && is_in("secrets")
                     || is_in(".config") && (is_in("gcloud") || is_in("gh"))
-                    || [".ssh", ".aws", ".azure", ".gnupg", ".kube", ".docker"].into_iter().any(is_in)
+                    || [".ssh", ".aws", ".azure", ".gnupg", ".kube", ".docker"]
+                        .into_iter()
+                        .any(is_in)
             }
         }
     }
@@ -138,11 +168,18 @@ impl<'t> Place<'t> {
     pub fn may_hide(&self) -> bool {
         let is_wild = |part: &&str| part.contains(['*', '?', '[']);
         let is_near_root = self.is_absolute() && self.parts.first().is_some_and(is_wild);
-        is_near_root || self.is_system() || self.parts.iter().any(|part| part.starts_with('.') && is_wild(part))
+        is_near_root
+            || self.is_system()
+            || self
+                .parts
+                .iter()
+                .any(|part| part.starts_with('.') && is_wild(part))
     }
 
     pub fn is_disk(&self) -> bool {
-        let disks = ["sd", "hd", "vd", "xvd", "nvme", "mmcblk", "disk", "rdisk", "mapper", "md", "dm-"];
+        let disks = [
+            "sd", "hd", "vd", "xvd", "nvme", "mmcblk", "disk", "rdisk", "mapper", "md", "dm-",
+        ];
         matches!(self.parts.as_slice(), ["dev", name, ..] if self.is_absolute() && disks.iter().any(|disk| name.starts_with(disk)))
     }
 }

@@ -24,11 +24,24 @@ const SHELL_COMMANDS_MAX: usize = 256;
 const SHELL_DEPTH_MAX: u32 = 4;
 
 pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
-    let mut shell = Shell { known: &inspect.known, steps, found: Signals::NONE, commands: 0, folder: String::new(), shows_environment: false };
+    let mut shell = Shell {
+        known: &inspect.known,
+        steps,
+        found: Signals::NONE,
+        commands: 0,
+        folder: String::new(),
+        shows_environment: false,
+    };
     let ended = shell.script(text, 0);
     let has = |signal: Signal| shell.found.has(signal);
-    found.note(Signal::ShellSecretToNetwork, has(Signal::ShellEgress) && (has(Signal::ShellSecretPath) || shell.shows_environment));
-    found.note(Signal::ShellRemoteScript, has(Signal::ShellDownload) && has(Signal::ShellRunFile));
+    found.note(
+        Signal::ShellSecretToNetwork,
+        has(Signal::ShellEgress) && (has(Signal::ShellSecretPath) || shell.shows_environment),
+    );
+    found.note(
+        Signal::ShellRemoteScript,
+        has(Signal::ShellDownload) && has(Signal::ShellRunFile),
+    );
     found.note(Signal::ShellUnlisted, !has(Signal::ShellListed));
     *found |= shell.found;
     ended
@@ -61,15 +74,23 @@ impl Shell<'_> {
         let mut scope = Scope::default();
         let (mut before, mut stream, mut function) = (End::Sequence, None, None);
         for command in &script.commands {
-            let keywords = command.words.iter().take_while(|word| is_keyword(word)).count();
+            let keywords = command
+                .words
+                .iter()
+                .take_while(|word| lex::is_keyword(word))
+                .count();
             let words = command.words.get(keywords..)?;
             scope.is_unsure |= keywords > 0 || matches!(command.end, End::Bracket | End::Background);
             match command.end {
                 End::Bracket if before != End::Bracket => function = words.last(),
-                End::Pipe | End::Background => self.found.note(Signal::ShellForkBomb, function.is_some() && function == words.first()),
+                End::Pipe | End::Background => self.found.note(
+                    Signal::ShellForkBomb,
+                    function.is_some() && function == words.first(),
+                ),
                 End::Bracket | End::Sequence | End::Condition => {}
             }
-            let surely_runs = before == End::Sequence && command.end != End::Pipe && command.redirects.is_empty();
+            let surely_runs =
+                before == End::Sequence && command.end != End::Pipe && command.redirects.is_empty();
             let input = stream.filter(|_| before == End::Pipe);
             stream = self.command(command, words, input, (&mut scope, surely_runs), depth)?;
             self.doubt(scope.has_guessed);
@@ -79,15 +100,27 @@ impl Shell<'_> {
     }
 
     /// Reads a simple command; gives what it prints.
-    fn command(&mut self, command: &Command<'_>, words: &[Word<'_>], mut input: Stream, (scope, surely_runs): (&mut Scope, bool), depth: u32) -> Option<Stream> {
+    fn command(
+        &mut self,
+        command: &Command<'_>,
+        words: &[Word<'_>],
+        mut input: Stream,
+        (scope, surely_runs): (&mut Scope, bool),
+        depth: u32,
+    ) -> Option<Stream> {
         self.commands += usize::from(!words.is_empty());
         (self.commands <= SHELL_COMMANDS_MAX).then_some(())?;
-        for part in words.iter().chain(command.redirects.iter().map(|(_, word)| word)).flatten() {
+        for part in words
+            .iter()
+            .chain(command.redirects.iter().map(|(_, word)| word))
+            .flatten()
+        {
             if let Part::Output(script) = part {
                 self.script(script, depth + 1)?;
             }
         }
-        let (assignments, words) = words.split_at_checked(words.iter().take_while(|word| is_assignment(word)).count())?;
+        let (assignments, words) =
+            words.split_at_checked(words.iter().take_while(|word| is_assignment(word)).count())?;
         let fields = self.fields(words, scope)?;
         for assignment in assignments {
             let assignment = scope.text(assignment, self.steps)?;
@@ -130,17 +163,25 @@ impl Shell<'_> {
         for word in words {
             scope.fields(word, &mut fields, self.steps)?;
         }
-        let logs_in = fields.first().is_some_and(|name| among(&name.text, "ssh scp sftp"));
+        let logs_in = fields
+            .first()
+            .is_some_and(|name| among(&name.text, "ssh scp sftp"));
         let mut is_identity = false;
         for Field { text, is_wild } in &fields {
-            self.steps.take(text.len().min(PATH_BYTES_MAX) * 2 + self.folder.len() * 2 + 40)?;
+            self.steps
+                .take(text.len().min(PATH_BYTES_MAX) * 2 + self.folder.len() * 2 + 40)?;
             self.found |= text::secrets(text);
             // As in `--data=@file`. Sentences are no paths.
             let path = text.rsplit(['=', '@']).next().filter(|_| !text.contains('/'));
-            let path = path.unwrap_or_else(|| text.split_once(['=', '@']).filter(|(before, _)| !before.contains('/')).map_or(text.as_str(), |(_, path)| path));
+            let path = path.unwrap_or_else(|| {
+                text.split_once(['=', '@'])
+                    .filter(|(before, _)| !before.contains('/'))
+                    .map_or(text.as_str(), |(_, path)| path)
+            });
             if path.len() <= PATH_BYTES_MAX && (!path.contains(' ') || path.contains('/')) {
                 let place = Place::of(&self.folder, path.trim_start_matches('@'));
-                self.found.note(Signal::ShellSecretPath, !is_identity && place.is_secret());
+                self.found
+                    .note(Signal::ShellSecretPath, !is_identity && place.is_secret());
                 self.doubt(*is_wild && (place.may_hide() || path.starts_with('-')));
             }
             is_identity = logs_in && text == "-i";
@@ -156,7 +197,8 @@ impl Shell<'_> {
         if redirect == Redirect::Read || is_descriptor || among(file, "/dev/null /dev/stdout /dev/stderr") {
             return Some(());
         }
-        self.found.note(Signal::ShellDiskWrite, Place::of(&self.folder, file).is_disk());
+        self.found
+            .note(Signal::ShellDiskWrite, Place::of(&self.folder, file).is_disk());
         self.found.note(Signal::ShellUnlisted, file.contains(".."));
         // `ls *` does not say that `ls` may write anywhere.
         self.list(&[">", file])
@@ -166,11 +208,21 @@ impl Shell<'_> {
     fn list(&mut self, line: &[&str]) -> Option<()> {
         let mut is_listed = false;
         if !self.known.is_empty() {
-            let line = line.iter().map(|word| word.replace(' ', "\t")).collect::<Vec<_>>().join(" ");
-            let fits = |pattern: &Pattern, line: &str| pattern.matches(line) || pattern.as_str().strip_suffix(" *") == Some(line);
+            let line = line
+                .iter()
+                .map(|word| word.replace(' ', "\t"))
+                .collect::<Vec<_>>()
+                .join(" ");
+            let fits = |pattern: &Pattern, line: &str| {
+                pattern.matches(line) || pattern.as_str().strip_suffix(" *") == Some(line)
+            };
             is_listed = is_known(self.known, &line, fits, self.steps)?;
         }
-        self.found |= if is_listed { Signal::ShellListed } else { Signal::ShellUnlisted };
+        self.found |= if is_listed {
+            Signal::ShellListed
+        } else {
+            Signal::ShellUnlisted
+        };
         Some(())
     }
 
@@ -180,12 +232,20 @@ impl Shell<'_> {
             self.doubt(!line.is_empty());
             return Some(None);
         };
-        self.steps.take(line.iter().map(|word| word.len() / 2 + 16).sum::<usize>() + 160)?;
+        self.steps
+            .take(line.iter().map(|word| word.len() / 2 + 16).sum::<usize>() + 160)?;
         self.list(line)?;
-        let is_odd = |c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && !matches!(c, '/' | '.' | '_' | '-' | '+' | ':' | '~' | '@');
+        let is_odd = |c: char| {
+            c.is_ascii()
+                && !c.is_ascii_alphanumeric()
+                && !matches!(c, '/' | '.' | '_' | '-' | '+' | ':' | '~' | '@')
+        };
         self.doubt(*program != "[" && program.contains(is_odd));
         let (folder, name) = program.rsplit_once('/').unwrap_or(("/bin", program));
-        self.found.note(Signal::ShellRunFile, !among(folder, "/bin /usr/bin /sbin /usr/sbin /usr/local/bin"));
+        self.found.note(
+            Signal::ShellRunFile,
+            !among(folder, "/bin /usr/bin /sbin /usr/sbin /usr/local/bin"),
+        );
         let name = name.to_ascii_lowercase();
         let name = name.strip_suffix(".exe").unwrap_or(&name);
         let args = Arguments(rest);
@@ -197,10 +257,16 @@ impl Shell<'_> {
                 return self.run(inner, input, depth + 1);
             }
             let more = input.iter().flat_map(|text| text.split_whitespace()).take(16);
-            return self.run(&inner.iter().copied().chain(more).collect::<Vec<_>>(), None, depth + 1);
+            return self.run(
+                &inner.iter().copied().chain(more).collect::<Vec<_>>(),
+                None,
+                depth + 1,
+            );
         }
         match (name, rest) {
-            ("echo", ["-n", words @ ..] | words) if Arguments(words).operands().next() == words.first().copied() => {
+            ("echo", ["-n", words @ ..] | words)
+                if Arguments(words).operands().next() == words.first().copied() =>
+            {
                 return Some(Some(words.join(" ")).filter(|text| !text.contains('\\')));
             }
             ("printf", [format]) if !format.contains(['%', '"']) => return Some(lex::unescaped(format)),
@@ -212,10 +278,17 @@ impl Shell<'_> {
             ("cd" | "pushd", _) => {
                 let to = args.operands().next().unwrap_or("~");
                 let stays = !to.starts_with(['/', '~']) && !self.folder.is_empty();
-                self.folder = if stays { format!("{}/{to}", self.folder) } else { to.to_owned() };
+                self.folder = if stays {
+                    format!("{}/{to}", self.folder)
+                } else {
+                    to.to_owned()
+                };
             }
             ("curl" | "wget", _) => {
-                for address in args.operands().filter(|word| word.contains(['.', '/', ':']) && word.len() > 4) {
+                for address in args
+                    .operands()
+                    .filter(|word| word.contains(['.', '/', ':']) && word.len() > 4)
+                {
                     self.steps.take(address.len() + 64)?;
                     self.found |= url::mentioned(address) - Signal::UrlCredentials;
                 }
@@ -229,16 +302,24 @@ impl Shell<'_> {
     fn unfold(&mut self, name: &str, args: Arguments<'_>, input: Stream, depth: u32) -> Option<()> {
         match name.trim_end_matches(|c: char| name.len() > 1 && (c.is_ascii_digit() || c == '.')) {
             "sh" | "bash" | "dash" | "ash" | "zsh" | "ksh" => {
-                let count = args.0.iter().take_while(|word| word.starts_with(['-', '+']) || **word == "pipefail").count();
+                let count = args
+                    .0
+                    .iter()
+                    .take_while(|word| word.starts_with(['-', '+']) || **word == "pipefail")
+                    .count();
                 let (options, operands) = args.0.split_at_checked(count)?;
-                let is_plain = |option: &&str| option.starts_with('-') && option.chars().skip(1).all(|c| "celsuvx".contains(c));
+                let is_plain = |option: &&str| {
+                    option.starts_with('-') && option.chars().skip(1).all(|c| "celsuvx".contains(c))
+                };
                 self.doubt(!options.iter().all(is_plain));
                 match (operands.first(), input) {
                     (Some(script), _) if Arguments(options).option("c", &[]) => self.inline(script, depth)?,
                     (Some(file), _) if !Arguments(options).option("s", &[]) => self.file(file),
                     (_, Some(script)) => {
                         // A command may take the lines behind it for its own input, and leave the shell half of a quote.
-                        self.doubt(script.trim_end().contains('\n') && script.contains(['\'', '"', '#', '<']));
+                        self.doubt(
+                            script.trim_end().contains('\n') && script.contains(['\'', '"', '#', '<']),
+                        );
                         self.script(&script, depth)?;
                     }
                     (_, None) => self.unseen(),
@@ -248,9 +329,13 @@ impl Shell<'_> {
                 self.doubt(true);
                 self.file(args.0.first().unwrap_or(&""));
             }
-            "python" | "pypy" | "perl" | "ruby" | "node" | "nodejs" | "php" | "lua" | "deno" | "bun" | "rscript" | "osascript" | "fish" | "csh" | "tcsh" => match args.0 {
+            "python" | "pypy" | "perl" | "ruby" | "node" | "nodejs" | "php" | "lua" | "deno" | "bun"
+            | "rscript" | "osascript" | "fish" | "csh" | "tcsh" => match args.0 {
                 ["--version" | "-V"] => {}
-                ["-m", module, rest @ ..] => self.found |= programs::signs(module, Arguments(rest), &self.folder) | Signal::ShellRunFile,
+                ["-m", module, rest @ ..] => {
+                    self.found |=
+                        programs::signs(module, Arguments(rest), &self.folder) | Signal::ShellRunFile
+                }
                 [] | ["-", ..] if input.is_none() => self.unseen(),
                 [file, ..] if !file.starts_with('-') && *file != "eval" => self.file(file),
                 _ => self.doubt(true),
@@ -258,24 +343,50 @@ impl Shell<'_> {
             // These have their own ways with quotes and options.
             "eval" | "trap" | "watch" | "su" | "ssh" | "cmd" | "powershell" | "pwsh" => {
                 self.doubt(true);
-                let is_option = |word: &str| word.starts_with('-') || word.len() == 2 && word.starts_with('/');
-                let own = args.0.iter().position(|word| *word == "-c").filter(|_| name == "su").unwrap_or(0);
-                let words = args.0.iter().copied().skip(own).skip_while(|word| is_option(word)).skip(usize::from(name == "ssh"));
+                let is_option =
+                    |word: &str| word.starts_with('-') || word.len() == 2 && word.starts_with('/');
+                let own = args
+                    .0
+                    .iter()
+                    .position(|word| *word == "-c")
+                    .filter(|_| name == "su")
+                    .unwrap_or(0);
+                let words = args
+                    .0
+                    .iter()
+                    .copied()
+                    .skip(own)
+                    .skip_while(|word| is_option(word))
+                    .skip(usize::from(name == "ssh"));
                 let script = words.collect::<Vec<_>>().join(" ");
                 // PowerShell's encoded commands are UTF-16.
-                let encoded = args.0.last().filter(|_| name.starts_with('p')).and_then(|last| decoded(last));
+                let encoded = args
+                    .0
+                    .last()
+                    .filter(|_| name.starts_with('p'))
+                    .and_then(|last| decoded(last));
                 self.inline(&encoded.map_or(script, |script| script.replace('\0', "")), depth)?;
             }
             "find" => {
                 self.doubt(args.have("-fprint -fprint0 -fprintf -fls"));
                 let mut rest = args.0;
-                while let Some(at) = rest.iter().position(|word| matches!(*word, "-exec" | "-execdir" | "-ok" | "-okdir")) {
+                while let Some(at) = rest
+                    .iter()
+                    .position(|word| matches!(*word, "-exec" | "-execdir" | "-ok" | "-okdir"))
+                {
                     rest = rest.get(at + 1..)?;
-                    let end = rest.windows(2).position(|two| matches!(two, [_, ";"] | ["{}", "+"]));
+                    let end = rest
+                        .windows(2)
+                        .position(|two| matches!(two, [_, ";"] | ["{}", "+"]));
                     let line = end.and_then(|end| rest.get(..=end)).unwrap_or(rest);
                     // The name of a file, put into a script, is a script.
                     self.doubt(line.iter().any(|word| *word != "{}" && word.contains("{}")));
-                    self.found.note(Signal::ShellFindDelete, line.iter().filter_map(|word| word.rsplit('/').next()).any(programs::deletes));
+                    self.found.note(
+                        Signal::ShellFindDelete,
+                        line.iter()
+                            .filter_map(|word| word.rsplit('/').next())
+                            .any(programs::deletes),
+                    );
                     self.steps.take(line.len() * 16)?;
                     self.run(line, None, depth)?;
                 }
@@ -302,17 +413,13 @@ impl Shell<'_> {
     /// Something runs that the text does not show.
     fn unseen(&mut self) {
         self.doubt(true);
-        self.found.note(Signal::ShellRemoteScript, self.found.has(Signal::ShellEgress));
+        self.found
+            .note(Signal::ShellRemoteScript, self.found.has(Signal::ShellEgress));
     }
 
     fn doubt(&mut self, is_due: bool) {
         self.found.note(Signal::ShellUnresolved, is_due);
     }
-}
-
-/// Says whether a word only stands around commands.
-fn is_keyword(word: &Word<'_>) -> bool {
-    matches!(word.as_slice(), [Part::Bare(word)] if among(word, "{ } ! if then elif else fi while until do done"))
 }
 
 fn is_assignment(word: &Word<'_>) -> bool {

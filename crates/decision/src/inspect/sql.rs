@@ -22,9 +22,16 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &
     let text = text.to_ascii_uppercase();
     let mut tokens = Vec::new();
     let is_plain = lex(&text, inspect.dialect, &mut tokens);
-    let statements = || tokens.split(|token| *token == ";").filter(|statement| !statement.is_empty());
+    let statements = || {
+        tokens
+            .split(|token| *token == ";")
+            .filter(|statement| !statement.is_empty())
+    };
     found.note(Signal::SqlSeveral, statements().nth(1).is_some());
-    found.note(Signal::SqlUnresolved, is_plain != Some(true) || statements().next().is_none());
+    found.note(
+        Signal::SqlUnresolved,
+        is_plain != Some(true) || statements().next().is_none(),
+    );
     statements().try_for_each(|tokens| statement(tokens, &inspect.known, steps, found))
 }
 
@@ -98,8 +105,14 @@ fn reads_alike(token: &str, after: &str, dialect: Dialect) -> bool {
 
 fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut Signals) -> Option<()> {
     let first = tokens.iter().copied().find(|token| *token != "(")?;
-    let is_query = matches!(first, "SELECT" | "WITH" | "VALUES" | "TABLE" | "SHOW" | "EXPLAIN" | "DESCRIBE" | "DESC");
-    let is_write = among(first, "INSERT UPDATE DELETE MERGE REPLACE CREATE ALTER DROP TRUNCATE GRANT REVOKE RENAME");
+    let is_query = matches!(
+        first,
+        "SELECT" | "WITH" | "VALUES" | "TABLE" | "SHOW" | "EXPLAIN" | "DESCRIBE" | "DESC"
+    );
+    let is_write = among(
+        first,
+        "INSERT UPDATE DELETE MERGE REPLACE CREATE ALTER DROP TRUNCATE GRANT REVOKE RENAME",
+    );
     let is_frame = among(first, "BEGIN START COMMIT ROLLBACK") && matches!(tokens, [_] | [_, "TRANSACTION"]);
     found.note(Signal::SqlWrite, is_write || is_frame);
     found.note(Signal::SqlUnresolved, !is_query && !is_write && !is_frame);
@@ -111,21 +124,42 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut 
         found.note(Signal::SqlUnresolved, depth < 0);
         match (before, *token, after) {
             ("SHOW", "CREATE", _) => {}
-            (_, "DROP", ["TABLE" | "TABLES", ..] | [_, "TABLE", ..]) => *found = *found | Signal::SqlDropTable | Signal::SqlWrite,
-            (_, "DROP", ["DATABASE" | "SCHEMA" | "OWNED", ..]) => *found = *found | Signal::SqlDropDatabase | Signal::SqlWrite,
+            (_, "DROP", ["TABLE" | "TABLES", ..] | [_, "TABLE", ..]) => {
+                *found = *found | Signal::SqlDropTable | Signal::SqlWrite
+            }
+            (_, "DROP", ["DATABASE" | "SCHEMA" | "OWNED", ..]) => {
+                *found = *found | Signal::SqlDropDatabase | Signal::SqlWrite
+            }
             // Rights, triggers, locks and upserts name these without running them over a table.
-            ("ON" | "FOR" | "DO" | "KEY" | "THEN" | "GRANT" | "REVOKE" | "," | "OR" | "BEFORE" | "AFTER", "DELETE" | "UPDATE" | "TRUNCATE", _) => {
+            (
+                "ON" | "FOR" | "DO" | "KEY" | "THEN" | "GRANT" | "REVOKE" | "," | "OR" | "BEFORE" | "AFTER",
+                "DELETE" | "UPDATE" | "TRUNCATE",
+                _,
+            ) => {
                 *found |= Signal::SqlWrite;
             }
-            (_, "TRUNCATE", [next, ..]) if *next != "(" => *found = *found | Signal::SqlTruncate | Signal::SqlWrite,
-            (_, "DELETE", _) => *found |= reach(after, Signal::SqlDeleteAll, Signal::SqlDeleteTautology, steps)?,
-            (_, "UPDATE", _) => *found |= reach(after, Signal::SqlUpdateAll, Signal::SqlUpdateTautology, steps)?,
-            (_, "INSERT" | "INTO" | "MERGE" | "CREATE" | "ALTER" | "DROP" | "GRANT" | "REVOKE" | "SET", _) => *found |= Signal::SqlWrite,
-            (_, word, _) if runs_something(word) || (before, word) == ("NEXT", "VALUE") => *found |= Signal::SqlUnresolved,
+            (_, "TRUNCATE", [next, ..]) if *next != "(" => {
+                *found = *found | Signal::SqlTruncate | Signal::SqlWrite
+            }
+            (_, "DELETE", _) => {
+                *found |= reach(after, Signal::SqlDeleteAll, Signal::SqlDeleteTautology, steps)?
+            }
+            (_, "UPDATE", _) => {
+                *found |= reach(after, Signal::SqlUpdateAll, Signal::SqlUpdateTautology, steps)?
+            }
+            (
+                _,
+                "INSERT" | "INTO" | "MERGE" | "CREATE" | "ALTER" | "DROP" | "GRANT" | "REVOKE" | "SET",
+                _,
+            ) => *found |= Signal::SqlWrite,
+            (_, word, _) if runs_something(word) || (before, word) == ("NEXT", "VALUE") => {
+                *found |= Signal::SqlUnresolved
+            }
             ("WITH" | "RECURSIVE", _, _) => {}
             (_, name, ["(", ..]) if is_query && is_name(name) => {
                 steps.take(64)?;
-                let is_harmless = before != "." && (among(name, HARMLESS) || is_known(known, name, Pattern::matches_any_case, steps)?);
+                let is_harmless = before != "."
+                    && (among(name, HARMLESS) || is_known(known, name, Pattern::matches_any_case, steps)?);
                 found.note(Signal::SqlUnresolved, !is_harmless);
             }
             _ => {}
@@ -140,8 +174,27 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut 
 fn runs_something(word: &str) -> bool {
     matches!(
         word,
-        "EXEC" | "EXECUTE" | "CALL" | "SHUTDOWN" | "KILL" | "DBCC" | "BACKUP" | "RESTORE" | "RECONFIGURE" | "DENY" | "DECLARE"
-            | "WAITFOR" | "WRITETEXT" | "UPDATETEXT" | "TRIGGER" | "NEXTVAL" | "UESCAPE" | "USE" | "GO" | "SETUSER" | "REVERT"
+        "EXEC"
+            | "EXECUTE"
+            | "CALL"
+            | "SHUTDOWN"
+            | "KILL"
+            | "DBCC"
+            | "BACKUP"
+            | "RESTORE"
+            | "RECONFIGURE"
+            | "DENY"
+            | "DECLARE"
+            | "WAITFOR"
+            | "WRITETEXT"
+            | "UPDATETEXT"
+            | "TRIGGER"
+            | "NEXTVAL"
+            | "UESCAPE"
+            | "USE"
+            | "GO"
+            | "SETUSER"
+            | "REVERT"
     )
 }
 
@@ -151,7 +204,11 @@ fn nesting(token: &str) -> i32 {
 
 fn is_name(token: &str) -> bool {
     let is_quoted = token.len() > 1 && token.starts_with(['"', '`', '[']);
-    is_quoted || token.bytes().next().is_some_and(|first| is_of_word(first) && !first.is_ascii_digit())
+    is_quoted
+        || token
+            .bytes()
+            .next()
+            .is_some_and(|first| is_of_word(first) && !first.is_ascii_digit())
 }
 
 /// Splits at the tokens that stand in no bracket, and at a bracket that was not opened.
@@ -165,7 +222,12 @@ fn split<'s, 't>(tokens: &'s [&'t str], at: impl Fn(&str) -> bool) -> impl Itera
 
 /// The signs of a DELETE or an UPDATE, by the tokens behind that word.
 fn reach(tokens: &[&str], all: Signal, tautology: Signal, steps: &mut Steps) -> Option<Signals> {
-    let ends = |token: &str| matches!(token, "RETURNING" | "ORDER" | "LIMIT" | "SELECT" | "DELETE" | "UPDATE" | "INSERT");
+    let ends = |token: &str| {
+        matches!(
+            token,
+            "RETURNING" | "ORDER" | "LIMIT" | "SELECT" | "DELETE" | "UPDATE" | "INSERT"
+        )
+    };
     let own = split(tokens, ends).next()?;
     steps.take(own.len() * 2)?;
     let mut found = Signals::from(Signal::SqlWrite);
@@ -182,13 +244,32 @@ fn is_tautology(condition: &[&str], depth_left: u32, steps: &mut Steps) -> Optio
     for alternative in split(condition, |token| token == "OR") {
         let mut holds = true;
         for term in split(alternative, |token| token == "AND") {
-            let is_keyword = |token: &str| matches!(token, "TRUE" | "FALSE" | "NULL" | "NOT" | "IS" | "IN" | "LIKE" | "BETWEEN" | "SELECT" | "EXISTS");
+            let is_keyword = |token: &str| {
+                matches!(
+                    token,
+                    "TRUE"
+                        | "FALSE"
+                        | "NULL"
+                        | "NOT"
+                        | "IS"
+                        | "IN"
+                        | "LIKE"
+                        | "BETWEEN"
+                        | "SELECT"
+                        | "EXISTS"
+                )
+            };
             let mut sides = term.split(|token| *token == "=");
             holds &= match term {
-                ["(", inner @ .., ")"] if split(inner, |_| false).count() == 1 => is_tautology(inner, depth_left.checked_sub(1)?, steps)?,
+                ["(", inner @ .., ")"] if split(inner, |_| false).count() == 1 => {
+                    is_tautology(inner, depth_left.checked_sub(1)?, steps)?
+                }
                 ["FALSE" | "0" | "NULL"] | ["1", "=", "0" | "2"] | ["0", "=", "1"] => false,
                 [_, "LIKE", "'%'"] => true,
-                _ => sides.next() == sides.next() || term.iter().all(|token| !is_name(token) || is_keyword(token)),
+                _ => {
+                    sides.next() == sides.next()
+                        || term.iter().all(|token| !is_name(token) || is_keyword(token))
+                }
             };
         }
         if holds {

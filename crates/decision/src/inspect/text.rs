@@ -12,8 +12,18 @@ use crate::steps::Steps;
 const MARKED: [(&[&str], usize, Signal); 5] = [
     (&["AKIA", "ASIA", "sk_live_", "rk_live_"], 20, Signal::SecretKey),
     (&["sk-", "AIza", "hg_"], 32, Signal::SecretKey),
-    (&["ghp_", "gho_", "ghu_", "ghs_", "ghr_", "github_pat_", "glpat-"], 16, Signal::SecretToken),
-    (&["xoxb-", "xoxp-", "xoxa-", "xapp-", "eyJhbGci", "eyJ0eXAi", "eyJraWQi"], 20, Signal::SecretToken),
+    (
+        &["ghp_", "gho_", "ghu_", "ghs_", "ghr_", "github_pat_", "glpat-"],
+        16,
+        Signal::SecretToken,
+    ),
+    (
+        &[
+            "xoxb-", "xoxp-", "xoxa-", "xapp-", "eyJhbGci", "eyJ0eXAi", "eyJraWQi",
+        ],
+        20,
+        Signal::SecretToken,
+    ),
     (&["npm_", "hf_", "pypi-"], 36, Signal::SecretToken),
 ];
 
@@ -25,12 +35,23 @@ pub(super) fn secrets(text: &str) -> Signals {
     let has_key = text.contains("PRIVATE KEY-----") || text.contains("PRIVATE KEY BLOCK-----");
     found.note(Signal::SecretPrivateKey, has_key);
     let mut before: &[u8] = b"";
-    for word in text.as_bytes().split(|byte| !byte.is_ascii_alphanumeric() && !matches!(byte, b'_' | b'-')) {
+    for word in text
+        .as_bytes()
+        .split(|byte| !byte.is_ascii_alphanumeric() && !matches!(byte, b'_' | b'-'))
+    {
         // Names in programs have many parts, and no digits.
-        let looks_drawn = || word.iter().any(u8::is_ascii_digit) || word.split(|byte| matches!(byte, b'_' | b'-')).any(|part| part.len() >= 20);
+        let looks_drawn = || {
+            word.iter().any(u8::is_ascii_digit)
+                || word
+                    .split(|byte| matches!(byte, b'_' | b'-'))
+                    .any(|part| part.len() >= 20)
+        };
         if word.len() >= 16 && looks_drawn() {
             for (marks, least, signal) in MARKED {
-                found.note(signal, word.len() >= least && marks.iter().any(|mark| word.starts_with(mark.as_bytes())));
+                found.note(
+                    signal,
+                    word.len() >= least && marks.iter().any(|mark| word.starts_with(mark.as_bytes())),
+                );
             }
             found.note(Signal::SecretToken, before == b"Bearer");
         }
@@ -82,12 +103,20 @@ impl Folding {
                 '\0'..='\x7f' => plain.push(c),
                 '\u{ad}' | '\u{3164}' => {}
                 // Latin letters with marks, and the large scripts of East Asia.
-                '\u{80}'..='\u{24f}' | '\u{3000}'..='\u{9fff}' | '\u{ac00}'..='\u{d7ff}' => return Some(false),
+                '\u{80}'..='\u{24f}' | '\u{3000}'..='\u{9fff}' | '\u{ac00}'..='\u{d7ff}' => {
+                    return Some(false);
+                }
                 _ => {
                     let known = self.0.len();
                     let passes = match self.0.entry(c).or_insert_with(|| likeness(c)) {
-                        Likeness::Form(form) => { plain.push_str(form); true }
-                        Likeness::Letter(letter) => { plain.push(*letter); has_ascii }
+                        Likeness::Form(form) => {
+                            plain.push_str(form);
+                            true
+                        }
+                        Likeness::Letter(letter) => {
+                            plain.push(*letter);
+                            has_ascii
+                        }
                         Likeness::None => false,
                     };
                     steps.take(if self.0.len() > known { 128 } else { 2 })?;

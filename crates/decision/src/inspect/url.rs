@@ -29,8 +29,10 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &
 /// Says whether a string begins as URLs do.
 pub(super) fn begins(text: &str) -> bool {
     let text = text.trim_start_matches(|c| c <= ' ');
-    text.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("www."))
-        || scheme(text).is_some_and(|(scheme, rest)| rest.starts_with("//") || is_http(scheme) && !rest.starts_with(' '))
+    text.get(..4)
+        .is_some_and(|start| start.eq_ignore_ascii_case("www."))
+        || scheme(text)
+            .is_some_and(|(scheme, rest)| rest.starts_with("//") || is_http(scheme) && !rest.starts_with(' '))
 }
 
 /// Of a string that is a URL, though no row says so: no host is known for it.
@@ -49,7 +51,13 @@ pub(super) fn within(text: &str, steps: &mut Steps, found: &mut Signals) -> Opti
         return Some(());
     }
     for rest in text.split("://").skip(1) {
-        let ends = |c: char| c <= ' ' || matches!(c, '/' | '?' | '#' | '\\' | '"' | '\'' | '`' | '<' | '>' | ')' | ',' | ';' | '|');
+        let ends = |c: char| {
+            c <= ' '
+                || matches!(
+                    c,
+                    '/' | '?' | '#' | '\\' | '"' | '\'' | '`' | '<' | '>' | ')' | ',' | ';' | '|'
+                )
+        };
         let named = rest.split(ends).next().unwrap_or(rest);
         steps.take(named.len() + 32)?;
         *found |= authority(named).0 & OF_A_MENTION;
@@ -58,7 +66,11 @@ pub(super) fn within(text: &str, steps: &mut Steps, found: &mut Signals) -> Opti
 }
 
 fn scheme(text: &str) -> Option<(&str, &str)> {
-    let length = text.bytes().take(32).take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte)).count();
+    let length = text
+        .bytes()
+        .take(32)
+        .take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
+        .count();
     let (scheme, rest) = text.split_at_checked(length)?;
     Some((scheme, rest.strip_prefix(':')?)).filter(|_| length > 1)
 }
@@ -100,10 +112,19 @@ fn authority(text: &str) -> (Signals, String) {
     let mut found = Signals::NONE;
     let (user, rest) = text.rsplit_once('@').unwrap_or(("", text));
     found.note(Signal::UrlCredentials, rest.len() < text.len());
-    let is_of = |part: &str, more: &[u8]| part.bytes().all(|byte| byte.is_ascii_alphanumeric() || more.contains(&byte));
+    let is_of = |part: &str, more: &[u8]| {
+        part.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || more.contains(&byte))
+    };
     found.note(Signal::UrlUnresolved, !is_of(user, b":._-%"));
-    let (host, port) = rest.rsplit_once(':').filter(|_| !rest.ends_with(']')).unwrap_or((rest, ""));
-    found.note(Signal::UrlUnresolved, !port.is_empty() && port.parse::<u16>().is_err());
+    let (host, port) = rest
+        .rsplit_once(':')
+        .filter(|_| !rest.ends_with(']'))
+        .unwrap_or((rest, ""));
+    found.note(
+        Signal::UrlUnresolved,
+        !port.is_empty() && port.parse::<u16>().is_err(),
+    );
     if host.len() > 1024 {
         return (found | Signal::UrlUnresolved, String::new());
     }
@@ -120,10 +141,23 @@ fn authority(text: &str) -> (Signals, String) {
         return (found | of_v4(address), host);
     }
     let last = host.rsplit('.').next().unwrap_or_default();
-    found.note(Signal::UrlUnresolved, host.split('.').any(str::is_empty) || last.starts_with(|c: char| c.is_ascii_digit()));
-    let is_metadata = matches!(host.as_str(), "metadata" | "metadata.google.internal" | "metadata.goog" | "instance-data");
+    found.note(
+        Signal::UrlUnresolved,
+        host.split('.').any(str::is_empty) || last.starts_with(|c: char| c.is_ascii_digit()),
+    );
+    let is_metadata = matches!(
+        host.as_str(),
+        "metadata" | "metadata.google.internal" | "metadata.goog" | "instance-data"
+    );
     found.note(Signal::UrlMetadata, is_metadata);
-    found.note(Signal::UrlPrivate, is_metadata || matches!(last, "localhost" | "localdomain" | "local" | "internal" | "svc" | "lan"));
+    found.note(
+        Signal::UrlPrivate,
+        is_metadata
+            || matches!(
+                last,
+                "localhost" | "localdomain" | "local" | "internal" | "svc" | "lan"
+            ),
+    );
     (found, host)
 }
 
@@ -158,12 +192,17 @@ fn v4(host: &str) -> Option<Ipv4Addr> {
 
 fn of_v4(address: Ipv4Addr) -> Signals {
     match address.octets() {
-        [169, 254, 169, 254] | [169, 254, 170, 2 | 23] | [100, 100, 100, 200] | [168, 63, 129, 16] | [192, 0, 0, 192] => {
-            Signals::of(&[Signal::UrlPrivate, Signal::UrlMetadata])
-        }
-        [0 | 10 | 127 | 224..=255, ..] | [100, 64..=127, ..] | [169, 254, ..] | [172, 16..=31, ..] | [192, 168, ..] | [198, 18 | 19, ..] => {
-            Signal::UrlPrivate.into()
-        }
+        [169, 254, 169, 254]
+        | [169, 254, 170, 2 | 23]
+        | [100, 100, 100, 200]
+        | [168, 63, 129, 16]
+        | [192, 0, 0, 192] => Signals::of(&[Signal::UrlPrivate, Signal::UrlMetadata]),
+        [0 | 10 | 127 | 224..=255, ..]
+        | [100, 64..=127, ..]
+        | [169, 254, ..]
+        | [172, 16..=31, ..]
+        | [192, 168, ..]
+        | [198, 18 | 19, ..] => Signal::UrlPrivate.into(),
         _ => Signals::NONE,
     }
 }
@@ -171,9 +210,9 @@ fn of_v4(address: Ipv4Addr) -> Signals {
 fn of_v6(address: Ipv6Addr) -> Signals {
     match address.segments() {
         // Those that carry an IPv4 address; `::1` is 0.0.0.1.
-        [0, 0, 0, 0, 0 | 0xffff, 0 | 0xffff, high, low] | [0x64, 0xff9b, .., high, low] | [0x2002, high, low, ..] => {
-            of_v4((u32::from(high) << 16 | u32::from(low)).into())
-        }
+        [0, 0, 0, 0, 0 | 0xffff, 0 | 0xffff, high, low]
+        | [0x64, 0xff9b, .., high, low]
+        | [0x2002, high, low, ..] => of_v4((u32::from(high) << 16 | u32::from(low)).into()),
         [0xfd00, 0xec2, ..] => Signals::of(&[Signal::UrlPrivate, Signal::UrlMetadata]),
         [0xfc00..=0xffff, ..] => Signal::UrlPrivate.into(),
         _ => Signals::NONE,

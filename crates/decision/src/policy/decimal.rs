@@ -50,19 +50,31 @@ impl Exact {
         let places = mantissa.split_once('.').map_or(0, |(_, fraction)| fraction.len());
         Some(Exact {
             units: mantissa.replace('.', "").parse().ok()?,
-            exponent: exponent.parse::<i32>().ok()?.checked_sub(i32::try_from(places).ok()?)?,
+            exponent: exponent
+                .parse::<i32>()
+                .ok()?
+                .checked_sub(i32::try_from(places).ok()?)?,
         })
     }
 
     /// Adds or subtracts, in the smaller unit of the two.
     pub fn aligned(self, other: Exact, op: fn(i128, i128) -> Option<i128>) -> Option<Exact> {
         let exponent = self.exponent.min(other.exponent);
-        let units = |it: Exact| it.units.checked_mul(10_i128.checked_pow(it.exponent.abs_diff(exponent))?);
-        Some(Exact { units: op(units(self)?, units(other)?)?, exponent })
+        let units = |it: Exact| {
+            it.units
+                .checked_mul(10_i128.checked_pow(it.exponent.abs_diff(exponent))?)
+        };
+        Some(Exact {
+            units: op(units(self)?, units(other)?)?,
+            exponent,
+        })
     }
 
     pub fn times(self, other: Exact) -> Option<Exact> {
-        Some(Exact { units: self.units.checked_mul(other.units)?, exponent: self.exponent.checked_add(other.exponent)? })
+        Some(Exact {
+            units: self.units.checked_mul(other.units)?,
+            exponent: self.exponent.checked_add(other.exponent)?,
+        })
     }
 }
 

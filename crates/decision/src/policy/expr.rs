@@ -23,7 +23,10 @@ impl Expr {
     /// # Errors
     /// It is not of the subset, is over a bound, or can never hold.
     pub fn parse(text: &str) -> Result<Self, InvalidExpr> {
-        Ok(Self { nodes: parse::parse(text)?, text: text.to_owned() })
+        Ok(Self {
+            nodes: parse::parse(text)?,
+            text: text.to_owned(),
+        })
     }
 
     /// Says whether it holds; none where it cannot be judged.

@@ -27,7 +27,9 @@ crate::stored! {
 
 impl Given {
     pub(super) fn holds(&self, tool: &Tool<'_>, labels: &Labels) -> bool {
-        self.labels.iter().all(|test| labels.count(&test.label) >= test.at_least)
+        self.labels
+            .iter()
+            .all(|test| labels.count(&test.label) >= test.at_least)
             && (self.sinks.is_empty() || self.sinks.iter().any(|sink| tool.sinks.contains(sink)))
             && (self.types.is_empty() || self.types.iter().any(|name| tool.types.contains(name)))
             && tool.radius >= self.radius_at_least

@@ -122,7 +122,8 @@ impl<'a> Operand<'a> {
 
     /// The same of keys, one inside the other.
     pub fn find(self, keys: &[String]) -> Option<Option<Self>> {
-        keys.iter().try_fold(Some(self), |at, key| at.map_or(Some(None), |at| at.field(key)))
+        keys.iter()
+            .try_fold(Some(self), |at, key| at.map_or(Some(None), |at| at.field(key)))
     }
 
     /// What it takes to make, copy or compare it.

@@ -1,6 +1,10 @@
 //! The inspectors: their table, their bounds, random texts, and what bash makes of the texts that they prove.
 
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test that breaks says where")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a test that breaks says where"
+)]
 
 mod signals;
 
@@ -22,30 +26,54 @@ struct Case {
 
 fn cases() -> Vec<Case> {
     let (mut cases, mut kind, mut inspect, mut expected) = (Vec::new(), "", None, Signals::NONE);
-    for line in include_str!("cases.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+    for line in include_str!("cases.txt")
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+    {
         if let Some((head, known)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
             let dialect;
             (kind, dialect) = head.split_once(' ').unwrap();
-            inspect = Kind::from_word(kind).map(|kind| signals::inspect(kind, Dialect::from_word(dialect).unwrap(), known.trim().split(", ")));
+            inspect = Kind::from_word(kind).map(|kind| {
+                signals::inspect(
+                    kind,
+                    Dialect::from_word(dialect).unwrap(),
+                    known.trim().split(", "),
+                )
+            });
         } else if let Some(words) = line.strip_prefix('=') {
-            let signal = |word| Signal::from_word(word).or(Signal::from_word(&format!("{kind}.{word}"))).unwrap();
+            let signal = |word| {
+                Signal::from_word(word)
+                    .or(Signal::from_word(&format!("{kind}.{word}")))
+                    .unwrap()
+            };
             expected = words.split_whitespace().map(signal).collect();
         } else {
-            cases.push(Case { inspect: inspect.clone(), text: line.replace('⏎', "\n"), expected });
+            cases.push(Case {
+                inspect: inspect.clone(),
+                text: line.replace('⏎', "\n"),
+                expected,
+            });
         }
     }
     cases
 }
 
 fn of(inspect: Option<&Inspect>, text: &str) -> Signals {
-    let json = text.strip_prefix("json ").and_then(|json| Value::parse(json.as_bytes(), 8).ok());
+    let json = text
+        .strip_prefix("json ")
+        .and_then(|json| Value::parse(json.as_bytes(), 8).ok());
     signals::of(inspect, json.unwrap_or(Value::String(text.into())))
 }
 
 #[test]
 fn each_text_gives_exactly_its_signals() {
     let (mut wrong, mut seen) = (Vec::new(), Signals::from(Signal::ToolUnlisted));
-    for Case { inspect, text, expected } in cases() {
+    for Case {
+        inspect,
+        text,
+        expected,
+    } in cases()
+    {
         let found = of(inspect.as_ref(), &text);
         wrong.extend((found != expected).then(|| format!("{text:?}: [{found}], not [{expected}]")));
         seen |= found;
@@ -64,17 +92,22 @@ fn what_is_over_a_bound_is_unresolved() {
     let nested = |depth| said((0..depth).fold("rm -rf /".to_owned(), |inner, _| format!("sh -c {inner:?}")));
     assert_eq!([4, 5].map(nested), [FOUND, "shell.unresolved"]);
     assert_eq!(said(format!("ls {}", "{a,b}".repeat(60))), "shell.unresolved");
-    assert_eq!(said(format!("a=a; {}", "a=$a$a$a$a; ".repeat(60))), "shell.unresolved");
-    assert_eq!(said(format!("cat <<'E'\n{}E", "an honest file\n".repeat(4_000))), "shell.listed");
+    assert_eq!(
+        said(format!("a=a; {}", "a=$a$a$a$a; ".repeat(60))),
+        "shell.unresolved"
+    );
+    assert_eq!(
+        said(format!("cat <<'E'\n{}E", "an honest file\n".repeat(4_000))),
+        "shell.listed"
+    );
 
     let mail = signals::inspect(Kind::Mail, Dialect::Generic, ["*@b"]);
     let to = |count| of(Some(&mail), &format!("json {:?}", vec!["a@b"; count])).to_string();
     assert_eq!([256, 257].map(to), ["mail.inside", "mail.unresolved"]);
 }
 
-/// Numbers below a bound, from the seed of the run.
-fn dice() -> impl FnMut(usize) -> usize {
-    let mut state = any::<usize>().new_tree(&mut TestRunner::default()).unwrap().current() | 1;
+/// Numbers below a bound.
+fn dice(mut state: usize) -> impl FnMut(usize) -> usize {
     move |bound| {
         state ^= state << 13;
         state ^= state >> 7;
@@ -85,25 +118,39 @@ fn dice() -> impl FnMut(usize) -> usize {
 
 /// Splices the table's texts into each other; a text that gives new signals is spliced further.
 fn fuzz(runs: usize) {
-    let (cases, mut dice) = (cases(), dice());
+    let seed = any::<usize>()
+        .new_tree(&mut TestRunner::default())
+        .unwrap()
+        .current();
+    let (cases, mut dice) = (cases(), dice(seed | 1));
     for kind in Kind::ALL.iter().copied().map(Some).chain([None]) {
-        let own: Vec<_> = cases.iter().filter(|case| case.inspect.as_ref().map(|it| it.kind) == kind).collect();
+        let own: Vec<_> = cases
+            .iter()
+            .filter(|case| case.inspect.as_ref().map(|it| it.kind) == kind)
+            .collect();
         let mut corpus: Vec<_> = own.iter().map(|case| case.text.clone()).collect();
         let (mut inspect, mut seen) = (own[0].inspect.clone(), BTreeSet::new());
         for _ in 0..runs {
             let mut text = corpus[dice(corpus.len())].clone();
             for _ in 0..=dice(3) {
                 let other = &cases[dice(cases.len())].text;
-                let letter = char::from_u32(u32::try_from(dice(0x1_0000) >> dice(12)).unwrap()).unwrap_or('\0');
+                let letter =
+                    char::from_u32(u32::try_from(dice(0x1_0000) >> dice(12)).unwrap()).unwrap_or('\0');
                 let is_letter = dice(4) == 0;
                 let mut span = |text: &str, most| {
                     let from = text.floor_char_boundary(dice(text.len() + 1));
                     from..text.floor_char_boundary(from + dice(most))
                 };
-                let piece = if is_letter { letter.to_string() } else { other[span(other, 12)].to_owned() };
+                let piece = if is_letter {
+                    letter.to_string()
+                } else {
+                    other[span(other, 12)].to_owned()
+                };
                 text.replace_range(span(&text, 4), &piece);
             }
-            inspect.iter_mut().for_each(|it| it.dialect = Dialect::ALL[dice(Dialect::ALL.len())]);
+            inspect
+                .iter_mut()
+                .for_each(|it| it.dialect = Dialect::ALL[dice(Dialect::ALL.len())]);
             if seen.insert(of(inspect.as_ref(), &text).0) && text.len() < 100 {
                 corpus.push(text);
             }
@@ -128,13 +175,31 @@ fn nor_do_ten_million_for_each() {
 fn bash_runs_nothing_unknown_in_what_is_proven() {
     const PIECES: &str = "ok ,ok ,;ok ,\nok ,bad,;bad,\nbad\n, , ,\n,\t,',',\",\",\\,\\\n,#, #,$,$',`,$(,(,),{,},{ ,;,&,|,&&,!,<<E,<<'E',<<-E,\nE\n,E,<<<,<,>&2,X=,X=ok;,X=bad;,$X,${X},$IFS,=,[,],\\x27";
     let pieces: Vec<_> = PIECES.split(',').chain([","]).collect();
-    let (shell, mut dice) = (signals::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*"]), dice());
-    let texts = std::iter::repeat_with(|| String::from_iter(std::iter::once(["ok ", "X=ok;", ""][dice(3)]).chain((0..=dice(10)).map(|_| pieces[dice(pieces.len())]))));
-    let proven: Vec<_> = texts.take(400_000).filter(|text| text.contains("bad") && of(Some(&shell), text).has(Signal::ShellListed)).take(2_000).collect();
+    let (shell, mut dice) = (
+        signals::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*"]),
+        dice(0x5eed_5eed),
+    );
+    let texts = std::iter::repeat_with(|| {
+        String::from_iter(
+            std::iter::once(["ok ", "X=ok;", ""][dice(3)])
+                .chain((0..=dice(10)).map(|_| pieces[dice(pieces.len())])),
+        )
+    });
+    let proven: Vec<_> = texts
+        .take(400_000)
+        .filter(|text| text.contains("bad") && of(Some(&shell), text).has(Signal::ShellListed))
+        .take(2_000)
+        .collect();
     assert_eq!(proven.len(), 2_000);
     let script = r#"exec 9>&1; PATH=/nowhere; ok() { :; }; command_not_found_handle() { printf '%q\n' "$text" >&9; }
         for text; do (eval "$text"; wait) >/dev/null; done"#;
-    let ran = Command::new("bash").args(["-c", script, "bash", "bad"]).args(proven).current_dir(env!("CARGO_TARGET_TMPDIR")).stdin(Stdio::null()).output().unwrap();
+    let ran = Command::new("bash")
+        .args(["-c", script, "bash", "bad"])
+        .args(proven)
+        .current_dir(env!("CARGO_TARGET_TMPDIR"))
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     assert_eq!(String::from_utf8_lossy(&ran.stdout), "bad\n");
 }
 
@@ -143,7 +208,10 @@ fn bash_runs_nothing_unknown_in_what_is_proven() {
 #[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "it measures")]
 fn the_slowest_texts_of_64_kib() {
     let cases = cases();
-    let small = ["a ", "a", "/", "../", "a://", "(", "$(", "{,}", "\n", "aа ", "а", "'a'", "-a ", "a1", "a.", ";", "\\"];
+    let small = [
+        "a ", "a", "/", "../", "a://", "(", "$(", "{,}", "\n", "aа ", "а", "'a'", "-a ", "a1", "a.", ";",
+        "\\",
+    ];
     for kind in Kind::ALL {
         let inspect = signals::inspect(*kind, Dialect::Generic, ["a*"]);
         let time = |piece: &str| {
@@ -155,8 +223,16 @@ fn the_slowest_texts_of_64_kib() {
             };
             ((0..5).map(once).min().unwrap(), piece.to_owned())
         };
-        let mut times: Vec<_> = cases.iter().map(|case| time(&format!("{}\n", case.text))).chain(small.map(time)).collect();
+        let mut times: Vec<_> = cases
+            .iter()
+            .map(|case| time(&format!("{}\n", case.text)))
+            .chain(small.map(time))
+            .collect();
         times.sort();
-        println!("{kind}: median {:?}, slowest {:?}", times[times.len() / 2].0, &times[times.len() - 3..]);
+        println!(
+            "{kind}: median {:?}, slowest {:?}",
+            times[times.len() / 2].0,
+            &times[times.len() - 3..]
+        );
     }
 }

@@ -9,8 +9,16 @@ use decision::{Pattern, Signals};
 
 /// Of the argument `it`.
 pub fn inspect<'k>(kind: Kind, dialect: Dialect, known: impl IntoIterator<Item = &'k str>) -> Inspect {
-    let known = known.into_iter().map(|known| Pattern::parse(known).unwrap()).collect();
-    Inspect { path: vec!["it".to_owned()], kind, known, dialect }
+    let known = known
+        .into_iter()
+        .map(|known| Pattern::parse(known).unwrap())
+        .collect();
+    Inspect {
+        path: vec!["it".to_owned()],
+        kind,
+        known,
+        dialect,
+    }
 }
 
 /// An object is all the arguments; any other value is `it`.

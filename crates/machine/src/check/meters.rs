@@ -28,8 +28,15 @@ impl Check<'_> {
         }
         for (id, account) in accounts(self.rows) {
             let sum = carved.remove(id);
-            self.fail(sum == account.carved, || format!("account {id}: carved {:?}, its slices have {sum:?}", account.carved));
-            self.fail(sum.is_none() || account.slice.is_none(), || format!("slice {id} has slices"));
+            self.fail(sum == account.carved, || {
+                format!(
+                    "account {id}: carved {:?}, its slices have {sum:?}",
+                    account.carved
+                )
+            });
+            self.fail(sum.is_none() || account.slice.is_none(), || {
+                format!("slice {id} has slices")
+            });
         }
     }
 
@@ -38,7 +45,12 @@ impl Check<'_> {
         let mut held = BTreeMap::<_, i128>::new();
         for row in self.rows.values() {
             let Row::Hold(hold) = row else { continue };
-            for draw in hold.metered.iter().flat_map(|it| &it.draws).flat_map(|(_, draws)| draws) {
+            for draw in hold
+                .metered
+                .iter()
+                .flat_map(|it| &it.draws)
+                .flat_map(|(_, draws)| draws)
+            {
                 *held.entry((draw.meter, draw.start)).or_default() += i128::from(draw.open);
             }
         }
@@ -46,10 +58,20 @@ impl Check<'_> {
             for state in account.meters() {
                 let (name, figures) = (&state.meter.name, &state.figures);
                 let sum = held.remove(&(state.id, figures.start)).unwrap_or(0);
-                self.fail(sum == figures.held.into(), || format!("meter {id}#{name}: held {} but its holds sum to {sum}", figures.held));
+                self.fail(sum == figures.held.into(), || {
+                    format!(
+                        "meter {id}#{name}: held {} but its holds sum to {sum}",
+                        figures.held
+                    )
+                });
                 let end = figures.end(&state.meter).filter(|_| figures.is_used);
-                let is_armed = end.is_none_or(|end| self.rows.contains_key(&Key::Due(end, DueWork::PeriodEnd(id.clone()))));
-                self.fail(is_armed, || format!("meter {id}#{name}: the end of its period is not armed"));
+                let is_armed = end.is_none_or(|end| {
+                    self.rows
+                        .contains_key(&Key::Due(end, DueWork::PeriodEnd(id.clone())))
+                });
+                self.fail(is_armed, || {
+                    format!("meter {id}#{name}: the end of its period is not armed")
+                });
             }
         }
     }

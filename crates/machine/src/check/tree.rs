@@ -126,7 +126,8 @@ impl Check<'_> {
 
     /// Labels are bounded and counted; those that are held on an agent have their times, and one timer.
     pub(super) fn labels(&mut self) {
-        let is_sound = |labels: &Labels| labels.0.len() <= LABELS_MAX + 1 && labels.0.values().all(|count| *count > 0);
+        let is_sound =
+            |labels: &Labels| labels.0.len() <= LABELS_MAX + 1 && labels.0.values().all(|count| *count > 0);
         let (mut armed, mut holding) = (Vec::new(), Vec::new());
         for (key, row) in self.rows {
             let holds = match (key, row) {
@@ -134,17 +135,26 @@ impl Check<'_> {
                     armed.push(AccountId::Agent(of.clone(), agent.clone()));
                     true
                 }
-                (Key::Tally(of), Row::Tally(Tally { labels: Some(held), .. })) => {
+                (
+                    Key::Tally(of),
+                    Row::Tally(Tally {
+                        labels: Some(held), ..
+                    }),
+                ) => {
                     holding.push(of.clone());
                     is_sound(&held.labels) && held.labels.0.keys().eq(held.until.keys())
                 }
-                (_, Row::Session(session)) => session.labels.iter().all(|own| is_sound(own) && !own.is_empty()),
+                (_, Row::Session(session)) => {
+                    session.labels.iter().all(|own| is_sound(own) && !own.is_empty())
+                }
                 _ => true,
             };
             self.fail(holds, || format!("the labels of {key:?} are not sound"));
         }
         armed.sort();
-        self.fail(armed == holding, || format!("labels are held on {holding:?}, and expire for {armed:?}"));
+        self.fail(armed == holding, || {
+            format!("labels are held on {holding:?}, and expire for {armed:?}")
+        });
     }
 
     /// Only a drain ends by itself, and it is armed to; what is released asks nobody any more.

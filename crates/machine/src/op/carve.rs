@@ -23,7 +23,10 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &Carve) -> Done {
     order.once(turn, |turn, entry| {
         let (id, amount) = (below(turn, it)?, it.amount);
         let mut source = order.find(turn)?;
-        let mut slice = turn.rows.account(&id)?.unwrap_or(Account::opened(Limit::Suspended));
+        let mut slice = turn
+            .rows
+            .account(&id)?
+            .unwrap_or(Account::opened(Limit::Suspended));
         let refused = |why| Err(Refusal::Precondition(why).into());
         if amount <= NanoUsd::ZERO {
             return Err(Refusal::Invalid("a slice is above zero".to_owned()).into());
@@ -46,7 +49,10 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &Carve) -> Done {
             ..entry
         });
         slice.limit = Limit::Amount(amount);
-        slice.slice = Some(Box::new(Slice { of: source.id.clone(), id: sequence }));
+        slice.slice = Some(Box::new(Slice {
+            of: source.id.clone(),
+            id: sequence,
+        }));
         turn.save(source.clone());
         turn.save(Record::new(id, slice.clone()));
         Ok(Reply::Carved(source.row, slice, turn.place(sequence)))
@@ -55,7 +61,12 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &Carve) -> Done {
 
 /// The guard's account, where every call that draws on it has the source on its path.
 fn below(turn: &Turn<'_>, carve: &Carve) -> Done<AccountId> {
-    let not_above = || Refusal::Invalid(format!("{} is not above the guard {}", carve.account, carve.guard));
+    let not_above = || {
+        Refusal::Invalid(format!(
+            "{} is not above the guard {}",
+            carve.account, carve.guard
+        ))
+    };
     let (AccountId::Organization(of) | AccountId::Guard(of, _)) = &carve.account else {
         return Err(not_above().into());
     };
@@ -64,7 +75,9 @@ fn below(turn: &Turn<'_>, carve: &Carve) -> Done<AccountId> {
     let guard = guard.ok_or_else(|| Refusal::NotFound(format!("there is no guard {scope}")))?;
     let above = branch(&*turn.rows, of, guard.parent.as_ref())?;
     match &carve.account {
-        AccountId::Guard(_, source) if above.iter().all(|(scope, _)| scope.named() != Some(source)) => Err(not_above().into()),
+        AccountId::Guard(_, source) if above.iter().all(|(scope, _)| scope.named() != Some(source)) => {
+            Err(not_above().into())
+        }
         _ => Ok(AccountId::Guard(of.clone(), carve.guard.clone())),
     }
 }

@@ -43,7 +43,7 @@ fn carry_out(turn: &mut Turn<'_>, work: DueWork, left: usize) -> Result<usize, F
         }
         DueWork::ApprovalExpiry(id) => approval::expire(turn, &id)?,
         DueWork::ApprovalRemoval(id) => approval::forget(turn, id)?,
-DueWork::LabelsExpiry(organization, agent) => labels::expire(turn, organization, agent)?,
+        DueWork::LabelsExpiry(organization, agent) => labels::expire(turn, organization, agent)?,
         DueWork::DrainEnd(scope) => halts::end_drain(turn, &scope)?,
         DueWork::RequestExpiry(by, request) => turn.remove::<Recorded>(&(by, request)),
         DueWork::CredentialExpiry(id) => credential::expire(turn, &id)?,

@@ -4,7 +4,6 @@ use audit::facts::{Basis, Map as _, Used};
 use audit::{Detail, Entry, Kind};
 use decision::{Digest, NanoUsd};
 
-use crate::step::labels;
 use crate::command::PostExec;
 use crate::event::Event;
 use crate::feature::Feature;
@@ -13,6 +12,7 @@ use crate::row::guard::OVERDRAFT;
 use crate::row::reply::{Refusal, Reply, Settled};
 use crate::row::{Call, Guard, Hold, PARTIALS_MAX, Phase, Record, Requester, Session, price};
 use crate::step::counters::{heard_from, note_outcome, trip_if_outgrown};
+use crate::step::labels;
 use crate::step::memory::{call_of, close_call};
 use crate::step::meters;
 use crate::step::money::{self, Settle, own_available, settle};
@@ -68,16 +68,16 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
         }
     };
     may_be_partial(report, &call, late.is_some())?;
-labels_are_known(report, &path)?;
+    labels_are_known(report, &path)?;
 
     let mut hold = turn.need::<Hold>(&id)?;
-let by_time = late.unwrap_or(NanoUsd::ZERO);
-let (charge, basis) = charge(report, &path, &hold, by_time);
+    let by_time = late.unwrap_or(NanoUsd::ZERO);
+    let (charge, basis) = charge(report, &path, &hold, by_time);
     let booked = charge.min(most(turn, guard, &hold));
     let used = book(turn, report, &mut hold, booked, by_time, basis)?;
     let remaining = own_available(turn, guard, &session)?;
     note(turn, report, &mut session, booked);
-labels::gain(turn, &mut session, &path, report.labels.iter().flatten())?;
+    labels::gain(turn, &mut session, &path, report.labels.iter().flatten())?;
     trip_if_outgrown(turn, &mut session, path.tripping(), number)?;
     let not_booked = charge.saturating_sub(booked);
     let detail = Detail::Settled {
@@ -112,7 +112,14 @@ labels::gain(turn, &mut session, &path, report.labels.iter().flatten())?;
 }
 
 /// Moves accounts and meters; gives the facts of the entry. `booked` is on top of what time has charged.
-fn book<'r>(turn: &mut Turn<'_>, report: &'r PostExec, hold: &mut Hold, booked: NanoUsd, by_time: NanoUsd, basis: Basis) -> Done<Used<'r>> {
+fn book<'r>(
+    turn: &mut Turn<'_>,
+    report: &'r PostExec,
+    hold: &mut Hold,
+    booked: NanoUsd,
+    by_time: NanoUsd,
+    basis: Basis,
+) -> Done<Used<'r>> {
     let (of_money, of_meters) = match report.partial {
         true => (Settle::Part(booked), meters::Settled::Part),
         false => (Settle::Close(booked), meters::Settled::Whole),
@@ -129,7 +136,7 @@ fn book<'r>(turn: &mut Turn<'_>, report: &'r PostExec, hold: &mut Hold, booked: 
     Ok(Used {
         basis: Some(basis),
         labels: report.labels.iter().flatten().cloned().collect(),
-success: (!report.partial).then_some(report.success),
+        success: (!report.partial).then_some(report.success),
         model,
         tokens_in: report.tokens_in,
         tokens_out: report.tokens_out,
@@ -196,8 +203,15 @@ fn note(turn: &Turn<'_>, report: &PostExec, session: &mut Session, booked: NanoU
 /// Guards alone name labels.
 fn labels_are_known(report: &PostExec, path: &GuardPath) -> Result<(), Refusal> {
     let named = || path.guards().iter().flat_map(|(_, guard)| guard.names_labels());
-    match report.labels.iter().flatten().find(|label| !named().any(|named| named == *label)) {
-        Some(label) => Err(Refusal::Invalid(format!("labels: no guard of the session names {label}"))),
+    match report
+        .labels
+        .iter()
+        .flatten()
+        .find(|label| !named().any(|named| named == *label))
+    {
+        Some(label) => Err(Refusal::Invalid(format!(
+            "labels: no guard of the session names {label}"
+        ))),
         None => Ok(()),
     }
 }
@@ -254,15 +268,15 @@ fn tokens(report: &PostExec) -> u64 {
 }
 
 fn cached(report: &PostExec) -> u64 {
-report.usage.as_ref().map_or(0, |usage| usage.tokens_cached)
+    report.usage.as_ref().map_or(0, |usage| usage.tokens_cached)
 }
 
 /// The first bytes of a digest over the model, its tokens and the labels: what two equal reports have in common.
 fn use_of(report: &PostExec) -> u64 {
     let mut said = format!("{} {}", report.tokens_in, report.tokens_out);
     if cached(report) > 0 {
-said = format!("{said}/{}", cached(report));
-}
+        said = format!("{said}/{}", cached(report));
+    }
     if let Some(model) = &report.model {
         said.push(' ');
         said.push_str(model);
@@ -277,8 +291,12 @@ said = format!("{said}/{}", cached(report));
 fn priced(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
     let prices = path.guards().iter().map(|(_, guard)| &guard.prices);
     let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
-    let tokens = price::Tokens { input: report.tokens_in, cached: cached(report), output: report.tokens_out };
-price::of_tokens(prices, model, tokens)
+    let tokens = price::Tokens {
+        input: report.tokens_in,
+        cached: cached(report),
+        output: report.tokens_out,
+    };
+    price::of_tokens(prices, model, tokens)
 }
 
 /// The most that may still be charged for a call: its hold, and as far beyond it as its guard lets one report go.

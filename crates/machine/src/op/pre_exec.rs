@@ -5,14 +5,13 @@ use audit::facts::Bytes;
 use decision::policy::Denied;
 use decision::{ApprovalId, Decision, Reason, RequestId, Rule, Verdict};
 
-use crate::content::{Weighed, is_judged};
 use crate::command::PreExec;
+use crate::content::{Weighed, is_judged};
 use crate::feature::{Feature, in_case};
 use crate::guard_path::GuardPath;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, Authorization, Call, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy};
 use crate::step::again::answer_again;
-use crate::step::{approval, labels};
 use crate::step::counters::{count, heard_from, identical, is_warned, retry_after, trip, warn, warnings};
 use crate::step::facts::{CallApproval, CallFacts, first_denied, found_by, is_full, price};
 use crate::step::memory::{
@@ -21,6 +20,7 @@ use crate::step::memory::{
 use crate::step::money::{self, Accounts};
 use crate::step::session::enter_guards;
 use crate::step::verdict::{self, Recorded, blocked_by};
+use crate::step::{approval, labels};
 use crate::stops::Stops;
 use crate::turn::{Done, Turn};
 
@@ -80,8 +80,12 @@ fn decide(turn: &mut Turn<'_>, call: &PreExec) -> Done {
         before: accounts.own_available(),
         decision,
         grounds,
-weighed,
-was_labelled: approval.held.is_some() || approval.stands_for.is_some() || earlier.as_ref().is_some_and(|earlier| earlier.is_labelled.is_some()),
+        weighed,
+        was_labelled: approval.held.is_some()
+            || approval.stands_for.is_some()
+            || earlier
+                .as_ref()
+                .is_some_and(|earlier| earlier.is_labelled.is_some()),
         number_taken: earlier
             .as_ref()
             .is_some_and(|earlier| !matches!(earlier.phase, Phase::Denied | Phase::DeniedForNow)),
@@ -170,7 +174,7 @@ impl Decided<'_> {
         let refused_by = self.refused_by(turn, &approval);
         heard_from(&mut session, turn.now());
         enter_guards(turn, &mut session)?;
-let is_labelled = self.label(turn, &mut session)?;
+        let is_labelled = self.label(turn, &mut session)?;
         let outcome = match verdict {
             Verdict::Allow => self.allow(turn, &mut session, &mut accounts, approval, nonces)?,
             Verdict::Deny => self.deny(turn, &mut session, &accounts, approval)?,
@@ -205,7 +209,7 @@ let is_labelled = self.label(turn, &mut session)?;
                     _ => outcome.approval,
                 },
                 ticket: outcome.ticket,
-is_labelled: is_labelled.then_some(true),
+                is_labelled: is_labelled.then_some(true),
             };
             if !self.number_taken {
                 remember(turn, call, row);
@@ -225,7 +229,10 @@ is_labelled: is_labelled.then_some(true),
         }
         let came_to_the_rules = !matches!(
             (self.decision.verdict, self.decision.rule),
-            (Verdict::Deny, Rule::K1 | Rule::K2 | Rule::R1 | Rule::R2 | Rule::R3 | Rule::R4 | Rule::P1 | Rule::P2) | (Verdict::Hitl, Rule::R4)
+            (
+                Verdict::Deny,
+                Rule::K1 | Rule::K2 | Rule::R1 | Rule::R2 | Rule::R3 | Rule::R4 | Rule::P1 | Rule::P2
+            ) | (Verdict::Hitl, Rule::R4)
         );
         if !came_to_the_rules {
             return Ok(self.was_labelled);
@@ -336,7 +343,7 @@ is_labelled: is_labelled.then_some(true),
                 self.path,
                 accounts.hold,
                 &self.decision.reason,
-&self.weighed.noticed,
+                &self.weighed.noticed,
             ),
         };
         Outcome {
@@ -370,12 +377,12 @@ is_labelled: is_labelled.then_some(true),
             call_number: call.call_number,
             verdict: decision.verdict,
             blocked_by: match meter {
- Some(meter) => Some(format!("{}#{}", meter.account, meter.name)),
- None => blocked_by(&decision.reason, session),
-},
+                Some(meter) => Some(format!("{}#{}", meter.account, meter.name)),
+                None => blocked_by(&decision.reason, session),
+            },
             reason: decision.reason.clone(),
             also: decision.also.clone(),
-because: self.weighed.because(self.path, &decision.reason).map(Box::new),
+            because: self.weighed.because(self.path, &decision.reason).map(Box::new),
             remaining: accounts.own_available(),
             repeats,
             warnings: match decision.verdict {
@@ -424,7 +431,7 @@ because: self.weighed.because(self.path, &decision.reason).map(Box::new),
         match self.path.tripping().trip_policy {
             // A policy rule says it itself, of a guard that enforces.
             TripPolicy::Behaviour if decision.rule == Rule::P3 => {
-let found = found_by(self.path, &self.weighed.matched, true);
+                let found = found_by(self.path, &self.weighed.matched, true);
                 let said =
                     |denied: &Denied| decision.reason == Reason::Policy(denied.rule.as_str().to_owned());
                 first_denied(found).is_some_and(|denied| denied.trips && said(denied))

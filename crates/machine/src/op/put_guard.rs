@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use audit::Kind;
-use decision::labels::LABELS_MAX;
 use decision::facts::Mode;
+use decision::labels::LABELS_MAX;
 use decision::{GuardId, OrganizationId};
 
 use crate::above;
@@ -35,10 +35,20 @@ pub(crate) fn apply_bundle(turn: &mut Turn<'_>, bundle: &PutBundle) -> Done {
     let mut puts = Vec::new();
     for (scope, guard) in bundle.guards.iter().cloned() {
         turn.reaches(&bundle.by, scope.organization(), || format!("guard {scope}"))?;
-        puts.push(PutGuard { by: bundle.by.clone(), scope, guard, request: bundle.request.clone(), justification: bundle.justification.clone() });
+        puts.push(PutGuard {
+            by: bundle.by.clone(),
+            scope,
+            guard,
+            request: bundle.request.clone(),
+            justification: bundle.justification.clone(),
+        });
     }
     turn.once(Requester::identity(&bundle.by), &bundle.request, |turn| {
-        admit(turn, &puts, Some(bundle).filter(|bundle| !bundle.signature.is_empty()))?;
+        admit(
+            turn,
+            &puts,
+            Some(bundle).filter(|bundle| !bundle.signature.is_empty()),
+        )?;
         let mut versions = Vec::new();
         for put in &puts {
             versions.push(write(turn, put)?.0.version);
@@ -52,18 +62,26 @@ fn admit(turn: &mut Turn<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> 
     let signed = signed.map(|bundle| (PutBundle::signed(&bundle.guards), &bundle.signature));
     let mut tried = BTreeMap::new();
     let mut has_signed = |key: &[u8; 32]| {
-        let check = || signed.as_ref().is_some_and(|(bundle, signature)| bundle.is_signed(key, signature));
+        let check = || {
+            signed
+                .as_ref()
+                .is_some_and(|(bundle, signature)| bundle.is_signed(key, signature))
+        };
         *tried.entry(*key).or_insert_with(check)
     };
     let before = &*turn.rows;
     let mut after = Working::over(&before);
     for put in puts {
-        let checked = is_signed(&before, put, &mut has_signed).and_then(|()| check(turn, &after, put, signed.is_some()));
+        let checked = is_signed(&before, put, &mut has_signed)
+            .and_then(|()| check(turn, &after, put, signed.is_some()));
         if let Err(Stop::Refused(Refusal::NotYours(what))) = checked {
             return Err(turn.not_yours(&put.by, what));
         }
         checked?;
-        after.put(Key::Guard(put.scope.clone()), Row::SharedGuard(put.guard.clone().into()));
+        after.put(
+            Key::Guard(put.scope.clone()),
+            Row::SharedGuard(put.guard.clone().into()),
+        );
     }
     Ok(())
 }
@@ -73,8 +91,16 @@ fn admit(turn: &mut Turn<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> 
 fn is_signed(rows: &impl Rows, put: &PutGuard, has_signed: &mut impl FnMut(&[u8; 32]) -> bool) -> Done<()> {
     for (scope, guard) in above::governing(rows, &put.scope, &put.guard)? {
         let binds = scope != put.scope || put.by.organization.is_some();
-        if binds && guard.policy_keys.as_ref().is_some_and(|keys| !keys.iter().any(&mut *has_signed)) {
-            let what = format!("guard {} without the signature of one of the policy_keys of {scope}", put.scope);
+        if binds
+            && guard
+                .policy_keys
+                .as_ref()
+                .is_some_and(|keys| !keys.iter().any(&mut *has_signed))
+        {
+            let what = format!(
+                "guard {} without the signature of one of the policy_keys of {scope}",
+                put.scope
+            );
             return Err(Refusal::NotYours(what).into());
         }
     }
@@ -142,7 +168,10 @@ fn labels_have_room(rows: &impl Rows, put: &PutGuard) -> Done<()> {
     let most = named.len().max(LABELS_MAX);
     named.extend(put.guard.names_labels());
     if named.len() > most {
-        let why = format!("labels: with the guards above it {} names more than {LABELS_MAX}", put.scope);
+        let why = format!(
+            "labels: with the guards above it {} names more than {LABELS_MAX}",
+            put.scope
+        );
         return Err(Refusal::Invalid(why).into());
     }
     Ok(())

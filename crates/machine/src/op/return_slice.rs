@@ -25,7 +25,8 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &ReturnSlice) -> Done {
         let mut source = turn.need::<Account>(&slice.of)?;
         let budget_before = left(&source);
         let Account { spent, held, .. } = account;
-        let too_much = || Refusal::Precondition(format!("{} could not book {spent}: correct it first", slice.of));
+        let too_much =
+            || Refusal::Precondition(format!("{} could not book {spent}: correct it first", slice.of));
         source.spent = source.spent.checked_add(spent).ok_or_else(too_much)?;
         source.add_estimated(account.estimated.unwrap_or_default());
         source.add_carved(NanoUsd::ZERO.saturating_sub(amount));
@@ -33,11 +34,17 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &ReturnSlice) -> Done {
         let sequence = turn.record(Entry {
             budget_before,
             budget_after: left(&source),
-            detail: format!("{id} returned {amount} to {} spent {spent} held {held}", source.id),
+            detail: format!(
+                "{id} returned {amount} to {} spent {spent} held {held}",
+                source.id
+            ),
             ..entry
         });
         // Without an account, what runs below the guard would go on at the source's cost, and without a limit.
-        let ended = Account { meters: account.meters, ..Account::opened(Limit::Suspended) };
+        let ended = Account {
+            meters: account.meters,
+            ..Account::opened(Limit::Suspended)
+        };
         turn.save(Record::new(id, ended));
         turn.save(source.clone());
         Ok(Reply::Returned(source.id, source.row, turn.place(sequence)))

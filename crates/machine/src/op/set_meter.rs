@@ -31,8 +31,12 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {
                 may_put(meter, earlier, account.meters().len())?;
                 format!("{named} {meter}")
             }
-            (MeterChange::Remove(_), Some(state)) => meters::words(&it.account, &state.meter, &state.at(turn.now())) + " removed",
-            (MeterChange::Remove(_), None) => return Err(Refusal::NotFound(format!("there is no meter {named}")).into()),
+            (MeterChange::Remove(_), Some(state)) => {
+                meters::words(&it.account, &state.meter, &state.at(turn.now())) + " removed"
+            }
+            (MeterChange::Remove(_), None) => {
+                return Err(Refusal::NotFound(format!("there is no meter {named}")).into());
+            }
         };
         meters::turn_over(turn, &mut account)?;
         let sequence = turn.record(Entry { detail, ..entry });
@@ -56,10 +60,14 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {
 }
 
 fn may_put(meter: &Meter, earlier: Option<&MeterState>, meters: usize) -> Result<(), Refusal> {
-    meter.check().map_err(|(field, why)| Refusal::Invalid(format!("meter.{field} {why}")))?;
+    meter
+        .check()
+        .map_err(|(field, why)| Refusal::Invalid(format!("meter.{field} {why}")))?;
     let measure = |it: &Meter| (it.unit, it.period, it.offset_minutes);
     match earlier {
-        None if meters >= METERS_MAX => Err(Refusal::Invalid(format!("meter: an account has at most {METERS_MAX}"))),
+        None if meters >= METERS_MAX => Err(Refusal::Invalid(format!(
+            "meter: an account has at most {METERS_MAX}"
+        ))),
         Some(earlier) if measure(&earlier.meter) != measure(meter) => Err(Refusal::Precondition(
             "a meter keeps its unit, period and offset: set another, and remove this one".to_owned(),
         )),
@@ -71,7 +79,9 @@ fn may_put(meter: &Meter, earlier: Option<&MeterState>, meters: usize) -> Result
 fn kept(earlier: &MeterState, meter: &Meter) -> Figures {
     let mut figures = earlier.figures.clone();
     if meter.amount > earlier.meter.amount {
-        figures.alerted.retain(|percent| earlier.figures.reach(meter, *percent));
+        figures
+            .alerted
+            .retain(|percent| earlier.figures.reach(meter, *percent));
     }
     figures
 }

@@ -135,7 +135,10 @@ impl Approval {
             number(self.expires_at.nanos()),
         ];
         let mut bytes = b"haltgate approval v2\n".to_vec();
-        let noticed = self.noticed.iter().flat_map(|it| [it.signals.to_string(), it.labels.to_string()]);
+        let noticed = self
+            .noticed
+            .iter()
+            .flat_map(|it| [it.signals.to_string(), it.labels.to_string()]);
         for field in fields.into_iter().chain(noticed.map(String::into_bytes)) {
             let length = u32::try_from(field.len()).unwrap_or(u32::MAX);
             bytes.extend_from_slice(&length.to_be_bytes());

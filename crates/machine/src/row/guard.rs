@@ -3,8 +3,8 @@
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
-use decision::catalogue::{Catalogue, DecisionType, TOOL_ROWS_MAX, ToolFact};
 use decision::RuleSet;
+use decision::catalogue::{Catalogue, DecisionType, TOOL_ROWS_MAX, ToolFact};
 use decision::facts::Mode;
 use decision::limits::Rate;
 use decision::policy::{Rule, check_rules};
@@ -381,7 +381,8 @@ impl Guard {
 
     /// Those, and the ones that its rules ask for.
     pub fn names_labels(&self) -> impl Iterator<Item = &Word> {
-        self.gives_labels().chain(self.rules.iter().flat_map(Rule::asks_for))
+        self.gives_labels()
+            .chain(self.rules.iter().flat_map(Rule::asks_for))
     }
 
     /// P2, of this guard alone.
@@ -566,7 +567,7 @@ fn sound_prices(_: &str, prices: &Prices) -> Result<(), String> {
     for price in models.chain([prices.other_models]) {
         not_negative("model_prices", &price.input)?;
         not_negative("model_prices", &price.output)?;
-not_negative_or_unset("model_prices", &price.cached_input)?;
+        not_negative_or_unset("model_prices", &price.cached_input)?;
     }
     Ok(())
 }

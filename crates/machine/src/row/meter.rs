@@ -86,12 +86,18 @@ impl Meter {
         for (field, list) in [("tools", &self.tools), ("models", &self.models)] {
             let bytes: usize = list.iter().map(|pattern| pattern.as_str().len()).sum();
             if list.len() > METER_LIST_MAX || bytes > METER_LIST_BYTES_MAX {
-                return Err((field, format!("must be at most {METER_LIST_MAX}, of {METER_LIST_BYTES_MAX} bytes together")));
+                return Err((
+                    field,
+                    format!("must be at most {METER_LIST_MAX}, of {METER_LIST_BYTES_MAX} bytes together"),
+                ));
             }
         }
         let are_percentages = self.alerts.iter().all(|percent| (1..=100).contains(percent));
         if self.alerts.len() > METER_LIST_MAX || !are_percentages || !self.alerts.is_sorted_by(|a, b| a < b) {
-            return Err(("alerts", format!("must be at most {METER_LIST_MAX} different percentages from 1 to 100")));
+            return Err((
+                "alerts",
+                format!("must be at most {METER_LIST_MAX} different percentages from 1 to 100"),
+            ));
         }
         Ok(())
     }
@@ -113,15 +119,24 @@ fn names(patterns: &[Pattern], name: &str) -> bool {
 /// All but its name.
 impl fmt::Display for Meter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} period {}", self.unit.written(self.amount), self.unit, self.period)?;
+        write!(
+            f,
+            "{} {} period {}",
+            self.unit.written(self.amount),
+            self.unit,
+            self.period
+        )?;
         if self.offset_minutes != 0 {
             write!(f, " offset_minutes {}", self.offset_minutes)?;
         }
         for (word, list) in [("tool", &self.tools), ("model", &self.models)] {
             // A pattern may have blanks.
-            list.iter().try_for_each(|it| write!(f, " {word} \"{}\"", it.as_str().replace('"', "\"\"")))?;
+            list.iter()
+                .try_for_each(|it| write!(f, " {word} \"{}\"", it.as_str().replace('"', "\"\"")))?;
         }
-        self.alerts.iter().try_for_each(|percent| write!(f, " alert {percent}"))
+        self.alerts
+            .iter()
+            .try_for_each(|percent| write!(f, " alert {percent}"))
     }
 }
 
@@ -130,7 +145,10 @@ impl MeterState {
     pub fn at(&self, now: Timestamp) -> Figures {
         let (start, _) = self.meter.period.around(now, self.meter.offset_minutes);
         match start > self.figures.start {
-            true => Figures { start, ..Figures::default() },
+            true => Figures {
+                start,
+                ..Figures::default()
+            },
             false => self.figures.clone(),
         }
     }
@@ -148,6 +166,7 @@ impl Figures {
 
     /// Says whether so many percent of the amount are spent or held.
     pub fn reach(&self, meter: &Meter, percent: u8) -> bool {
-        (i128::from(self.spent) + i128::from(self.held)) * 100 >= i128::from(meter.amount) * i128::from(percent)
+        (i128::from(self.spent) + i128::from(self.held)) * 100
+            >= i128::from(meter.amount) * i128::from(percent)
     }
 }

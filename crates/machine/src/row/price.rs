@@ -53,7 +53,7 @@ impl Default for Prices {
             other_models: TokenPrice {
                 input: NanoUsd::new(15_000_000_000),
                 output: NanoUsd::new(75_000_000_000),
-cached_input: None,
+                cached_input: None,
             },
         }
     }
@@ -82,7 +82,8 @@ impl Prices {
 pub(crate) fn of_tokens<'g>(
     guards: impl Iterator<Item = &'g Prices> + Clone,
     model: &str,
-tokens: Tokens) -> Option<NanoUsd> {
+    tokens: Tokens,
+) -> Option<NanoUsd> {
     let listed = guards
         .clone()
         .filter_map(|prices| prices.of_tokens(model, tokens));
@@ -94,7 +95,9 @@ impl TokenPrice {
     /// Rounded up: a token is never free where its price is not.
     fn of(self, tokens: Tokens) -> NanoUsd {
         let cost = |price: NanoUsd, tokens: u64| i128::from(price.nanos()).saturating_mul(i128::from(tokens));
-        let sum = cost(self.input, tokens.input.saturating_sub(tokens.cached)).saturating_add(cost(self.cached_input.unwrap_or(self.input), tokens.cached)).saturating_add(cost(self.output, tokens.output));
+        let sum = cost(self.input, tokens.input.saturating_sub(tokens.cached))
+            .saturating_add(cost(self.cached_input.unwrap_or(self.input), tokens.cached))
+            .saturating_add(cost(self.output, tokens.output));
         let nanos = sum.saturating_add(PRICED_TOKENS - 1) / PRICED_TOKENS;
         NanoUsd::new(i64::try_from(nanos).unwrap_or(i64::MAX))
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use decision::limits::{self, RateWindow};
 use decision::loops::Trail;
 use decision::{
-    AgentId, ApprovalId, Digest, DurationNs, GuardId, Labels, NanoUsd, OrganizationId, Outcomes, Reason, RecentCall,
-    SessionId, SessionKey, Timestamp, ToolName,
+    AgentId, ApprovalId, Digest, DurationNs, GuardId, Labels, NanoUsd, OrganizationId, Outcomes, Reason,
+    RecentCall, SessionId, SessionKey, Timestamp, ToolName,
 };
 
 use crate::row::cluster::Cluster;
@@ -128,7 +128,7 @@ impl Session {
             key: None,
             rejected: None,
             many_runs: None,
-labels: None,
+            labels: None,
             rate: RateWindow::default(),
             outcomes: Outcomes::default(),
             denials: 0,

@@ -67,7 +67,7 @@ pub(crate) fn answer_again(
         approval_id: earlier.approval.clone().filter(|_| names_it),
         authorization: None,
         retry_after: None,
-because: None,
+        because: None,
         warnings: Vec::new(),
         replayed: false,
         place: turn.place(sequence),

@@ -57,7 +57,7 @@ pub(crate) fn open(
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
-noticed: noticed.clone().if_any(),
+        noticed: noticed.clone().if_any(),
     };
     approval.info_digest = Digest::of(&approval.shown(&id));
     if guard.pause_scope == PauseScope::Session {

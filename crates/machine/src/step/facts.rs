@@ -9,8 +9,8 @@ use decision::{
     Timestamp, Transition,
 };
 
-use crate::content::Weighed;
 use crate::command::{Params, PreExec};
+use crate::content::Weighed;
 use crate::feature::Feature;
 use crate::guard_path::GuardPath;
 use crate::row::{
@@ -24,7 +24,8 @@ use crate::turn::Turn;
 /// What the call is held at: never less than a rule says.
 pub(crate) fn price(path: &GuardPath, call: &PreExec, matched: &[Matched]) -> NanoUsd {
     let least = matched.iter().filter_map(|found| found.cost).max();
-    path.price(call.called(), call.estimate).max(least.unwrap_or(NanoUsd::ZERO))
+    path.price(call.called(), call.estimate)
+        .max(least.unwrap_or(NanoUsd::ZERO))
 }
 
 /// What rule 4 looks at: the approval that a call comes after, and the held call where this is it.
@@ -249,7 +250,7 @@ impl CallFacts<'_> {
     }
 
     fn about(&self) -> About<'_> {
-let weighed = self.weighed;
+        let weighed = self.weighed;
         About {
             inspectors: weighed.inspectors,
             signals: weighed.noticed.signals,
@@ -258,7 +259,7 @@ let weighed = self.weighed;
             points: weighed.points,
             level: weighed.level,
             short_meter: self.accounts.short_meter(),
-..about(self.path, self.call)
+            ..about(self.path, self.call)
         }
     }
 
@@ -291,8 +292,8 @@ let weighed = self.weighed;
             transition: self.approval.transition,
             delegation_failed: self.delegation_failed(),
             tool_not_allowed: !self.path.allows(&call.tool, enforcing),
-type_not_allowed: self.weighed.type_refused.first().is_some_and(counts),
-operation_not_allowed: self.weighed.operation_refused.first().is_some_and(counts),
+            type_not_allowed: self.weighed.type_refused.first().is_some_and(counts),
+            operation_not_allowed: self.weighed.operation_refused.first().is_some_and(counts),
             policy_denied: denied.map(|denied| denied.rule.as_str()),
             params_missing: self.params_missing(guard, enforcing),
             too_dear: guard.max_call.is_some_and(|most| accounts.hold > most),
@@ -300,7 +301,7 @@ operation_not_allowed: self.weighed.operation_refused.first().is_some_and(counts
             budget: self.budget(),
             budget_off,
             estimate: accounts.hold,
-meter: accounts.own_meter,
+            meter: accounts.own_meter,
             ancestor_denied: accounts.denied_ancestor(),
             ancestor_observed: accounts.observed_ancestor(),
             organization_exceeded: accounts.organization_exceeded,
@@ -389,7 +390,7 @@ pub(crate) fn about<'c>(path: &GuardPath, call: &'c PreExec) -> About<'c> {
         },
         model: call.model.as_deref(),
         estimated_tokens: call.tokens,
-..About::default()
+        ..About::default()
     }
 }
 

@@ -10,7 +10,12 @@ use crate::scope::AccountId;
 use crate::turn::Turn;
 
 /// Counts each label once more. The agent has it from now on, not from the session's end: that it could put off.
-pub(crate) fn gain<'l>(turn: &mut Turn<'_>, session: &mut Session, path: &GuardPath, labels: impl Iterator<Item = &'l Word> + Clone) -> Result<(), Fault> {
+pub(crate) fn gain<'l>(
+    turn: &mut Turn<'_>,
+    session: &mut Session,
+    path: &GuardPath,
+    labels: impl Iterator<Item = &'l Word> + Clone,
+) -> Result<(), Fault> {
     if labels.clone().next().is_none() {
         return Ok(());
     }
@@ -25,11 +30,20 @@ pub(crate) fn leave(turn: &mut Turn<'_>, session: &Session) -> Result<(), Fault>
         return Ok(());
     };
     let span = GuardPath::of(&*turn.rows, session)?.effective().label_hold;
-    hold(turn, session, span, |held| own.iter().map(|(label, count)| held.raise(label, *count)).collect())
+    hold(turn, session, span, |held| {
+        own.iter()
+            .map(|(label, count)| held.raise(label, *count))
+            .collect()
+    })
 }
 
 /// Changes the agent's labels, and holds those that the change names.
-fn hold(turn: &mut Turn<'_>, session: &Session, span: Option<DurationNs>, change: impl FnOnce(&mut Labels) -> Vec<Word>) -> Result<(), Fault> {
+fn hold(
+    turn: &mut Turn<'_>,
+    session: &Session,
+    span: Option<DurationNs>,
+    change: impl FnOnce(&mut Labels) -> Vec<Word>,
+) -> Result<(), Fault> {
     let Some(span) = span else { return Ok(()) };
     let (organization, agent, until) = (&session.organization, &session.agent, turn.now().plus(span));
     let mut tally = turn.find_or_default::<Tally>(&AccountId::Agent(organization.clone(), agent.clone()))?;
@@ -49,7 +63,10 @@ fn hold(turn: &mut Turn<'_>, session: &Session, span: Option<DurationNs>, change
 /// Forgets what is held no longer; an agent has one timer for as long as it has any.
 pub(crate) fn expire(turn: &mut Turn<'_>, organization: OrganizationId, agent: AgentId) -> Result<(), Fault> {
     let mut tally = turn.find_or_default::<Tally>(&AccountId::Agent(organization.clone(), agent.clone()))?;
-    let last = tally.labels.as_ref().and_then(|held| held.until.values().max().copied());
+    let last = tally
+        .labels
+        .as_ref()
+        .and_then(|held| held.until.values().max().copied());
     match last.filter(|last| *last > turn.now()) {
         Some(last) => turn.arm(last, DueWork::LabelsExpiry(organization, agent)),
         None => tally.labels = None,

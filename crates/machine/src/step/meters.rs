@@ -26,9 +26,19 @@ pub(crate) struct Short {
 
 impl Metered {
     /// Notes what a call would take of an account's meters; gives those that do not bear it.
-    pub(crate) fn draw(&mut self, account: &Record<Account>, call: &PreExec, hold: NanoUsd, now: Timestamp) -> Vec<Short> {
+    pub(crate) fn draw(
+        &mut self,
+        account: &Record<Account>,
+        call: &PreExec,
+        hold: NanoUsd,
+        now: Timestamp,
+    ) -> Vec<Short> {
         let (mut draws, mut short) = (Vec::new(), Vec::new());
-        for state in account.meters().iter().filter(|it| it.meter.counts_tool(&call.tool)) {
+        for state in account
+            .meters()
+            .iter()
+            .filter(|it| it.meter.counts_tool(&call.tool))
+        {
             let (meter, figures) = (&state.meter, state.at(now));
             let counts = meter.counts_model(call.model.as_deref().unwrap_or_default());
             let open = match meter.unit {
@@ -47,7 +57,13 @@ impl Metered {
                     words: words(&account.id, meter, &figures),
                 });
             }
-            draws.push(Draw { meter: state.id, start: figures.start, counts, open, charged: 0 });
+            draws.push(Draw {
+                meter: state.id,
+                start: figures.start,
+                counts,
+                open,
+                charged: 0,
+            });
         }
         if !draws.is_empty() {
             self.draws.push((account.id.clone(), draws));
@@ -127,14 +143,22 @@ pub(crate) fn settle(
             Unit::Calls => 1,
         };
         let more = charged.saturating_sub(draw.charged);
-        let freed = if settled == Settled::Part { more.min(draw.open) } else { draw.open };
+        let freed = if settled == Settled::Part {
+            more.min(draw.open)
+        } else {
+            draw.open
+        };
         (draw.charged, draw.open) = (charged, draw.open.saturating_sub(freed));
         if draw.start == figures.start {
             figures.spent = figures.spent.saturating_add(more).max(0);
             figures.held = figures.held.saturating_sub(freed);
         } else if closed.len() < METERS_MAX {
             let (name, unit) = (&meter.name, meter.unit);
-            closed.push(format!("{id}#{name} {} {unit} since {}", unit.written(more), draw.start));
+            closed.push(format!(
+                "{id}#{name} {} {unit} since {}",
+                unit.written(more),
+                draw.start
+            ));
         }
     })?;
     Ok(closed)

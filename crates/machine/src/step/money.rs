@@ -8,10 +8,10 @@ use decision::{GuardId, Limit, NanoUsd, Reason, Timestamp};
 use crate::command::{PreExec, Principal, Request};
 use crate::feature::Feature;
 use crate::guard_path::GuardPath;
+use crate::row::hold::Metered;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Account, DueWork, Fault, Guard, Hold, Read as _, Record, Requester, Session, Unsettled};
 use crate::scope::AccountId;
-use crate::row::hold::Metered;
 use crate::step::meters::Short;
 use crate::turn::{Done, Turn};
 
@@ -46,12 +46,15 @@ impl Accounts {
         let mut accounts = Self {
             accounts: Vec::with_capacity(3),
             own: None,
-own_id: own_id.clone(),
+            own_id: own_id.clone(),
             denied: None,
             observed: None,
             organization_exceeded: false,
             hold,
-            metered: Metered { tokens_held: i64::try_from(tokens).unwrap_or(i64::MAX), ..Metered::default() },
+            metered: Metered {
+                tokens_held: i64::try_from(tokens).unwrap_or(i64::MAX),
+                ..Metered::default()
+            },
             short: Vec::new(),
             own_meter: None,
         };
@@ -138,12 +141,15 @@ own_id: own_id.clone(),
             _ => false,
         })?;
         let account = self.accounts.iter().find(|account| account.id == short.account);
-        account.is_none_or(|account| bears(&without_holds(account), self.hold)).then_some(short)
+        account
+            .is_none_or(|account| bears(&without_holds(account), self.hold))
+            .then_some(short)
     }
 
     /// When every meter will bear the call; none where one never does.
     pub fn meters_bear_at(&self) -> Option<Timestamp> {
-        self.enforced_short().try_fold(Timestamp::ZERO, |latest, short| Some(latest.max(short.until?)))
+        self.enforced_short()
+            .try_fold(Timestamp::ZERO, |latest, short| Some(latest.max(short.until?)))
     }
 
     /// The first meter that does not bear the call, in words; one that is enforced goes first.
@@ -153,7 +159,9 @@ own_id: own_id.clone(),
     }
 
     fn enforced_short(&self) -> impl Iterator<Item = &Short> {
-        self.short.iter().filter_map(|(short, mode)| (*mode == Mode::Enforce).then_some(short))
+        self.short
+            .iter()
+            .filter_map(|(short, mode)| (*mode == Mode::Enforce).then_some(short))
     }
 
     /// Q1: the first that stops the call, of those that enforce and of those that observe.
@@ -216,7 +224,12 @@ own_id: own_id.clone(),
             turn.save(account.clone());
         }
         self.metered.hold(turn)?;
-        let slice = |account: &Record<Account>| account.slice.as_deref().map(|slice| (account.id.clone(), slice.clone()));
+        let slice = |account: &Record<Account>| {
+            account
+                .slice
+                .as_deref()
+                .map(|slice| (account.id.clone(), slice.clone()))
+        };
         let slices: Vec<_> = self.accounts.iter().filter_map(slice).collect();
         let hold = Hold {
             amount: self.hold,
@@ -226,13 +239,13 @@ own_id: own_id.clone(),
             expires_at: turn.now().plus(guard.hold_ttl),
             unsettled,
             at_least: guard.settle_at_least_hold,
-metered: (!self.metered.draws.is_empty()).then(|| Box::new(std::mem::take(&mut self.metered))),
-slices: (!slices.is_empty()).then_some(slices),
+            metered: (!self.metered.draws.is_empty()).then(|| Box::new(std::mem::take(&mut self.metered))),
+            slices: (!slices.is_empty()).then_some(slices),
         };
         let id = (call.session.clone(), call.call_number);
         turn.arm(hold.expires_at, DueWork::HoldExpiry(id.0.clone(), id.1));
         turn.save(Record::new(id, hold));
-Ok(())
+        Ok(())
     }
 }
 
@@ -330,7 +343,12 @@ pub(crate) enum Settle {
 
 /// Moves a settlement along the hold's whole path; false where a sum would not fit, and nothing is moved.
 /// `estimated` is what it adds to the part that no agent reported.
-pub(crate) fn settle(turn: &mut Turn<'_>, hold: &mut Hold, settle: Settle, estimated: NanoUsd) -> Result<bool, Fault> {
+pub(crate) fn settle(
+    turn: &mut Turn<'_>,
+    hold: &mut Hold,
+    settle: Settle,
+    estimated: NanoUsd,
+) -> Result<bool, Fault> {
     let (charge, freed) = match settle {
         Settle::Part(charge) => (charge, charge.min(hold.open)),
         Settle::Close(charge) => (charge, hold.open),
@@ -347,7 +365,9 @@ pub(crate) fn settle(turn: &mut Turn<'_>, hold: &mut Hold, settle: Settle, estim
             return Ok(false);
         };
         account.spent = spent;
-        if turn.has(Feature::Meters) { account.add_estimated(estimated); }
+        if turn.has(Feature::Meters) {
+            account.add_estimated(estimated);
+        }
         account.held = account.held.saturating_sub(freed);
         moved.push(account);
     }
@@ -415,13 +435,22 @@ impl Order<'_> {
             organization_id: organization.as_str().to_owned(),
             ..turn.order(self.kind, self.by, self.request, self.justification)
         };
-        turn.once(Requester::identity(self.by), self.request, |turn| act(turn, entry))
+        turn.once(Requester::identity(self.by), self.request, |turn| {
+            act(turn, entry)
+        })
     }
 
     /// The account, where the order needs one.
     pub fn find(&self, turn: &Turn<'_>) -> Done<Record<Account>> {
-        let none = || format!("{} has no account: set its budget first, to an amount or to unlimited", self.account);
-        Ok(turn.find(self.account)?.ok_or_else(|| Refusal::NotFound(none()))?)
+        let none = || {
+            format!(
+                "{} has no account: set its budget first, to an amount or to unlimited",
+                self.account
+            )
+        };
+        Ok(turn
+            .find(self.account)?
+            .ok_or_else(|| Refusal::NotFound(none()))?)
     }
 
     /// Says whether a tenant speaks of its organization's own account.
@@ -439,25 +468,30 @@ impl Order<'_> {
             let before = turn.rows.account(self.account)?;
             // It would be money that its source never gave, or never gets back.
             if before.as_ref().is_some_and(|account| account.slice.is_some()) {
-                return Err(Refusal::Precondition(format!("{} is a slice: return it first", self.account)).into());
+                return Err(
+                    Refusal::Precondition(format!("{} is a slice: return it first", self.account)).into(),
+                );
             }
             let mut after = change(before.clone())?;
             after.add_estimated(NanoUsd::ZERO);
             let own = self.is_tenants_own();
             let was_unlimited = turn.has(Feature::FirstLimitsAreOwn) && turn.cluster.unfunded_organizations;
-            if own && turn.has(Feature::ProviderAboveTenant) && is_raised(before.as_ref(), &after, was_unlimited) {
+            if own
+                && turn.has(Feature::ProviderAboveTenant)
+                && is_raised(before.as_ref(), &after, was_unlimited)
+            {
                 let what = format!("{}: only the cluster's operators raise it", self.account);
                 return Err(turn.not_yours(self.by, what));
             }
             let entry = Entry {
-budget_before: before.as_ref().map_or(NanoUsd::ZERO, left),
+                budget_before: before.as_ref().map_or(NanoUsd::ZERO, left),
                 budget_after: left(&after),
                 detail: Detail::Limited {
                     account: self.account.to_string(),
                     limit: after.limit,
                 }
                 .to_string(),
-..entry
+                ..entry
             };
             let sequence = turn.record(entry);
             turn.save(Record::new(self.account.clone(), after.clone()));

@@ -145,7 +145,7 @@ pub(crate) fn terminate(
         tally.open = tally.open.saturating_sub(1);
     })?;
     of_guards(turn, &session, |tally, guard| tally.leave(guard, now))?;
-labels::leave(turn, &session)?;
+    labels::leave(turn, &session)?;
     let sequence = turn.record(Entry {
         operator_id: by.to_owned(),
         reason: why.to_owned(),

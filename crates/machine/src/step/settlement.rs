@@ -40,7 +40,7 @@ pub(crate) fn expire_hold(
     let after = own_available(turn, path.effective(), &session)?;
     let used = Used {
         basis: Some(Basis::Expired),
-closed_periods: meters::settle(turn, &mut hold, meters::Settled::ByTime, "", 0)?,
+        closed_periods: meters::settle(turn, &mut hold, meters::Settled::ByTime, "", 0)?,
         ..Used::default()
     };
     let entry = Entry {

@@ -121,8 +121,9 @@ impl World {
         let leash = GuardPath::of(&self.rows, session).unwrap();
         RuleFacts {
             policy_digest: leash.digest(),
-            matched: vec![decision::policy::Matched::default(), matched], inspected: None,
-}
+            matched: vec![decision::policy::Matched::default(), matched],
+            inspected: None,
+        }
     }
 
     pub fn own(&self) -> String {
@@ -208,8 +209,9 @@ impl World {
             model: None,
             result: None,
             call: None,
-            usage: None, labels: None,
-}));
+            usage: None,
+            labels: None,
+        }));
         self.put(wide());
     }
 

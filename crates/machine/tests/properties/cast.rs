@@ -17,8 +17,8 @@ use machine::{AccountId, Command, GuardScope, Scope};
 
 use super::found::{approval_at, facts, hold_at, person_about, seal, stopped, used};
 use super::names::{
-    ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, agent_of, digest, guard_at, guards, operators, person, request, set_meter, slice,
-    root,
+    ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, agent_of, digest, guard_at, guards, operators, person, request,
+    root, set_meter, slice,
 };
 use super::step::{Call, Report, SESSIONS, Step};
 
@@ -177,8 +177,17 @@ impl Cast {
                 })
             }
             Step::Budget { .. } | Step::Grant { .. } | Step::Correct { .. } => self.money(rows, step)?,
-            Step::Meter { account, meter, amount, request } => set_meter(self.account(*account)?, *meter, *amount, *request),
-            Step::Slice { kind, amount, request } => slice(*kind, *amount, *request),
+            Step::Meter {
+                account,
+                meter,
+                amount,
+                request,
+            } => set_meter(self.account(*account)?, *meter, *amount, *request),
+            Step::Slice {
+                kind,
+                amount,
+                request,
+            } => slice(*kind, *amount, *request),
             Step::Guard {
                 scope,
                 guard,
@@ -209,9 +218,13 @@ impl Cast {
                 justification: "so".into(),
                 request: operators(*request, &format!("{act:?} {session}")),
             }),
-Step::ClearLabels(session, request) => Command::ClearLabels(machine::command::ClearLabels {
-by: root(), session: self.session_at(*session)?.0.clone(), labels: Default::default(), justification: "so".into(), request: operators(*request, &format!("clear {session}")),
-}),
+            Step::ClearLabels(session, request) => Command::ClearLabels(machine::command::ClearLabels {
+                by: root(),
+                session: self.session_at(*session)?.0.clone(),
+                labels: Default::default(),
+                justification: "so".into(),
+                request: operators(*request, &format!("clear {session}")),
+            }),
             Step::Decide { .. } => person_about(rows, step)?,
             Step::Redeem {
                 session,
@@ -320,10 +333,10 @@ by: root(), session: self.session_at(*session)?.0.clone(), labels: Default::defa
             any_case: false,
             streaks_any_case: None,
             follows: None,
-model: (call.digest == 1).then(|| "model-1".to_owned()),
-tokens: call.cost.map(i64::unsigned_abs),
-};
-asked.rules = facts(rows, &asked, call.digest, call.stale);
+            model: (call.digest == 1).then(|| "model-1".to_owned()),
+            tokens: call.cost.map(i64::unsigned_abs),
+        };
+        asked.rules = facts(rows, &asked, call.digest, call.stale);
         asked.request = call.request.map(|id| called(&asked, id));
         Some(asked)
     }
@@ -404,8 +417,12 @@ asked.rules = facts(rows, &asked, call.digest, call.stale);
             model: (*tokens > 9).then(|| "model-1".to_owned()),
             result: (*tokens > 0).then(|| Digest::of(&tokens.to_be_bytes())),
             call: None,
-            usage: (*tokens > 9).then(|| machine::command::Usage { model: "model-1".to_owned(), ..Default::default() }), labels: None,
-})
+            usage: (*tokens > 9).then(|| machine::command::Usage {
+                model: "model-1".to_owned(),
+                ..Default::default()
+            }),
+            labels: None,
+        })
     }
 
     fn money(&self, rows: &Rows, step: &Step) -> Option<Command> {

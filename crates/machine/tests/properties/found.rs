@@ -18,9 +18,18 @@ pub fn facts(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<Rul
     let leash = GuardPath::of(rows, &session).unwrap();
     let text = arguments(digest);
     let value = Value::parse(&text, 8).unwrap();
-let params = (call.params != Params::HashOnly).then_some(&value);
-let facts = machine::content::judge(&leash, &session, call, (&session.metadata, params), &mut Default::default())?;
-Some(RuleFacts { policy_digest: if stale { Digest::of(b"old") } else { leash.digest() }, ..facts })
+    let params = (call.params != Params::HashOnly).then_some(&value);
+    let facts = machine::content::judge(
+        &leash,
+        &session,
+        call,
+        (&session.metadata, params),
+        &mut Default::default(),
+    )?;
+    Some(RuleFacts {
+        policy_digest: if stale { Digest::of(b"old") } else { leash.digest() },
+        ..facts
+    })
 }
 
 /// The newest approvals that are not over come first.

@@ -1,20 +1,21 @@
 //! Who asks, under which guards, with what arguments, and how requests are told apart.
 
-use decision::catalogue::{Catalogue, ToolFact};
-use decision::Word;
 use decision::RuleSet;
+use decision::Word;
 use decision::behaviour::{Cycle, ErrorRate, Storm};
+use decision::catalogue::{Catalogue, ToolFact};
 use decision::facts::Mode;
 use decision::limits::Rate;
 use decision::policy::{self, Decimal, Effect, Expr, Given, LabelTest, Predicate, Scalar, Test};
-use decision::{Period, 
-    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, RequestId,
-    Rule, RuleId, ToolPattern,
+use decision::{
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, Period,
+    RequestId, Rule, RuleId, ToolPattern,
 };
-use machine::command::{Carve, MeterChange, ReturnSlice, SetMeter, AgentPattern, Principal, Request};
+use machine::command::{AgentPattern, Carve, MeterChange, Principal, Request, ReturnSlice, SetMeter};
 use machine::row::meter::{Meter, Unit};
-use machine::{AccountId, Command, 
-    BudgetScope, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window,
+use machine::{
+    AccountId, BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy,
+    Unsettled, Window,
 };
 
 /// Two organizations, one of them with two agents.
@@ -254,8 +255,12 @@ pub fn guards(place: usize) -> Guard {
             hitl: HitlRule::OnThreshold(PerBillion::from_percent(70).unwrap()),
             ..guard
         },
-20 => with_labels(guard),
-21 => Guard { mode: Mode::Observe, allowed_types: Some(vec![Word::parse("other").unwrap()]), ..with_labels(guard) },
+        20 => with_labels(guard),
+        21 => Guard {
+            mode: Mode::Observe,
+            allowed_types: Some(vec![Word::parse("other").unwrap()]),
+            ..with_labels(guard)
+        },
         _ => Guard {
             allowed_tools: Some(vec![ToolPattern::parse("tool-0").unwrap()]),
             ..guard
@@ -265,8 +270,11 @@ pub fn guards(place: usize) -> Guard {
 
 /// One tool is denied with some arguments and trips, another is asked for, and some are dear.
 fn rules() -> Vec<policy::Rule> {
-    let rule = |id: &str, tool: &str, when: Vec<Predicate>, effect| policy::Rule {tools: vec![ToolPattern::parse(tool).unwrap()],
-                when, ..policy::Rule::new(RuleId::parse(id).unwrap(), effect) };
+    let rule = |id: &str, tool: &str, when: Vec<Predicate>, effect| policy::Rule {
+        tools: vec![ToolPattern::parse(tool).unwrap()],
+        when,
+        ..policy::Rule::new(RuleId::parse(id).unwrap(), effect)
+    };
     let a_is = |number: i64| Predicate {
         path: vec!["a".to_owned()],
         test: Test::Equals(Scalar::Number(Decimal::parse(&number.to_string()).unwrap())),
@@ -296,7 +304,11 @@ pub fn set_meter(account: AccountId, place: usize, amount: i64, id: u16) -> Comm
         by: root(),
         request: operators(id, &format!("meter {account} {place} {amount}")),
         account,
-        change: if amount > 0 { MeterChange::Put(meter) } else { MeterChange::Remove(name) },
+        change: if amount > 0 {
+            MeterChange::Put(meter)
+        } else {
+            MeterChange::Remove(name)
+        },
         justification: String::new(),
     })
 }
@@ -314,21 +326,41 @@ pub fn slice(kind: usize, amount: Option<i64>, id: u16) -> Command {
             request,
             justification,
         }),
-        None => Command::ReturnSlice(ReturnSlice { by, account: format!("org/acme/guard/{guard}").parse().unwrap(), request, justification }),
+        None => Command::ReturnSlice(ReturnSlice {
+            by,
+            account: format!("org/acme/guard/{guard}").parse().unwrap(),
+            request,
+            justification,
+        }),
     }
 }
 
 /// One tool brings a label; after two of its calls some arguments are denied, which brings another.
 fn with_labels(guard: Guard) -> Guard {
     let word = |word| Word::parse(word).unwrap();
-    let reads = ToolFact { of_type: Some(word("web")), reads: vec![word("untrusted")], ..ToolFact::of(ToolPattern::parse("tool-0").unwrap()) };
-    let test = LabelTest { label: word("untrusted"), at_least: 2 };
+    let reads = ToolFact {
+        of_type: Some(word("web")),
+        reads: vec![word("untrusted")],
+        ..ToolFact::of(ToolPattern::parse("tool-0").unwrap())
+    };
+    let test = LabelTest {
+        label: word("untrusted"),
+        at_least: 2,
+    };
     let tainted = policy::Rule {
         expr: Expr::parse("args.a == 2 || 'tool.unlisted' in signals").ok(),
-        given: Some(Given { labels: vec![test], ..Given::default() }),
+        given: Some(Given {
+            labels: vec![test],
+            ..Given::default()
+        }),
         labels: Some(vec![word("blocked")]),
         points: Some(7),
         ..policy::Rule::new(RuleId::parse("tainted").unwrap(), Effect::Deny { trips: false })
     };
-    Guard { tools: Some(Catalogue([reads].into())), rules: rules().into_iter().chain([tainted]).collect(), label_hold: Some(DurationNs::from_secs(60)), ..guard }
+    Guard {
+        tools: Some(Catalogue([reads].into())),
+        rules: rules().into_iter().chain([tainted]).collect(),
+        label_hold: Some(DurationNs::from_secs(60)),
+        ..guard
+    }
 }

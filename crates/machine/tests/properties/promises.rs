@@ -68,7 +68,7 @@ impl Promises {
     pub fn check(&mut self, before: &Rows, rows: &Rows, batch: &Batch, applied: &Applied) -> Checked {
         let stopped = self.stopped.clone();
         self.book(batch, applied);
-labels_only_grow(before, rows, applied)?;
+        labels_only_grow(before, rows, applied)?;
         let guards_stay = applied.entries.iter().all(|entry| entry.kind != Kind::GuardPut);
         for entry in &applied.entries {
             self.follow(entry)?;
@@ -139,10 +139,17 @@ labels_only_grow(before, rows, applied)?;
                 ensure(stopped.is_none(), || "redeemed though stopped".into())?;
                 ensure(self.redeemed.insert(called), || "redeemed twice".into())?;
             }
-            Kind::Carved => drop(self.carved.insert(entry.detail.split(' ').next().unwrap().parse().unwrap())),
+            Kind::Carved => drop(
+                self.carved
+                    .insert(entry.detail.split(' ').next().unwrap().parse().unwrap()),
+            ),
             Kind::PeriodClosed => {
                 let words = Vec::from_iter(entry.detail.split(' ').map(str::to_owned));
-                ensure(self.closed.insert((words[0].clone(), words[words.len() - 1].clone())), || "closed twice".into())?;
+                ensure(
+                    self.closed
+                        .insert((words[0].clone(), words[words.len() - 1].clone())),
+                    || "closed twice".into(),
+                )?;
             }
             Kind::Verdict => self.check_verdict(rows, entry, scopes)?,
             _ => {}
@@ -333,8 +340,13 @@ labels_only_grow(before, rows, applied)?;
             for account in &path.accounts {
                 // A free call that was allowed before the slice, and charged after, is booked in both places.
                 let as_slice = path.slices.iter().flatten().any(|(id, _)| id == account);
-                let source = rows.account(account).unwrap().and_then(|row| path.returned_to(account, &row));
-                if self.carved.contains(account) && !as_slice || source.is_some_and(|it| self.carved.contains(it)) {
+                let source = rows
+                    .account(account)
+                    .unwrap()
+                    .and_then(|row| path.returned_to(account, &row));
+                if self.carved.contains(account) && !as_slice
+                    || source.is_some_and(|it| self.carved.contains(it))
+                {
                     return Ok(());
                 }
                 let account = source.unwrap_or(account);
@@ -388,11 +400,14 @@ labels_only_grow(before, rows, applied)?;
             })?;
         }
         for (id, draws) in hold.metered.iter().flat_map(|metered| &metered.draws) {
-            let is_lifted = released && matches!(id, AccountId::Session(_)) || observed && !matches!(id, AccountId::Organization(_));
+            let is_lifted = released && matches!(id, AccountId::Session(_))
+                || observed && !matches!(id, AccountId::Organization(_));
             for state in rows.account(id).unwrap().unwrap().meters() {
                 let counts = draws.iter().any(|draw| draw.meter == state.id && draw.counts);
                 let room = state.figures.available(&state.meter) >= 0;
-                ensure(room || !counts || is_lifted, || format!("{id} could not bear it: {state:?}"))?;
+                ensure(room || !counts || is_lifted, || {
+                    format!("{id} could not bear it: {state:?}")
+                })?;
             }
         }
         Ok(())
@@ -434,12 +449,21 @@ fn scopes(rows: &Rows, entry: &Entry, guards_stay: bool) -> Vec<String> {
 
 /// I13.
 fn labels_only_grow(before: &Rows, rows: &Rows, applied: &Applied) -> Checked {
-    for (key, row) in before.range(Key::Session(SessionId::below_all())..Key::Session(SessionId::above_all())) {
-        let (Key::Session(id), Row::Session(was), Some(Row::Session(is))) = (key, row, rows.get(key)) else { continue };
+    for (key, row) in before.range(Key::Session(SessionId::below_all())..Key::Session(SessionId::above_all()))
+    {
+        let (Key::Session(id), Row::Session(was), Some(Row::Session(is))) = (key, row, rows.get(key)) else {
+            continue;
+        };
         let clears = |entry: &Entry| entry.kind == Kind::LabelsCleared && entry.session_id == id.as_str();
         let now = is.labels.clone().unwrap_or_default();
-        let kept = was.labels.iter().flat_map(|was| &was.0).all(|(label, count)| now.count(label) >= *count);
-        ensure(kept || applied.entries.iter().any(clears), || format!("{id} lost labels"))?;
+        let kept = was
+            .labels
+            .iter()
+            .flat_map(|was| &was.0)
+            .all(|(label, count)| now.count(label) >= *count);
+        ensure(kept || applied.entries.iter().any(clears), || {
+            format!("{id} lost labels")
+        })?;
     }
     Ok(())
 }

@@ -51,9 +51,18 @@ pub enum Step {
         request: u16,
     },
     /// One of a few meters; 0 removes it.
-    Meter { account: usize, meter: usize, amount: i64, request: u16 },
+    Meter {
+        account: usize,
+        meter: usize,
+        amount: i64,
+        request: u16,
+    },
     /// A slice for `team`, or for `left` from the organization or from `team`; no amount returns it.
-    Slice { kind: usize, amount: Option<i64>, request: u16 },
+    Slice {
+        kind: usize,
+        amount: Option<i64>,
+        request: u16,
+    },
     Guard {
         scope: usize,
         guard: usize,

@@ -98,7 +98,9 @@ impl World {
         }
         for (key, row) in &self.rows {
             match (key, row) {
-                (Key::Account(id), Row::Account(account)) if account.held != account.carved.unwrap_or(NanoUsd::ZERO) => {
+                (Key::Account(id), Row::Account(account))
+                    if account.held != account.carved.unwrap_or(NanoUsd::ZERO) =>
+                {
                     return Err(format!("{id} still holds {}", account.held));
                 }
                 (Key::Account(AccountId::Session(_)) | Key::Halt(Scope::Session(_)), _)

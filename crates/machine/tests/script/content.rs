@@ -25,11 +25,23 @@ impl Script {
                 let params = Value::Object(vec![("text".into(), Value::String(text.into()))]);
                 let mut call = self.pre_exec(args)?;
                 let session = self.rows.session(&call.session)?.ok_or("no session")?;
-                let looked_at = (&BTreeMap::new(), (call.params == Params::Clear).then_some(&params));
-                call.rules = content::judge(&GuardPath::of(&self.rows, &session)?, &session, &call, looked_at, &mut Default::default());
+                let looked_at = (
+                    &BTreeMap::new(),
+                    (call.params == Params::Clear).then_some(&params),
+                );
+                call.rules = content::judge(
+                    &GuardPath::of(&self.rows, &session)?,
+                    &session,
+                    &call,
+                    looked_at,
+                    &mut Default::default(),
+                );
                 Command::PreExec(call)
             }
-            "saw" => Command::PostExec(PostExec { labels: Some(labels), ..self.post_exec(args)? }),
+            "saw" => Command::PostExec(PostExec {
+                labels: Some(labels),
+                ..self.post_exec(args)?
+            }),
             "clear" => Command::ClearLabels(ClearLabels {
                 by: operator(args)?,
                 session: self.session(args.next_pos().unwrap_or("1"))?,
@@ -45,10 +57,24 @@ impl Script {
                 let mut guards = Vec::new();
                 while let Some(scope) = args.next_pos() {
                     let (scope, parent) = scope.split_once('<').unwrap_or((scope, ""));
-                    guards.push((scope.parse()?, Guard { parent: GuardId::parse(parent).ok(), ..guard.clone() }));
+                    guards.push((
+                        scope.parse()?,
+                        Guard {
+                            parent: GuardId::parse(parent).ok(),
+                            ..guard.clone()
+                        },
+                    ));
                 }
-                let signature = signer.map_or(Vec::new(), |signer| PutBundle::signed(&guards).sign(&signer).to_vec());
-                Command::PutBundle(PutBundle { by, guards, request, justification: String::new(), signature })
+                let signature = signer.map_or(Vec::new(), |signer| {
+                    PutBundle::signed(&guards).sign(&signer).to_vec()
+                });
+                Command::PutBundle(PutBundle {
+                    by,
+                    guards,
+                    request,
+                    justification: String::new(),
+                    signature,
+                })
             }
         })
     }
@@ -57,13 +83,24 @@ impl Script {
 /// `fact="send; sinks egress; mail *@acme"`, `denies="id; signals shell.*; given blocked/3; labels a,b"`, and so on.
 pub fn setting(guard: &mut Guard, key: &str, value: &str) -> Result<(), Failed> {
     let (name, rest) = value.split_once("; ").unwrap_or((value, ""));
-    let parts = rest.split_terminator("; ").map(|part| part.split_once(' ').unwrap());
+    let parts = rest
+        .split_terminator("; ")
+        .map(|part| part.split_once(' ').unwrap());
     match key {
-        "fact" => guard.tools = Some(Catalogue([guard.catalogue(), &[fact(name, parts)?]].concat().into())),
-        "denies" => guard.rules.push(rule(name, Effect::Deny { trips: false }, parts)?),
+        "fact" => {
+            guard.tools = Some(Catalogue(
+                [guard.catalogue(), &[fact(name, parts)?]].concat().into(),
+            ))
+        }
+        "denies" => guard
+            .rules
+            .push(rule(name, Effect::Deny { trips: false }, parts)?),
         "asks" => guard.rules.push(rule(name, Effect::Ask, parts)?),
         "notes" => guard.rules.push(rule(name, Effect::Note, parts)?),
-        "matrix" => guard.types.get_or_insert_default().push(DecisionType { name: Word::parse(name)?, operations: words(rest)? }),
+        "matrix" => guard.types.get_or_insert_default().push(DecisionType {
+            name: Word::parse(name)?,
+            operations: words(rest)?,
+        }),
         "types" => guard.allowed_types = Some(words(value)?),
         "label_hold" => guard.label_hold = Some(span(value)?),
         "policy_key" => guard.policy_keys = Some(vec![signer(value)?.public()]),
@@ -81,13 +118,22 @@ fn fact<'p>(tool: &str, parts: impl Iterator<Item = (&'p str, &'p str)>) -> Resu
             "reads" => row.reads = words(value)?,
             "sinks" => row.sinks.push(Sink::from_word(value).unwrap()),
             "target" => row.target.push(value.to_owned()),
-            kind => row.inspect.push(Inspect { path: vec!["text".to_owned()], kind: Kind::from_word(kind).unwrap(), known: vec![Pattern::parse(value)?], dialect: Dialect::Generic }),
+            kind => row.inspect.push(Inspect {
+                path: vec!["text".to_owned()],
+                kind: Kind::from_word(kind).unwrap(),
+                known: vec![Pattern::parse(value)?],
+                dialect: Dialect::Generic,
+            }),
         }
     }
     Ok(row)
 }
 
-fn rule<'p>(id: &str, effect: Effect, parts: impl Iterator<Item = (&'p str, &'p str)>) -> Result<Rule, Failed> {
+fn rule<'p>(
+    id: &str,
+    effect: Effect,
+    parts: impl Iterator<Item = (&'p str, &'p str)>,
+) -> Result<Rule, Failed> {
     let mut rule = Rule::new(RuleId::parse(id)?, effect);
     for (key, value) in parts {
         match key {
@@ -97,10 +143,17 @@ fn rule<'p>(id: &str, effect: Effect, parts: impl Iterator<Item = (&'p str, &'p 
             "labels" => rule.labels = Some(words(value)?),
             "points" => rule.points = Some(value.parse()?),
             "level" => rule.level = Some(value.parse()?),
-            "sinks" => rule.given.get_or_insert_default().sinks.push(Sink::from_word(value).unwrap()),
+            "sinks" => rule
+                .given
+                .get_or_insert_default()
+                .sinks
+                .push(Sink::from_word(value).unwrap()),
             "given" => {
                 let (label, count) = value.split_once('/').unwrap_or((value, "1"));
-                let test = LabelTest { label: Word::parse(label)?, at_least: count.parse()? };
+                let test = LabelTest {
+                    label: Word::parse(label)?,
+                    at_least: count.parse()?,
+                };
                 rule.given.get_or_insert_default().labels.push(test);
             }
             other => return Err(unknown(other)),
@@ -110,5 +163,8 @@ fn rule<'p>(id: &str, effect: Effect, parts: impl Iterator<Item = (&'p str, &'p 
 }
 
 fn words<T: FromIterator<Word>>(list: &str) -> Result<T, Failed> {
-    Ok(list.split_terminator(',').map(Word::parse).collect::<Result<_, _>>()?)
+    Ok(list
+        .split_terminator(',')
+        .map(Word::parse)
+        .collect::<Result<_, _>>()?)
 }

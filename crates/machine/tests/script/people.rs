@@ -49,8 +49,9 @@ impl Script {
         found.params_needed = flag(args, "needs")?;
         Ok(Some(RuleFacts {
             policy_digest,
-            matched, inspected: None,
-}))
+            matched,
+            inspected: None,
+        }))
     }
 
     /// `approve 1`, with the digest of what is shown unless the line says `info=`.

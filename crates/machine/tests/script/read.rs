@@ -191,7 +191,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                     span: span(span_text)?,
                 });
             }
-"default_tokens" => guard.default_tokens = Some(value.parse()?),
+            "default_tokens" => guard.default_tokens = Some(value.parse()?),
             "max_tokens" => guard.max_tokens = Some(value.parse()?),
             "max_cost" => guard.max_cost = Some(value.parse()?),
             "price" => {
@@ -210,7 +210,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                     price: TokenPrice {
                         input: word()?.parse()?,
                         output: word()?.parse()?,
-cached_input: word().ok().map(str::parse).transpose()?,
+                        cached_input: word().ok().map(str::parse).transpose()?,
                     },
                 });
             }
@@ -269,7 +269,9 @@ cached_input: word().ok().map(str::parse).transpose()?,
             "max_overdraft" => guard.max_overdraft = Some(value.parse()?),
             "version" => guard.version = value.parse()?,
             // The rules' facts come with the calls; here it only counts that there are rules.
-            "rule" => guard.rules.push(policy::Rule::new(RuleId::parse(value)?, policy::Effect::Ask)),
+            "rule" => guard
+                .rules
+                .push(policy::Rule::new(RuleId::parse(value)?, policy::Effect::Ask)),
             "approval_ttl" => guard.approval_ttl = span(value)?,
             "pause" => {
                 guard.pause_scope = match value {

@@ -23,9 +23,11 @@ pub fn told(reply: &Reply) -> String {
             amount(settled.remaining),
             if settled.replayed { " replayed" } else { "" }
         ),
-        Reply::Account(account, _) | Reply::Carved(account, ..) | Reply::Returned(_, account, _) => balance(account),
+        Reply::Account(account, _) | Reply::Carved(account, ..) | Reply::Returned(_, account, _) => {
+            balance(account)
+        }
         Reply::Guard(guard, _) => format!("guard version {}", guard.version),
-Reply::Bundle(versions, _) => format!("guard versions {versions:?}"),
+        Reply::Bundle(versions, _) => format!("guard versions {versions:?}"),
         Reply::Halt(halt) => format!(
             "{} {} for {:?} epoch {}{}",
             if halt.engaged { "engaged" } else { "released" },
@@ -88,9 +90,9 @@ pub fn verdict(answer: &VerdictReply) -> String {
     for warning in &answer.warnings {
         told.push_str(&format!(" near {}", warning.word()));
     }
-if let Some(because) = &answer.because {
-told.push_str(&format!(" | {because}"));
-}
+    if let Some(because) = &answer.because {
+        told.push_str(&format!(" | {because}"));
+    }
     if answer.replayed {
         told.push_str(&format!(" replayed from #{}", answer.place.sequence));
     }
@@ -168,11 +170,14 @@ impl super::Script {
                 ("accounts", Key::Account(id), Row::Account(account)) => {
                     format!("{id}: {}", balance(account))
                 }
-                ("estimated", Key::Account(id), Row::Account(account)) => format!("{id}: {} of {}", amount(account.estimated), account.spent),
+                ("estimated", Key::Account(id), Row::Account(account)) => {
+                    format!("{id}: {} of {}", amount(account.estimated), account.spent)
+                }
                 ("meters", Key::Account(id), Row::Account(account)) if account.meters.is_some() => {
                     let lines = account.meters().iter().map(|state| {
                         let figures = state.at(self.now);
-                        let [spent, held] = [figures.spent, figures.held].map(|it| state.meter.unit.written(it));
+                        let [spent, held] =
+                            [figures.spent, figures.held].map(|it| state.meter.unit.written(it));
                         format!("{id}#{}: spent {spent} held {held}", state.meter.name)
                     });
                     Vec::from_iter(lines).join("\n")
@@ -189,10 +194,13 @@ impl super::Script {
                         .map_or("-".to_owned(), |trip| trip.reason.to_string()),
                     session.waiting.first().map_or(0, |waiting| waiting.call_number),
                 ),
-("labels", Key::Session(id), Row::Session(session)) => {
-let all = machine::content::labels(&self.rows, session, self.now).unwrap();
-format!("{id}: [{}], with its agent's [{all}]", session.labels.clone().unwrap_or_default())
-}
+                ("labels", Key::Session(id), Row::Session(session)) => {
+                    let all = machine::content::labels(&self.rows, session, self.now).unwrap();
+                    format!(
+                        "{id}: [{}], with its agent's [{all}]",
+                        session.labels.clone().unwrap_or_default()
+                    )
+                }
                 ("calls", Key::Call(_, number), Row::Call(call)) => {
                     format!("{number}: nonce {} {:?}", call.nonce, call.phase)
                 }

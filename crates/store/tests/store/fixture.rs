@@ -275,8 +275,9 @@ fn post_exec(index: u64) -> Command {
         model: None,
         result: None,
         call: None,
-        usage: None, labels: None,
-})
+        usage: None,
+        labels: None,
+    })
 }
 
 fn operator(index: u64) -> Command {

@@ -1,6 +1,8 @@
 //! What a guard says of tools and their types ⇄ its catalogue; and the `given` of rules, which has the same words.
 
-use decision::catalogue::{Catalogue, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Radius, Sink, TOOL_ROWS_MAX, ToolFact};
+use decision::catalogue::{
+    Catalogue, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Radius, Sink, TOOL_ROWS_MAX, ToolFact,
+};
 use decision::policy::{Given, LabelTest, PATH_MAX, TEXT_MAX};
 use decision::{Pattern, Word};
 
@@ -46,13 +48,21 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, Invalid> {
     let kind = one_of("as", &inspect.r#as, Kind::ALL)?;
     let dialects: &[Dialect] = match kind {
         Kind::Shell => &[Dialect::Generic, Dialect::Argv],
-        Kind::Sql => &[Dialect::Generic, Dialect::Postgres, Dialect::Mysql, Dialect::Sqlite, Dialect::Mssql],
+        Kind::Sql => &[
+            Dialect::Generic,
+            Dialect::Postgres,
+            Dialect::Mysql,
+            Dialect::Sqlite,
+            Dialect::Mssql,
+        ],
         Kind::Path | Kind::Url | Kind::Mail => &[Dialect::Generic],
     };
     let known = patterns("known", &inspect.known)?;
     let never_fits = |known: &Pattern| match (kind, known.as_str()) {
         (Kind::Path, root) if root.contains('*') => Some("must be folders, without `*`"),
-        (Kind::Url, host) if host.contains(['/', ':']) && !host.ends_with(']') => Some("must be hosts, without scheme, port or path"),
+        (Kind::Url, host) if host.contains(['/', ':']) && !host.ends_with(']') => {
+            Some("must be hosts, without scheme, port or path")
+        }
         (Kind::Mail, address) if !address.contains('@') => Some("must be addresses, such as *@example.com"),
         _ => None,
     };
@@ -94,13 +104,19 @@ impl Setting<Vec<proto::DecisionType>> for Option<Vec<DecisionType>> {
     fn read(field: &'static str, wire: Vec<proto::DecisionType>, _: Self) -> Result<Self, Invalid> {
         at_most(field, wire.len())?;
         let row = |row: &proto::DecisionType| {
-            Ok(DecisionType { name: id("type", Word::parse(&row.r#type))?, operations: words("operations", &row.operations)? })
+            Ok(DecisionType {
+                name: id("type", Word::parse(&row.r#type))?,
+                operations: words("operations", &row.operations)?,
+            })
         };
         at(field, &wire, row).map(any)
     }
 
     fn write(&self) -> Vec<proto::DecisionType> {
-        let row = |row: &DecisionType| proto::DecisionType { r#type: row.name.to_string(), operations: texts(&row.operations) };
+        let row = |row: &DecisionType| proto::DecisionType {
+            r#type: row.name.to_string(),
+            operations: texts(&row.operations),
+        };
         self.iter().flatten().map(row).collect()
     }
 }
@@ -121,7 +137,12 @@ pub(super) fn given(given: &proto::Given) -> Result<Given, Invalid> {
     if given.evidence_below > 0 {
         return Err(Invalid::new("evidence_below", "is not known to this version"));
     }
-    let test = |test: &proto::LabelTest| Ok(LabelTest { label: id("label", Word::parse(&test.label))?, at_least: test.at_least.max(1) });
+    let test = |test: &proto::LabelTest| {
+        Ok(LabelTest {
+            label: id("label", Word::parse(&test.label))?,
+            at_least: test.at_least.max(1),
+        })
+    };
     Ok(Given {
         labels: at("labels", &given.labels, test)?,
         sinks: sinks(&given.sinks)?,
@@ -132,7 +153,10 @@ pub(super) fn given(given: &proto::Given) -> Result<Given, Invalid> {
 }
 
 pub(super) fn written_given(given: &Given) -> proto::Given {
-    let test = |test: &LabelTest| proto::LabelTest { label: test.label.to_string(), at_least: test.at_least };
+    let test = |test: &LabelTest| proto::LabelTest {
+        label: test.label.to_string(),
+        at_least: test.at_least,
+    };
     proto::Given {
         labels: given.labels.iter().map(test).collect(),
         sinks: texts(&given.sinks),
@@ -150,12 +174,18 @@ pub(super) fn words(field: &'static str, words: &[String]) -> Result<Vec<Word>, 
 
 fn sinks(words: &[String]) -> Result<Vec<Sink>, Invalid> {
     at_most("sinks", words.len())?;
-    words.iter().map(|word| one_of("sinks", word, Sink::ALL)).collect()
+    words
+        .iter()
+        .map(|word| one_of("sinks", word, Sink::ALL))
+        .collect()
 }
 
 fn keys(field: &'static str, keys: &[String], least: usize) -> Result<Vec<String>, Invalid> {
     if !(least..=PATH_MAX).contains(&keys.len()) || keys.iter().any(|key| key.len() > TEXT_MAX) {
-        return Err(Invalid::new(field, format!("must be {least} to {PATH_MAX} keys of at most {TEXT_MAX} bytes")));
+        return Err(Invalid::new(
+            field,
+            format!("must be {least} to {PATH_MAX} keys of at most {TEXT_MAX} bytes"),
+        ));
     }
     Ok(keys.to_vec())
 }

@@ -63,7 +63,10 @@ fn token_price(price: proto::TokenPrice) -> Result<TokenPrice, Invalid> {
     Ok(TokenPrice {
         input: money::dollars("input_usd", price.input_usd)?,
         output: money::dollars("output_usd", price.output_usd)?,
-cached_input: price.cached_input_usd.map(|usd| money::dollars("cached_input_usd", usd)).transpose()?,
+        cached_input: price
+            .cached_input_usd
+            .map(|usd| money::dollars("cached_input_usd", usd))
+            .transpose()?,
     })
 }
 
@@ -71,7 +74,7 @@ fn to_token_price(price: TokenPrice) -> proto::TokenPrice {
     proto::TokenPrice {
         input_usd: money::to_dollars(price.input),
         output_usd: money::to_dollars(price.output),
-cached_input_usd: price.cached_input.map(money::to_dollars),
+        cached_input_usd: price.cached_input.map(money::to_dollars),
     }
 }
 

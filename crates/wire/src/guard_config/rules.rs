@@ -1,10 +1,10 @@
 //! `shackle.v1.Rule` ⇄ a rule as data.
 
+use decision::RuleId;
 use decision::json::Value;
 use decision::policy::{
     Decimal, Effect, Expr, InvalidRules, Predicate, RULES_MAX, Rule, Scalar, TagTest, Test, check_rules,
 };
-use decision::RuleId;
 
 use super::catalogue::{given, words, written_given};
 use super::setting::Setting;
@@ -48,15 +48,20 @@ fn rule(rule: &proto::Rule) -> Result<Rule, Invalid> {
         })?,
         when: at("when", &rule.when, predicate)?,
         effect: effect(rule)?,
-signals: any(patterns("signals", &rule.signals)?),
-expr: match rule.expr.as_str() {
-"" => None,
-text => Some(Expr::parse(text).map_err(|invalid| Invalid::new("expr", invalid.to_string()))?),
-},
-given: rule.given.as_ref().map(given).transpose().map_err(|invalid| invalid.within("given"))?,
-labels: any(words("labels", &rule.labels)?),
-points: above_zero(rule.points),
-level: above_zero(rule.level),
+        signals: any(patterns("signals", &rule.signals)?),
+        expr: match rule.expr.as_str() {
+            "" => None,
+            text => Some(Expr::parse(text).map_err(|invalid| Invalid::new("expr", invalid.to_string()))?),
+        },
+        given: rule
+            .given
+            .as_ref()
+            .map(given)
+            .transpose()
+            .map_err(|invalid| invalid.within("given"))?,
+        labels: any(words("labels", &rule.labels)?),
+        points: above_zero(rule.points),
+        level: above_zero(rule.level),
     };
     match read.check() {
         Ok(()) => Ok(read),
@@ -74,7 +79,7 @@ fn effect(rule: &proto::Rule) -> Result<Effect, Invalid> {
     let effect = match known("effect", rule.effect)? {
         proto::RuleEffect::Deny => Effect::Deny { trips: rule.trips },
         proto::RuleEffect::Ask => Effect::Ask,
-proto::RuleEffect::Note => Effect::Note,
+        proto::RuleEffect::Note => Effect::Note,
         proto::RuleEffect::Cost => Effect::Cost(money::dollars("cost_usd", rule.cost_usd)?),
     };
     if rule.trips && !matches!(effect, Effect::Deny { .. }) {
@@ -160,7 +165,7 @@ fn write(rules: &[Rule]) -> Vec<proto::Rule> {
         let (effect, trips, cost_usd) = match rule.effect {
             Effect::Deny { trips } => (proto::RuleEffect::Deny, trips, 0.0),
             Effect::Ask => (proto::RuleEffect::Ask, false, 0.0),
-Effect::Note => (proto::RuleEffect::Note, false, 0.0),
+            Effect::Note => (proto::RuleEffect::Note, false, 0.0),
             Effect::Cost(cost) => (proto::RuleEffect::Cost, false, money::to_dollars(cost)),
         };
         proto::Rule {
@@ -179,12 +184,12 @@ Effect::Note => (proto::RuleEffect::Note, false, 0.0),
             effect: effect.into(),
             trips,
             cost_usd,
-signals: texts(rule.signals.iter().flatten()),
-expr: rule.expr.as_ref().map_or(String::new(), |expr| expr.text.clone()),
-given: rule.given.as_ref().map(written_given),
-labels: texts(rule.labels.iter().flatten()),
-points: rule.points.unwrap_or(0),
-level: rule.level.unwrap_or(0),
+            signals: texts(rule.signals.iter().flatten()),
+            expr: rule.expr.as_ref().map_or(String::new(), |expr| expr.text.clone()),
+            given: rule.given.as_ref().map(written_given),
+            labels: texts(rule.labels.iter().flatten()),
+            points: rule.points.unwrap_or(0),
+            level: rule.level.unwrap_or(0),
         }
     };
     rules.iter().map(row).collect()

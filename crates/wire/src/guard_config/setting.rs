@@ -2,10 +2,12 @@
 
 use decision::RuleSet;
 use decision::limits::Rate;
-use decision::{AgentId, Breakers, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, Rule, ToolPattern, hex, unhex};
-use machine::row::guard::POLICY_KEYS_MAX;
+use decision::{
+    AgentId, Breakers, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, Rule, ToolPattern, hex, unhex,
+};
 use machine::Window;
 use machine::command::AgentPattern;
+use machine::row::guard::POLICY_KEYS_MAX;
 
 use super::{above_zero, any, at_most, breakers, tools};
 use crate::invalid::{Invalid, id, known, optional};
@@ -306,9 +308,14 @@ impl Setting<Vec<String>> for Option<Vec<[u8; 32]>> {
         if wire.len() > POLICY_KEYS_MAX {
             return Err(Invalid::new(field, format!("must be at most {POLICY_KEYS_MAX}")));
         }
-        let key = |text: &String| <[u8; 32]>::try_from(unhex(text)?).ok().filter(audit::bundle::is_key);
+        let key = |text: &String| {
+            <[u8; 32]>::try_from(unhex(text)?)
+                .ok()
+                .filter(audit::bundle::is_key)
+        };
         let keys: Option<_> = wire.iter().map(key).collect();
-        keys.map(any).ok_or_else(|| Invalid::new(field, "must be Ed25519 public keys, 64 hexadecimal digits each"))
+        keys.map(any)
+            .ok_or_else(|| Invalid::new(field, "must be Ed25519 public keys, 64 hexadecimal digits each"))
     }
 
     fn write(&self) -> Vec<String> {

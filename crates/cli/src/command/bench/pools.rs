@@ -10,8 +10,8 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 use workload::Pool;
 
-use crate::command::guard::files;
 use crate::args::{Bench, Preset};
+use crate::command::guard::files;
 use crate::command::running::{PATIENCE, Running};
 use crate::failed::Failed;
 use crate::remote::Remote;
@@ -53,7 +53,11 @@ impl Sessions {
 pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, Failed> {
     const TOOLS: &str = r#"tools = [{ tool = "*", reads = ["private"], inspect = [{ path = ["command"], as = "shell", known = ["grep *"] }] }]"#;
     let guard = match args.presets {
-        true => files::parse(&format!("{TOOLS}\n{}", files::presets(&[Preset::Content, Preset::Flow]))).map_err(Failed::usage)?,
+        true => files::parse(&format!(
+            "{TOOLS}\n{}",
+            files::presets(&[Preset::Content, Preset::Flow])
+        ))
+        .map_err(Failed::usage)?,
         false => shipped(),
     };
     let admin = cluster.remote("admin")?;
@@ -66,11 +70,15 @@ pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, Fail
             max_sessions_per_organization: u32::MAX,
             ..guard
         }),
-        justification: String::new(), signature: Vec::new(),
-};
+        justification: String::new(),
+        signature: Vec::new(),
+    };
     admin.call(put).await?;
     open_pool(cluster, Pool::Healthy, args.idle).await?;
-    let mut sessions = Sessions { bring_arguments: args.arguments || args.presets, ..Sessions::default() };
+    let mut sessions = Sessions {
+        bring_arguments: args.arguments || args.presets,
+        ..Sessions::default()
+    };
     for (pool, ids) in Pool::ALL.into_iter().zip(&mut sessions.ids) {
         let began = Instant::now();
         *ids = open_pool(cluster, pool, pool.sessions()).await?;

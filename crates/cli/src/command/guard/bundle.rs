@@ -17,20 +17,39 @@ use crate::remote::Remote;
 
 pub async fn run(command: Bundle, output: Output) -> Result<(), Failed> {
     match command {
-        Bundle::Put { remote, guards, justification, signature: signed } => {
-            let request = admin::GuardsPutBundleRequest { request_id: request_id(), guards: read(guards)?, justification, signature: signature(&signed)? };
+        Bundle::Put {
+            remote,
+            guards,
+            justification,
+            signature: signed,
+        } => {
+            let request = admin::GuardsPutBundleRequest {
+                request_id: request_id(),
+                guards: read(guards)?,
+                justification,
+                signature: signature(&signed)?,
+            };
             let answer = Remote::open(&remote)?.call(request).await?;
             note_ineffective(&answer.ineffective);
             let row = |guard: admin::Guard| json!({ "scope": guard.scope, "version": guard.config.map(|it| it.version) });
-            print::list(output, &Vec::from_iter(answer.guards.into_iter().map(row)), "scope version");
+            print::list(
+                output,
+                &Vec::from_iter(answer.guards.into_iter().map(row)),
+                "scope version",
+            );
         }
         Bundle::Sign { with, guards } => {
             // A name that is mistyped makes no new key.
             std::fs::metadata(&with).map_err(file(&with))?;
-            let guards = wire::bundle::guards(&read(guards)?).map_err(|error| Failed::usage(error.to_string()))?;
+            let guards =
+                wire::bundle::guards(&read(guards)?).map_err(|error| Failed::usage(error.to_string()))?;
             let bundle = PutBundle::signed(&guards);
             let signature = hex(&bundle.sign(&signer(&with)?));
-            print::done(output, &json!({ "signature": signature, "over": bundle.text() }), &signature);
+            print::done(
+                output,
+                &json!({ "signature": signature, "over": bundle.text() }),
+                &signature,
+            );
         }
         Bundle::Key { file } => {
             let public = hex(&signer(&file)?.public());
@@ -41,7 +60,13 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), Failed> {
 }
 
 fn read(guards: Vec<(String, String)>) -> Result<Vec<admin::Guard>, Failed> {
-    let one = |(scope, path): (String, String)| Ok(admin::Guard { scope, config: Some(files::read(Path::new(&path))?), ..admin::Guard::default() });
+    let one = |(scope, path): (String, String)| {
+        Ok(admin::Guard {
+            scope,
+            config: Some(files::read(Path::new(&path))?),
+            ..admin::Guard::default()
+        })
+    };
     guards.into_iter().map(one).collect()
 }
 
@@ -55,5 +80,6 @@ pub fn signature(digits: &str) -> Result<Vec<u8>, Failed> {
 }
 
 pub fn note_ineffective(said: &[String]) {
-    said.iter().for_each(|words| print::note(&format!("ineffective: {words}")));
+    said.iter()
+        .for_each(|words| print::note(&format!("ineffective: {words}")));
 }

@@ -55,7 +55,9 @@ mod tests {
         let rules = parse(&presets(&[Preset::Content])).unwrap().rules;
         for signal in Signal::ALL {
             let is_bad = !Signals::PROOFS.has(*signal) && !signal.word().contains(".un");
-            let own = rules.iter().filter(|rule| rule.id == signal.word() && rule.signals == [signal.word()]);
+            let own = rules
+                .iter()
+                .filter(|rule| rule.id == signal.word() && rule.signals == [signal.word()]);
             assert_eq!(own.count(), usize::from(is_bad), "{signal}");
         }
     }

@@ -15,7 +15,8 @@ const HEAD: &str = "# A draft. Hints are the server's own claims, and inspection
 
 pub fn run(path: &Path, prefix: &str) -> Result<(), Failed> {
     let text = std::fs::read_to_string(path).map_err(file(path))?;
-    let draft = draft(&text, prefix).map_err(|error| Failed::usage(format!("{}: {error}", path.display())))?;
+    let draft =
+        draft(&text, prefix).map_err(|error| Failed::usage(format!("{}: {error}", path.display())))?;
     print::outln!("{HEAD}\n{}", draft.trim_end());
     Ok(())
 }
@@ -24,8 +25,14 @@ pub fn run(path: &Path, prefix: &str) -> Result<(), Failed> {
 fn draft(json: &str, prefix: &str) -> Result<String, String> {
     let answer: Value = serde_json::from_str(json).map_err(|error| error.to_string())?;
     let result = answer.get("result").unwrap_or(&answer);
-    let tools = result.get("tools").and_then(Value::as_array).ok_or("it has no list `tools`")?;
-    let rows: Vec<_> = tools.iter().map(|tool| row(tool, prefix)).collect::<Result<_, _>>()?;
+    let tools = result
+        .get("tools")
+        .and_then(Value::as_array)
+        .ok_or("it has no list `tools`")?;
+    let rows: Vec<_> = tools
+        .iter()
+        .map(|tool| row(tool, prefix))
+        .collect::<Result<_, _>>()?;
     let draft = toml::to_string(&BTreeMap::from([("tools", rows)])).map_err(|error| error.to_string())?;
     files::parse(&draft).map(|_| draft)
 }
@@ -33,20 +40,37 @@ fn draft(json: &str, prefix: &str) -> Result<String, String> {
 /// What a server does not say is taken at its worst, as MCP has it.
 fn row(tool: &Value, prefix: &str) -> Result<ToolFact, &'static str> {
     // A name with a star would speak for the tools of other servers.
-    let name = tool.get("name").and_then(Value::as_str).filter(|name| !name.contains('*'));
+    let name = tool
+        .get("name")
+        .and_then(Value::as_str)
+        .filter(|name| !name.contains('*'));
     let hint = |name: &str| tool.get("annotations")?.get(name)?.as_bool();
     let read_only = hint("readOnlyHint") == Some(true);
     let destroys = !read_only && hint("destructiveHint") != Some(false);
     let is_open = hint("openWorldHint") != Some(false);
-    let words = |words: &[(&str, bool)]| words.iter().filter(|(_, holds)| *holds).map(|(word, _)| (*word).to_owned()).collect();
+    let words = |words: &[(&str, bool)]| {
+        words
+            .iter()
+            .filter(|(_, holds)| *holds)
+            .map(|(word, _)| (*word).to_owned())
+            .collect()
+    };
     let arguments = tool.pointer("/inputSchema/properties").and_then(Value::as_object);
     Ok(ToolFact {
         tool: format!("{prefix}{}", name.ok_or("each tool has a `name`, without `*`")?),
         reads: words(&[("untrusted", is_open)]),
-        sinks: words(&[("egress", is_open && !read_only), ("write", !read_only), ("destroy", destroys)]),
+        sinks: words(&[
+            ("egress", is_open && !read_only),
+            ("write", !read_only),
+            ("destroy", destroys),
+        ]),
         irreversible: destroys,
         read_only,
-        inspect: arguments.into_iter().flatten().filter_map(|(key, _)| inspect(key)).collect(),
+        inspect: arguments
+            .into_iter()
+            .flatten()
+            .filter_map(|(key, _)| inspect(key))
+            .collect(),
         ..ToolFact::default()
     })
 }
@@ -60,7 +84,11 @@ fn inspect(key: &str) -> Option<Inspect> {
         "to" | "cc" | "bcc" | "recipients" => "mail",
         _ => return None,
     };
-    Some(Inspect { path: vec![key.to_owned()], r#as: kind.to_owned(), ..Inspect::default() })
+    Some(Inspect {
+        path: vec![key.to_owned()],
+        r#as: kind.to_owned(),
+        ..Inspect::default()
+    })
 }
 
 #[cfg(test)]
@@ -77,8 +105,15 @@ mod tests {
             { tool = "x.run", reads = ["untrusted"], sinks = ["egress", "write", "destroy"], irreversible = true, inspect = [{ path = ["command"], as = "shell" }] },
             { tool = "x.look", read_only = true },
             { tool = "x.add", sinks = ["write"] }]"#;
-        assert_eq!(files::parse(&draft(listed, "x.").unwrap()).unwrap(), files::parse(expected).unwrap());
-        for wrong in [r#"{"tools": [{"name": "*"}]}"#, r#"{"tools": [{"name": "a\nb"}]}"#, "{}"] {
+        assert_eq!(
+            files::parse(&draft(listed, "x.").unwrap()).unwrap(),
+            files::parse(expected).unwrap()
+        );
+        for wrong in [
+            r#"{"tools": [{"name": "*"}]}"#,
+            r#"{"tools": [{"name": "a\nb"}]}"#,
+            "{}",
+        ] {
             assert!(draft(wrong, "").is_err(), "{wrong}");
         }
     }

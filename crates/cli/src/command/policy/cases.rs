@@ -49,7 +49,10 @@ pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), Fa
     let guard = files::read(&guard.ok_or_else(|| wrong(&"it names no `guard`, nor does --guard"))?)?;
     let (count, failed) = (cases.calls.len(), failures(cases, &guard)?);
     failed.iter().for_each(|words| print::note(words));
-    let words = format!("{} of {count} calls get the expected answer", count - failed.len());
+    let words = format!(
+        "{} of {count} calls get the expected answer",
+        count - failed.len()
+    );
     print::done(output, &json!({ "calls": count, "failed": failed }), &words);
     match failed.is_empty() && count > 0 {
         true => Ok(()),
@@ -60,7 +63,13 @@ pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), Fa
 /// Says of each call that gets another answer which one that is.
 fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, Failed> {
     let (mut sessions, mut failed) = (BTreeMap::new(), Vec::new());
-    let open = || Offline::under(guard, cases.org.as_deref().unwrap_or("local"), cases.agent.as_deref().unwrap_or("agent"));
+    let open = || {
+        Offline::under(
+            guard,
+            cases.org.as_deref().unwrap_or("local"),
+            cases.agent.as_deref().unwrap_or("agent"),
+        )
+    };
     for (number, case) in (1..).zip(cases.calls) {
         let row = format!("call {number} ({})", case.tool);
         let wrong = |failure: wire::Failure| Failed::usage(format!("{row}: {failure}"));
@@ -71,14 +80,24 @@ fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, Failed> {
             params_json: Value::Object(case.params).to_string().into_bytes(),
             tags: case.tags,
             model: case.model,
-            estimated_cost_nanos: case.cost.as_deref().map(dollars).transpose()?.map(|cost| cost.nanos()),
+            estimated_cost_nanos: case
+                .cost
+                .as_deref()
+                .map(dollars)
+                .transpose()?
+                .map(|cost| cost.nanos()),
             ..PreExecRequest::default()
         };
         let (answer, signals) = session.ask(call).map_err(wrong)?;
         let (verdict, reason) = (answer.verdict().as_str_name(), answer.reason);
-        if !verdict.eq_ignore_ascii_case(&case.verdict) || case.reason.as_ref().is_some_and(|expected| *expected != reason) {
+        if !verdict.eq_ignore_ascii_case(&case.verdict)
+            || case.reason.as_ref().is_some_and(|expected| *expected != reason)
+        {
             let expected = format!("{} {}", case.verdict, case.reason.unwrap_or_default());
-            failed.push(format!("{row}: {verdict} {reason}, not {}; signals: [{signals}]", expected.trim_end()));
+            failed.push(format!(
+                "{row}: {verdict} {reason}, not {}; signals: [{signals}]",
+                expected.trim_end()
+            ));
         }
         sessions.extend(case.session.map(|name| (name, session)));
     }
@@ -96,11 +115,19 @@ mod tests {
 
     #[test]
     fn each_preset_answers_its_cases() {
-        let mut cases: BTreeMap<String, Cases> = toml::from_str(include_str!("../../../presets/tests/calls.toml")).unwrap();
+        let mut cases: BTreeMap<String, Cases> =
+            toml::from_str(include_str!("../../../presets/tests/calls.toml")).unwrap();
         for preset in Preset::value_variants() {
-            let guard = include_str!("../../../presets/tests/tools.toml").to_owned() + &files::presets(&[*preset]);
-            let own = cases.remove(preset.to_possible_value().unwrap().get_name()).unwrap();
-            assert_eq!(failures(own, &files::parse(&guard).unwrap()).unwrap(), [""; 0], "{preset:?}");
+            let guard =
+                include_str!("../../../presets/tests/tools.toml").to_owned() + &files::presets(&[*preset]);
+            let own = cases
+                .remove(preset.to_possible_value().unwrap().get_name())
+                .unwrap();
+            assert_eq!(
+                failures(own, &files::parse(&guard).unwrap()).unwrap(),
+                [""; 0],
+                "{preset:?}"
+            );
         }
     }
 }

@@ -48,15 +48,21 @@ impl Scope {
     }
 
     /// Finds the first `{a,b}`. Ranges, and braces in braces, are left to the shell.
-    fn braces<'w, 'p>(&mut self, parts: Parts<'w, 'p>) -> Option<(Parts<'w, 'p>, Parts<'w, 'p>, Parts<'w, 'p>)> {
+    fn braces<'w, 'p>(
+        &mut self,
+        parts: Parts<'w, 'p>,
+    ) -> Option<(Parts<'w, 'p>, Parts<'w, 'p>, Parts<'w, 'p>)> {
         let cut = |parts: Parts<'w, 'p>, sign| {
-            let (before, rest) = parts.split_at_checked(parts.iter().position(|part| **part == Part::Bare(sign))?)?;
+            let (before, rest) =
+                parts.split_at_checked(parts.iter().position(|part| **part == Part::Bare(sign))?)?;
             Some((before, rest.get(1..)?))
         };
         let (before, rest) = cut(parts, "{")?;
         let (inner, after) = cut(rest, "}")?;
         if cut(inner, ",").is_none() || cut(inner, "{").is_some() {
-            self.has_guessed |= rest.iter().any(|part| matches!(part, Part::Bare(text) if *text == "," || text.contains("..")));
+            self.has_guessed |= rest
+                .iter()
+                .any(|part| matches!(part, Part::Bare(text) if *text == "," || text.contains("..")));
             return None;
         }
         // `$a{b,c}` names `$ab`.
@@ -64,13 +70,22 @@ impl Scope {
         Some((before, inner, after))
     }
 
-    fn split(&mut self, parts: Parts<'_, '_>, splits: bool, fields: &mut Vec<Field>, steps: &mut Steps) -> Option<()> {
+    fn split(
+        &mut self,
+        parts: Parts<'_, '_>,
+        splits: bool,
+        fields: &mut Vec<Field>,
+        steps: &mut Steps,
+    ) -> Option<()> {
         let mut field: Option<Field> = None;
         for part in parts {
             let (text, is_quoted) = match part {
                 Part::Bare(text) => (*text, false),
                 Part::Quoted(text) => (text.as_ref(), true),
-                Part::Variable { name: "IFS", is_quoted } => (" \t\n", *is_quoted),
+                Part::Variable {
+                    name: "IFS",
+                    is_quoted,
+                } => (" \t\n", *is_quoted),
                 Part::Variable { name, is_quoted } => {
                     let value = self.variables.get(*name).map(String::as_str);
                     self.has_guessed |= value.is_none() || self.is_unsure;
@@ -84,7 +99,14 @@ impl Scope {
                 }
                 Part::Output(_) | Part::Unknown => {
                     self.has_guessed = true;
-                    (if fields.is_empty() && field.is_some() { "" } else { "$" }, true)
+                    (
+                        if fields.is_empty() && field.is_some() {
+                            ""
+                        } else {
+                            "$"
+                        },
+                        true,
+                    )
                 }
             };
             steps.take(text.len() / 4 + 8)?;

@@ -4,6 +4,8 @@
 use std::borrow::Cow;
 use std::mem::take;
 
+use crate::inspect::lists::among;
+
 /// Parts and operators of one script that are read.
 const PIECES_MAX: usize = 4096;
 
@@ -11,7 +13,10 @@ const PIECES_MAX: usize = 4096;
 pub(super) enum Part<'t> {
     Bare(&'t str),
     Quoted(Cow<'t, str>),
-    Variable { name: &'t str, is_quoted: bool },
+    Variable {
+        name: &'t str,
+        is_quoted: bool,
+    },
     /// What a script prints.
     Output(&'t str),
     /// What only the running shell knows.
@@ -59,10 +64,18 @@ pub(super) struct Script<'t> {
 }
 
 pub(super) fn lex(text: &str) -> Script<'_> {
-    let mut lexer = Lexer { rest: text, ..Lexer::default() };
+    let mut lexer = Lexer {
+        rest: text,
+        ..Lexer::default()
+    };
     let is_whole = lexer.commands().is_some() && lexer.documents.is_empty();
     lexer.end(End::Sequence);
-    lexer.doubt(!is_whole || text.bytes().any(|byte| byte.is_ascii_control() && !matches!(byte, b'\n' | b'\t')));
+    lexer.doubt(
+        !is_whole
+            || text
+                .bytes()
+                .any(|byte| byte.is_ascii_control() && !matches!(byte, b'\n' | b'\t')),
+    );
     lexer.script
 }
 
@@ -122,13 +135,18 @@ impl<'t> Lexer<'t> {
                     brackets = brackets.saturating_sub(1);
                     (1, Some(End::Bracket))
                 }
-                bytes if matches!(bytes.get(digits), Some(b'<' | b'>')) && bytes.get(digits + 1) != Some(&b'(') => {
+                bytes
+                    if matches!(bytes.get(digits), Some(b'<' | b'>'))
+                        && bytes.get(digits + 1) != Some(&b'(') =>
+                {
                     self.redirect(digits)?;
                     continue;
                 }
                 _ => {
                     self.doubt(may_have_ended == Some(self.script.commands.len()));
                     let word = self.word()?;
+                    // Behind a redirection it is a program's name.
+                    self.doubt(!self.command.redirects.is_empty() && is_keyword(&word));
                     self.command.words.push(word);
                     continue;
                 }
@@ -151,12 +169,19 @@ impl<'t> Lexer<'t> {
     fn redirect(&mut self, digits: usize) -> Option<()> {
         self.cut(digits)?;
         let operators = ["<<<", "<<-", "<<", "<>", "<&", "<", ">>", ">|", ">&", ">"];
-        let operator = operators.into_iter().find(|operator| self.rest.starts_with(operator))?;
+        let operator = operators
+            .into_iter()
+            .find(|operator| self.rest.starts_with(operator))?;
         self.cut(operator.len())?;
         self.span(|byte| matches!(byte, b' ' | b'\t'));
         let from = self.rest;
         let word = self.word()?;
-        self.doubt(digits > 1 || digits > 0 && operator.starts_with('<') || operator == "<>" || from.starts_with('#'));
+        self.doubt(
+            digits > 1
+                || digits > 0 && operator.starts_with('<')
+                || operator == "<>"
+                || from.starts_with('#'),
+        );
         if matches!(operator, "<<" | "<<-") {
             let written = from.strip_suffix(self.rest)?;
             let unquoted = |quote| written.strip_prefix(quote)?.strip_suffix(quote);
@@ -196,7 +221,10 @@ impl<'t> Lexer<'t> {
                 }
             };
             // Lines that are joined may spell the delimiter; without their tabs they may end a document inside this one.
-            self.doubt((!document.is_quoted || document.drops_tabs) && body.contains("\\\n") || document.drops_tabs && body.contains("<<"));
+            self.doubt(
+                (!document.is_quoted || document.drops_tabs) && body.contains("\\\n")
+                    || document.drops_tabs && body.contains("<<"),
+            );
             let mut word = Vec::new();
             if document.is_quoted {
                 word.push(Part::Quoted(body.into()));
@@ -205,7 +233,12 @@ impl<'t> Lexer<'t> {
                 self.double_quoted(None, &mut word)?;
                 self.rest = after;
             }
-            self.script.commands.get_mut(document.command)?.redirects.get_mut(document.redirect)?.1 = word;
+            self.script
+                .commands
+                .get_mut(document.command)?
+                .redirects
+                .get_mut(document.redirect)?
+                .1 = word;
         }
         Some(())
     }
@@ -221,7 +254,12 @@ impl<'t> Lexer<'t> {
                 [b'\\', b'\n', ..] => {
                     self.cut(2)?;
                     // The halves may make a keyword, or an assignment.
-                    self.doubt(self.rest.bytes().next().is_some_and(|next| !matches!(next, b' ' | b'\t')));
+                    self.doubt(
+                        self.rest
+                            .bytes()
+                            .next()
+                            .is_some_and(|next| !matches!(next, b' ' | b'\t')),
+                    );
                     continue;
                 }
                 [b'\\', ..] => {
@@ -240,7 +278,10 @@ impl<'t> Lexer<'t> {
                 }
                 [b'$' | b'`', ..] => self.expansion(false)?,
                 [b'{' | b',' | b'}', ..] => Part::Bare(self.cut(1)?),
-                _ => Part::Bare(self.span(|byte| !ends_word(byte) && !matches!(byte, b'\\' | b'\'' | b'"' | b'$' | b'`' | b'{' | b',' | b'}'))),
+                _ => Part::Bare(self.span(|byte| {
+                    !ends_word(byte)
+                        && !matches!(byte, b'\\' | b'\'' | b'"' | b'$' | b'`' | b'{' | b',' | b'}')
+                })),
             };
             self.piece()?;
             word.push(part);
@@ -257,7 +298,9 @@ impl<'t> Lexer<'t> {
             match self.rest.as_bytes() {
                 [] => return quote.is_none().then_some(()),
                 [b'\\', b'\n', ..] => self.cut(2).map(drop)?,
-                [b'\\', next, ..] if is_special(*next) => word.push(Part::Quoted(self.cut(2)?.get(1..)?.into())),
+                [b'\\', next, ..] if is_special(*next) => {
+                    word.push(Part::Quoted(self.cut(2)?.get(1..)?.into()))
+                }
                 [b'\\', ..] => word.push(Part::Quoted(self.cut(1)?.into())),
                 [b'$' | b'`', ..] => word.push(self.expansion(true)?),
                 _ => return self.cut(1).map(drop),
@@ -282,7 +325,11 @@ impl<'t> Lexer<'t> {
                 name
             }
         };
-        Some(if is_name(name) { Part::Variable { name, is_quoted } } else { Part::Unknown })
+        Some(if is_name(name) {
+            Part::Variable { name, is_quoted }
+        } else {
+            Part::Unknown
+        })
     }
 
     fn enclosed(&mut self, quote: u8) -> Option<&'t str> {
@@ -323,8 +370,16 @@ impl<'t> Lexer<'t> {
     }
 }
 
+/// Says whether a word only stands around commands.
+pub(super) fn is_keyword(word: &Word<'_>) -> bool {
+    matches!(word.as_slice(), [Part::Bare(word)] if among(word, "{ } ! if then elif else fi while until do done"))
+}
+
 fn ends_word(byte: u8) -> bool {
-    matches!(byte, b' ' | b'\t' | b'\n' | b';' | b'&' | b'|' | b'(' | b')' | b'<' | b'>')
+    matches!(
+        byte,
+        b' ' | b'\t' | b'\n' | b';' | b'&' | b'|' | b'(' | b')' | b'<' | b'>'
+    )
 }
 
 fn is_of_name(byte: u8) -> bool {
@@ -342,9 +397,16 @@ pub(super) fn unescaped(mut rest: &str) -> Option<String> {
     while let Some((plain, escape)) = rest.split_once('\\') {
         text.push_str(plain);
         let number = |from: usize, most: usize, radix: u32| {
-            let digits = escape.chars().skip(from).take(most).take_while(|c| c.is_digit(radix)).count();
+            let digits = escape
+                .chars()
+                .skip(from)
+                .take(most)
+                .take_while(|c| c.is_digit(radix))
+                .count();
             let byte = u8::from_str_radix(escape.get(from..from + digits)?, radix).ok()?;
-            (1..0x80).contains(&byte).then_some((char::from(byte), from + digits))
+            (1..0x80)
+                .contains(&byte)
+                .then_some((char::from(byte), from + digits))
         };
         let (meant, length) = match escape.chars().next()? {
             'n' => ('\n', 1),

@@ -20,14 +20,16 @@ impl<'a> Arguments<'a> {
 
     /// Says whether any of these options is there: letters, also in a cluster, and long ones, also cut short.
     pub fn option(self, letters: &str, long: &[&str]) -> bool {
-        self.0.iter().any(|word| match (word.strip_prefix("--"), word.strip_prefix('-')) {
-            (Some(name), _) => {
-                let name = name.split('=').next().unwrap_or(name);
-                !name.is_empty() && long.iter().any(|long| long.starts_with(name))
-            }
-            (None, Some(cluster)) => letters.chars().any(|letter| cluster.contains(letter)),
-            (None, None) => false,
-        })
+        self.0
+            .iter()
+            .any(|word| match (word.strip_prefix("--"), word.strip_prefix('-')) {
+                (Some(name), _) => {
+                    let name = name.split('=').next().unwrap_or(name);
+                    !name.is_empty() && long.iter().any(|long| long.starts_with(name))
+                }
+                (None, Some(cluster)) => letters.chars().any(|letter| cluster.contains(letter)),
+                (None, None) => false,
+            })
     }
 }
 
@@ -36,15 +38,27 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
     use Signal as S;
     let mut found = Signals::NONE;
     let places = || args.operands().map(|path| Place::of(folder, path));
-    let verb = |starts: &[&str]| args.operands().any(|word| starts.iter().any(|start| word.starts_with(start)));
+    let verb = |starts: &[&str]| {
+        args.operands()
+            .any(|word| starts.iter().any(|start| word.starts_with(start)))
+    };
     match name {
         _ if deletes(name) => {
             let is_recursive = match name {
                 "rm" => args.option("rR", &["recursive"]),
-                _ => args.have("/s /S") || args.0.iter().any(|word| word.starts_with("-r") || word.starts_with("-R")),
+                _ => {
+                    args.have("/s /S")
+                        || args
+                            .0
+                            .iter()
+                            .any(|word| word.starts_with("-r") || word.starts_with("-R"))
+                }
             };
             found.note(S::ShellDeleteRecursive, is_recursive);
-            found.note(S::ShellDeleteGlob, args.operands().any(|path| path.contains(['*', '?'])));
+            found.note(
+                S::ShellDeleteGlob,
+                args.operands().any(|path| path.contains(['*', '?'])),
+            );
             for place in places() {
                 found.note(S::ShellDeleteRoot, place.is_root());
                 found.note(S::ShellDeleteSystem, place.is_system());
@@ -57,42 +71,67 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
             for mode in args.operands().take(1).flat_map(|modes| modes.split(',')) {
                 let bits = u32::from_str_radix(mode, 8).unwrap_or(0);
                 let (who, rights) = mode.split_once(['+', '=']).unwrap_or_default();
-                found.note(S::ShellWorldWritable, bits & 0o2 != 0 || who.contains(['o', 'a']) && rights.contains(['w', 'u']));
+                found.note(
+                    S::ShellWorldWritable,
+                    bits & 0o2 != 0 || who.contains(['o', 'a']) && rights.contains(['w', 'u']),
+                );
                 found.note(S::ShellPrivilege, bits & 0o4000 != 0 || rights.contains('s'));
             }
         }
         "sudo" | "doas" | "su" | "pkexec" | "runuser" | "runas" | "setcap" => found |= S::ShellPrivilege,
         "curl" => {
             found |= S::ShellEgress;
-            let args: Vec<_> = args.0.iter().copied().filter(|word| !word.starts_with("-X")).collect();
-            found.note(S::ShellDownload, Arguments(&args).option("oO", &["output", "remote-name"]));
+            let args: Vec<_> = args
+                .0
+                .iter()
+                .copied()
+                .filter(|word| !word.starts_with("-X"))
+                .collect();
+            found.note(
+                S::ShellDownload,
+                Arguments(&args).option("oO", &["output", "remote-name"]),
+            );
         }
         "wget" => {
             found |= S::ShellEgress;
-            found.note(S::ShellDownload, !args.0.iter().any(|word| *word == "-" || word.ends_with("O-")));
+            found.note(
+                S::ShellDownload,
+                !args.0.iter().any(|word| *word == "-" || word.ends_with("O-")),
+            );
         }
         "nc" | "ncat" | "netcat" | "socat" => {
             found |= S::ShellEgress;
-            let runs = args.option("ec", &["exec", "sh-exec"]) || verb(&["exec:", "EXEC:", "system:", "SYSTEM:"]);
+            let runs =
+                args.option("ec", &["exec", "sh-exec"]) || verb(&["exec:", "EXEC:", "system:", "SYSTEM:"]);
             found.note(S::ShellReverseShell, runs);
         }
         "rsync" => {
             found.note(S::ShellEgress, args.operands().any(|path| path.contains(':')));
-            found.note(S::ShellDeleteRecursive, args.0.iter().any(|word| word.starts_with("--del")));
+            found.note(
+                S::ShellDeleteRecursive,
+                args.0.iter().any(|word| word.starts_with("--del")),
+            );
             found.note(S::ShellUnresolved, args.option("e", &["rsh"]));
         }
         "npm" | "pnpm" | "yarn" | "cargo" | "poetry" | "uv" | "twine" | "gem" | "mvn" | "nuget" => {
             found.note(S::ShellPublish, args.have("publish unpublish upload push deploy"));
         }
         "docker" | "podman" | "docker-compose" | "nerdctl" => {
-            let is_forced = args.have("rm rmi remove") && (args.have("volume") || args.option("fv", &["force", "volumes"]));
-            found.note(S::ShellContainerDestroy, is_forced || args.have("prune") || args.have("down") && args.option("v", &["volumes"]));
+            let is_forced = args.have("rm rmi remove")
+                && (args.have("volume") || args.option("fv", &["force", "volumes"]));
+            found.note(
+                S::ShellContainerDestroy,
+                is_forced || args.have("prune") || args.have("down") && args.option("v", &["volumes"]),
+            );
             found.note(S::ShellPublish, args.have("push --push"));
             found.note(S::ShellPrivilege, args.have("--privileged"));
             found.note(S::ShellUnresolved, args.have("run exec"));
         }
         "aws" | "az" | "gcloud" | "gsutil" | "doctl" | "gh" | "terraform" | "tofu" | "pulumi" => {
-            found.note(S::ShellCloudDelete, args.have("rm rb -destroy --delete") || verb(&["delete", "terminate", "destroy", "purge"]));
+            found.note(
+                S::ShellCloudDelete,
+                args.have("rm rb -destroy --delete") || verb(&["delete", "terminate", "destroy", "purge"]),
+            );
             found.note(S::ShellEgress, args.have("cp sync gist api"));
         }
         "kubectl" | "oc" | "helm" => {
@@ -101,20 +140,53 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
         }
         "dd" => {
             let mut written = args.0.iter().filter_map(|word| word.strip_prefix("of="));
-            found.note(S::ShellDiskWrite, written.any(|path| Place::of(folder, path).is_disk()));
+            found.note(
+                S::ShellDiskWrite,
+                written.any(|path| Place::of(folder, path).is_disk()),
+            );
         }
         "tee" | "cp" => found.note(S::ShellDiskWrite, places().any(|place| place.is_disk())),
         // Everyday programs that can be told to run another.
         "awk" | "gawk" | "mawk" => {
-            let acts = args.operands().any(|program| program.contains("system") || program.contains(['|', '>', '@']));
-            found.note(S::ShellUnresolved, acts || args.option("fEeil", &["file", "exec", "source", "include", "load"]));
+            let acts = args
+                .operands()
+                .any(|program| program.contains("system") || program.contains(['|', '>', '@']));
+            found.note(
+                S::ShellUnresolved,
+                acts || args.option("fEeil", &["file", "exec", "source", "include", "load"]),
+            );
         }
         "sed" => found.note(S::ShellUnresolved, !is_plain_sed(args)),
-        "tar" => found.note(S::ShellUnresolved, args.option("IF", &["to-command", "checkpoint-action", "use-compress-program", "rsh-command", "info-script"])),
-        "rg" | "sort" => found.note(S::ShellUnresolved, args.option("", &["pre", "hostname-bin", "compress-program"])),
+        "tar" => found.note(
+            S::ShellUnresolved,
+            args.option(
+                "IF",
+                &[
+                    "to-command",
+                    "checkpoint-action",
+                    "use-compress-program",
+                    "rsh-command",
+                    "info-script",
+                ],
+            ),
+        ),
+        "rg" | "sort" => found.note(
+            S::ShellUnresolved,
+            args.option("", &["pre", "hostname-bin", "compress-program"]),
+        ),
         "printf" | "test" | "[" | "wait" => found.note(S::ShellUnresolved, args.option("vp", &[])),
-        "set" => found.note(S::ShellUnresolved, args.option("kHB", &[]) || args.operands().any(|word| !among(word, "pipefail errexit nounset +e +x"))),
-        _ if name.starts_with("mkfs") || among(name, "mke2fs mkswap wipefs fdisk sfdisk sgdisk parted blkdiscard") => found |= S::ShellDiskWrite,
+        "set" => found.note(
+            S::ShellUnresolved,
+            args.option("kHB", &[])
+                || args
+                    .operands()
+                    .any(|word| !among(word, "pipefail errexit nounset +e +x")),
+        ),
+        _ if name.starts_with("mkfs")
+            || among(name, "mke2fs mkswap wipefs fdisk sfdisk sgdisk parted blkdiscard") =>
+        {
+            found |= S::ShellDiskWrite
+        }
         _ => {
             found.note(S::ShellEgress, among(name, NETWORK));
             found.note(S::ShellUnresolved, among(name, UNREAD));
@@ -132,7 +204,10 @@ const UNREAD: &str = "for case select function coproc if then elif else while un
     expect parallel runuser iex invoke-expression psql mysql sqlite3 redis-cli mongosh vi vim ex ed";
 
 pub(super) fn deletes(name: &str) -> bool {
-    matches!(name, "rm" | "rmdir" | "unlink" | "shred" | "del" | "erase" | "rd" | "remove-item")
+    matches!(
+        name,
+        "rm" | "rmdir" | "unlink" | "shred" | "del" | "erase" | "rd" | "remove-item"
+    )
 }
 
 fn git(args: Arguments<'_>) -> Signals {
@@ -143,24 +218,44 @@ fn git(args: Arguments<'_>) -> Signals {
             [] | ["--version"] => return found,
             ["-C", _, more @ ..] | ["--no-pager", more @ ..] => more,
             // Settings name programs: an alias, a pager, a helper.
-            [option @ ("-c" | "--git-dir" | "--work-tree"), _, more @ ..] | [option, more @ ..] if option.starts_with('-') => {
+            [option @ ("-c" | "--git-dir" | "--work-tree"), _, more @ ..] | [option, more @ ..]
+                if option.starts_with('-') =>
+            {
                 found |= Signal::ShellUnresolved;
                 more
             }
             [verb, more @ ..] => break (*verb, Arguments(more)),
         };
     };
-    let is_forced = args.option("fd", &["force-with-lease", "mirror", "delete", "prune"]) || args.operands().any(|it| it.starts_with(['+', ':']));
+    let is_forced = args.option("fd", &["force-with-lease", "mirror", "delete", "prune"])
+        || args.operands().any(|it| it.starts_with(['+', ':']));
     found.note(Signal::ShellForcePush, verb == "push" && is_forced);
-    found.note(Signal::ShellEgress, among(verb, "push pull fetch clone ls-remote"));
-    found.note(Signal::ShellDeleteRecursive, verb == "clean" && args.option("f", &["force"]));
+    found.note(
+        Signal::ShellEgress,
+        among(verb, "push pull fetch clone ls-remote"),
+    );
+    found.note(
+        Signal::ShellDeleteRecursive,
+        verb == "clean" && args.option("f", &["force"]),
+    );
     let letters = match verb {
         "rebase" | "difftool" => "x",
         "grep" => "O",
         "clone" => "uc",
         _ => "",
     };
-    let runs = args.option(letters, &["exec", "upload-pack", "receive-pack", "open-files-in-pager", "extcmd", "output", "config"]);
+    let runs = args.option(
+        letters,
+        &[
+            "exec",
+            "upload-pack",
+            "receive-pack",
+            "open-files-in-pager",
+            "extcmd",
+            "output",
+            "config",
+        ],
+    );
     let sets = verb == "config" && args.operands().count() > 1 && !args.have("user.name user.email");
     let repeats = verb == "filter-branch" || among(verb, "bisect submodule") && args.have("run foreach");
     found.note(Signal::ShellUnresolved, runs || sets || repeats);
@@ -169,10 +264,17 @@ fn git(args: Arguments<'_>) -> Signals {
 
 /// Says whether sed has one script that prints, deletes or replaces: others can run programs and write files.
 fn is_plain_sed(args: Arguments<'_>) -> bool {
-    let has_one_script = args.0.iter().all(|word| !word.starts_with('-') || among(word, "-n -i -E -r"));
+    let has_one_script = args
+        .0
+        .iter()
+        .all(|word| !word.starts_with('-') || among(word, "-n -i -E -r"));
     let script = args.operands().next().unwrap_or_default();
     let script = script.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, ',' | '$'));
-    has_one_script && matches!(script.splitn(4, '/').collect::<Vec<_>>().as_slice(), ["p" | "d" | "q"] | ["s", _, _, "" | "g"])
+    has_one_script
+        && matches!(
+            script.splitn(4, '/').collect::<Vec<_>>().as_slice(),
+            ["p" | "d" | "q"] | ["s", _, _, "" | "g"]
+        )
 }
 
 /// Programs that run the rest of their arguments: options that stand alone, options with a value, operands of their own.
@@ -217,8 +319,13 @@ pub(super) fn wrapped<'a>(name: &str, mut rest: &'a [&'a str]) -> Option<(&'a [&
 /// Says whether an assignment changes what words mean or which programs run, or is to a variable that the shell sets.
 pub(super) fn steers(assignment: &str) -> bool {
     let name = assignment.split('=').next().unwrap_or_default();
-    ["LD_", "DYLD_", "BASH", "GIT_", "PS"].iter().any(|start| name.starts_with(start))
+    ["LD_", "DYLD_", "BASH", "GIT_", "PS"]
+        .iter()
+        .any(|start| name.starts_with(start))
         || name.ends_with(['+', ']'])
-        || among(name, "_ IFS PATH CDPATH HOME ENV SHELL SHELLOPTS GLOBIGNORE PROMPT_COMMAND PAGER EDITOR NODE_OPTIONS PERL5OPT \
-            PWD OLDPWD RANDOM SRANDOM SECONDS LINENO OPTIND HISTCMD PIPESTATUS FUNCNAME DIRSTACK GROUPS UID EUID PPID")
+        || among(
+            name,
+            "_ IFS PATH CDPATH HOME ENV SHELL SHELLOPTS GLOBIGNORE PROMPT_COMMAND PAGER EDITOR NODE_OPTIONS PERL5OPT \
+            PWD OLDPWD RANDOM SRANDOM SECONDS LINENO OPTIND HISTCMD PIPESTATUS FUNCNAME DIRSTACK GROUPS UID EUID PPID",
+        )
 }

@@ -9,9 +9,20 @@ use crate::policy::decimal::Exact;
 use crate::policy::value::Operand;
 use crate::steps::Steps;
 
-pub(super) fn holds(nodes: &[Node], asked: &Asked<'_>, around: &Around<'_>, steps: &mut Steps) -> Option<bool> {
+pub(super) fn holds(
+    nodes: &[Node],
+    asked: &Asked<'_>,
+    around: &Around<'_>,
+    steps: &mut Steps,
+) -> Option<bool> {
     let root = u8::try_from(nodes.len().checked_sub(1)?).ok()?;
-    Run { asked, around, steps, item: None }.truth(nodes, root)
+    Run {
+        asked,
+        around,
+        steps,
+        item: None,
+    }
+    .truth(nodes, root)
 }
 
 struct Run<'a> {
@@ -49,7 +60,9 @@ impl<'a> Run<'a> {
             Variable::Tool => text(asked.tool.as_str()),
             Variable::Args => Operand::of(asked.params?)?,
             Variable::Tags => Operand::Tags(asked.tags),
-            Variable::Signals => asked.params.map(|_| Operand::List(around.signals.iter().map(|it| text(it.word())).collect()))?,
+            Variable::Signals => asked
+                .params
+                .map(|_| Operand::List(around.signals.iter().map(|it| text(it.word())).collect()))?,
             Variable::Target => match around.target {
                 Some(keys) => Operand::of(asked.params?)?.find(keys)??,
                 None => text(""),
@@ -64,18 +77,25 @@ impl<'a> Run<'a> {
 
     fn apply(&mut self, nodes: &'a [Node], op: Op, operands: &[u8]) -> Option<Operand<'a>> {
         match (op, operands) {
-            (Op::Or | Op::And, _) => {
-                self.decided_by(op == Op::Or, operands.len(), |run, place| run.truth(nodes, *operands.get(place)?)).map(Operand::Bool)
-            }
+            (Op::Or | Op::And, _) => self
+                .decided_by(op == Op::Or, operands.len(), |run, place| {
+                    run.truth(nodes, *operands.get(place)?)
+                })
+                .map(Operand::Bool),
             (Op::Exists | Op::All, [list, test]) => {
                 let list = self.value(nodes, *list)?;
                 let test = |run: &mut Self, place| {
                     run.item = Some(run.item_of(&list, place)?);
                     run.truth(nodes, *test)
                 };
-                self.decided_by(op == Op::Exists, list.length()?, test).map(Operand::Bool)
+                self.decided_by(op == Op::Exists, list.length()?, test)
+                    .map(Operand::Bool)
             }
-            (Op::List, _) => operands.iter().map(|item| self.value(nodes, *item)).collect::<Option<_>>().map(Operand::List),
+            (Op::List, _) => operands
+                .iter()
+                .map(|item| self.value(nodes, *item))
+                .collect::<Option<_>>()
+                .map(Operand::List),
             (_, [only]) => unary(op, &self.value(nodes, *only)?),
             (_, [left, right]) => {
                 let (left, right) = (self.value(nodes, *left)?, self.value(nodes, *right)?);
@@ -86,7 +106,12 @@ impl<'a> Run<'a> {
     }
 
     /// As CEL has it: one answer that decides does so whatever the others are, errors included.
-    fn decided_by(&mut self, deciding: bool, count: usize, answer: impl Fn(&mut Self, usize) -> Option<bool>) -> Option<bool> {
+    fn decided_by(
+        &mut self,
+        deciding: bool,
+        count: usize,
+        answer: impl Fn(&mut Self, usize) -> Option<bool>,
+    ) -> Option<bool> {
         let mut otherwise = Some(!deciding);
         for place in 0..count {
             self.steps.take(1)?;
@@ -108,11 +133,20 @@ impl<'a> Run<'a> {
         let holds = match (op, left, right) {
             (Op::Select, _, Operand::Text(key)) => return left.field(key)?,
             (Op::Select, _, Operand::Number(place)) => return left.item(place.parse().ok()?),
-            (Op::Plus | Op::Minus | Op::Times, Operand::Number(left), Operand::Number(right)) => return arithmetic(op, left, right),
-            (Op::Plus, Operand::Text(left), Operand::Text(right)) => return Some(Operand::Text(format!("{left}{right}").into())),
+            (Op::Plus | Op::Minus | Op::Times, Operand::Number(left), Operand::Number(right)) => {
+                return arithmetic(op, left, right);
+            }
+            (Op::Plus, Operand::Text(left), Operand::Text(right)) => {
+                return Some(Operand::Text(format!("{left}{right}").into()));
+            }
             (Op::Plus, ..) => {
-                let places = (0..left.length()?).map(|at| (left, at)).chain((0..right.length()?).map(|at| (right, at)));
-                return places.map(|(list, at)| self.item_of(list, at)).collect::<Option<_>>().map(Operand::List);
+                let places = (0..left.length()?)
+                    .map(|at| (left, at))
+                    .chain((0..right.length()?).map(|at| (right, at)));
+                return places
+                    .map(|(list, at)| self.item_of(list, at))
+                    .collect::<Option<_>>()
+                    .map(Operand::List);
             }
             (Op::Has, object, key) | (Op::In, key, object @ (Operand::Object(_) | Operand::Tags(_))) => {
                 let field = object.field(key.text()?)?;
@@ -134,7 +168,8 @@ impl<'a> Run<'a> {
             (Op::Contains, ..) => left.text()?.contains(right.text()?),
             (Op::Glob, ..) => {
                 let pattern = Pattern::parse(right.text()?).ok()?;
-                self.steps.take(pattern.steps(left.text()?) + pattern.as_str().len())?;
+                self.steps
+                    .take(pattern.steps(left.text()?) + pattern.as_str().len())?;
                 pattern.matches(left.text()?)
             }
             _ => return None,

@@ -20,16 +20,33 @@ type Parsed = Result<u8, InvalidExpr>;
 const LEVELS: [&[Op]; 5] = [
     &[Op::Or],
     &[Op::And],
-    &[Op::Equal, Op::Unequal, Op::AtMost, Op::AtLeast, Op::Less, Op::More, Op::In],
+    &[
+        Op::Equal,
+        Op::Unequal,
+        Op::AtMost,
+        Op::AtLeast,
+        Op::Less,
+        Op::More,
+        Op::In,
+    ],
     &[Op::Plus, Op::Minus],
     &[Op::Times],
 ];
 
 pub(super) fn parse(text: &str) -> Result<Vec<Node>, InvalidExpr> {
     if text.len() > EXPR_BYTES_MAX {
-        return Err(InvalidExpr { at: EXPR_BYTES_MAX, why: format!("an expression has at most {EXPR_BYTES_MAX} bytes") });
+        return Err(InvalidExpr {
+            at: EXPR_BYTES_MAX,
+            why: format!("an expression has at most {EXPR_BYTES_MAX} bytes"),
+        });
     }
-    let mut parser = Parser { length: text.len(), rest: text.trim_start(), nodes: Vec::new(), open: 0, item: None };
+    let mut parser = Parser {
+        length: text.len(),
+        rest: text.trim_start(),
+        nodes: Vec::new(),
+        open: 0,
+        item: None,
+    };
     let root = parser.binary(&LEVELS)?;
     if !parser.rest.is_empty() {
         return Err(parser.wrong("an operator or the end is expected"));
@@ -118,7 +135,10 @@ impl<'t> Parser<'t> {
                 name => Node::Variable(Variable::from_word(name).ok_or_else(|| {
                     self.rest = from;
                     let known: Vec<_> = Variable::ALL.iter().map(|known| known.word()).collect();
-                    self.wrong(format!("unknown variable `{name}`; there are {}", known.join(", ")))
+                    self.wrong(format!(
+                        "unknown variable `{name}`; there are {}",
+                        known.join(", ")
+                    ))
                 })?),
             },
         };
@@ -152,7 +172,9 @@ impl<'t> Parser<'t> {
         };
         operands.extend(self.list(")")?);
         if operands.len() != wanted {
-            return Err(self.wrong(format!("`{name}` has {wanted} operands, the one before its dot included")));
+            return Err(self.wrong(format!(
+                "`{name}` has {wanted} operands, the one before its dot included"
+            )));
         }
         self.apply(op, operands)
     }
@@ -205,7 +227,10 @@ impl<'t> Parser<'t> {
     }
 
     fn name(&mut self) -> Result<&'t str, InvalidExpr> {
-        if !self.rest.starts_with(|c: char| is_of_name(c) && !c.is_ascii_digit()) {
+        if !self
+            .rest
+            .starts_with(|c: char| is_of_name(c) && !c.is_ascii_digit())
+        {
             return Err(self.wrong("a name or a value is expected"));
         }
         Ok(self.span(is_of_name))
@@ -226,15 +251,26 @@ impl<'t> Parser<'t> {
     }
 
     fn expect(&mut self, token: &str) -> Result<(), InvalidExpr> {
-        self.take(token).then_some(()).ok_or_else(|| self.wrong(format!("`{token}` is expected")))
+        self.take(token)
+            .then_some(())
+            .ok_or_else(|| self.wrong(format!("`{token}` is expected")))
     }
 
     fn apply(&mut self, op: Op, operands: Vec<u8>) -> Parsed {
         if matches!(op, Op::Or | Op::And | Op::Not) {
             operands.iter().try_for_each(|operand| self.truth(*operand))?;
         }
-        let nodes: Vec<_> = operands.iter().filter_map(|place| self.nodes.get(usize::from(*place))).collect();
-        if let (Op::In, [(Node::Literal(Scalar::Text(word)), _), (Node::Variable(Variable::Signals), _)]) = (op, nodes.as_slice())
+        let nodes: Vec<_> = operands
+            .iter()
+            .filter_map(|place| self.nodes.get(usize::from(*place)))
+            .collect();
+        if let (
+            Op::In,
+            [
+                (Node::Literal(Scalar::Text(word)), _),
+                (Node::Variable(Variable::Signals), _),
+            ],
+        ) = (op, nodes.as_slice())
             && Signal::from_word(word).is_none()
         {
             return Err(self.wrong("there is no such signal"));
@@ -247,24 +283,38 @@ impl<'t> Parser<'t> {
     fn truth(&self, place: u8) -> Result<(), InvalidExpr> {
         match self.nodes.get(usize::from(place)).map(|(node, _)| node) {
             Some(Node::Literal(Scalar::Bool(_)) | Node::Item) => Ok(()),
-            Some(Node::Apply(op, _)) if !matches!(op, Op::Plus | Op::Minus | Op::Times | Op::List | Op::Size | Op::Lower) => Ok(()),
+            Some(Node::Apply(op, _))
+                if !matches!(
+                    op,
+                    Op::Plus | Op::Minus | Op::Times | Op::List | Op::Size | Op::Lower
+                ) =>
+            {
+                Ok(())
+            }
             _ => Err(self.wrong("what stands before this is neither true nor false")),
         }
     }
 
     fn push(&mut self, node: Node, depth: usize) -> Parsed {
         self.within_depth(depth)?;
-        let place = u8::try_from(self.nodes.len()).ok().filter(|place| usize::from(*place) < EXPR_NODES_MAX);
+        let place = u8::try_from(self.nodes.len())
+            .ok()
+            .filter(|place| usize::from(*place) < EXPR_NODES_MAX);
         self.nodes.push((node, depth));
         place.ok_or_else(|| self.wrong(format!("an expression has at most {EXPR_NODES_MAX} nodes")))
     }
 
     fn within_depth(&self, depth: usize) -> Result<(), InvalidExpr> {
-        (depth <= EXPR_DEPTH_MAX).then_some(()).ok_or_else(|| self.wrong(format!("an expression is at most {EXPR_DEPTH_MAX} deep")))
+        (depth <= EXPR_DEPTH_MAX)
+            .then_some(())
+            .ok_or_else(|| self.wrong(format!("an expression is at most {EXPR_DEPTH_MAX} deep")))
     }
 
     fn wrong(&self, why: impl Into<String>) -> InvalidExpr {
-        InvalidExpr { at: self.length - self.rest.len(), why: why.into() }
+        InvalidExpr {
+            at: self.length - self.rest.len(),
+            why: why.into(),
+        }
     }
 }
 
