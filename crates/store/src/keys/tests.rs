@@ -52,7 +52,7 @@ fn due_work() -> impl Strategy<Value = DueWork> {
         credential().prop_map(DueWork::CredentialExpiry),
         (organization(), agent()).prop_map(|(of, agent)| DueWork::LabelsExpiry(of, agent)),
         Just(DueWork::OlderGuards),
-        account().prop_map(DueWork::PeriodEnd),
+        session().prop_map(|id| DueWork::PeriodEnd(AccountId::Session(id))),
     ]
 }
 
