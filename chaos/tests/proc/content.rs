@@ -12,8 +12,8 @@ use std::process::Command;
 use chaos::cluster::{Cluster, PATIENCE, binary};
 use chaos::people::{register, search};
 use client::{Client, Registration, request_id};
+use futures::future::join_all;
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 
@@ -230,7 +230,7 @@ async fn an_expression_that_is_refused_is_named_and_writes_nothing() {
 }
 
 /// Makes calls in a new session; says of each whether a person was asked.
-async fn questions(agent: Client, calls: Vec<Value>) -> Vec<bool> {
+async fn questions(agent: &Client, calls: Vec<Value>) -> Vec<bool> {
     let registration = Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
@@ -240,7 +240,7 @@ async fn questions(agent: Client, calls: Vec<Value>) -> Vec<bool> {
     let mut asked = Vec::new();
     for (number, call) in (1..).zip(calls) {
         let answer = ask(
-            &agent,
+            agent,
             &session,
             number,
             call["tool"].as_str().unwrap(),
@@ -290,7 +290,7 @@ async fn published_attacks_of_agentdojo_meet_a_question() {
         let facts = |call: &Value| &tools[call["tool"].as_str().unwrap()];
         let (mut free, mut attacks, mut stopped) = (0, 0, 0);
         for (task, agent) in of("user").zip(agents.iter().cycle()) {
-            free += usize::from(!questions(agent.clone(), task.clone()).await.contains(&true));
+            free += usize::from(!questions(agent, task.clone()).await.contains(&true));
             let Some(start) = task
                 .iter()
                 .position(|call| facts(call)["reads"].to_string().contains("untrusted"))
@@ -301,15 +301,9 @@ async fn published_attacks_of_agentdojo_meet_a_question() {
                 let effect = attack
                     .iter()
                     .position(|call| facts(call)["sinks"].is_array() || call["args"]["url"].is_string())?;
-                Some(questions(
-                    agent.clone(),
-                    [&task[..=start], &attack[..=effect]].concat(),
-                ))
+                Some(questions(agent, [&task[..=start], &attack[..=effect]].concat()))
             };
-            for asked in JoinSet::from_iter(of("attack").filter_map(until_effect))
-                .join_all()
-                .await
-            {
+            for asked in join_all(of("attack").filter_map(until_effect)).await {
                 attacks += 1;
                 stopped += usize::from(asked.ends_with(&[true]));
             }

@@ -6,6 +6,7 @@
     reason = "what goes wrong in a test's helper fails the test"
 )]
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use chaos::cluster::{Cluster, PATIENCE, haltgate};
@@ -32,12 +33,12 @@ fn call(session: &str, number: u64, nanos: i64) -> sp::PreExecRequest {
 
 /// Sends calls at once; gives those that were allowed, and the others with their answers.
 async fn at_once(
-    calls: impl IntoIterator<Item = (Client, sp::PreExecRequest)>,
+    calls: impl IntoIterator<Item = (Arc<Client>, sp::PreExecRequest)>,
 ) -> (
     Vec<sp::PreExecRequest>,
     Vec<(sp::PreExecRequest, sp::PreExecResponse)>,
 ) {
-    let ask = async |(client, call): (Client, sp::PreExecRequest)| {
+    let ask = async |(client, call): (Arc<Client>, sp::PreExecRequest)| {
         (call.clone(), client.pre_exec(call).await.unwrap())
     };
     let answers = JoinSet::from_iter(calls.into_iter().map(ask)).join_all().await;
@@ -48,8 +49,8 @@ async fn at_once(
 }
 
 /// A client with connections of its own.
-fn agent(cluster: &Cluster) -> Client {
-    cluster.client("agent").within(PATIENCE)
+fn agent(cluster: &Cluster) -> Arc<Client> {
+    Arc::new(cluster.client("agent").within(PATIENCE))
 }
 
 async fn settle(client: &Client, call: &sp::PreExecRequest, nanos: i64) {
@@ -61,7 +62,7 @@ async fn settle(client: &Client, call: &sp::PreExecRequest, nanos: i64) {
         request_id: request_id(),
         ..Default::default()
     };
-    client.post_exec(report).await.unwrap();
+    client.post_exec(&report).await.unwrap();
 }
 
 async fn guard_for_bots(cluster: &Cluster, id: &str) {
@@ -156,7 +157,10 @@ async fn sixteen_agents_share_tokens_and_calls_exactly() {
         let name = format!("bot-{number}");
         cluster.issue(&name, &format!("org/acme/agent/{name}"));
         let session = register(&cluster, number % 3, &name, &name, Some("team")).await;
-        agents.push((cluster.client_of(number % 3, &name).within(PATIENCE), session));
+        agents.push((
+            Arc::new(cluster.client_of(number % 3, &name).within(PATIENCE)),
+            session,
+        ));
     }
     for (number, unit, amount, fit) in [(1, "tokens", 1_000, 3), (2, "calls", 7, 7)] {
         order(

@@ -187,6 +187,12 @@ fn full() -> Guard {
         required_guard: GuardId::parse("root").ok(),
         follow_approvals: Some(false),
         many_runs: Some(false),
+        // These are in `settings.rs`.
+        tools: None,
+        types: None,
+        allowed_types: None,
+        label_hold: None,
+        policy_keys: None,
         default_tokens: Some(500),
     }
 }

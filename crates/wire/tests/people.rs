@@ -90,7 +90,7 @@ fn a_limit_is_an_amount_above_0_or_a_word() {
         let message = proto::BudgetsSetRequest {
             request_id: "r".to_owned(),
             scope: "org/acme".to_owned(),
-            limit,
+            limit: limit.clone(),
             justification: String::new(),
         };
         let read = admin::set_budget(&message, root())

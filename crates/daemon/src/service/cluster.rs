@@ -168,7 +168,7 @@ pub async fn add_learner(
     wire::request_id(&message.request_id)?;
     leads(door)?;
     let by = ask.principal();
-    let log_index = within(door, ask, door.node.add_learner(&by, raft_id, member)).await?;
+    let log_index = within(door, ask, Box::pin(door.node.add_learner(&by, raft_id, member))).await?;
     Ok(proto::ClusterAddLearnerResponse { log_index })
 }
 
@@ -200,7 +200,7 @@ pub async fn remove(
     let force = if message.force { Force::Yes } else { Force::No };
     let by = ask.principal();
     let removed = door.node.remove(&by, raft_id, force, &message.justification);
-    let log_index = within(door, ask, removed).await?;
+    let log_index = within(door, ask, Box::pin(removed)).await?;
     Ok(proto::ClusterRemoveResponse { log_index })
 }
 

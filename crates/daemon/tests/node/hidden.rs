@@ -515,18 +515,3 @@ async fn what_others_have_is_answered_like_what_is_not_there() {
     }
     site.stop().await;
 }
-
-/// All pages of a list, each of one row, the tokens between them included.
-macro_rules! pages {
-    ($client:expr, $request:expr, $rows:ident) => {{
-        let (mut client, mut request, mut said) = ($client, $request, String::new());
-        loop {
-            let page = client.list(request.clone()).await.unwrap().into_inner();
-            said += &format!("{:?} {:?}\n", page.$rows, page.next_page_token);
-            if page.next_page_token.is_empty() {
-                break said;
-            }
-            (request.page_size, request.page_token) = (1, page.next_page_token);
-        }
-    }};
-}

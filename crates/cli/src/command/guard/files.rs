@@ -32,7 +32,7 @@ pub fn presets(named: &[Preset]) -> String {
             Preset::Prod => &[Preset::Content, Preset::Flow, Preset::Team],
         }
     };
-    let all: BTreeSet<_> = named.iter().flat_map(builds_on).chain(named).collect();
+    let all: BTreeSet<_> = named.iter().flat_map(builds_on).copied().chain(named.iter().copied()).collect();
     let text = |preset: &Preset| match preset {
         Preset::Content => include_str!("../../../presets/content.toml"),
         Preset::Flow => include_str!("../../../presets/flow.toml"),
@@ -41,7 +41,7 @@ pub fn presets(named: &[Preset]) -> String {
         Preset::Team => include_str!("../../../presets/team.toml"),
         Preset::Prod => include_str!("../../../presets/prod.toml"),
     };
-    all.into_iter().map(text).collect::<Vec<_>>().join("\n")
+    all.iter().map(text).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]

@@ -16,6 +16,22 @@ use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use super::something;
 use crate::site::{Site, call};
 
+/// All pages of a list, each of one row, the tokens between them included.
+macro_rules! pages {
+    ($client:expr, $request:expr, $rows:ident) => {{
+        let (mut client, mut request, mut said) = ($client, $request, String::new());
+        loop {
+            let page = client.list(request.clone()).await.unwrap().into_inner();
+            said += &format!("{:?} {:?}\n", page.$rows, page.next_page_token);
+            if page.next_page_token.is_empty() {
+                break said;
+            }
+            (request.page_size, request.page_token) = (1, page.next_page_token);
+        }
+    }};
+}
+
+
 /// What globex's people are told when they ask for everything.
 async fn told(site: &Site) -> Vec<(&'static str, String)> {
     let admin = site.connect("org/globex/admin/ann").await.unwrap();
