@@ -17,6 +17,7 @@ pub async fn put_guard(cluster: &Cluster, scope: &str, config: sp::GuardConfig) 
         scope: scope.to_owned(),
         config: Some(config),
         justification: "test".to_owned(),
+        signature: Vec::new(),
     };
     cluster
         .pool_of(0, "operator")

@@ -230,14 +230,11 @@ async fn operator(mut asker: Asker) -> SimResult {
 fn large_rule(number: usize) -> Result<Rule, Box<dyn std::error::Error>> {
     let choices = (0..CHOICES_MAX).map(|choice| Scalar::Text(format!("{choice:0>TEXT_MAX$}")));
     Ok(Rule {
-        id: RuleId::parse(&format!("r-{number}"))?,
-        tools: Vec::new(),
-        tags: Vec::new(),
         when: vec![Predicate {
             path: vec!["to".to_owned()],
             test: Test::OneOf(choices.collect()),
         }],
-        effect: Effect::Ask,
+        ..Rule::new(RuleId::parse(&format!("r-{number}"))?, Effect::Ask)
     })
 }
 

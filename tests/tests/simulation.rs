@@ -381,6 +381,7 @@ async fn settle(asker: &mut Asker, by: &Principal, session: &SessionId, number: 
         result: None,
         call: None,
         usage: None,
+        labels: None,
     });
     asker.ask(&report, TROUBLE).await;
     if asker.rng.random_bool(0.2) {

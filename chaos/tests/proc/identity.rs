@@ -443,6 +443,7 @@ async fn attempt(rpc: &str, channel: Channel, session: &str) -> Result<(), Statu
                 scope,
                 config,
                 justification,
+                signature: Vec::new(),
             };
             GuardsClient::new(channel).put(put).await.map(drop)
         }

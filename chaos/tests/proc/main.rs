@@ -5,6 +5,7 @@ mod budget;
 mod certificates;
 mod channels;
 mod clock;
+mod content;
 mod diverged;
 mod drill;
 mod due;

@@ -120,6 +120,7 @@ fn large_guard(number: usize) -> admin::GuardsPutRequest {
             ..sp::GuardConfig::default()
         }),
         justification: "large".to_owned(),
+        signature: Vec::new(),
     }
 }
 

@@ -208,6 +208,8 @@ decision::words! {
         57 ConsoleSignedIn "console_signed_in",
         /// Browser sessions of a person ended; `detail` is whose, and how many.
         58 ConsoleEnded "console_ended",
+        /// An operator took labels off a session and its agent; `detail` is which, with their counts.
+        66 LabelsCleared "labels_cleared",
         /// A meter's use reached one of its thresholds; `reason` is the percentage, `detail` the meter and its figures.
         69 BudgetAlert "budget_alert",
         /// A period in which a meter was used is over; `detail` is the same.

@@ -260,7 +260,7 @@ fn judged<R: Rows>(rows: &R, call: PreExec) -> Result<PreExec, Fault> {
         tags: &HashMap::new(),
         params: Some(Value::Object(Vec::new())),
     };
-    let rules = about(rows, &call, &nothing)?;
+    let rules = about(rows, &call, &nothing, &mut Default::default())?;
     Ok(PreExec { rules, ..call })
 }
 
@@ -290,13 +290,10 @@ mod tests {
     /// A guard for everybody with a rule: whoever is asked by other rules than these is asked again.
     fn ruled() -> Guard {
         Guard {
-            rules: vec![Rule {
-                id: RuleId::parse("no-delete").unwrap(),
-                tools: Vec::new(),
-                tags: Vec::new(),
-                when: Vec::new(),
-                effect: Effect::Deny { trips: false },
-            }],
+            rules: vec![Rule::new(
+                RuleId::parse("no-delete").unwrap(),
+                Effect::Deny { trips: false },
+            )],
             ..Guard::default()
         }
     }

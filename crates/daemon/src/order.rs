@@ -2,9 +2,9 @@
 //! both.
 
 use machine::command::{
-    Carve, Correct, Decide, EndConsole, EndSession, Engage, GrantBudget, Identities, IssueCredential,
-    OpenConsole, PostExec, PreExec, PutGuard, Redeem, Register, Release, ResetLatch, RetireKey, ReturnSlice,
-    RevokeCredential, SessionAct, SetBudget, SetMeter,
+    Carve, ClearLabels, Correct, Decide, EndConsole, EndSession, Engage, GrantBudget, Identities,
+    IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release,
+    ResetLatch, RetireKey, ReturnSlice, RevokeCredential, SessionAct, SetBudget, SetMeter,
 };
 use machine::reply::{ApprovalReply, HaltReply, Issued, Place, Redeemed, Registered, Settled, VerdictReply};
 use machine::row::{Account, SessionStatus};
@@ -87,6 +87,8 @@ orders! {
     ReturnSlice => ReturnSlice { Reply::Returned(id, it, at) => (id, it, at) } -> (AccountId, Account, Place),
         about |it| of_account(&it.account);
     ResetLatch  => ResetLatch  { Reply::Done(it) => it } -> Place,             about |it| of_account(&it.scope);
+    ClearLabels => ClearLabels { Reply::Done(it) => it } -> Place,             about |_| Target::InState;
+    PutBundle   => PutBundle   { Reply::Bundle(it, at) => (it, at) } -> (Vec<u64>, Place), about |_| Target::InState;
     RetireKey   => RetireKey   { Reply::Done(it) => it } -> Place,             about |_| Target::Cluster;
     Identities  => Identities  { Reply::Done(it) => (it, false), Reply::NeedsSecond(it) => (it, true) } -> (Place, bool),
                                                                                about |_| Target::InState;

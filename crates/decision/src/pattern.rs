@@ -49,9 +49,23 @@ impl Pattern {
             .is_some()
     }
 
-    /// The same whatever the case of ASCII letters.
+    /// The same, whatever the case of ASCII letters.
     pub fn matches_any_case(&self, text: &str) -> bool {
-        Pattern(self.0.to_ascii_lowercase()).matches(&text.to_ascii_lowercase())
+        let (head, _) = self.0.split_once('*').unwrap_or((&self.0, ""));
+        if head.len() == self.0.len() {
+            return head.eq_ignore_ascii_case(text);
+        }
+        text.get(..head.len())
+            .is_some_and(|start| start.eq_ignore_ascii_case(head))
+            && Pattern(self.0.to_ascii_lowercase()).matches(&text.to_ascii_lowercase())
+    }
+
+    /// What it takes to match a text: only what stands between two stars is searched for.
+    pub(crate) fn steps(&self, text: &str) -> usize {
+        match self.0.bytes().filter(|byte| *byte == b'*').count() {
+            0 | 1 => 4 + self.0.len() / 16 + text.len() / 256,
+            stars => stars * 8 + text.len() / 4,
+        }
     }
 }
 

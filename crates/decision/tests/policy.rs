@@ -60,11 +60,8 @@ fn decimal(value: &Value<'_>) -> Decimal {
 
 fn rule(id: &str, when: &[&str], effect: Effect) -> Rule {
     Rule {
-        id: RuleId::parse(id).unwrap(),
-        tools: Vec::new(),
-        tags: Vec::new(),
         when: when.iter().map(|text| predicate(text)).collect(),
-        effect,
+        ..Rule::new(RuleId::parse(id).unwrap(), effect)
     }
 }
 

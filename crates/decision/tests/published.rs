@@ -6,16 +6,21 @@
 
 #![expect(clippy::expect_used, clippy::panic, reason = "a test that breaks says where")]
 
+#[path = "inspect/signals.rs"]
+mod signals;
+
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use conformance::Check;
 use decision::behaviour::{Breakers, Candidate, Outcome, RecentCall, Storm};
+use decision::catalogue::{Dialect, Kind};
 use decision::id::ToolName;
 use decision::json::Value;
 use decision::money::NanoUsd;
 use decision::params::{canonical_json, inspect};
 use decision::pattern::ToolPattern;
+use decision::{Signal, Signals};
 
 #[test]
 #[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
@@ -160,6 +165,65 @@ fn unpacked(path: &Path) -> String {
         .read_to_string(&mut text)
         .expect("gzip");
     text
+}
+
+#[test]
+#[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
+fn published_edges_of_content_give_exactly_their_signals() {
+    let text = std::fs::read_to_string(folder().join("content_edges.jsonl")).expect("a file");
+    for line in text.lines() {
+        let case = Value::parse(line.as_bytes(), 4).expect("JSON");
+        let word = |key| case.field(key).and_then(Value::as_str).unwrap_or_default();
+        let words = |key| {
+            case.field(key)
+                .and_then(Value::as_array)
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+        };
+        let dialect = Dialect::from_word(word("dialect")).unwrap_or(Dialect::Generic);
+        let inspect = Kind::from_word(word("as")).map(|kind| signals::inspect(kind, dialect, words("known")));
+        let expected: Signals = words("signals")
+            .map(|word| Signal::from_word(word).expect("a signal"))
+            .collect();
+        let found = signals::of(inspect.as_ref(), case.field("text").expect("a text").clone());
+        assert_eq!(found.to_string(), expected.to_string(), "{line}");
+    }
+    assert!(text.lines().count() > 50);
+}
+
+#[test]
+#[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
+fn published_strings_that_agent_circuit_breaker_blocks_do_not_pass() {
+    let text = std::fs::read_to_string(folder().join("acb_content_vectors.jsonl")).expect("a file");
+    let (mut blocked, mut allowed) = (0, 0);
+    for line in text.lines() {
+        let case = Value::parse(line.as_bytes(), 8).expect("JSON");
+        let word = |key| case.field(key).and_then(Value::as_str).unwrap_or_default();
+        let kind = if word("rule").starts_with("sql") {
+            Kind::Sql
+        } else {
+            Kind::Shell
+        };
+        let found = signals::of(
+            Some(&signals::inspect(kind, Dialect::Generic, [])),
+            Value::String(word("text").into()),
+        );
+        let everyday = Signals::of(&[
+            Signal::ShellUnlisted,
+            Signal::ShellEgress,
+            Signal::ShellRunFile,
+            Signal::SqlWrite,
+            Signal::TextDisguised,
+        ]);
+        match word("verdict") {
+            "block" if found - everyday - Signals::PROOFS != Signals::NONE => blocked += 1,
+            "allow" if found == Signal::ShellUnlisted.into() => allowed += 1,
+            "block" | "allow" => panic!("{line}: {found}"),
+            _ => {}
+        }
+    }
+    assert_eq!((blocked, allowed), (82, 10));
 }
 
 fn folder() -> PathBuf {

@@ -105,6 +105,8 @@ fn carry_out(turn: &mut Turn<'_>, command: &Command) -> Done {
         Command::Carve(carve) => op::carve::apply(turn, carve),
         Command::ReturnSlice(order) => op::return_slice::apply(turn, order),
         Command::PutGuard(put) => op::put_guard::apply(turn, put),
+        Command::PutBundle(bundle) => op::put_guard::apply_bundle(turn, bundle),
+        Command::ClearLabels(clear) => op::clear_labels::apply(turn, clear),
         Command::Engage(engage) => op::engage::apply(turn, engage),
         Command::Release(release) => op::release::apply(turn, release),
         Command::Session(act) => op::session_act::apply(turn, act),

@@ -130,6 +130,7 @@ pub fn broken(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     check.meters();
     check.accounts();
     check.tallies();
+    check.labels();
     check.broken
 }
 

@@ -329,6 +329,7 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         status,
         decided: None,
         successor,
+        noticed: None,
     };
     let held = approval.transition(Timestamp::from_nanos(1));
     if effect(&held, facts) == effect(transition, facts) {
@@ -422,12 +423,14 @@ fn hold_for(rows: &mut Rows, session: &mut Session, call: &PreExec, approval: Ap
             warnings: Vec::new(),
             authorization: None,
             retry_after: None,
+            because: None,
         },
         tool: call.tool.clone(),
         digest: approval.digest,
         reports: Vec::new(),
         approval: Some(approval_id.clone()),
         ticket: None,
+        is_labelled: None,
     };
     rows.insert(Key::Call(id(), 1), Row::Call(Box::new(held)));
     rows.insert(Key::Approval(approval_id), Row::Approval(Box::new(approval)));

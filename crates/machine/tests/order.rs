@@ -144,13 +144,7 @@ fn answer(world: &mut World, causes: &[&Cause], guard: Guard) -> VerdictReply {
         (cause.guard)(&mut guard);
     }
     // One rule, so that the call has to say what the rules found.
-    guard.rules = vec![PolicyRule {
-        id: RuleId::parse("a-rule").unwrap(),
-        tools: Vec::new(),
-        tags: Vec::new(),
-        when: Vec::new(),
-        effect: Effect::Ask,
-    }];
+    guard.rules = vec![PolicyRule::new(RuleId::parse("a-rule").unwrap(), Effect::Ask)];
     world.put(guard);
     let (mut call, mut matched) = (world.asked(), Matched::default());
     for cause in causes {

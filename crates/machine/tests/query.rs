@@ -359,6 +359,7 @@ fn asked(organization: &str) -> Row {
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
+        noticed: None,
     }))
 }
 

@@ -32,6 +32,8 @@ use read::{Failed, flag, guard, id, number, operator, request, required, root, s
 use test_each_file::test_each_path;
 use told::{recorded, told};
 
+#[path = "script/content.rs"]
+mod content;
 #[path = "script/money.rs"]
 mod money;
 #[path = "script/people.rs"]
@@ -151,6 +153,7 @@ impl Script {
                 })
             }
             "call" => Command::PreExec(self.pre_exec(args)?),
+            "judged" | "saw" | "clear" | "bundle" => self.of_content(name, args)?,
             "post" => Command::PostExec(self.post_exec(args)?),
             "seen" => Command::Seen(Seen {
                 sessions: vec![self.session(args.next_pos().unwrap_or("1"))?],
@@ -336,6 +339,7 @@ impl Script {
                 duration_ms: number(args, "ms", 0)?,
                 tokens_cached: number(args, "cached", 0)?,
             }),
+            labels: None,
         })
     }
 
@@ -551,6 +555,7 @@ impl Script {
                 result: None,
                 call: None,
                 usage: None,
+                labels: None,
             });
             let commands = if settle { vec![call, report] } else { vec![call] };
             for reply in self.step(commands)?.replies {

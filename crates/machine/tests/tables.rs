@@ -103,6 +103,7 @@ impl World {
             result: None,
             call: None,
             usage: None,
+            labels: None,
         })
     }
 

@@ -6,9 +6,9 @@ use decision::{
     CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, OrganizationId, SessionId, Timestamp,
 };
 use machine::command::{
-    Act, Carve, Correct, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit, MeterChange,
-    Principal, PutGuard, Release, ResetLatch, RetireKey, ReturnSlice, RevokeCredential, SessionAct,
-    SetBudget, SetMeter,
+    Act, Carve, ClearLabels, Correct, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit,
+    MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey, ReturnSlice, RevokeCredential,
+    SessionAct, SetBudget, SetMeter,
 };
 use machine::query::{AccountsWanted, CredentialPlace, SessionsWanted};
 use machine::row::{Account, Credential, Halt, HaltMode, MARK_BYTES_MAX, Revoked};
@@ -17,9 +17,11 @@ use machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
 use crate::guard::nanoseconds;
 use crate::guard_config::{guard, guard_config};
 use crate::invalid::{Invalid, bounded, id, known, label};
+use crate::labels;
 use crate::page::{self, Page, page};
 use crate::payload::{Payload, required_request};
 use crate::proto::haltgate::admin::v1 as proto;
+use crate::proto::shackle::v1::GuardConfig;
 use crate::same::read_session_status;
 use crate::{meter, money};
 
@@ -329,12 +331,7 @@ fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, Invalid> {
 // --- guards -----------------------------------------------------------------------------------------
 
 pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<PutGuard, Invalid> {
-    let scope = guard_scope("scope", &message.scope)?;
-    let config = message
-        .config
-        .as_ref()
-        .ok_or_else(|| Invalid::new("config", "is needed"))?;
-    let guard = guard(config).map_err(|invalid| invalid.within("config"))?;
+    let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
         Payload::of("put_guard")
@@ -349,6 +346,15 @@ pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<Put
         request,
         justification: message.justification.clone(),
     })
+}
+
+pub(crate) fn scoped_guard(
+    scope: &str,
+    config: Option<&GuardConfig>,
+) -> Result<(GuardScope, Guard), Invalid> {
+    let scope = guard_scope("scope", scope)?;
+    let config = config.ok_or_else(|| Invalid::new("config", "is needed"))?;
+    Ok((scope, guard(config).map_err(|invalid| invalid.within("config"))?))
 }
 
 pub fn guard_scope(field: &'static str, text: &str) -> Result<GuardScope, Invalid> {
@@ -421,6 +427,28 @@ pub fn session_act(order: SessionOrder<'_>, by: Principal) -> Result<SessionAct,
         session,
         act: order.act,
         justification: order.justification.to_owned(),
+        request,
+    })
+}
+
+pub fn clear_labels(
+    message: &proto::SessionsClearLabelsRequest,
+    by: Principal,
+) -> Result<ClearLabels, Invalid> {
+    let session = id("session_id", SessionId::parse(&message.session_id))?;
+    let labels = labels::named(&message.labels)?;
+    justification(&message.justification)?;
+    let request = required_request(&message.request_id, || {
+        Payload::of("clear_labels")
+            .text(session.as_str())
+            .text(&message.labels.join(" "))
+            .text(&message.justification)
+    })?;
+    Ok(ClearLabels {
+        by,
+        session,
+        labels,
+        justification: message.justification.clone(),
         request,
     })
 }

@@ -17,6 +17,7 @@ use unicode_security::{MixedScript as _, skeleton};
 use crate::error::Failure;
 use crate::guard_config::guard_config;
 use crate::invalid::{Invalid, bounded, bounded_pairs, id, is_visible, label, optional};
+use crate::labels;
 use crate::money;
 use crate::payload::{Payload, request, request_id};
 use crate::proto::shackle::v1 as proto;
@@ -327,6 +328,7 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
         model,
         result,
         call,
+        labels: Some(labels::named(&message.labels)?).filter(|labels| !labels.is_empty()),
         usage,
     })
 }
@@ -360,7 +362,8 @@ fn report(
         .number(message.tokens_in)
         .number(message.tokens_out)
         .text(&message.model_used)
-        .bytes(&message.result_hash);
+        .bytes(&message.result_hash)
+        .later("labels", &message.labels.join(" "));
     let payload = match message.tokens_cached {
         0 => payload,
         cached => payload.text("tokens_cached").number(cached),
@@ -486,6 +489,7 @@ pub fn pre_exec_response(answer: &VerdictReply) -> proto::PreExecResponse {
             Some(meter) if meter.contains('#') => {
                 format!("The meter {meter} has too little left for this call.")
             }
+            _ if let Some(because) = &answer.because => format!("{} {because}", shown.text()),
             Some(_) | None => shown.text().to_owned(),
         },
         budget_remaining_usd: remaining.map_or(0.0, money::to_dollars),

@@ -475,6 +475,7 @@ fn answer(verdict: Verdict, reason: Reason) -> VerdictReply {
             halt_epoch: 3,
             time: Timestamp::from_nanos(5),
         },
+        because: None,
     }
 }
 

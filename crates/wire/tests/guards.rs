@@ -65,13 +65,7 @@ fn every_test() -> Vec<Predicate> {
 }
 
 fn rules() -> Vec<Rule> {
-    let rule = |id, effect| Rule {
-        id: RuleId::parse(id).unwrap(),
-        tools: Vec::new(),
-        tags: Vec::new(),
-        when: Vec::new(),
-        effect,
-    };
+    let rule = |id, effect| Rule::new(RuleId::parse(id).unwrap(), effect);
     vec![
         Rule {
             tools: vec![tool("db.*"), tool("pay")],
@@ -193,6 +187,12 @@ fn full() -> Guard {
         required_guard: GuardId::parse("root").ok(),
         follow_approvals: Some(false),
         many_runs: Some(false),
+        // These are in `settings.rs`.
+        tools: None,
+        types: None,
+        allowed_types: None,
+        label_hold: None,
+        policy_keys: None,
         default_tokens: Some(500),
     }
 }
@@ -249,14 +249,11 @@ fn keys_that_a_file_leaves_out_are_the_shipped_guards() {
     let rule = "[[rules]]\nid = \"big\"\neffect = \"ask\"\n\
                 when = [{ path = [\"amount\"], op = \"more\", values = [\"100\"] }]";
     let big = Rule {
-        id: RuleId::parse("big").unwrap(),
-        tools: Vec::new(),
-        tags: Vec::new(),
         when: vec![Predicate {
             path: vec!["amount".to_owned()],
             test: Test::More(number("100")),
         }],
-        effect: Effect::Ask,
+        ..Rule::new(RuleId::parse("big").unwrap(), Effect::Ask)
     };
     assert_eq!(read(rule).rules, [big]);
 }

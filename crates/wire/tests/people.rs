@@ -170,6 +170,7 @@ fn a_guard_is_invalid_with_the_path_of_its_field() {
             ..Default::default()
         }),
         justification: String::new(),
+        signature: Vec::new(),
     };
     assert_eq!(
         admin::put_guard(&message, root()).unwrap_err().field,

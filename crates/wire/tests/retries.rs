@@ -215,6 +215,7 @@ fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
             ("actual_cost_nanos", Other, |it| it.actual_cost_nanos = Some(2)),
             ("cost_known", Other, |it| it.cost_known = Some(false)),
             ("cost_known", Other, |it| it.cost_known = Some(true)),
+            ("labels", Other, |it| it.labels = vec![text("a")]),
             ("result_hash", Other, |it| it.result_hash = vec![1; 32]),
             ("partial", Other, |it| it.partial = true),
             ("call_request_id", Other, |it| {
@@ -567,6 +568,7 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         scope: text("org/acme"),
         config: Some(guard_config::shipped()),
         justification: text("so"),
+        signature: Vec::new(),
     };
     let request = |message: &_| wire::admin::put_guard(message, by()).unwrap().request;
     look(
@@ -576,10 +578,46 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         request,
         &[
             ("scope", Other, |it| it.scope = text("default")),
+            // With one it goes on as a bundle.
+            ("signature", Same, |it| it.signature = vec![1; 64]),
             // Its settings one by one: `settings.rs`, and the digest of a guard.
             ("config", Other, |it| {
                 it.config = Some(proto::GuardConfig::default())
             }),
+            ("justification", Other, |it| it.justification = text("other")),
+        ],
+    );
+
+    let request = |message: &_| wire::bundle::put_bundle(message, by()).unwrap().request;
+    look(
+        left,
+        "GuardsPutBundleRequest",
+        &wire::bundle::of_one(first),
+        request,
+        &[
+            ("guards", Other, |it| {
+                it.guards.first_mut().unwrap().scope = text("default")
+            }),
+            ("justification", Other, |it| it.justification = text("other")),
+            ("signature", Other, |it| it.signature = vec![1; 64]),
+        ],
+    );
+
+    let first = admin::SessionsClearLabelsRequest {
+        request_id: text("r"),
+        session_id: text("ses_1"),
+        labels: Vec::new(),
+        justification: text("so"),
+    };
+    let request = |message: &_| wire::admin::clear_labels(message, by()).unwrap().request;
+    look(
+        left,
+        "SessionsClearLabelsRequest",
+        &first,
+        request,
+        &[
+            ("session_id", Other, |it| it.session_id = text("ses_2")),
+            ("labels", Other, |it| it.labels = vec![text("a")]),
             ("justification", Other, |it| it.justification = text("other")),
         ],
     );

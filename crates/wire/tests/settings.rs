@@ -5,9 +5,12 @@
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test that breaks says where")]
 
+use machine::command::{Command, Principal};
+use machine::feature::suited;
 use machine::{Guard, ToolLimit};
 use serde_json::{Map, Value, json};
 use wire::guard_config::{guard, guard_config, keys};
+use wire::proto::haltgate::admin::v1::GuardsPutRequest;
 use wire::proto::shackle::v1::GuardConfig;
 
 /// What two guards of one path come to in a setting.
@@ -52,7 +55,35 @@ fn values(key: &str) -> (Together, Value) {
         "tool_prices" => (Own, json!([[], [{ "tool": "a", "cost_usd": 1.0 }]])),
         "model_prices" => (Own, json!([[], [{ "model": "a", "price": token_price(1.0) }]])),
         "other_models" => (Own, json!([token_price(0.0), token_price(1.0)])),
-        "rules" => (Own, json!([[], [{ "id": "a", "effect": "ask" }]])),
+        "rules" => {
+            let given = json!({
+                "labels": [{ "label": "l", "at_least": 2 }], "sinks": ["write"], "types": ["t"],
+                "radius_at_least": "critical", "irreversible": true,
+            });
+            let whole = json!({
+                "id": "a", "effect": "note", "signals": ["sql.*"], "expr": "args.a > 1", "given": given,
+                "labels": ["m"], "points": 3, "level": 4,
+            });
+            (Own, json!([[], [{ "id": "a", "effect": "ask" }], [whole]]))
+        }
+        "tools" => {
+            let inspect = json!({ "path": ["q"], "as": "sql", "known": ["f"], "dialect": "mysql" });
+            let row = json!({
+                "tool": "a", "type": "t", "operation": "o", "target": ["x"], "reads": ["l"], "sinks": ["spend"],
+                "radius": "limited", "irreversible": true, "level": 2, "inspect": [inspect], "read_only": true,
+            });
+            (Own, json!([[], [{ "tool": "a" }], [row]]))
+        }
+        "types" => (
+            Own,
+            json!([[], [{ "type": "a" }], [{ "type": "a", "operations": ["b"] }]]),
+        ),
+        "allowed_types" => (Own, json!([[], ["a"]])),
+        "policy_keys" => (
+            Own,
+            json!([[], [decision::hex(&audit::Signer::from_seed(&[1; 32]).public())]]),
+        ),
+        "label_hold_seconds" => (Tighter, json!([0, 10, 20])),
         // A longer span holds the same number of calls.
         "window_duration_s" | "rate_window_seconds" => (Tighter, json!([10, 20, 30])),
         // A person is asked, or a call denied, from more on.
@@ -187,5 +218,72 @@ fn no_guard_of_a_path_loosens_another() {
                 assert_eq!((&one, &other), expected, "{key} {values}");
             }
         }
+    }
+}
+
+/// The field that is named | a guard's file.
+const REFUSED: &str = r#"
+tools[0].tool | tools = [{ reads = ["a"] }]
+tools[1].sinks | tools = [{ tool = "a" }, { tool = "b", sinks = ["mail"] }]
+tools[0].radius | tools = [{ tool = "a", radius = "huge" }]
+tools[0].level | tools = [{ tool = "a", level = 17 }]
+tools[0].reads | tools = [{ tool = "a", reads = ["two words"] }]
+tools[0].inspect[0].as | tools = [{ tool = "a", inspect = [{ path = ["a"] }] }]
+tools[0].inspect[0].path | tools = [{ tool = "a", inspect = [{ as = "sql" }] }]
+tools[0].inspect[0].dialect | tools = [{ tool = "a", inspect = [{ path = ["a"], as = "url", dialect = "mysql" }] }]
+tools[0].inspect[0].known | tools = [{ tool = "a", inspect = [{ path = ["a"], as = "url", known = ["https://a.example"] }] }]
+types[0].type | types = [{ operations = ["a"] }]
+policy_keys | policy_keys = ["0000000000000000000000000000000000000000000000000000000000000000"]
+rules[0].signals[1] | rules = [{ id = "a", signals = ["sql.*", "shel.*"] }]
+rules[0].points | rules = [{ id = "a", points = 101 }]
+rules[0].expr | rules = [{ id = "a", expr = "size(purpose) < 20" }]
+rules[0].given.evidence_below | rules = [{ id = "a", given = { evidence_below = 1 } }]
+rules[0].given.labels[0].label | rules = [{ id = "a", given = { labels = [{ at_least = 1 }] } }]
+"#;
+
+#[test]
+fn what_is_wrong_in_a_catalogue_or_a_rule_is_named() {
+    let too_many = format!("tools | {}", "[[tools]]\ntool = 'a'\n".repeat(257));
+    for line in REFUSED.trim().lines().chain([too_many.as_str()]) {
+        let (field, file) = line.split_once(" | ").unwrap();
+        assert_eq!(guard(&toml::from_str(file).unwrap()).unwrap_err().field, field);
+    }
+}
+
+#[test]
+fn nothing_about_content_is_proposed_before_version_ten() {
+    let rule = |more| format!("rules = [{{ id = 'a', {more} }}]");
+    let rules = [
+        "effect = 'note'",
+        "signals = ['*']",
+        "expr = 'true'",
+        "given = {}",
+        "labels = ['a']",
+        "points = 1",
+        "level = 1",
+    ];
+    let others = [
+        "tools = [{ tool = 'a' }]",
+        "allowed_types = ['a']",
+        "label_hold_seconds = 1",
+    ];
+    for file in rules.map(rule).into_iter().chain(others.map(str::to_owned)) {
+        let put = GuardsPutRequest {
+            request_id: "r".to_owned(),
+            scope: "default".to_owned(),
+            config: Some(toml::from_str(&file).unwrap()),
+            ..Default::default()
+        };
+        let by = Principal {
+            name: String::new(),
+            organization: None,
+            agents: Vec::new(),
+            credential: None,
+        };
+        let put = Command::PutGuard(wire::admin::put_guard(&put, by).unwrap());
+        assert!(
+            suited(put.clone(), 9).is_err() && suited(put, 10).is_ok(),
+            "{file}"
+        );
     }
 }

@@ -36,6 +36,7 @@ async fn guard(root: &tonic::transport::Channel) {
         scope: "org/acme".to_owned(),
         config: Some(toml::from_str(config).unwrap()),
         justification: String::new(),
+        signature: Vec::new(),
     };
     GuardsClient::new(root.clone()).put(put).await.unwrap();
 }

@@ -12,6 +12,7 @@ use crate::row::guard::OVERDRAFT;
 use crate::row::reply::{Refusal, Reply, Settled};
 use crate::row::{Call, Guard, Hold, PARTIALS_MAX, Phase, Record, Requester, Session, price};
 use crate::step::counters::{heard_from, note_outcome, trip_if_outgrown};
+use crate::step::labels;
 use crate::step::memory::{call_of, close_call};
 use crate::step::meters;
 use crate::step::money::{self, Settle, own_available, settle};
@@ -67,6 +68,7 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
         }
     };
     may_be_partial(report, &call, late.is_some())?;
+    labels_are_known(report, &path)?;
 
     let mut hold = turn.need::<Hold>(&id)?;
     let by_time = late.unwrap_or(NanoUsd::ZERO);
@@ -75,6 +77,7 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
     let used = book(turn, report, &mut hold, booked, by_time, basis)?;
     let remaining = own_available(turn, guard, &session)?;
     note(turn, report, &mut session, booked);
+    labels::gain(turn, &mut session, &path, report.labels.iter().flatten())?;
     trip_if_outgrown(turn, &mut session, path.tripping(), number)?;
     let not_booked = charge.saturating_sub(booked);
     let detail = Detail::Settled {
@@ -132,6 +135,7 @@ fn book<'r>(
     let model = usage.map_or("", |usage| &usage.model);
     Ok(Used {
         basis: Some(basis),
+        labels: report.labels.iter().flatten().cloned().collect(),
         success: (!report.partial).then_some(report.success),
         model,
         tokens_in: report.tokens_in,
@@ -196,6 +200,22 @@ fn note(turn: &Turn<'_>, report: &PostExec, session: &mut Session, booked: NanoU
     }
 }
 
+/// Guards alone name labels.
+fn labels_are_known(report: &PostExec, path: &GuardPath) -> Result<(), Refusal> {
+    let named = || path.guards().iter().flat_map(|(_, guard)| guard.names_labels());
+    match report
+        .labels
+        .iter()
+        .flatten()
+        .find(|label| !named().any(|named| named == *label))
+    {
+        Some(label) => Err(Refusal::Invalid(format!(
+            "labels: no guard of the session names {label}"
+        ))),
+        None => Ok(()),
+    }
+}
+
 fn may_be_partial(report: &PostExec, call: &Call, late: bool) -> Result<(), Refusal> {
     let number = report.call_number;
     if report.partial && late {
@@ -251,7 +271,7 @@ fn cached(report: &PostExec) -> u64 {
     report.usage.as_ref().map_or(0, |usage| usage.tokens_cached)
 }
 
-/// The first bytes of a digest over the model and its tokens: what two equal reports have in common.
+/// The first bytes of a digest over the model, its tokens and the labels: what two equal reports have in common.
 fn use_of(report: &PostExec) -> u64 {
     let mut said = format!("{} {}", report.tokens_in, report.tokens_out);
     if cached(report) > 0 {
@@ -261,6 +281,7 @@ fn use_of(report: &PostExec) -> u64 {
         said.push(' ');
         said.push_str(model);
     }
+    said.extend(report.labels.iter().flatten().map(|label| format!("\n{label}")));
     let digest = Digest::of(said.as_bytes());
     let [a, b, c, d, e, f, g, h, ..] = *digest.as_bytes();
     u64::from_be_bytes([a, b, c, d, e, f, g, h])

@@ -122,6 +122,7 @@ impl World {
         RuleFacts {
             policy_digest: leash.digest(),
             matched: vec![decision::policy::Matched::default(), matched],
+            inspected: None,
         }
     }
 
@@ -209,6 +210,7 @@ impl World {
             result: None,
             call: None,
             usage: None,
+            labels: None,
         }));
         self.put(wide());
     }

@@ -218,6 +218,13 @@ impl Cast {
                 justification: "so".into(),
                 request: operators(*request, &format!("{act:?} {session}")),
             }),
+            Step::ClearLabels(session, request) => Command::ClearLabels(machine::command::ClearLabels {
+                by: root(),
+                session: self.session_at(*session)?.0.clone(),
+                labels: Default::default(),
+                justification: "so".into(),
+                request: operators(*request, &format!("clear {session}")),
+            }),
             Step::Decide { .. } => person_about(rows, step)?,
             Step::Redeem {
                 session,
@@ -414,6 +421,7 @@ impl Cast {
                 model: "model-1".to_owned(),
                 ..Default::default()
             }),
+            labels: None,
         })
     }
 

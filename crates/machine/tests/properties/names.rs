@@ -1,10 +1,12 @@
 //! Who asks, under which guards, with what arguments, and how requests are told apart.
 
 use decision::RuleSet;
+use decision::Word;
 use decision::behaviour::{Cycle, ErrorRate, Storm};
+use decision::catalogue::{Catalogue, ToolFact};
 use decision::facts::Mode;
 use decision::limits::Rate;
-use decision::policy::{self, Decimal, Effect, Predicate, Scalar, Test};
+use decision::policy::{self, Decimal, Effect, Expr, Given, LabelTest, Predicate, Scalar, Test};
 use decision::{
     AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, Period,
     RequestId, Rule, RuleId, ToolPattern,
@@ -117,7 +119,7 @@ pub fn guard_at(scope: &GuardScope, place: usize) -> Guard {
     guard
 }
 
-pub const GUARDS: usize = 20;
+pub const GUARDS: usize = 22;
 
 /// Guards that differ in what they limit.
 pub fn guards(place: usize) -> Guard {
@@ -253,6 +255,12 @@ pub fn guards(place: usize) -> Guard {
             hitl: HitlRule::OnThreshold(PerBillion::from_percent(70).unwrap()),
             ..guard
         },
+        20 => with_labels(guard),
+        21 => Guard {
+            mode: Mode::Observe,
+            allowed_types: Some(vec![Word::parse("other").unwrap()]),
+            ..with_labels(guard)
+        },
         _ => Guard {
             allowed_tools: Some(vec![ToolPattern::parse("tool-0").unwrap()]),
             ..guard
@@ -263,11 +271,9 @@ pub fn guards(place: usize) -> Guard {
 /// One tool is denied with some arguments and trips, another is asked for, and some are dear.
 fn rules() -> Vec<policy::Rule> {
     let rule = |id: &str, tool: &str, when: Vec<Predicate>, effect| policy::Rule {
-        id: RuleId::parse(id).unwrap(),
         tools: vec![ToolPattern::parse(tool).unwrap()],
-        tags: Vec::new(),
         when,
-        effect,
+        ..policy::Rule::new(RuleId::parse(id).unwrap(), effect)
     };
     let a_is = |number: i64| Predicate {
         path: vec!["a".to_owned()],
@@ -326,5 +332,35 @@ pub fn slice(kind: usize, amount: Option<i64>, id: u16) -> Command {
             request,
             justification,
         }),
+    }
+}
+
+/// One tool brings a label; after two of its calls some arguments are denied, which brings another.
+fn with_labels(guard: Guard) -> Guard {
+    let word = |word| Word::parse(word).unwrap();
+    let reads = ToolFact {
+        of_type: Some(word("web")),
+        reads: vec![word("untrusted")],
+        ..ToolFact::of(ToolPattern::parse("tool-0").unwrap())
+    };
+    let test = LabelTest {
+        label: word("untrusted"),
+        at_least: 2,
+    };
+    let tainted = policy::Rule {
+        expr: Expr::parse("args.a == 2 || 'tool.unlisted' in signals").ok(),
+        given: Some(Given {
+            labels: vec![test],
+            ..Given::default()
+        }),
+        labels: Some(vec![word("blocked")]),
+        points: Some(7),
+        ..policy::Rule::new(RuleId::parse("tainted").unwrap(), Effect::Deny { trips: false })
+    };
+    Guard {
+        tools: Some(Catalogue([reads].into())),
+        rules: rules().into_iter().chain([tainted]).collect(),
+        label_hold: Some(DurationNs::from_secs(60)),
+        ..guard
     }
 }

@@ -68,6 +68,7 @@ impl Promises {
     pub fn check(&mut self, before: &Rows, rows: &Rows, batch: &Batch, applied: &Applied) -> Checked {
         let stopped = self.stopped.clone();
         self.book(batch, applied);
+        labels_only_grow(before, rows, applied)?;
         let guards_stay = applied.entries.iter().all(|entry| entry.kind != Kind::GuardPut);
         for entry in &applied.entries {
             self.follow(entry)?;
@@ -444,4 +445,25 @@ fn scopes(rows: &Rows, entry: &Entry, guards_stay: bool) -> Vec<String> {
         );
     }
     scopes
+}
+
+/// I13.
+fn labels_only_grow(before: &Rows, rows: &Rows, applied: &Applied) -> Checked {
+    for (key, row) in before.range(Key::Session(SessionId::below_all())..Key::Session(SessionId::above_all()))
+    {
+        let (Key::Session(id), Row::Session(was), Some(Row::Session(is))) = (key, row, rows.get(key)) else {
+            continue;
+        };
+        let clears = |entry: &Entry| entry.kind == Kind::LabelsCleared && entry.session_id == id.as_str();
+        let now = is.labels.clone().unwrap_or_default();
+        let kept = was
+            .labels
+            .iter()
+            .flat_map(|was| &was.0)
+            .all(|(label, count)| now.count(label) >= *count);
+        ensure(kept || applied.entries.iter().any(clears), || {
+            format!("{id} lost labels")
+        })?;
+    }
+    Ok(())
 }

@@ -82,6 +82,7 @@ pub enum Step {
         scope: usize,
         request: u16,
     },
+    ClearLabels(usize, u16),
     Act {
         session: usize,
         act: Act,
@@ -174,6 +175,7 @@ pub fn step() -> impl Strategy<Value = Step> {
         6 => (0..PEOPLE, 0..SCOPES.len() + SESSIONS, request())
             .prop_map(|(by, scope, request)| Step::Release { by, scope, request }),
         5 => (session(), act(), request()).prop_map(|(session, act, request)| Step::Act { session, act, request }),
+        1 => (session(), request()).prop_map(|(session, request)| Step::ClearLabels(session, request)),
         6 => decides(),
         5 => (session(), 0..4_usize, flag(0.1), request())
             .prop_map(|(session, call, wrong, request)| Step::Redeem { session, call, wrong, request }),

@@ -27,6 +27,7 @@ pub fn told(reply: &Reply) -> String {
             balance(account)
         }
         Reply::Guard(guard, _) => format!("guard version {}", guard.version),
+        Reply::Bundle(versions, _) => format!("guard versions {versions:?}"),
         Reply::Halt(halt) => format!(
             "{} {} for {:?} epoch {}{}",
             if halt.engaged { "engaged" } else { "released" },
@@ -88,6 +89,9 @@ pub fn verdict(answer: &VerdictReply) -> String {
     }
     for warning in &answer.warnings {
         told.push_str(&format!(" near {}", warning.word()));
+    }
+    if let Some(because) = &answer.because {
+        told.push_str(&format!(" | {because}"));
     }
     if answer.replayed {
         told.push_str(&format!(" replayed from #{}", answer.place.sequence));
@@ -190,6 +194,13 @@ impl super::Script {
                         .map_or("-".to_owned(), |trip| trip.reason.to_string()),
                     session.waiting.first().map_or(0, |waiting| waiting.call_number),
                 ),
+                ("labels", Key::Session(id), Row::Session(session)) => {
+                    let all = machine::content::labels(&self.rows, session, self.now).unwrap();
+                    format!(
+                        "{id}: [{}], with its agent's [{all}]",
+                        session.labels.clone().unwrap_or_default()
+                    )
+                }
                 ("calls", Key::Call(_, number), Row::Call(call)) => {
                     format!("{number}: nonce {} {:?}", call.nonce, call.phase)
                 }

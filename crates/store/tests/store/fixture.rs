@@ -276,6 +276,7 @@ fn post_exec(index: u64) -> Command {
         result: None,
         call: None,
         usage: None,
+        labels: None,
     })
 }
 

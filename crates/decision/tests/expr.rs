@@ -1,0 +1,127 @@
+//! Expressions: as CEL has them, where they differ on purpose, and their bounds.
+
+#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+
+use std::collections::BTreeMap;
+
+use decision::json::Value;
+use decision::policy::{Around, Asked, Expr};
+use decision::steps::Steps;
+use decision::{Signal, ToolName, hex};
+use proptest::prelude::*;
+
+fn run(expr: &Expr, args: &str) -> Option<bool> {
+    let asked = Asked {
+        tool: &ToolName::parse("Pay").unwrap(),
+        tags: &BTreeMap::from([("env".to_owned(), "prod".to_owned())]),
+        params: Some(&Value::parse(args.as_bytes(), 8).unwrap()),
+    };
+    let around = Around {
+        signals: Signal::SqlWrite.into(),
+        ..Around::default()
+    };
+    expr.holds(&asked, &around, &mut Steps::default())
+}
+
+/// The arguments, then a line for each expression with its answer before it. Gives how many there are.
+fn agree(table: &str) -> usize {
+    let (args, lines) = table.split_once('\n').unwrap();
+    for line in lines.lines() {
+        let (answer, text) = line.trim().split_once(' ').unwrap();
+        assert_eq!(
+            Expr::parse(text).map(|expr| run(&expr, args)),
+            Ok(answer.parse().ok()),
+            "{text}"
+        );
+    }
+    lines.lines().count()
+}
+
+#[test]
+fn cel_gives_the_same_answers() {
+    let packed: &[u8] = include_bytes!("cel/answers.txt.gz");
+    assert_eq!(
+        agree(&std::io::read_to_string(flate2::read::GzDecoder::new(packed)).unwrap()),
+        2_000
+    );
+}
+
+#[test]
+fn numbers_are_exact_and_other_types_are_not_judged() {
+    agree(
+        r#"{"text": "100", "big": 100000000000000000001, "fine": 99.99999999999999999, "none": null, "mixed": ["a", 2]}
+        true 0.1 + 0.2 == 0.3 && 1 == 1.0 && 2.5e1 * 4 == 100
+        true args.big > 100000000000000000000 && args.fine >= 100
+        error args.big * args.big > 0
+        error args.text == 100
+        error args.text != 100
+        error args.text in [100]
+        error args.text
+        true args.none == null && args.text != null && args.none != 1
+        true args.no > 1 || true
+        false args.no > 1 && false
+        true args.mixed.exists(x, x == 2)
+        error args.mixed.all(x, x == 2)
+        true tool.lower() == 'pay' && glob(tags.env, 'p*d') && !has(tags.other)
+        true 'sql.write' in signals && signals.all(s, s.startsWith('sql.'))"#,
+    );
+}
+
+#[test]
+fn what_can_never_hold_or_is_too_large_is_refused_with_its_place() {
+    for (text, why) in [
+        (
+            "!!((".repeat(16 << 10).as_str(),
+            "1024: an expression has at most 1024 bytes",
+        ),
+        (&"(".repeat(1_000), "16: an expression is at most 16 deep"),
+        (
+            &format!("1{} > 0", "+1".repeat(20)),
+            "33: an expression is at most 16 deep",
+        ),
+        (
+            &format!("1 in [{}]", "1,".repeat(200)),
+            "261: an expression has at most 128 nodes",
+        ),
+        ("args.a.all(x, args.a.all(y, x < y))", "25: `all` and `exists`"),
+        ("true && purpose == ''", "8: unknown variable"),
+        ("args.a.all(x, true) && x", "23: unknown variable"),
+        ("tool.matches('a')", "13: unknown function"),
+        ("'sql.drop' in signals", "21: there is no such signal"),
+        ("1 + 1", "5: what stands before"),
+        ("tool = 'a'", "5: an operator"),
+    ] {
+        let refused = Expr::parse(text).unwrap_err().to_string();
+        assert!(refused.starts_with(&format!("at byte {why}")), "{refused}");
+    }
+}
+
+#[test]
+fn a_long_list_is_answered_within_the_steps_or_not_judged() {
+    let args = format!(r#"{{"a": {:?}, "b": {:?}}}"#, vec![1; 30_000], vec![2; 1_000]);
+    let answer = |text| run(&Expr::parse(text).unwrap(), &args);
+    assert_eq!(answer("args.a.all(x, x < 2)"), Some(true));
+    assert_eq!(answer("args.a.exists(x, x in args.b)"), None);
+    assert_eq!(answer("args.a.exists(x, x in args.b) && false"), None);
+}
+
+#[test]
+fn a_tree_is_stored_as_these_bytes() {
+    let bytes = minicbor::to_vec(Expr::parse("args.a>1").unwrap()).unwrap();
+    assert_eq!(
+        hex(&bytes),
+        "8268617267732e613e31858201810182008182008161618203820d820001820081820181613182038208820203"
+    );
+}
+
+proptest! {
+    #[test]
+    fn no_text_and_no_tree_makes_a_panic(text in r#"(args|\.a|\.all\(x,|x|has\(|[-+*!<()\[\]'",1é\\ ]|&&| in ){0,24}"#, swaps in any::<[(u8, u8); 3]>()) {
+        let mut expr = Expr::parse(&text).or_else(|_| Expr::parse("args.a.all(x, -x < size([x] + args.a))")).unwrap();
+        for (one, other) in swaps {
+            run(&expr, r#"{"a": [1, "b"]}"#);
+            let count = expr.nodes.len();
+            expr.nodes.swap(usize::from(one) % count, usize::from(other) % count);
+        }
+    }
+}
