@@ -330,6 +330,9 @@ impl Answer {
     }
 
     fn ask_instead_of_denied(&mut self) {
+        if self.liftable.is_empty() {
+            return;
+        }
         for (rule, reason) in std::mem::take(&mut self.liftable) {
             self.answer(Verdict::Hitl, rule, reason);
         }

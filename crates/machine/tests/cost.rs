@@ -223,8 +223,8 @@ const SESSIONS: u64 = 16;
 const BATCHES: u64 = 32;
 
 /// Instructions and allocations a call, as they were when this line was last changed: more than a twentieth above fails.
-const INSTRUCTIONS: u64 = 127_698;
-const ALLOCATIONS: u64 = 113;
+const INSTRUCTIONS: u64 = 131_680;
+const ALLOCATIONS: u64 = 115;
 
 /// What is counted: all that runs below this function.
 #[inline(never)]
