@@ -32,7 +32,12 @@ pub fn presets(named: &[Preset]) -> String {
             Preset::Prod => &[Preset::Content, Preset::Flow, Preset::Team],
         }
     };
-    let all: BTreeSet<_> = named.iter().flat_map(builds_on).copied().chain(named.iter().copied()).collect();
+    let all: BTreeSet<_> = named
+        .iter()
+        .flat_map(builds_on)
+        .copied()
+        .chain(named.iter().copied())
+        .collect();
     let text = |preset: &Preset| match preset {
         Preset::Content => include_str!("../../../presets/content.toml"),
         Preset::Flow => include_str!("../../../presets/flow.toml"),

@@ -31,7 +31,6 @@ macro_rules! pages {
     }};
 }
 
-
 /// What globex's people are told when they ask for everything.
 async fn told(site: &Site) -> Vec<(&'static str, String)> {
     let admin = site.connect("org/globex/admin/ann").await.unwrap();
