@@ -112,7 +112,7 @@ async fn the_guide_s_examples_give_what_it_says() {
 async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
     let mut cluster = Cluster::form(
         3,
-        "[raft]\nsnapshot_every = 100\nlog_kept = 20\n[limits]\ncalls_per_second_per_session = 0\n",
+        "[raft]\nsnapshot_every = 100\nlog_kept = 100\n[limits]\ncalls_per_second_per_session = 0\n",
     );
     put_flow(
         &cluster,
@@ -185,7 +185,7 @@ async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
         );
         assert_eq!(checked.status.code(), Some(3), "{checked:?}");
     }
-    cluster.even_chains();
+    cluster.wait_even();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -323,5 +323,5 @@ async fn published_attacks_of_agentdojo_meet_a_question() {
             "{suite}"
         );
     }
-    cluster.even_chains();
+    cluster.wait_even();
 }

@@ -1,7 +1,7 @@
 //! A bound on work that is counted, not timed: every machine gives up at the same place.
 
 /// What the inspectors may do for one call, and what its expressions may. A step is about one byte read or one operator.
-pub const STEPS_MAX: usize = 200_000;
+pub const CALL_STEPS_MAX: usize = 200_000;
 
 /// The steps that are left.
 #[derive(Debug)]
@@ -9,7 +9,7 @@ pub struct Steps(Option<usize>);
 
 impl Default for Steps {
     fn default() -> Self {
-        Self(Some(STEPS_MAX))
+        Self(Some(CALL_STEPS_MAX))
     }
 }
 

@@ -420,7 +420,7 @@ fn a_malformed_rule_is_invalid_and_says_where() {
             rule.tags = vec![tag("env", "")]
         }),
         ("rules[0].tags", |rule| rule.tags = vec![tag("", "a")]),
-        ("rules[0].effect", |rule| rule.effect = 3),
+        ("rules[0].effect", |rule| rule.effect = 4),
         ("rules[0].trips", |rule| {
             rule.effect = proto::RuleEffect::Ask.into();
             rule.trips = true;
