@@ -271,7 +271,7 @@ async fn sixteen_slices_are_spent_to_the_nano_and_add_up() {
         let account = order(&cluster, "budget show org/acme");
         ["spent", "held", "carved"].map(|figure| account[figure].clone())
     };
-    assert_eq!(figures(), ["0.15", "0.65", "0.65"]);
+    assert_eq!(figures(), ["0.15", "0.650000007", "0.650000007"]);
     (3..16).for_each(|slice| drop(end(slice)));
     assert_eq!(figures(), ["0.800000007", "0.00", "0.00"]);
     cluster.wait_quiet();

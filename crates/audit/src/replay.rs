@@ -4,8 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use decision::{Decision, Digest};
 
+use crate::detail::Detail;
 use crate::entry::{Entry, Kind};
 use crate::facts::Grounds;
+
+/// The version of the rules from which entries have facts.
+const FACTS_SINCE: u32 = 10;
 
 /// An entry that does not follow from what is on record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -27,7 +31,9 @@ pub struct Replayed {
 #[derive(Debug, Clone, Default)]
 pub struct Replayer {
     counts: Replayed,
-    /// The guards whose bodies came. From the first on, every verdict has facts.
+    /// The chain was founded with facts, or their version was activated: none may be missing from here on.
+    has_facts: bool,
+    /// The guards whose bodies came.
     guards: BTreeSet<Digest>,
     /// Guards that were cited before their bodies came, and by which entry first: after an upgrade, bodies follow.
     awaited: BTreeMap<Digest, u64>,
@@ -37,9 +43,23 @@ impl Replayer {
     /// # Errors
     /// The entry says something else than its facts.
     pub fn push(&mut self, entry: &Entry) -> Result<(), Differs> {
-        let checked = match (entry.kind, entry.guard_body()) {
-            (_, Some(body)) => self.guard(entry, body),
-            (Kind::Verdict, _) => self.verdict(entry),
+        self.has_facts |= match entry.kind {
+            Kind::Genesis => entry.facts.is_some(),
+            Kind::VersionActivated => matches!(
+                Detail::of(entry),
+                Ok(Detail::Activated {
+                    version: FACTS_SINCE..,
+                    ..
+                })
+            ),
+            _ => false,
+        };
+        let checked = match entry.kind {
+            _ if entry.facts.is_some() && !self.has_facts => {
+                Err("it has facts, and the entries before it lack theirs".to_owned())
+            }
+            Kind::Genesis | Kind::GuardPut | Kind::GuardKept if self.has_facts => self.guard(entry),
+            Kind::Verdict => self.verdict(entry),
             _ => Ok(()),
         };
         let sequence = entry.sequence;
@@ -47,8 +67,14 @@ impl Replayer {
     }
 
     /// # Errors
-    /// A verdict cites a guard whose body never came.
+    /// A verdict cites a guard whose body never came, or the chain has no facts at all.
     pub fn finish(self) -> Result<Replayed, Differs> {
+        if !self.has_facts {
+            let how = format!(
+                "this chain has no facts to replay: they begin with version {FACTS_SINCE} of the rules"
+            );
+            return Err(Differs { sequence: 1, how });
+        }
         match self.awaited.into_iter().min_by_key(|(_, sequence)| *sequence) {
             None => Ok(self.counts),
             Some((digest, sequence)) => Err(Differs {
@@ -58,18 +84,20 @@ impl Replayer {
         }
     }
 
-    fn guard(&mut self, entry: &Entry, body: &[u8]) -> Result<(), String> {
-        let digest = Digest::of(body);
+    fn guard(&mut self, entry: &Entry) -> Result<(), String> {
+        let digest = Digest::of(entry.facts());
         if entry.policy_digest != digest.as_bytes() {
             return Err("the guard's body is not the one that its digest names".to_owned());
         }
-        self.awaited.remove(&digest);
+        if entry.kind == Kind::GuardKept {
+            self.awaited.remove(&digest);
+        }
         self.guards.insert(digest);
         Ok(())
     }
 
     fn verdict(&mut self, entry: &Entry) -> Result<(), String> {
-        if entry.facts.is_none() && self.guards.is_empty() {
+        if !self.has_facts {
             self.counts.without_facts = self.counts.without_facts.saturating_add(1);
             return Ok(());
         }

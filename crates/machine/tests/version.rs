@@ -441,6 +441,12 @@ fn guards_from_before_the_upgrade_come_on_record_once_also_those_that_are_replac
             .filter_map(Entry::guard_body)
             .map(decision::Digest::of),
     );
+    let mut replayer = audit::replay::Replayer::default();
+    world
+        .entries
+        .iter()
+        .for_each(|entry| replayer.push(entry).unwrap());
+    replayer.finish().unwrap();
     for digest in older {
         assert_eq!(bodies.iter().filter(|body| digest == body.as_bytes()).count(), 1);
     }

@@ -23,7 +23,7 @@ impl Check<'_> {
             let Some(slice) = &account.slice else { continue };
             for sums in [&mut carved, &mut self.held] {
                 let sum = sums.entry(slice.of.clone()).or_default();
-                *sum = sum.saturating_add(account.granted().unwrap_or(NanoUsd::MAX));
+                *sum = sum.saturating_add(account.held_above());
             }
         }
         for (id, account) in accounts(self.rows) {

@@ -52,6 +52,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &Carve) -> Done {
         slice.slice = Some(Box::new(Slice {
             of: source.id.clone(),
             id: sequence,
+            by_provider: it.by.organization.is_none(),
         }));
         turn.save(source.clone());
         turn.save(Record::new(id, slice.clone()));

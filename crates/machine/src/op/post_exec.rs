@@ -122,6 +122,9 @@ fn book<'r>(
 ) -> Done<Used<'r>> {
     let (of_money, of_meters) = match report.partial {
         true => (Settle::Part(booked), meters::Settled::Part),
+        false if !report.success && report.actual == Some(NanoUsd::ZERO) => {
+            (Settle::Close(booked), meters::Settled::Free)
+        }
         false => (Settle::Close(booked), meters::Settled::Whole),
     };
     let estimated = match basis {

@@ -22,6 +22,9 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &ReturnSlice) -> Done {
         let (Some(slice), Limit::Amount(amount)) = (&account.slice, account.limit) else {
             return Err(Refusal::Precondition(format!("{id} is no slice")).into());
         };
+        if slice.by_provider && it.by.organization.is_some() {
+            return Err(turn.not_yours(&it.by, format!("{id}: the cluster's operators carved it")));
+        }
         let mut source = turn.need::<Account>(&slice.of)?;
         let budget_before = left(&source);
         let Account { spent, held, .. } = account;
@@ -29,7 +32,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &ReturnSlice) -> Done {
             || Refusal::Precondition(format!("{} could not book {spent}: correct it first", slice.of));
         source.spent = source.spent.checked_add(spent).ok_or_else(too_much)?;
         source.add_estimated(account.estimated.unwrap_or_default());
-        source.add_carved(NanoUsd::ZERO.saturating_sub(amount));
+        source.add_carved(NanoUsd::ZERO.saturating_sub(account.held_above()));
         source.held = source.held.saturating_add(held);
         let sequence = turn.record(Entry {
             budget_before,

@@ -14,7 +14,7 @@ decision::stored! {
         /// What of `spent` no agent reported; none for nothing, here and below.
         3 estimated: Option<NanoUsd>,
         4 meters: Option<Vec<MeterState>>,
-        /// What of `held` its slices have.
+        /// What of `held` its slices have, their overdrafts included.
         5 carved: Option<NanoUsd>,
         6 slice: Option<Box<Slice>>,
     }
@@ -24,6 +24,8 @@ decision::stored! {
         0 of: AccountId,
         /// The sequence of the entry that carved it: a later slice of its guard is another one.
         1 id: u64,
+        /// A cluster-wide role carved it.
+        2 by_provider: bool,
     }
 }
 
@@ -49,6 +51,13 @@ impl Account {
     pub(crate) fn add_estimated(&mut self, amount: NanoUsd) {
         let sum = self.estimated.unwrap_or_default().saturating_add(amount);
         self.estimated = Some(sum.min(self.spent)).filter(|sum| *sum > NanoUsd::ZERO);
+    }
+
+    /// What its source holds for it, where it is a slice.
+    pub(crate) fn held_above(&self) -> NanoUsd {
+        self.granted()
+            .unwrap_or_default()
+            .saturating_add(self.overdraft())
     }
 
     /// Holds an amount for a slice; below zero, gives it back.

@@ -48,6 +48,10 @@ decision::stored! {
 }
 
 impl Hold {
+    pub(crate) fn is_of(&self, slice: &Slice) -> bool {
+        self.slices.iter().flatten().any(|(_, own)| own == slice)
+    }
+
     /// Who has taken over from one of its accounts, where that was a slice and has been returned.
     pub fn returned_to(&self, id: &AccountId, account: &Account) -> Option<&AccountId> {
         let (_, slice) = self.slices.as_ref()?.iter().find(|(of, _)| of == id)?;

@@ -10,6 +10,8 @@ pub const METERS_MAX: usize = 8;
 pub const METER_LIST_MAX: usize = 16;
 /// Its tools together, and its models: the row is written with each call.
 pub const METER_LIST_BYTES_MAX: usize = 512;
+/// Tokens that one call holds and is charged: a wrong report leaves a figure that a higher amount can make up for.
+pub const CALL_TOKENS_MAX: i64 = 100_000_000;
 /// How far clocks anywhere are from UTC.
 pub const OFFSET_MINUTES_MAX: u16 = 840;
 

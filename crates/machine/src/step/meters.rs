@@ -6,7 +6,7 @@ use decision::{MeterName, NanoUsd, Timestamp};
 
 use crate::command::PreExec;
 use crate::row::hold::{Draw, Metered};
-use crate::row::meter::{Figures, METERS_MAX, Meter, MeterState, Unit};
+use crate::row::meter::{CALL_TOKENS_MAX, Figures, METERS_MAX, Meter, MeterState, Unit};
 use crate::row::{Account, DueWork, Fault, Hold, Record, Session, Unsettled};
 use crate::scope::AccountId;
 use crate::turn::Turn;
@@ -113,6 +113,8 @@ impl Metered {
 pub(crate) enum Settled {
     Part,
     Whole,
+    /// Whole, of a call that failed and cost nothing.
+    Free,
     ByTime,
 }
 
@@ -128,13 +130,17 @@ pub(crate) fn settle(
     let Some(metered) = &mut hold.metered else {
         return Ok(closed);
     };
-    metered.tokens_reported = metered.tokens_reported.saturating_add_unsigned(tokens);
+    metered.tokens_reported = metered
+        .tokens_reported
+        .saturating_add_unsigned(tokens)
+        .min(CALL_TOKENS_MAX);
     let (held, reported) = (metered.tokens_held, metered.tokens_reported);
     // Tokens that nobody reported are charged as money is: at the hold.
     let tokens = match settled {
         Settled::Whole if reported == 0 || hold.at_least => held.max(reported),
+        Settled::Free if hold.at_least => held.max(reported),
         Settled::ByTime if hold.unsettled == Unsettled::Charge => held.max(reported),
-        Settled::Part | Settled::Whole | Settled::ByTime => reported,
+        Settled::Part | Settled::Whole | Settled::Free | Settled::ByTime => reported,
     };
     metered.each(turn, model, |id, MeterState { meter, figures, .. }, draw| {
         let charged = match meter.unit {

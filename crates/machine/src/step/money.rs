@@ -9,6 +9,7 @@ use crate::command::{PreExec, Principal, Request};
 use crate::feature::Feature;
 use crate::guard_path::GuardPath;
 use crate::row::hold::Metered;
+use crate::row::meter::CALL_TOKENS_MAX;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Account, DueWork, Fault, Guard, Hold, Read as _, Record, Requester, Session, Unsettled};
 use crate::scope::AccountId;
@@ -52,7 +53,7 @@ impl Accounts {
             organization_exceeded: false,
             hold,
             metered: Metered {
-                tokens_held: i64::try_from(tokens).unwrap_or(i64::MAX),
+                tokens_held: i64::try_from(tokens).unwrap_or(i64::MAX).min(CALL_TOKENS_MAX),
                 ..Metered::default()
             },
             short: Vec::new(),
@@ -90,7 +91,10 @@ impl Accounts {
         let payer = self.slice_that_pays(&account);
         let is_suspended = account.limit == Limit::Suspended;
         let is_short = match payer {
-            Some(_) => is_suspended,
+            // Naming a guard never loosens.
+            Some(_) if account.slice.is_some() => !bears(&account, self.hold),
+            // What it gave its slices it no longer has: its limit was lowered, or a report went beyond it.
+            Some(_) => is_suspended || account.overdraft() > NanoUsd::ZERO,
             None => !fits(&account, self.hold) || !(left_to_r5 || bears(&account, self.hold)),
         };
         if is_short {
@@ -98,7 +102,7 @@ impl Accounts {
             let is_firm = is_suspended || account.slice.is_some();
             self.refuse(&id, shown(&id), if is_firm { Mode::Enforce } else { mode });
         }
-        if account.meters.is_some() {
+        if account.meters.is_some() && !is_suspended {
             for short in self.metered.draw(&account, call, self.hold, turn.now()) {
                 let mode = if short.fits { mode } else { Mode::Enforce };
                 if !(left_to_r5 && short.fits) {
@@ -359,6 +363,11 @@ pub(crate) fn settle(
         if let Some(source) = hold.returned_to(id, &account) {
             account = turn.need(source)?;
         }
+        // It became a slice while the call held nothing of it: its source is charged, and must not be again at the return.
+        if account.slice.as_deref().is_some_and(|slice| !hold.is_of(slice)) {
+            continue;
+        }
+        let overdraft = account.overdraft();
         // A late report may give back what time has charged, but not what a correction gave back already.
         let spent = account.spent.checked_add(charge);
         let Some(spent) = spent.filter(|spent| !spent.is_negative()) else {
@@ -369,6 +378,20 @@ pub(crate) fn settle(
             account.add_estimated(estimated);
         }
         account.held = account.held.saturating_sub(freed);
+        if let Some(slice) = account
+            .slice
+            .as_ref()
+            .filter(|_| account.overdraft() != overdraft)
+        {
+            // Nobody has to return a slice: its source holds its overdraft from now on.
+            let mut source = turn.need::<Account>(&slice.of)?;
+            let more = account.overdraft().saturating_sub(overdraft);
+            if source.held.checked_add(more).is_none() {
+                return Ok(false);
+            }
+            source.add_carved(more);
+            moved.push(source);
+        }
         moved.push(account);
     }
     let Some(charged) = hold.charged.checked_add(charge) else {

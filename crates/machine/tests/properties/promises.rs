@@ -338,7 +338,7 @@ impl Promises {
                 return Ok(());
             };
             for account in &path.accounts {
-                // A free call that was allowed before the slice, and charged after, is booked in both places.
+                // What a guard's account had from before its slice, this model does not follow.
                 let as_slice = path.slices.iter().flatten().any(|(id, _)| id == account);
                 let source = rows
                     .account(account)

@@ -196,7 +196,9 @@ async fn progress_and_events_follow_each_apply() {
             (now.head_sequence, now.head_hash),
             (chain.head.sequence, chain.head.hash)
         );
-        let seen = events.try_recv().unwrap();
+        // A slow machine applies them in several runs.
+        let runs = std::iter::from_fn(|| events.try_recv().ok());
+        let seen = Vec::from_iter(runs.flat_map(|run| run.to_vec()));
         assert!(
             seen.iter()
                 .any(|event| matches!(event, machine::Event::Engaged { epoch: 1, .. }))

@@ -132,5 +132,12 @@ fn what_was_forged_and_signed_anew_is_named() {
     named(verdict, verdict, |it| it.all_reasons.push("timeout".to_owned()));
     named(verdict, verdict, |it| it.verdict = None);
     named(guard, guard, |it| it.facts.as_mut().unwrap()[30] ^= 1);
-    named(guard, verdict, |it| it.facts = None);
+    named(guard, guard, |it| it.facts = None);
+    named(guard, verdict, |it| it.kind = Kind::Refused);
+    named(0, guard, |it| it.facts = None);
+    let bare = Vec::from_iter(chain.iter().map(|it| Entry {
+        facts: None,
+        ..it.clone()
+    }));
+    assert!(verified(&bare, true).unwrap_err().contains("no facts to replay"));
 }
