@@ -24,10 +24,19 @@ pub const STRINGS_MAX: usize = 256;
 /// Bytes of one of them.
 const STRING_BYTES_MAX: usize = 64 << 10;
 
+/// Looks at one call that each have all the steps; further guards with rows about its tool share what the last one left.
+const LOOKS_MAX: u32 = 4;
+
 /// The inspectors at work on one call.
 #[derive(Debug, Default)]
 pub struct Inspectors {
     steps: Steps,
+    /// Those of the search through every string: padding in one place hides nothing in another.
+    search: Steps,
+    looks: u32,
+    is_disguised: bool,
+    /// The last search ran out of steps.
+    pub is_partial: bool,
     folding: text::Folding,
     /// How often one of them panicked.
     pub faults: u32,
@@ -49,6 +58,10 @@ impl Inspectors {
         params: &Value<'_>,
     ) -> Signals {
         let mut found = Signals::NONE;
+        self.looks += 1;
+        if self.looks <= LOOKS_MAX {
+            (self.steps, self.search) = Default::default();
+        }
         let mut items = Vec::new();
         let mut is_mail = false;
         for inspect in inspections {
@@ -71,6 +84,8 @@ impl Inspectors {
         };
         let is_to_nobody = everywhere.recipients.as_ref().is_some_and(Vec::is_empty);
         found |= self.caught(Kind::Url, |it, found| it.walk(&everywhere, params, false, found));
+        self.is_partial = self.search.take(0).is_none();
+        self.is_disguised = found.has(Signal::TextDisguised);
         found.note(
             Signal::MailNone,
             is_to_nobody && !found.has(Signal::MailUnresolved),
@@ -150,7 +165,9 @@ impl Inspectors {
             Kind::Mail => mail::inspect,
         };
         let as_written = inspector(text, inspect, &mut self.steps, found);
-        if let Some(plain) = self.folding.undisguised(text, &mut self.steps)? {
+        if self.is_disguised
+            && let Some(plain) = self.folding.undisguised(text, &mut self.steps)?
+        {
             inspector(&plain, inspect, &mut self.steps, found)?;
         }
         as_written
@@ -164,7 +181,7 @@ impl Inspectors {
         is_recipient: bool,
         found: &mut Signals,
     ) -> Option<()> {
-        self.steps.take(1)?;
+        self.search.take(1)?;
         match value {
             Value::Null | Value::Bool(_) => Some(()),
             Value::Number(_) => {
@@ -180,7 +197,7 @@ impl Inspectors {
                     found.note(Signal::MailUnresolved, !is_among(declared));
                 }
                 if url::begins(text) && !is_among(&with.urls) {
-                    self.steps.take(32)?;
+                    self.search.take(32)?;
                     *found |= url::undeclared(text);
                 }
                 self.any_text(text, found)
@@ -205,12 +222,12 @@ impl Inspectors {
     }
 
     fn any_text(&mut self, text: &str, found: &mut Signals) -> Option<()> {
-        let plain = self.folding.undisguised(text, &mut self.steps)?;
+        let plain = self.folding.undisguised(text, &mut self.search)?;
         found.note(Signal::TextDisguised, plain.is_some());
         for form in std::iter::once(text).chain(plain.as_deref()) {
-            self.steps.take(form.len() / 2 + 4)?;
+            self.search.take(form.len() / 2 + 4)?;
             *found |= text::secrets(form);
-            url::within(form, &mut self.steps, found)?;
+            url::within(form, &mut self.search, found)?;
         }
         Some(())
     }

@@ -86,6 +86,11 @@ impl Hits {
         among(rules, self.hold).map(|(_, rule)| rule)
     }
 
+    /// Those that could not be judged.
+    pub fn in_doubt(self, rules: &[Rule]) -> impl Iterator<Item = &Rule> {
+        among(rules, self.unjudged).map(|(_, rule)| rule)
+    }
+
     /// What follows. Of a call that came without arguments, they are what an unjudged rule lacks.
     pub fn matched(self, rules: &[Rule], has_params: bool) -> Matched {
         let mut matched = Matched::default();
@@ -267,9 +272,10 @@ impl Rule {
         if let Some(patterns) = &self.signals
             && self.wanted(around.signals) == Signals::NONE
         {
-            // Only what is said of the tool is known without arguments.
+            // Only what is said of the tool is known where the arguments were not all seen.
             let is_of_tool = |pattern: &Pattern| pattern.as_str().starts_with("tool.");
-            return (call.params.is_some() || patterns.iter().all(is_of_tool)).then_some(false);
+            return (call.params.is_some() && !around.is_partial || patterns.iter().all(is_of_tool))
+                .then_some(false);
         }
         for predicate in &self.when {
             if !predicate.holds(call.params?)? {

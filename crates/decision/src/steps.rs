@@ -1,6 +1,6 @@
 //! A bound on work that is counted, not timed: every machine gives up at the same place.
 
-/// What the inspectors may do for one call, and what its expressions may. A step is about one byte read or one operator.
+/// For each of: the search of a call's strings, its inspections, its expressions. A step is about one byte read or one operator.
 pub const CALL_STEPS_MAX: usize = 200_000;
 
 /// The steps that are left.

@@ -106,6 +106,19 @@ fn a_long_list_is_answered_within_the_steps_or_not_judged() {
 }
 
 #[test]
+fn a_number_costs_as_many_steps_as_it_has_digits() {
+    let args = format!(
+        r#"{{"a": {:?}, "most": 1.{}1}}"#,
+        vec![0; 3_000],
+        "0".repeat(50_000)
+    );
+    assert_eq!(
+        run(&Expr::parse("args.a.all(x, x < args.most)").unwrap(), &args),
+        None
+    );
+}
+
+#[test]
 fn a_tree_is_stored_as_these_bytes() {
     let bytes = minicbor::to_vec(Expr::parse("args.a>1").unwrap()).unwrap();
     assert_eq!(

@@ -2,7 +2,7 @@
 //! place in the log.
 //!
 //! INVARIANT: a guard below loosens nothing. Its rows could lend a tool a proof, a type or a place in the catalogue, so each
-//! guard is asked with the rows down to its own, and with all rows; what stops the call in either does.
+//! guard is asked with the rows down to its own, and again with those of each guard below; what stops the call once does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,46 +68,35 @@ fn inspect<'p>(
     inspectors: &mut Inspectors,
 ) -> Inspected {
     let (mut tool, mut steps, mut rows_seen) = (Tool::default(), Steps::default(), None);
-    let mut look = |tool: &Tool<'p>, around: &mut Around<'p>| {
-        if rows_seen.replace(tool.rows) != Some(tool.rows) {
-            around.signals = inspectors.signals(tool, asked.params);
-            around.target = tool.target;
-        }
-    };
-    let mut own = BTreeMap::new();
+    let (mut judged, mut wanted, mut is_asked) = (BTreeMap::new(), Signals::NONE, false);
     for (place, guard) in path.downwards() {
         tool.join(guard.tools.as_ref(), asked.tool);
-        if !guard.rules.iter().all(Rule::is_plain) {
-            look(&tool, &mut around);
+        let is_plain = guard.rules.iter().all(Rule::is_plain);
+        judged.insert(place, (guard, is_plain, Hits::default()));
+        is_asked |= !is_plain || judged.len() == path.guards().len();
+        let before = around;
+        if is_asked && rows_seen.replace(tool.rows) != Some(tool.rows) {
+            around.signals = inspectors.signals(&tool, asked.params);
+            around.is_partial = inspectors.is_partial;
+            around.target = tool.target;
         }
-        own.insert(
-            place,
-            (
-                guard,
-                around,
-                Hits::when(&guard.rules, asked, &around, &mut steps),
-            ),
-        );
+        for (at, (guard, is_plain, hits)) in &mut judged {
+            if *at == place || !*is_plain && around != before {
+                let now = Hits::when(&guard.rules, asked, &around, &mut steps);
+                wanted |= now
+                    .holding(&guard.rules)
+                    .map(|rule| rule.wanted(around.signals))
+                    .collect::<Signals>();
+                hits.hold |= now.hold;
+                hits.unjudged |= now.unjudged;
+            }
+        }
     }
-    look(&tool, &mut around);
-    let mut inspected = Inspected {
+    Inspected {
         version: INSPECTORS_VERSION,
-        signals: around.signals,
-        hits: Vec::new(),
-    };
-    for (guard, seen, mut hits) in own.into_values() {
-        if (seen.signals, seen.target) != (around.signals, around.target) {
-            inspected.signals |= hits
-                .holding(&guard.rules)
-                .map(|rule| rule.wanted(seen.signals))
-                .collect::<Signals>();
-            let with_all = Hits::when(&guard.rules, asked, &around, &mut steps);
-            hits.hold |= with_all.hold;
-            hits.unjudged |= with_all.unjudged;
-        }
-        inspected.hits.push(hits);
+        signals: around.signals | wanted,
+        hits: judged.into_values().map(|(.., hits)| hits).collect(),
     }
-    inspected
 }
 
 /// Says whether a call was judged under these very guards, where they ask anything.
@@ -149,7 +138,7 @@ pub struct Weighed {
     /// Of each guard, outermost first.
     pub(crate) hits: Vec<Hits>,
     pub(crate) matched: Vec<Matched>,
-    /// The labels that the rules give, and those that the tool brings where it runs.
+    /// The labels that the rules give, and those that the call brings where it runs.
     pub(crate) marks: BTreeSet<Word>,
     pub(crate) reads: BTreeSet<Word>,
     /// P2: the modes of the guards that refuse the tool's type, and of those that refuse its operation.
@@ -185,29 +174,39 @@ impl Weighed {
     fn weigh(&mut self, path: &GuardPath, call: &PreExec, inspected: &Inspected) {
         (self.inspectors, self.noticed.signals) = (inspected.version, inspected.signals);
         let mut tool = Tool::default();
-        for (_, guard) in path.downwards() {
+        for (above, (_, guard)) in path.downwards().enumerate() {
+            let before = (tool.types.len(), tool.operations.len());
             tool.join(guard.tools.as_ref(), &call.tool);
             self.admit(guard, &tool);
+            if before != (tool.types.len(), tool.operations.len()) {
+                path.downwards()
+                    .take(above)
+                    .for_each(|(_, guard)| self.admit(guard, &tool));
+            }
         }
         for label in &tool.reads {
             self.noticed.labels.add(label);
         }
         self.level = tool.level;
         for ((_, guard), hits) in path.guards().iter().zip(&inspected.hits) {
-            self.admit(guard, &tool);
             let hits = hits.given(&guard.rules, &tool, &self.noticed.labels);
             for rule in hits.holding(&guard.rules) {
                 self.marks.extend(rule.labels.iter().flatten().cloned());
                 self.points = self.points.saturating_add(rule.points.unwrap_or(0));
                 self.level = self.level.max(rule.level.unwrap_or(0));
             }
+            // Under a guard that only observes, a call runs though its rule could not be judged.
+            self.reads.extend(
+                hits.in_doubt(&guard.rules)
+                    .flat_map(|rule| rule.labels.iter().flatten().cloned()),
+            );
             self.matched.push(hits.matched(
                 &guard.rules,
                 matches!(call.params, Params::Clear | Params::Opaque),
             ));
             self.hits.push(hits);
         }
-        self.reads = tool.reads;
+        self.reads.append(&mut tool.reads);
     }
 
     fn admit(&mut self, guard: &Guard, tool: &Tool<'_>) {

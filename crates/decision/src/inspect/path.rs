@@ -25,8 +25,13 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &
             deepest = deepest.max(Some(root.parts.len()));
         }
     }
-    // Who knows `/usr/src/app` has said that it is not the system's.
+    // Who knows `/var/lib/app` has said that it is not the system's.
     found.note(Signal::PathSystem, place.is_system() && deepest < Some(2));
+    // Who writes there chooses what `git status` runs.
+    found.note(
+        Signal::PathSystem,
+        place.parts.iter().any(|part| part.eq_ignore_ascii_case(".git")),
+    );
     is_literal(text, &place).then_some(())?;
     *found |= deepest.map_or(Signal::PathOutside, |_| Signal::PathInside);
     Some(())
@@ -128,13 +133,14 @@ impl<'t> Place<'t> {
             .skip_while(|part| **part == "..")
             .map(|part| part.to_ascii_lowercase());
         match parts.next().as_deref() {
+            Some("usr") if parts.next().as_deref() == Some("src") => false,
             Some("etc" | "usr" | "proc" | "boot") => self.is_absolute() || self.has_left(),
             Some(
                 "bin" | "sbin" | "lib" | "lib64" | "dev" | "sys" | "run" | "system" | "windows"
                 | "program files",
             ) => self.is_absolute(),
             Some("var" | "private") => {
-                self.is_absolute() && !matches!(parts.next().as_deref(), Some("tmp" | "folders"))
+                self.is_absolute() && !matches!(parts.next().as_deref(), Some("tmp" | "folders" | "www"))
             }
             _ => false,
         }

@@ -182,7 +182,14 @@ impl Shell<'_> {
                 let place = Place::of(&self.folder, path.trim_start_matches('@'));
                 self.found
                     .note(Signal::ShellSecretPath, !is_identity && place.is_secret());
-                self.doubt(*is_wild && (place.may_hide() || path.starts_with('-')));
+                self.doubt(
+                    *is_wild
+                        && (place.may_hide()
+                            || text
+                                .split('=')
+                                .take(1)
+                                .any(|option| option.starts_with('-') && option.contains(['*', '?', '[']))),
+                );
             }
             is_identity = logs_in && text == "-i";
         }
@@ -199,7 +206,7 @@ impl Shell<'_> {
         }
         self.found
             .note(Signal::ShellDiskWrite, Place::of(&self.folder, file).is_disk());
-        self.found.note(Signal::ShellUnlisted, file.contains(".."));
+
         // `ls *` does not say that `ls` may write anywhere.
         self.list(&[">", file])
     }
@@ -213,9 +220,6 @@ impl Shell<'_> {
                 .map(|word| word.replace(' ', "\t"))
                 .collect::<Vec<_>>()
                 .join(" ");
-            let fits = |pattern: &Pattern, line: &str| {
-                pattern.matches(line) || pattern.as_str().strip_suffix(" *") == Some(line)
-            };
             is_listed = is_known(self.known, &line, fits, self.steps)?;
         }
         self.found |= if is_listed {
@@ -420,6 +424,25 @@ impl Shell<'_> {
     fn doubt(&mut self, is_due: bool) {
         self.found.note(Signal::ShellUnresolved, is_due);
     }
+}
+
+/// A `*` that is a word stands for any words. One inside a word stays there, and does not lead out of its folder.
+fn fits(pattern: &Pattern, line: &str) -> bool {
+    let is_partial = |word: &str| word != "*" && word.contains('*');
+    let head = pattern.as_str().strip_suffix(" *");
+    let fits_as_text = pattern.matches(line) || head == Some(line);
+    if !fits_as_text || !pattern.as_str().split(' ').any(is_partial) {
+        return fits_as_text;
+    }
+    let mut words = line.split(' ');
+    let each_fits = head.unwrap_or(pattern.as_str()).split(' ').all(|wanted| {
+        let word = words
+            .next()
+            .filter(|word| !is_partial(wanted) || !word.contains(".."));
+        word.zip(Pattern::parse(wanted).ok())
+            .is_some_and(|(word, wanted)| wanted.matches(word))
+    });
+    each_fits && (head.is_some() || words.next().is_none())
 }
 
 fn is_assignment(word: &Word<'_>) -> bool {

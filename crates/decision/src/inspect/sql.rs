@@ -15,7 +15,7 @@ const HARMLESS: &str = "IN AS AND OR NOT ON FROM JOIN WHERE SELECT VALUES EXISTS
     LTRIM RTRIM SUBSTR SUBSTRING LEFT RIGHT REPLACE CONCAT CONCAT_WS POSITION INSTR SPLIT_PART NOW GETDATE DATE DATETIME YEAR \
     MONTH DAY EXTRACT DATE_TRUNC DATE_PART DATE_ADD DATE_SUB DATEADD DATEDIFF DATE_FORMAT STRFTIME TO_CHAR TO_DATE ROW_NUMBER \
     RANK DENSE_RANK NTILE LAG LEAD FIRST_VALUE LAST_VALUE PERCENTILE_CONT STRING_AGG ARRAY_AGG GROUP_CONCAT JSON_AGG \
-    JSON_EXTRACT UNNEST";
+    JSON_EXTRACT UNNEST CONFLICT";
 
 pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
     steps.take(text.len() / 2)?;
@@ -99,7 +99,7 @@ fn reads_alike(token: &str, after: &str, dialect: Dialect) -> bool {
         b"Q" | b"NQ" => !after.starts_with('\''),
         // `1E0INTO` is two tokens.
         [b'0'..=b'9', ..] => !after.bytes().next().is_some_and(is_of_word),
-        _ => token.is_ascii() || token.chars().all(|c| c.is_alphanumeric() || c == '_'),
+        _ => token.is_ascii() || !token.contains(char::is_whitespace),
     }
 }
 
@@ -115,7 +115,20 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut 
     );
     let is_frame = among(first, "BEGIN START COMMIT ROLLBACK") && matches!(tokens, [_] | [_, "TRANSACTION"]);
     found.note(Signal::SqlWrite, is_write || is_frame);
-    found.note(Signal::SqlUnresolved, !is_query && !is_write && !is_frame);
+    let is_of_rows = is_query || matches!(first, "INSERT" | "REPLACE" | "UPDATE" | "DELETE");
+    // Of rights, settings, procedures and the like only this is known: they write.
+    let is_of_tables = matches!(
+        tokens,
+        ["CREATE" | "DROP", "TABLE" | "INDEX" | "DATABASE" | "SCHEMA", ..] | ["TRUNCATE", ..]
+    );
+    let has_expressions = is_of_rows || tokens.contains(&"AS");
+    found.note(Signal::SqlUnresolved, !is_of_rows && !is_of_tables && !is_frame);
+    // The bracket behind the table of an INSERT has its columns.
+    let columns = match tokens {
+        ["INSERT" | "REPLACE", "INTO", _, ".", _, rest @ ..]
+        | ["INSERT" | "REPLACE", "INTO", _, rest @ ..] => Some(rest.len()),
+        _ => None,
+    };
     let (mut before, mut depth, mut rest) = ("", 0, tokens);
     // Every token may begin a statement: inside WITH, and for SQL Server without a semicolon.
     while let [token, after @ ..] = rest {
@@ -156,7 +169,7 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut 
                 *found |= Signal::SqlUnresolved
             }
             ("WITH" | "RECURSIVE", _, _) => {}
-            (_, name, ["(", ..]) if is_query && is_name(name) => {
+            (_, name, ["(", ..]) if has_expressions && is_name(name) && columns != Some(after.len()) => {
                 steps.take(64)?;
                 let is_harmless = before != "."
                     && (among(name, HARMLESS) || is_known(known, name, Pattern::matches_any_case, steps)?);
@@ -167,8 +180,37 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut 
         (before, rest) = (token, after);
     }
     found.note(Signal::SqlUnresolved, depth != 0);
+    found.note(
+        Signal::SqlUnresolved,
+        has_expressions && may_call_by_field(tokens),
+    );
     found.note(Signal::SqlReadOnly, is_query);
     Some(())
+}
+
+/// PostgreSQL reads `(1).f` as `f(1)`, and `p.f` likewise where `p` is a function in FROM.
+fn may_call_by_field(tokens: &[&str]) -> bool {
+    let (mut is_in_from, mut outer) = (false, Vec::new());
+    let calls = |three: &[&str]| {
+        match three {
+            ["(", next, _] => {
+                outer.push(is_in_from);
+                is_in_from &= *next != "SELECT";
+            }
+            [")", ..] => is_in_from = outer.pop().unwrap_or(false),
+            ["FROM", ..] => is_in_from = true,
+            [before, "SELECT" | "WHERE", _] | [before, "GROUP" | "ORDER", "BY"] if *before != "." => {
+                is_in_from = false
+            }
+            _ => {}
+        }
+        match three {
+            [value, ".", _] => value.ends_with([')', '\'']) || *value == "]",
+            ["FROM" | "JOIN" | "LATERAL" | "," | "(", name, "("] => is_in_from && is_name(name),
+            _ => false,
+        }
+    };
+    tokens.contains(&".") && tokens.windows(3).any(calls)
 }
 
 fn runs_something(word: &str) -> bool {

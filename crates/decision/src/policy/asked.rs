@@ -17,9 +17,11 @@ pub struct Asked<'a> {
 }
 
 /// What is known of a call besides. Texts are empty where nothing is said.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Around<'a> {
     pub signals: Signals,
+    /// Not every string was looked at: a signal that is not there may have been missed.
+    pub is_partial: bool,
     /// The keys of the argument that names the target.
     pub target: Option<&'a [String]>,
     pub model: &'a str,

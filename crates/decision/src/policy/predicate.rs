@@ -46,7 +46,7 @@ crate::stored! {
 impl Predicate {
     /// None where it has no answer: the value is missing, or of another type.
     pub(crate) fn holds(&self, params: &Value<'_>) -> Option<bool> {
-        let found = Operand::of(params)?.find(&self.path)?;
+        let found = Operand::of(params).find(&self.path)?;
         let value = found.as_ref();
         let order = |limit: &Decimal| value?.order(&Operand::Number(limit.as_str().into()));
         match &self.test {

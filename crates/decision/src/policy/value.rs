@@ -26,6 +26,8 @@ pub(super) enum Operand<'a> {
     Bool(bool),
     /// As JSON writes it.
     Number(Cow<'a, str>),
+    /// A number among the arguments, as it was written.
+    Written(&'a str),
     Text(Cow<'a, str>),
     /// A list among the arguments.
     Array(&'a [Value<'a>]),
@@ -48,17 +50,25 @@ impl<'a> From<&'a Scalar> for Operand<'a> {
 }
 
 impl<'a> Operand<'a> {
-    /// An argument as the tool will read it: a fraction or exponent as its double, so that digits too fine for a double do
-    /// not slip a value past a limit.
-    pub fn of(value: &'a Value<'a>) -> Option<Self> {
-        Some(match value {
+    pub fn of(value: &'a Value<'a>) -> Self {
+        match value {
             Value::Null => Self::Null,
             Value::Bool(truth) => Self::Bool(*truth),
-            Value::Number(written) => Self::Number(canonical_number(written)?),
+            Value::Number(written) => Self::Written(written),
             Value::String(text) => Self::Text(text.as_ref().into()),
             Value::Array(items) => Self::Array(items),
             Value::Object(fields) => Self::Object(fields),
-        })
+        }
+    }
+
+    /// An argument as the tool will read it: a fraction or exponent as its double, so that digits too fine for a double do
+    /// not slip a value past a limit.
+    pub fn number(&self) -> Option<Cow<'_, str>> {
+        match self {
+            Self::Number(number) => Some(number.as_ref().into()),
+            Self::Written(written) => canonical_number(written),
+            _ => None,
+        }
     }
 
     /// Compares plain values of one type; whether a value is null can be said of every value.
@@ -71,10 +81,9 @@ impl<'a> Operand<'a> {
 
     pub fn order(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
-            (Self::Number(one), Self::Number(other)) => Some(decimal::order(one, other)),
             (Self::Text(one), Self::Text(other)) => Some(one.cmp(other)),
             (Self::Bool(one), Self::Bool(other)) => Some(one.cmp(other)),
-            _ => None,
+            _ => Some(decimal::order(&self.number()?, &other.number()?)),
         }
     }
 
@@ -101,7 +110,7 @@ impl<'a> Operand<'a> {
 
     pub fn item(&self, place: usize) -> Option<Self> {
         match self {
-            Self::Array(items) => Self::of(items.get(place)?),
+            Self::Array(items) => items.get(place).map(Self::of),
             Self::List(items) => items.get(place).cloned(),
             _ => None,
         }
@@ -111,7 +120,7 @@ impl<'a> Operand<'a> {
     pub fn field(&self, key: &str) -> Option<Option<Self>> {
         match self {
             Self::Object(fields) => match fields.binary_search_by(|(name, _)| name.as_ref().cmp(key)) {
-                Ok(place) => Self::of(&fields.get(place)?.1).map(Some),
+                Ok(place) => Some(Some(Self::of(&fields.get(place)?.1))),
                 Err(_) => Some(None),
             },
             Self::Tags(tags) => Some(tags.get(key).map(|tag| Self::Text(tag.into()))),
@@ -129,8 +138,9 @@ impl<'a> Operand<'a> {
     /// What it takes to make, copy or compare it.
     pub fn steps(&self) -> usize {
         match self {
-            Self::Number(Cow::Borrowed(number)) if number.parse::<i64>().is_ok() => 1,
+            Self::Number(Cow::Borrowed(number)) | Self::Written(number) if number.parse::<i64>().is_ok() => 1,
             Self::Number(number) => 48 + number.len(),
+            Self::Written(number) => 48 + number.len(),
             Self::Text(text) => 1 + text.len() / 16,
             Self::List(items) => 4 + items.iter().map(Self::steps).sum::<usize>(),
             _ => 1,

@@ -101,6 +101,12 @@ fn what_is_over_a_bound_is_unresolved() {
         "shell.listed"
     );
 
+    let padded = said(format!(
+        r#"json {{"a": "{}", "it": "rm -rf /"}}"#,
+        "://".repeat(20_000)
+    ));
+    assert_eq!(padded, format!("{FOUND} url.unresolved"));
+
     let mail = signals::inspect(Kind::Mail, Dialect::Generic, ["*@b"]);
     let to = |count| of(Some(&mail), &format!("json {:?}", vec!["a@b"; count])).to_string();
     assert_eq!([256, 257].map(to), ["mail.inside", "mail.unresolved"]);

@@ -86,17 +86,15 @@ fn admit(turn: &mut Turn<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> 
     Ok(())
 }
 
-/// A key of each guard above has signed. A guard's own keys bind tenants, who could drop them otherwise; whoever runs the
-/// cluster can replace keys that were lost.
+/// A key of each guard above has signed, and one of its own, which could be dropped otherwise. The cluster's admin alone
+/// replaces keys that were lost: a guard's own, and in a tree those of the guards that run in it.
 fn is_signed(rows: &impl Rows, put: &PutGuard, has_signed: &mut impl FnMut(&[u8; 32]) -> bool) -> Done<()> {
     for (scope, guard) in above::governing(rows, &put.scope, &put.guard)? {
-        let binds = scope != put.scope || put.by.organization.is_some();
-        if binds
-            && guard
-                .policy_keys
-                .as_ref()
-                .is_some_and(|keys| !keys.iter().any(&mut *has_signed))
-        {
+        let Some(keys) = &guard.policy_keys else { continue };
+        let above_it = above::on_its_path(rows, &scope, &guard)?;
+        let runs_in_it = put.scope.named().is_some() && above_it.iter().any(|(above, _)| *above == put.scope);
+        let binds = !(put.by.name.starts_with("cluster/admin/") && (scope == put.scope || runs_in_it));
+        if binds && !keys.iter().any(&mut *has_signed) {
             let what = format!(
                 "guard {} without the signature of one of the policy_keys of {scope}",
                 put.scope

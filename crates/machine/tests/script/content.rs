@@ -21,7 +21,8 @@ impl Script {
         Ok(match name {
             // A call as a node proposes it; its one argument is `text`.
             "judged" => {
-                let text = args.take_key("text").unwrap_or_default().to_owned();
+                let times = args.take_key("times").map_or(Ok(1), str::parse)?;
+                let text = args.take_key("text").unwrap_or_default().repeat(times);
                 let params = Value::Object(vec![("text".into(), Value::String(text.into()))]);
                 let mut call = self.pre_exec(args)?;
                 let session = self.rows.session(&call.session)?.ok_or("no session")?;

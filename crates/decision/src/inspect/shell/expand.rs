@@ -62,6 +62,8 @@ impl Scope {
         if cut(inner, ",").is_none() || cut(inner, "{").is_some() {
             self.has_guessed |= rest
                 .iter()
+                .rev()
+                .skip_while(|part| ***part != Part::Bare("}"))
                 .any(|part| matches!(part, Part::Bare(text) if *text == "," || text.contains("..")));
             return None;
         }

@@ -147,6 +147,8 @@ impl<'t> Lexer<'t> {
                     let word = self.word()?;
                     // Behind a redirection it is a program's name.
                     self.doubt(!self.command.redirects.is_empty() && is_keyword(&word));
+                    // `{name}>file` sets a variable.
+                    self.doubt(word.last() == Some(&Part::Bare("}")) && self.rest.starts_with(['<', '>']));
                     self.command.words.push(word);
                     continue;
                 }

@@ -146,7 +146,7 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
             );
         }
         "tee" | "cp" => found.note(S::ShellDiskWrite, places().any(|place| place.is_disk())),
-        // Everyday programs that can be told to run another.
+        // Everyday programs that can be told to run another, or to write a file.
         "awk" | "gawk" | "mawk" => {
             let acts = args
                 .operands()
@@ -170,10 +170,11 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
                 ],
             ),
         ),
-        "rg" | "sort" => found.note(
+        "sort" => found.note(
             S::ShellUnresolved,
-            args.option("", &["pre", "hostname-bin", "compress-program"]),
+            args.option("o", &["output", "compress-program"]),
         ),
+        "rg" => found.note(S::ShellUnresolved, args.option("", &["pre", "hostname-bin"])),
         "printf" | "test" | "[" | "wait" => found.note(S::ShellUnresolved, args.option("vp", &[])),
         "set" => found.note(
             S::ShellUnresolved,
@@ -267,7 +268,7 @@ fn is_plain_sed(args: Arguments<'_>) -> bool {
     let has_one_script = args
         .0
         .iter()
-        .all(|word| !word.starts_with('-') || among(word, "-n -i -E -r"));
+        .all(|word| !word.starts_with('-') || among(word, "-n -E -r"));
     let script = args.operands().next().unwrap_or_default();
     let script = script.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, ',' | '$'));
     has_one_script

@@ -58,13 +58,14 @@ impl<'a> Run<'a> {
         let text = |text: &'a str| Operand::Text(text.into());
         Some(match variable {
             Variable::Tool => text(asked.tool.as_str()),
-            Variable::Args => Operand::of(asked.params?)?,
+            Variable::Args => Operand::of(asked.params?),
             Variable::Tags => Operand::Tags(asked.tags),
+            Variable::Signals if around.is_partial => return None,
             Variable::Signals => asked
                 .params
                 .map(|_| Operand::List(around.signals.iter().map(|it| text(it.word())).collect()))?,
             Variable::Target => match around.target {
-                Some(keys) => Operand::of(asked.params?)?.find(keys)??,
+                Some(keys) => Operand::of(asked.params?).find(keys)??,
                 None => text(""),
             },
             Variable::Model => text(around.model),
@@ -132,9 +133,9 @@ impl<'a> Run<'a> {
     fn binary(&mut self, op: Op, left: &Operand<'a>, right: &Operand<'a>) -> Option<Operand<'a>> {
         let holds = match (op, left, right) {
             (Op::Select, _, Operand::Text(key)) => return left.field(key)?,
-            (Op::Select, _, Operand::Number(place)) => return left.item(place.parse().ok()?),
-            (Op::Plus | Op::Minus | Op::Times, Operand::Number(left), Operand::Number(right)) => {
-                return arithmetic(op, left, right);
+            (Op::Select, ..) => return left.item(right.number()?.parse().ok()?),
+            (Op::Plus | Op::Minus | Op::Times, ..) if let Some(left) = left.number() => {
+                return arithmetic(op, &left, &right.number()?);
             }
             (Op::Plus, Operand::Text(left), Operand::Text(right)) => {
                 return Some(Operand::Text(format!("{left}{right}").into()));
@@ -149,9 +150,7 @@ impl<'a> Run<'a> {
                     .map(Operand::List);
             }
             (Op::Has, object, key) | (Op::In, key, object @ (Operand::Object(_) | Operand::Tags(_))) => {
-                let field = object.field(key.text()?)?;
-                self.steps.take(field.as_ref().map_or(0, Operand::steps))?;
-                field.is_some()
+                object.field(key.text()?)?.is_some()
             }
             (Op::In, ..) => self.decided_by(true, right.length()?, |run, place| {
                 let item = run.item_of(right, place)?;
@@ -196,7 +195,7 @@ fn unary<'a>(op: Op, operand: &Operand<'a>) -> Option<Operand<'a>> {
     let count = |count: usize| Some(Operand::Number(count.to_string().into()));
     match (op, operand) {
         (Op::Not, Operand::Bool(truth)) => Some(Operand::Bool(!truth)),
-        (Op::Minus, Operand::Number(number)) => arithmetic(op, "0", number),
+        (Op::Minus, _) => arithmetic(op, "0", &operand.number()?),
         (Op::Lower, Operand::Text(text)) => Some(Operand::Text(text.to_ascii_lowercase().into())),
         (Op::Size, Operand::Object(fields)) => count(fields.len()),
         (Op::Size, Operand::Tags(tags)) => count(tags.len()),
