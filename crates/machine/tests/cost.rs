@@ -1,7 +1,11 @@
 //! What one plain call costs: rows read, rows encoded, instructions, allocations. Counts, so that a busy machine changes
 //! nothing in them.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "a test that breaks says where"
+)]
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
