@@ -83,6 +83,7 @@ async fn amounts_that_are_none_are_refused_everywhere_and_nothing_is_written() {
                     scope: "org/acme".to_owned(),
                     config: Some(config),
                     justification: "test".to_owned(),
+                    signature: Vec::new(),
                 };
                 refused(GuardsClient::new(admin.channel()).put(put).await, usd);
             }

@@ -177,7 +177,11 @@ impl Detail {
             | Kind::CredentialIssued
             | Kind::CredentialRevoked
             | Kind::ConsoleSignedIn
+            | Kind::LabelsCleared
             | Kind::ConsoleEnded => Self::Words(words.rest()),
+            Kind::BudgetAlert | Kind::PeriodClosed | Kind::Carved => Self::Words(words.rest()),
+            // Of a meter.
+            Kind::BudgetSet if text.contains('#') => Self::Words(words.rest()),
             Kind::HaltEngaged => {
                 let (scope, mode) = (words.next()?.to_owned(), HaltMode::from_word(words.next()?)?);
                 let stays = match words.after("(stays") {
@@ -220,7 +224,7 @@ impl Detail {
                     amount => Limit::Amount(amount.parse().ok()?),
                 },
             },
-            Kind::GuardPut => Self::Version {
+            Kind::GuardPut | Kind::GuardKept => Self::Version {
                 guard: words.next()?.to_owned(),
                 version: words.value("version")?,
             },

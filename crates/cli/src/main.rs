@@ -8,12 +8,14 @@ mod command {
     pub mod breakers;
     pub mod budget;
     pub mod call;
+    pub mod check;
     pub mod cluster;
     pub mod conformance;
     pub mod console;
     pub mod demo;
     pub mod dev;
     pub mod doctor;
+    pub mod explain;
     pub mod guard;
     pub mod hook;
     pub mod identity;
@@ -91,10 +93,12 @@ async fn run(cli: Cli) -> Result<(), Failed> {
         Command::Budget(command) => command::budget::run(command, output).await,
         Command::Guard(command) => command::guard::run(command, output).await,
         Command::Policy(command) => command::policy::run(command, output).await,
+        Command::Check(args) => command::check::run(args, output),
         Command::Kill(command) => command::kill::run(command, output).await,
         Command::Panic(args) => command::panic::run(&args, output),
         Command::Approvals(command) => command::approvals::run(command, output).await,
         Command::Audit(command) => command::audit::run(command, output).await,
+        Command::Explain(args) => command::explain::run(args, output).await,
         Command::Breakers(command) => command::breakers::run(&command, output),
         Command::Hook(Hook::ClaudeCode(args)) => command::hook::claude_code(args).await,
         Command::Openapi => {

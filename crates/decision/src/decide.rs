@@ -1,8 +1,7 @@
 //! The rules, in the order that is the specification: the first that matches answers (docs/SPEC.md 7).
 
-use crate::facts::{Facts, HitlRule, HumanDecision, Mode, Status, Transition};
+use crate::facts::{Facts, HitlRule, HumanDecision, Lack, Mode, Status, Transition};
 use crate::limits;
-use crate::money::NanoUsd;
 use crate::rule::{Rule, RuleSet};
 use crate::verdict::{Reason, Verdict};
 
@@ -56,9 +55,15 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     if let Some(check) = facts.delegation_failed {
         answer.deny(Rule::P1, Reason::Delegation(check.to_owned()));
     }
-    // P2: the tool is not on the list.
+    // P2: the tool, its type or its operation is not on the list.
     if facts.tool_not_allowed {
         answer.deny(Rule::P2, Reason::ToolNotAllowed);
+    }
+    if facts.type_not_allowed {
+        answer.deny(Rule::P2, Reason::TypeNotAllowed);
+    }
+    if facts.operation_not_allowed {
+        answer.deny(Rule::P2, Reason::OperationNotAllowed);
     }
     // P3: the policy denies.
     if facts.params_missing {
@@ -70,16 +75,18 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     if facts.too_dear {
         answer.deny_dear(facts.dear_is_final);
     }
-    if let Some(budget) = facts.budget
-        && !facts.budget_off
-        && own
-    {
-        if budget.available <= NanoUsd::ZERO {
+    if own && !facts.budget_off {
+        let total = facts
+            .budget
+            .and_then(|it| Lack::of(it.available.nanos(), facts.estimate.nanos()));
+        match (total, facts.meter) {
+            (None, None) => {}
             // R5: nothing is left.
-            answer.deny(Rule::R5, Reason::BudgetExhausted);
-        } else if facts.estimate > budget.available {
-            // R5b: less is left than the call is expected to cost; an exact fit passes.
-            answer.deny(Rule::R5b, Reason::BudgetOverrun);
+            (Some(Lack::Exhausted), _) | (_, Some(Lack::Exhausted)) => {
+                answer.deny(Rule::R5, Reason::BudgetExhausted)
+            }
+            // R5b: less is left than the call is expected to cost.
+            _ => answer.deny(Rule::R5b, Reason::BudgetOverrun),
         }
     }
     // Q1: an account between session and organization.
@@ -186,7 +193,7 @@ enum Resolved {
 
 /// R4: finds what a person's decision means for this call; undecided, the held call waits.
 fn resolve(facts: &Facts<'_>) -> Resolved {
-    match (facts.status, facts.transition) {
+    match (facts.status, &facts.transition) {
         (Status::Paused { decided: true, .. }, Some(transition)) => resolve_transition(transition, facts),
         (Status::Paused { held: true, .. }, _) => Resolved::Asked(Reason::HitlPending),
         (Status::Paused { held: false, .. }, _) => Resolved::Denied(Reason::SessionPaused),
@@ -323,6 +330,9 @@ impl Answer {
     }
 
     fn ask_instead_of_denied(&mut self) {
+        if self.liftable.is_empty() {
+            return;
+        }
         for (rule, reason) in std::mem::take(&mut self.liftable) {
             self.answer(Verdict::Hitl, rule, reason);
         }

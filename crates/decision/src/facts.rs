@@ -9,7 +9,7 @@ use crate::verdict::HaltScope;
 ///
 /// By default every extension is unset, so that the certified core alone decides: nothing is counted, nothing denies, and
 /// R10 answers.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Facts<'a> {
     /// K1: the outermost engaged halt above this call.
     pub halt: Option<HaltScope>,
@@ -27,11 +27,15 @@ pub struct Facts<'a> {
     /// R3.
     pub nonce_seen: bool,
     /// R4: what a person decided about the call that is held.
-    pub transition: Option<&'a Transition>,
+    pub transition: Option<Transition>,
     /// P1: the check of the delegation or ticket that failed.
     pub delegation_failed: Option<&'a str>,
     /// P2: the tool is not on the list.
     pub tool_not_allowed: bool,
+    /// P2: one of its types is not.
+    pub type_not_allowed: bool,
+    /// P2: none of its types has its operation.
+    pub operation_not_allowed: bool,
     /// P3: the id of the first policy rule that denies.
     pub policy_denied: Option<&'a str>,
     /// The call is expected to cost more than any one call may.
@@ -46,6 +50,8 @@ pub struct Facts<'a> {
     pub budget_off: bool,
     /// R5b: what the call is expected to cost.
     pub estimate: NanoUsd,
+    /// R5, R5b: what a meter of the same account lacks.
+    pub meter: Option<Lack>,
     /// Q1: the first account above the session and below the organization that is exhausted or would be
     /// overrun, among those that enforce.
     pub ancestor_denied: Option<&'a str>,
@@ -89,29 +95,29 @@ pub struct Facts<'a> {
     pub mode: Mode,
 }
 
-/// Says where the session stands (docs/SPEC.md 14).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Status {
-    #[default]
-    Active,
-    /// `held`: this call is the one that waits; `decided`: a person has answered.
-    Paused {
-        held: bool,
-        decided: bool,
-    },
-    Terminated,
-    Stale,
-}
-
-/// Holds the balance of the session's account, or of the account its budget_scope names.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BudgetFacts {
-    pub initial: NanoUsd,
-    /// initial − spent − held; may be negative.
-    pub available: NanoUsd,
-}
-
 crate::stored! {
+    /// Says where the session stands (docs/SPEC.md 14).
+    #[derive(Copy, Default)]
+    pub enum Status {
+        #[default]
+        0 Active,
+        /// `held`: this call is the one that waits; `decided`: a person has answered.
+        1 Paused {
+            0 held: bool,
+            1 decided: bool,
+        },
+        2 Terminated,
+        3 Stale,
+    }
+
+    /// Holds the balance of the session's account, or of the account its budget_scope names.
+    #[derive(Copy)]
+    pub struct BudgetFacts {
+        0 initial: NanoUsd,
+        /// initial − spent − held; may be negative.
+        1 available: NanoUsd,
+    }
+
     /// Holds a person's decision about a held call, and the call it binds (docs/SPEC.md 8.3).
     #[derive(Copy)]
     pub struct Transition {
@@ -134,6 +140,14 @@ crate::words! {
         3 Modify "modify",
         4 Defer "defer",
         5 Escalate "escalate",
+    }
+
+    /// Says why an account or a meter does not bear a call.
+    pub enum Lack {
+        /// Less is left than the call needs; an exact fit passes.
+        0 Overrun "overrun",
+        /// Nothing is left, not even for a free call.
+        1 Exhausted "exhausted",
     }
 
     /// Names the states from which an approval no longer releases anything.
@@ -175,5 +189,15 @@ crate::stored! {
         #[default]
         0 Enforce,
         1 Observe,
+    }
+}
+
+impl Lack {
+    pub const fn of(left: i64, needed: i64) -> Option<Self> {
+        match left {
+            ..=0 => Some(Self::Exhausted),
+            _ if needed > left => Some(Self::Overrun),
+            _ => None,
+        }
     }
 }

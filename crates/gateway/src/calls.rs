@@ -37,6 +37,9 @@ pub struct Call {
     estimate: Option<Price>,
     #[serde(default)]
     estimated_tokens: Count,
+    /// The model that the call is for; rules and meters look at it.
+    #[serde(default)]
+    model: String,
     /// At most 32. Tags can only tighten.
     #[serde(default, deserialize_with = "pairs")]
     tags: HashMap<String, String>,
@@ -95,6 +98,7 @@ impl Call {
             dry_run: self.dry_run,
             approval_id: self.approval,
             estimated_tokens: self.estimated_tokens.0,
+            model: self.model,
             follow_approval: self.follow_approval,
             ..proto::PreExecRequest::default()
         }
@@ -163,6 +167,9 @@ pub struct Outcome {
     tokens_in: Count,
     #[serde(default)]
     tokens_out: Count,
+    /// Those of `tokens_in` that came from a cache.
+    #[serde(default)]
+    tokens_cached: Count,
     #[serde(default)]
     model: String,
     #[serde(default)]
@@ -170,6 +177,9 @@ pub struct Outcome {
     /// SHA-256 of the result, 64 hexadecimal digits.
     #[serde(default)]
     result_hash: String,
+    /// What the result had in it; the session gains these labels. Its guards must name each.
+    #[serde(default)]
+    labels: Vec<String>,
     /// More will follow.
     #[serde(default)]
     partial: bool,
@@ -314,8 +324,9 @@ fn model_message(answer: &proto::PreExecResponse, ruling: &proto::WaitApprovalRe
         ),
         proto::Verdict::Hitl => format!(
             "Haltgate asks a person about this call (approval {}). Do not repeat it now, and do not try another way to the \
-             same effect.",
-            answer.approval_id
+             same effect.{}",
+            answer.approval_id,
+            if answer.reason.starts_with("policy:") { format!(" {why}") } else { String::new() }
         ),
         _ if answer.reason == "session_paused" => {
             "Haltgate waits for a person to decide about another call. This one may be tried again after that.".to_owned()
@@ -424,10 +435,12 @@ async fn settle(
             .map_err(|_| Invalid::new("duration_ms", "must be below 2^63"))?,
         tokens_in: outcome.tokens_in.0,
         tokens_out: outcome.tokens_out.0,
+        tokens_cached: outcome.tokens_cached.0,
         model_used: outcome.model,
         actual_cost_nanos: outcome.cost.map(|amount| amount.0.nanos()),
         result_hash,
         partial: outcome.partial,
+        labels: outcome.labels,
         request_id: asked.request_id()?,
         call_request_id: call.clone(),
         ..proto::PostExecNotification::default()

@@ -54,6 +54,7 @@ pub fn apply<'c, R: Rows>(
             Err(Stop::Refused(refusal)) => Reply::Refused(refusal),
             Err(Stop::Fault(fault)) => return Err(fault),
         });
+        turn.end();
     }
     let (entries, events) = turn.close();
     Ok(Applied {
@@ -100,7 +101,12 @@ fn carry_out(turn: &mut Turn<'_>, command: &Command) -> Done {
         Command::Due => op::due::apply(turn),
         Command::SetBudget(set) => op::set_budget::apply(turn, set),
         Command::GrantBudget(grant) => op::grant_budget::apply(turn, grant),
+        Command::SetMeter(set) => op::set_meter::apply(turn, set),
+        Command::Carve(carve) => op::carve::apply(turn, carve),
+        Command::ReturnSlice(order) => op::return_slice::apply(turn, order),
         Command::PutGuard(put) => op::put_guard::apply(turn, put),
+        Command::PutBundle(bundle) => op::put_guard::apply_bundle(turn, bundle),
+        Command::ClearLabels(clear) => op::clear_labels::apply(turn, clear),
         Command::Engage(engage) => op::engage::apply(turn, engage),
         Command::Release(release) => op::release::apply(turn, release),
         Command::Session(act) => op::session_act::apply(turn, act),

@@ -3,17 +3,20 @@
 //! entered the log.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use audit::Seal;
-use decision::policy::Matched;
+use audit::bundle::Bundle;
+use audit::facts::Software;
+use decision::policy::{Hits, Matched};
 use decision::{
-    AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId,
-    RequestId, SessionId, SessionKey, Timestamp, ToolName,
+    AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number,
+    OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName, Word,
 };
 
 use crate::row::Guard;
 use crate::row::cluster::AlwaysFalse;
+use crate::row::meter::Meter;
 use crate::scope::{AccountId, GuardScope, Scope};
 
 pub use crate::principal::{AgentPattern, Principal};
@@ -101,6 +104,16 @@ decision::stored! {
         30 EndConsole(EndConsole),
         /// An approval channel has been told; as the leader saw it.
         31 ChannelTold(ChannelTold),
+        /// Takes labels off a session and its agent.
+        32 ClearLabels(ClearLabels),
+        /// Replaces several guards, or none.
+        33 PutBundle(PutBundle),
+        /// Sets a meter of an account, or removes it.
+        36 SetMeter(SetMeter),
+        /// Carves a slice from an account for a guard below it.
+        37 Carve(Carve),
+        /// Ends a slice.
+        38 ReturnSlice(ReturnSlice),
     }
 }
 
@@ -114,8 +127,13 @@ impl Command {
             Self::EndSession(it) => &it.by,
             Self::SetBudget(it) => &it.by,
             Self::GrantBudget(it) => &it.by,
+            Self::SetMeter(it) => &it.by,
+            Self::Carve(it) => &it.by,
+            Self::ReturnSlice(it) => &it.by,
             Self::Correct(it) => &it.by,
             Self::PutGuard(it) => &it.by,
+            Self::PutBundle(it) => &it.by,
+            Self::ClearLabels(it) => &it.by,
             Self::Engage(it) => &it.by,
             Self::Release(it) => &it.by,
             Self::Session(it) => &it.by,
@@ -170,6 +188,7 @@ decision::stored! {
         7 session_key: Option<SessionKey>,
         /// It stands for many runs that nobody tells apart.
         8 many_runs: Option<bool>,
+        9 software: Option<Software>,
     }
 
     /// The retry key of a write and what it must agree with when it comes again.
@@ -209,6 +228,10 @@ decision::stored! {
         14 streaks_any_case: Option<bool>,
         /// It cannot name an approval: one of this session for the same tool and arguments releases it.
         15 follows: Option<bool>,
+        /// The model that the call is for, as its caller says.
+        16 model: Option<String>,
+        /// How many tokens it is expected to use.
+        17 tokens: Option<u64>,
     }
 }
 
@@ -248,6 +271,17 @@ decision::stored! {
         0 policy_digest: Digest,
         /// What each guard's rules say, outermost first.
         1 matched: Vec<Matched>,
+        /// In the place of that, where a guard looks at content.
+        2 inspected: Option<Inspected>,
+    }
+
+    /// What the arguments do, and the first halves of the rules.
+    pub struct Inspected {
+        /// Of the node's inspectors: others may have found other signals, so nobody looks for them again.
+        0 version: u32,
+        1 signals: Signals,
+        /// Of each guard, outermost first.
+        2 hits: Vec<Hits>,
     }
 
     /// What the proposing node found in the parameters. They never enter the log themselves.
@@ -283,6 +317,19 @@ decision::stored! {
         11 result: Option<Digest>,
         /// Names the call, in the place of its number.
         12 call: Option<RequestId>,
+        /// What the caller saw in the result.
+        13 labels: Option<BTreeSet<Word>>,
+        14 usage: Option<Usage>,
+    }
+
+    /// What a report says besides its cost.
+    #[derive(Default)]
+    pub struct Usage {
+        /// Also where it prices nothing.
+        0 model: String,
+        1 duration_ms: u64,
+        /// Those of `tokens_in` that came from a cache.
+        2 tokens_cached: u64,
     }
 
     pub struct Seen {
@@ -320,6 +367,37 @@ decision::stored! {
         4 justification: String,
     }
 
+    pub struct SetMeter {
+        0 by: Principal,
+        1 account: AccountId,
+        2 change: MeterChange,
+        3 request: Request,
+        4 justification: String,
+    }
+
+    pub enum MeterChange {
+        0 Put(Meter),
+        1 Remove(MeterName),
+    }
+
+    pub struct Carve {
+        0 by: Principal,
+        /// The source.
+        1 account: AccountId,
+        2 guard: GuardId,
+        3 amount: NanoUsd,
+        4 request: Request,
+        5 justification: String,
+    }
+
+    pub struct ReturnSlice {
+        0 by: Principal,
+        /// The slice.
+        1 account: AccountId,
+        2 request: Request,
+        3 justification: String,
+    }
+
     pub struct Redeem {
         /// Any agent or sidecar of the session's organization: whoever runs the tool.
         0 by: Principal,
@@ -336,6 +414,26 @@ decision::stored! {
         2 guard: Guard,
         3 request: Request,
         4 justification: String,
+    }
+
+    pub struct PutBundle {
+        0 by: Principal,
+        /// Parents before their children.
+        1 guards: Vec<(GuardScope, Guard)>,
+        2 request: Request,
+        3 justification: String,
+        /// Empty where it has none.
+        #[cbor(with = "minicbor::bytes")]
+        4 signature: Vec<u8>,
+    }
+
+    pub struct ClearLabels {
+        0 by: Principal,
+        1 session: SessionId,
+        /// Empty for all.
+        2 labels: BTreeSet<Word>,
+        3 justification: String,
+        4 request: Request,
     }
 
     pub struct Engage {
@@ -394,6 +492,20 @@ decision::stored! {
         2 Modify(Successor),
         3 Defer,
         4 Escalate,
+    }
+}
+
+/// Guards of one bundle.
+pub const BUNDLE_GUARDS_MAX: usize = 16;
+
+impl PutBundle {
+    /// What the signature of these guards is over.
+    pub fn signed(guards: &[(GuardScope, Guard)]) -> Bundle {
+        Bundle::of(
+            guards
+                .iter()
+                .map(|(scope, guard)| (scope.to_string(), guard.digest())),
+        )
     }
 }
 

@@ -2,11 +2,17 @@
 
 pub(crate) mod credential;
 
+pub(crate) mod guards;
+
+pub(crate) mod meters;
+
 pub(crate) mod money;
 
 pub(crate) mod memory;
 
 pub(crate) mod counters;
+
+pub(crate) mod labels;
 
 pub(crate) mod facts;
 

@@ -196,8 +196,10 @@ fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, P
         any_case: false,
         streaks_any_case: None,
         follows: None,
+        model: None,
+        tokens: None,
     };
-    if let Some(transition) = facts.transition {
+    if let Some(transition) = &facts.transition {
         call.approval = ApprovalId::parse("apr_1").ok();
         let unbound = effect(&nothing_bound(), facts) == effect(transition, facts);
         // Of an approval that is not there nothing is bound.
@@ -327,6 +329,7 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         status,
         decided: None,
         successor,
+        noticed: None,
     };
     let held = approval.transition(Timestamp::from_nanos(1));
     if effect(&held, facts) == effect(transition, facts) {
@@ -420,12 +423,14 @@ fn hold_for(rows: &mut Rows, session: &mut Session, call: &PreExec, approval: Ap
             warnings: Vec::new(),
             authorization: None,
             retry_after: None,
+            because: None,
         },
         tool: call.tool.clone(),
         digest: approval.digest,
         reports: Vec::new(),
         approval: Some(approval_id.clone()),
         ticket: None,
+        is_labelled: None,
     };
     rows.insert(Key::Call(id(), 1), Row::Call(Box::new(held)));
     rows.insert(Key::Approval(approval_id), Row::Approval(Box::new(approval)));

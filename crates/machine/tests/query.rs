@@ -359,6 +359,7 @@ fn asked(organization: &str) -> Row {
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
+        noticed: None,
     }))
 }
 
@@ -506,6 +507,8 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
             expires_at: Timestamp::ZERO,
             unsettled: Unsettled::Charge,
             at_least: false,
+            metered: None,
+            slices: None,
         })
     };
     rows.insert(Key::Hold(id("s1"), 1), hold(3));

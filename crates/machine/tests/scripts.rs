@@ -2,7 +2,7 @@
 //!
 //! `UPDATE_GOLDENFILES=1 cargo test -p machine --test scripts` writes the outputs anew: read the difference.
 //!
-//! After every command the invariants of `machine::check` hold, the audit entries follow each other, and log
+//! After every command the invariants of `machine::check` hold, the audit entries follow each other and from their facts, and log
 //! time has not gone back; a script fails where they do not.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
@@ -19,19 +19,23 @@ use decision::{
 };
 use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use machine::command::{
-    Act, AgentPattern, ChannelTold, Correct, EndSession, Engage, GrantBudget, Identities, Init,
-    IssueCredential, Limit, Params, PostExec, PreExec, Principal, PutGuard, Redeem, RefusedAtEdge, Register,
-    RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, Seen, SessionAct, SetBudget,
+    Act, AgentPattern, ChannelTold, EndSession, Engage, Identities, Init, IssueCredential, Params, PostExec,
+    PreExec, Principal, PutGuard, Redeem, RefusedAtEdge, Register, RegisterKey, Release, Request, ResetLatch,
+    RetireKey, RevokeCredential, Seen, SessionAct, Usage,
 };
 use machine::reply::{Reply, VerdictReply};
-use machine::row::{CREDENTIAL_LEAST, Chain, Cluster, HaltMode, Key, Requester, Row};
+use machine::row::{CREDENTIAL_LEAST, Chain, HaltMode, Key, Row};
 use machine::{Applied, Batch, Command, Position, VERSION, check};
 use machine::{Change, Working};
 use people::person_at_console;
 use read::{Failed, flag, guard, id, number, operator, request, required, root, signer, span};
 use test_each_file::test_each_path;
-use told::{balance, recorded, seconds, tables, told};
+use told::{recorded, told};
 
+#[path = "script/content.rs"]
+mod content;
+#[path = "script/money.rs"]
+mod money;
 #[path = "script/people.rs"]
 mod people;
 #[path = "script/read.rs"]
@@ -54,6 +58,7 @@ struct Script {
     last_entry_at: Timestamp,
     head: Option<ChainHead>,
     entries: Vec<Entry>,
+    replayer: audit::replay::Replayer,
     /// The sessions and approvals that were minted, in order: scripts call them by their number.
     sessions: Vec<SessionId>,
     approvals: Vec<ApprovalId>,
@@ -70,6 +75,7 @@ impl Default for Script {
             last_entry_at: Timestamp::ZERO,
             head: None,
             entries: Vec::new(),
+            replayer: Default::default(),
             sessions: Vec::new(),
             approvals: Vec::new(),
         }
@@ -143,9 +149,11 @@ impl Script {
                     agent,
                     session_key: args.take_key("run").map(SessionKey::parse).transpose()?,
                     many_runs: flag(args, "many")?.then_some(true),
+                    software: None,
                 })
             }
             "call" => Command::PreExec(self.pre_exec(args)?),
+            "judged" | "saw" | "clear" | "bundle" => self.of_content(name, args)?,
             "post" => Command::PostExec(self.post_exec(args)?),
             "seen" => Command::Seen(Seen {
                 sessions: vec![self.session(args.next_pos().unwrap_or("1"))?],
@@ -156,38 +164,7 @@ impl Script {
                 Command::EndSession(EndSession { by, session })
             }
             "due" => Command::Due,
-            "budget" | "grant" => {
-                let by = operator(args)?;
-                let account = args.next_pos().ok_or("which account?")?;
-                let account = match account.strip_prefix("session/") {
-                    Some(session) => machine::AccountId::Session(self.session(session)?),
-                    None => account.parse()?,
-                };
-                let amount = args.next_pos().ok_or("how much?")?;
-                let request = required(request(args)?, &format!("{name}{}", self.index));
-                if name == "grant" {
-                    let amount = amount.parse()?;
-                    return Ok(Command::GrantBudget(GrantBudget {
-                        by,
-                        account,
-                        amount,
-                        request,
-                        justification: String::new(),
-                    }));
-                }
-                let limit = match amount {
-                    "unlimited" => Limit::Unlimited,
-                    "suspended" => Limit::Suspended,
-                    amount => Limit::Amount(amount.parse()?),
-                };
-                Command::SetBudget(SetBudget {
-                    by,
-                    account,
-                    limit,
-                    request,
-                    justification: String::new(),
-                })
-            }
+            "budget" | "grant" | "correct" | "meter" | "carve" | "return" => self.money(name, args)?,
             "guard" => {
                 let by = operator(args)?;
                 let scope = args.next_pos().ok_or("which guard?")?.parse()?;
@@ -220,19 +197,6 @@ impl Script {
                     request: required(request(args)?, &format!("redeem{}", self.index)),
                 })
             }
-            "correct" => Command::Correct(Correct {
-                by: operator(args)?,
-                account: {
-                    let account = args.next_pos().ok_or("which account?")?;
-                    match account.strip_prefix("session/") {
-                        Some(session) => machine::AccountId::Session(self.session(session)?),
-                        None => account.parse()?,
-                    }
-                },
-                amount: args.next_pos().ok_or("how much?")?.parse()?,
-                request: required(request(args)?, &format!("correct{}", self.index)),
-                justification: "looked at".to_owned(),
-            }),
             "engage" | "release" => self.halt(name, args)?,
             "approve" | "reject" | "modify" | "defer" | "escalate" => self.decide(name, args)?,
             "reset" | "pause" | "resume" | "terminate" => Command::Session(SessionAct {
@@ -348,11 +312,14 @@ impl Script {
                 .transpose()?,
             session,
             follows: flag(args, "follow")?.then_some(true),
+            model: args.take_key("model").map(str::to_owned),
+            tokens: args.take_key("tokens").map(str::parse).transpose()?,
         })
     }
 
     fn post_exec(&self, args: &mut ArgumentConsumer<'_>) -> Result<PostExec, Failed> {
         let session = self.session(args.take_key("session").unwrap_or("1"))?;
+        let model = args.take_key("model").unwrap_or("").to_owned();
         Ok(PostExec {
             by: self.owner(args, &session)?,
             session,
@@ -364,9 +331,15 @@ impl Script {
             request: request(args)?,
             tokens_in: number(args, "in", 0)?,
             tokens_out: number(args, "out", 0)?,
-            model: Some(args.take_key("model").unwrap_or("").to_owned()),
+            model: Some(model.clone()),
             result: args.take_key("result").map(|text| Digest::of(text.as_bytes())),
             call: args.take_key("call").map(RequestId::parse).transpose()?,
+            usage: Some(Usage {
+                model,
+                duration_ms: number(args, "ms", 0)?,
+                tokens_cached: number(args, "cached", 0)?,
+            }),
+            labels: None,
         })
     }
 
@@ -506,6 +479,7 @@ impl Script {
                 return Err(format!("entry {} does not follow", entry.sequence).into());
             }
             self.last_entry_at = entry.timestamp;
+            self.replayer.push(entry)?;
             head = audit::link(&head, entry.clone()).head;
         }
         if let Some(Row::Chain(Chain { head: told, .. })) = self.rows.get(&Key::Chain)
@@ -563,6 +537,8 @@ impl Script {
                 any_case: true,
                 streaks_any_case: Some(true),
                 follows: None,
+                model: None,
+                tokens: None,
             });
             let report = Command::PostExec(PostExec {
                 by: by.clone(),
@@ -578,6 +554,8 @@ impl Script {
                 model: None,
                 result: None,
                 call: None,
+                usage: None,
+                labels: None,
             });
             let commands = if settle { vec![call, report] } else { vec![call] };
             for reply in self.step(commands)?.replies {
@@ -636,63 +614,5 @@ impl Script {
         let mut made = seal(&signer, &range)?;
         (made.from, made.to) = (from, to);
         self.apply(vec![Command::Seal(made)])
-    }
-
-    fn dump(&self, what: &str) -> String {
-        let mut output = String::new();
-        for (key, row) in &self.rows {
-            let line = match (what, key, row) {
-                ("accounts", Key::Account(id), Row::Account(account)) => {
-                    format!("{id}: {}", balance(account))
-                }
-                ("session", Key::Session(id), Row::Session(session)) => format!(
-                    "{id}: {:?} calls {} highest {} last seen {} trip {} waits {}",
-                    session.status,
-                    session.total_calls,
-                    session.highest_call,
-                    seconds(session.last_activity),
-                    session
-                        .trip
-                        .as_ref()
-                        .map_or("-".to_owned(), |trip| trip.reason.to_string()),
-                    session.waiting.first().map_or(0, |waiting| waiting.call_number),
-                ),
-                ("calls", Key::Call(_, number), Row::Call(call)) => {
-                    format!("{number}: nonce {} {:?}", call.nonce, call.phase)
-                }
-                ("holds", Key::Hold(_, number), Row::Hold(hold)) => format!(
-                    "{number}: {} open {} charged {} until {}",
-                    hold.amount,
-                    hold.open,
-                    hold.charged,
-                    seconds(hold.expires_at)
-                ),
-                ("halts", Key::Halt(scope), Row::Halt(halt)) => format!(
-                    "{scope}: engaged {} for {:?} by {} epoch {}, {} changes",
-                    halt.engaged,
-                    halt.reason,
-                    halt.by,
-                    halt.epoch,
-                    halt.history.len()
-                ),
-                ("channels", Key::Channel(name), Row::Channel(channel)) => {
-                    format!("{name}: told to {}", channel.told_to)
-                }
-                ("due", Key::Due(at, work), _) => format!("{}: {work:?}", seconds(*at)),
-                ("requests", Key::Request(Requester::Session(_), id), _) => format!("{id}"),
-                _ => continue,
-            };
-            output.push_str(&line);
-            output.push('\n');
-        }
-        if what == "tables" {
-            output = tables(&self.rows);
-        }
-        if let ("time", Some(Row::Cluster(Cluster { now, halt_epoch, .. }))) =
-            (what, self.rows.get(&Key::Cluster))
-        {
-            output = format!("log time {} halt epoch {halt_epoch}\n", seconds(*now));
-        }
-        output
     }
 }

@@ -81,6 +81,8 @@ impl World {
             any_case: false,
             streaks_any_case: None,
             follows: None,
+            model: None,
+            tokens: None,
         }
     }
 
@@ -100,6 +102,8 @@ impl World {
             model: None,
             result: None,
             call: None,
+            usage: None,
+            labels: None,
         })
     }
 
@@ -131,6 +135,7 @@ fn register() -> Command {
         guard: None,
         session_key: None,
         many_runs: None,
+        software: None,
     })
 }
 

@@ -118,6 +118,7 @@ fn begin() -> (World, SessionId) {
         guard: None,
         session_key: None,
         many_runs: None,
+        software: None,
     }));
     let Reply::Registered(registered) = registered else {
         panic!("{registered:?}")
@@ -144,6 +145,8 @@ fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
         any_case: true,
         streaks_any_case: None,
         follows: None,
+        model: None,
+        tokens: None,
     })
 }
 

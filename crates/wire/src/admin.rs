@@ -2,10 +2,13 @@
 
 use std::str::FromStr;
 
-use decision::{CredentialId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId};
+use decision::{
+    CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, OrganizationId, SessionId, Timestamp,
+};
 use machine::command::{
-    Act, Correct, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit, Principal, PutGuard,
-    Release, ResetLatch, RetireKey, RevokeCredential, SessionAct, SetBudget,
+    Act, Carve, ClearLabels, Correct, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit,
+    MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey, ReturnSlice, RevokeCredential,
+    SessionAct, SetBudget, SetMeter,
 };
 use machine::query::{AccountsWanted, CredentialPlace, SessionsWanted};
 use machine::row::{Account, Credential, Halt, HaltMode, MARK_BYTES_MAX, Revoked};
@@ -14,11 +17,13 @@ use machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
 use crate::guard::nanoseconds;
 use crate::guard_config::{guard, guard_config};
 use crate::invalid::{Invalid, bounded, id, known, label};
-use crate::money;
+use crate::labels;
 use crate::page::{self, Page, page};
 use crate::payload::{Payload, required_request};
 use crate::proto::haltgate::admin::v1 as proto;
+use crate::proto::shackle::v1::GuardConfig;
 use crate::same::read_session_status;
+use crate::{meter, money};
 
 /// Longest reason or justification, bytes: a sentence for whoever reads the audit chain.
 pub const REASON_BYTES_MAX: usize = 1_024;
@@ -131,7 +136,7 @@ fn halt_mode(mode: HaltMode) -> proto::HaltMode {
 /// Reads an order to set an account's limit. There is no 0: it is said as `suspended`.
 pub fn set_budget(message: &proto::BudgetsSetRequest, by: Principal) -> Result<SetBudget, Invalid> {
     let account = account_id("scope", &message.scope)?;
-    let limit = limit(message.limit)?;
+    let limit = limit(message.limit.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
         let payload = Payload::of("set_budget")
@@ -152,13 +157,13 @@ pub fn set_budget(message: &proto::BudgetsSetRequest, by: Principal) -> Result<S
     })
 }
 
-fn limit(said: Option<proto::budgets_set_request::Limit>) -> Result<Limit, Invalid> {
+fn limit(said: Option<&proto::budgets_set_request::Limit>) -> Result<Limit, Invalid> {
     use proto::budgets_set_request::Limit as Said;
     match said {
-        Some(Said::AmountNanos(nanos)) => above_zero("amount_nanos", nanos).map(Limit::Amount),
+        Some(Said::AmountNanos(nanos)) => above_zero("amount_nanos", *nanos).map(Limit::Amount),
         Some(Said::Unlimited(())) => Ok(Limit::Unlimited),
         Some(Said::Suspended(())) => Ok(Limit::Suspended),
-        None => Err(Invalid::new(
+        Some(Said::Meter(_) | Said::RemoveMeter(_)) | None => Err(Invalid::new(
             "limit",
             "must be one of amount_nanos, unlimited, suspended",
         )),
@@ -209,6 +214,66 @@ pub fn correct_budget(message: &proto::BudgetsCorrectRequest, by: Principal) -> 
     })
 }
 
+/// Reads an order about a meter; none where the message is about the account's own limit.
+pub fn set_meter(message: &proto::BudgetsSetRequest, by: Principal) -> Result<Option<SetMeter>, Invalid> {
+    use proto::budgets_set_request::Limit as Said;
+    let change = match &message.limit {
+        Some(Said::Meter(said)) => MeterChange::Put(meter::read(said).map_err(|it| it.within("meter"))?),
+        Some(Said::RemoveMeter(name)) => MeterChange::Remove(id("remove_meter", MeterName::parse(name))?),
+        Some(Said::AmountNanos(_) | Said::Unlimited(()) | Said::Suspended(())) | None => return Ok(None),
+    };
+    let (account, justification, payload) =
+        about_account("set_meter", &message.scope, &message.justification)?;
+    let request = required_request(&message.request_id, || {
+        payload.bytes(&machine::row::bytes(&change))
+    })?;
+    Ok(Some(SetMeter {
+        by,
+        account,
+        change,
+        request,
+        justification,
+    }))
+}
+
+pub fn carve(message: &proto::BudgetsCarveRequest, by: Principal) -> Result<Carve, Invalid> {
+    let (account, justification, payload) = about_account("carve", &message.scope, &message.justification)?;
+    let guard = id("guard_id", GuardId::parse(&message.guard_id))?;
+    let amount = above_zero("amount_nanos", message.amount_nanos)
+        .map_err(|_| Invalid::new("amount_nanos", "must be above 0, and at most 9.2e9 USD"))?;
+    let request = required_request(&message.request_id, || {
+        payload.text(guard.as_str()).amount(Some(amount))
+    })?;
+    Ok(Carve {
+        by,
+        account,
+        guard,
+        amount,
+        request,
+        justification,
+    })
+}
+
+pub fn return_slice(message: &proto::BudgetsReturnRequest, by: Principal) -> Result<ReturnSlice, Invalid> {
+    let (account, justification, payload) = about_account("return", &message.scope, &message.justification)?;
+    let request = required_request(&message.request_id, || payload)?;
+    Ok(ReturnSlice {
+        by,
+        account,
+        request,
+        justification,
+    })
+}
+
+fn about_account(rpc: &str, scope: &str, why: &str) -> Result<(AccountId, String, Payload), Invalid> {
+    bounded("justification", why, 0, REASON_BYTES_MAX)?;
+    Ok((
+        account_id("scope", scope)?,
+        why.to_owned(),
+        Payload::of(rpc).text(scope).text(why),
+    ))
+}
+
 pub fn account_id(field: &'static str, text: &str) -> Result<AccountId, Invalid> {
     parsed(field, text)
 }
@@ -222,7 +287,7 @@ pub fn accounts_wanted(message: &proto::BudgetsListRequest) -> Result<AccountsWa
     Ok(AccountsWanted { below, page })
 }
 
-pub fn account(id: &AccountId, account: &Account, open_holds: u64) -> proto::Account {
+pub fn account(id: &AccountId, account: &Account, open_holds: u64, now: Timestamp) -> proto::Account {
     use proto::account::Limit as Said;
     proto::Account {
         scope: id.to_string(),
@@ -239,6 +304,17 @@ pub fn account(id: &AccountId, account: &Account, open_holds: u64) -> proto::Acc
         },
         overdraft_nanos: account.overdraft().nanos(),
         open_holds,
+        meters: account
+            .meters()
+            .iter()
+            .map(|state| meter::state(state, now))
+            .collect(),
+        estimated_nanos: account.estimated.map_or(0, NanoUsd::nanos),
+        carved_nanos: account.carved.map_or(0, NanoUsd::nanos),
+        slice_of: account
+            .slice
+            .as_ref()
+            .map_or(String::new(), |slice| slice.of.to_string()),
     }
 }
 
@@ -255,12 +331,7 @@ fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, Invalid> {
 // --- guards -----------------------------------------------------------------------------------------
 
 pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<PutGuard, Invalid> {
-    let scope = guard_scope("scope", &message.scope)?;
-    let config = message
-        .config
-        .as_ref()
-        .ok_or_else(|| Invalid::new("config", "is needed"))?;
-    let guard = guard(config).map_err(|invalid| invalid.within("config"))?;
+    let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
         Payload::of("put_guard")
@@ -275,6 +346,15 @@ pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<Put
         request,
         justification: message.justification.clone(),
     })
+}
+
+pub(crate) fn scoped_guard(
+    scope: &str,
+    config: Option<&GuardConfig>,
+) -> Result<(GuardScope, Guard), Invalid> {
+    let scope = guard_scope("scope", scope)?;
+    let config = config.ok_or_else(|| Invalid::new("config", "is needed"))?;
+    Ok((scope, guard(config).map_err(|invalid| invalid.within("config"))?))
 }
 
 pub fn guard_scope(field: &'static str, text: &str) -> Result<GuardScope, Invalid> {
@@ -347,6 +427,28 @@ pub fn session_act(order: SessionOrder<'_>, by: Principal) -> Result<SessionAct,
         session,
         act: order.act,
         justification: order.justification.to_owned(),
+        request,
+    })
+}
+
+pub fn clear_labels(
+    message: &proto::SessionsClearLabelsRequest,
+    by: Principal,
+) -> Result<ClearLabels, Invalid> {
+    let session = id("session_id", SessionId::parse(&message.session_id))?;
+    let labels = labels::named(&message.labels)?;
+    justification(&message.justification)?;
+    let request = required_request(&message.request_id, || {
+        Payload::of("clear_labels")
+            .text(session.as_str())
+            .text(&message.labels.join(" "))
+            .text(&message.justification)
+    })?;
+    Ok(ClearLabels {
+        by,
+        session,
+        labels,
+        justification: message.justification.clone(),
         request,
     })
 }

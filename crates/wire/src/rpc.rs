@@ -43,9 +43,12 @@ macro_rules! rpcs {
                 BudgetsGet            Get                 get(BudgetsGetRequest)                           BudgetsGetResponse            LOOK            one
                 BudgetsList           List                list(BudgetsListRequest)                         BudgetsListResponse           LOOK            one
                 BudgetsCorrect        Correct             correct(BudgetsCorrectRequest)                   BudgetsCorrectResponse        OPERATE         one
+                BudgetsCarve          Carve               carve(BudgetsCarveRequest)                       BudgetsCarveResponse          OPERATE         one
+                BudgetsReturn         Return              r#return(BudgetsReturnRequest)                   BudgetsReturnResponse         OPERATE         one
             }
             "haltgate.admin.v1.Guards" = admin_v1::guards_server::{Guards, GuardsServer}, guards, Urgent {
                 GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             OPERATE         one
+                GuardsPutBundle       PutBundle           put_bundle(GuardsPutBundleRequest)               GuardsPutBundleResponse       OPERATE         one
                 GuardsGet             Get                 get(GuardsGetRequest)                            GuardsGetResponse             LOOK            one
                 GuardsList            List                list(GuardsListRequest)                          GuardsListResponse            LOOK            one
                 GuardsCheck           Check               check(GuardsCheckRequest)                        GuardsCheckResponse           LOOK            one
@@ -63,6 +66,7 @@ macro_rules! rpcs {
                 SessionsPause         Pause               pause(SessionsPauseRequest)                      SessionsPauseResponse         OPERATE         one
                 SessionsResume        Resume              resume(SessionsResumeRequest)                    SessionsResumeResponse        OPERATE         one
                 SessionsTerminate     Terminate           terminate(SessionsTerminateRequest)              SessionsTerminateResponse     OPERATE         one
+                SessionsClearLabels   ClearLabels         clear_labels(SessionsClearLabelsRequest)         SessionsClearLabelsResponse   OPERATE         one
             }
             "haltgate.admin.v1.Cluster" = admin_v1::cluster_server::{Cluster, ClusterServer}, cluster, Urgent {
                 ClusterInit           Init                init(ClusterInitRequest)                         ClusterInitResponse           CLUSTER_INIT    one

@@ -65,13 +65,7 @@ fn every_test() -> Vec<Predicate> {
 }
 
 fn rules() -> Vec<Rule> {
-    let rule = |id, effect| Rule {
-        id: RuleId::parse(id).unwrap(),
-        tools: Vec::new(),
-        tags: Vec::new(),
-        when: Vec::new(),
-        effect,
-    };
+    let rule = |id, effect| Rule::new(RuleId::parse(id).unwrap(), effect);
     vec![
         Rule {
             tools: vec![tool("db.*"), tool("pay")],
@@ -97,6 +91,7 @@ fn full() -> Guard {
     let price = |cents| TokenPrice {
         input: usd(cents),
         output: usd(cents * 5),
+        cached_input: Some(usd(1)),
     };
     Guard {
         version: 7,
@@ -192,6 +187,13 @@ fn full() -> Guard {
         required_guard: GuardId::parse("root").ok(),
         follow_approvals: Some(false),
         many_runs: Some(false),
+        // These are in `settings.rs`.
+        tools: None,
+        types: None,
+        allowed_types: None,
+        label_hold: None,
+        policy_keys: None,
+        default_tokens: Some(500),
     }
 }
 
@@ -247,14 +249,11 @@ fn keys_that_a_file_leaves_out_are_the_shipped_guards() {
     let rule = "[[rules]]\nid = \"big\"\neffect = \"ask\"\n\
                 when = [{ path = [\"amount\"], op = \"more\", values = [\"100\"] }]";
     let big = Rule {
-        id: RuleId::parse("big").unwrap(),
-        tools: Vec::new(),
-        tags: Vec::new(),
         when: vec![Predicate {
             path: vec!["amount".to_owned()],
             test: Test::More(number("100")),
         }],
-        effect: Effect::Ask,
+        ..Rule::new(RuleId::parse("big").unwrap(), Effect::Ask)
     };
     assert_eq!(read(rule).rules, [big]);
 }
@@ -342,6 +341,7 @@ fn a_malformed_guard_is_invalid_and_says_where() {
             config.other_models = Some(proto::TokenPrice {
                 input_usd: 0.0,
                 output_usd: -1.0,
+                cached_input_usd: None,
             })
         }),
         ("tool_overrides[0].window_duration_s", |config| {
@@ -420,7 +420,7 @@ fn a_malformed_rule_is_invalid_and_says_where() {
             rule.tags = vec![tag("env", "")]
         }),
         ("rules[0].tags", |rule| rule.tags = vec![tag("", "a")]),
-        ("rules[0].effect", |rule| rule.effect = 3),
+        ("rules[0].effect", |rule| rule.effect = 4),
         ("rules[0].trips", |rule| {
             rule.effect = proto::RuleEffect::Ask.into();
             rule.trips = true;
@@ -541,6 +541,7 @@ fn model(model: &str, input_usd: Option<f64>) -> proto::ModelPrice {
         price: input_usd.map(|input_usd| proto::TokenPrice {
             input_usd,
             output_usd: 0.0,
+            cached_input_usd: None,
         }),
     }
 }

@@ -7,13 +7,14 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use wire::proto::shackle::v1 as sp;
 
-use crate::args::{Output, ResetCircuit, Session};
+use crate::args::{Output, ResetCircuit, Session, SessionLabels};
+use crate::command::budget;
 use crate::failed::Failed;
 use crate::print;
 use crate::remote::{Listed as _, Remote, credentials};
 
 /// What `show` tells, most urgent first.
-const FIELDS: &str = "session status halted_by circuit open_approvals organization agent guards total_calls \
+const FIELDS: &str = "session status halted_by circuit labels open_approvals organization agent guards total_calls \
      budget_remaining_usd budget_spent_usd budget_held_usd budget_initial_usd last_tool last_activity \
      repeat_counts window_counts";
 
@@ -62,13 +63,44 @@ pub async fn run(command: Session, output: Output) -> Result<(), Failed> {
                 for_people(&mut shown);
             }
             print::object(output, &shown, FIELDS);
+            if let (Output::Table, Some(session)) = (output, &answer.session) {
+                budget::print_meters(output, &budget::meters(&accounts(&remote, session).await?));
+            }
         }
+        Session::Labels(args) => labels(args, output).await?,
         Session::Reset(reset) => reset_circuit(reset, output).await?,
         Session::Pause(act) => act!(SessionsPauseRequest, act),
         Session::Resume(act) => act!(SessionsResumeRequest, act),
         Session::Terminate(act) => act!(SessionsTerminateRequest, act),
     }
     Ok(())
+}
+
+/// The accounts on a session's path: their meters may stop it while its own budget is full.
+async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<admin::Account>, Failed> {
+    let organization = format!("org/{}", session.organization_id);
+    let mut scopes = vec![format!("session/{}", session.session_id)];
+    scopes.extend(
+        session
+            .guard_path
+            .iter()
+            .rev()
+            .filter(|scope| scope.contains("/guard/"))
+            .cloned(),
+    );
+    scopes.extend([format!("{organization}/agent/{}", session.agent_id), organization]);
+    let mut accounts = Vec::new();
+    for scope in scopes {
+        match remote
+            .pool
+            .call(&admin::BudgetsGetRequest { scope }, remote.timeout)
+            .await
+        {
+            Err(status) if status.code() == tonic::Code::NotFound => {}
+            answer => accounts.extend(answer?.account),
+        }
+    }
+    Ok(accounts)
 }
 
 async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), Failed> {
@@ -92,6 +124,34 @@ async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), Failed
     latched
         .iter()
         .for_each(|scope| print::note(&stays_stopped(scope)));
+    Ok(())
+}
+
+async fn labels(args: SessionLabels, output: Output) -> Result<(), Failed> {
+    let (remote, session_id) = (Remote::open(&args.on.remote)?, args.on.session);
+    if let Some((labels, justification)) = args.clear.zip(args.justification) {
+        let clear = admin::SessionsClearLabelsRequest {
+            request_id: request_id(),
+            session_id: session_id.clone(),
+            labels,
+            justification,
+        };
+        remote.call(clear).await?;
+    }
+    let state = remote
+        .call(admin::SessionsGetRequest { session_id })
+        .await?
+        .session
+        .unwrap_or_default();
+    let words = match state.labels.is_empty() {
+        true => "The session has no labels.".to_owned(),
+        false => wire::labels::in_words(&[], &state.labels),
+    };
+    print::done(
+        output,
+        &json!({ "session": state.session_id, "labels": state.labels }),
+        &words,
+    );
     Ok(())
 }
 
@@ -205,6 +265,7 @@ fn session(state: &sp::SessionState) -> Value {
         "budget_spent_usd": state.budget_spent_usd,
         "budget_held_usd": budget(held),
         "open_approvals": state.open_approvals,
+        "labels": state.labels,
         "guards": state.guard_path,
         "circuit": if state.circuit_tripped { state.circuit_trip_reason.clone() } else { "closed".to_owned() },
         "circuit_tripped_at_ns": state.circuit_tripped.then_some(state.circuit_tripped_at_ns),

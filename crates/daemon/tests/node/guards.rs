@@ -50,6 +50,7 @@ impl Acme {
             scope: scope.to_owned(),
             config: Some(config),
             justification: String::new(),
+            signature: Vec::new(),
         };
         let answer = GuardsClient::new(self.root.clone()).put(put).await?.into_inner();
         Ok(answer.guard.unwrap().config.unwrap().version)

@@ -195,6 +195,7 @@ async fn what_is_no_money_is_refused_everywhere_and_changes_nothing() {
                 scope: "default".to_owned(),
                 config: Some(config),
                 justification: String::new(),
+                signature: Vec::new(),
             };
             refused.push(guards.put(put).await.unwrap_err());
         }

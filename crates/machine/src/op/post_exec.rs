@@ -1,5 +1,6 @@
 //! PostExec: a hold becomes what the call cost, once.
 
+use audit::facts::{Basis, Map as _, Used};
 use audit::{Detail, Entry, Kind};
 use decision::{Digest, NanoUsd};
 
@@ -11,7 +12,9 @@ use crate::row::guard::OVERDRAFT;
 use crate::row::reply::{Refusal, Reply, Settled};
 use crate::row::{Call, Guard, Hold, PARTIALS_MAX, Phase, Record, Requester, Session, price};
 use crate::step::counters::{heard_from, note_outcome, trip_if_outgrown};
+use crate::step::labels;
 use crate::step::memory::{call_of, close_call};
+use crate::step::meters;
 use crate::step::money::{self, Settle, own_available, settle};
 use crate::step::settlement::disarm;
 use crate::turn::{Done, Turn};
@@ -65,20 +68,16 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
         }
     };
     may_be_partial(report, &call, late.is_some())?;
+    labels_are_known(report, &path)?;
 
     let mut hold = turn.need::<Hold>(&id)?;
-    let charge = charge(report, &path, &hold, late.unwrap_or(NanoUsd::ZERO));
+    let by_time = late.unwrap_or(NanoUsd::ZERO);
+    let (charge, basis) = charge(report, &path, &hold, by_time);
     let booked = charge.min(most(turn, guard, &hold));
-    let settlement = if report.partial {
-        Settle::Part(booked)
-    } else {
-        Settle::Close(booked)
-    };
-    if !settle(turn, &mut hold, settlement)? {
-        return Err(Refusal::Invalid("the account could not book this amount".to_owned()).into());
-    }
+    let used = book(turn, report, &mut hold, booked, by_time, basis)?;
     let remaining = own_available(turn, guard, &session)?;
     note(turn, report, &mut session, booked);
+    labels::gain(turn, &mut session, &path, report.labels.iter().flatten())?;
     trip_if_outgrown(turn, &mut session, path.tripping(), number)?;
     let not_booked = charge.saturating_sub(booked);
     let detail = Detail::Settled {
@@ -102,6 +101,7 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
         request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
         reason: word.to_owned(),
         detail: detail.to_string(),
+        facts: turn.facts(|| used.bytes()),
         ..turn.entry_of(Kind::Settlement, &session)
     });
     turn.tell(Event::Settled { not_booked });
@@ -109,6 +109,44 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
     close(turn, report, &session, call, hold);
     turn.save(session);
     Ok(reply)
+}
+
+/// Moves accounts and meters; gives the facts of the entry. `booked` is on top of what time has charged.
+fn book<'r>(
+    turn: &mut Turn<'_>,
+    report: &'r PostExec,
+    hold: &mut Hold,
+    booked: NanoUsd,
+    by_time: NanoUsd,
+    basis: Basis,
+) -> Done<Used<'r>> {
+    let (of_money, of_meters) = match report.partial {
+        true => (Settle::Part(booked), meters::Settled::Part),
+        false if !report.success && report.actual == Some(NanoUsd::ZERO) => {
+            (Settle::Close(booked), meters::Settled::Free)
+        }
+        false => (Settle::Close(booked), meters::Settled::Whole),
+    };
+    let estimated = match basis {
+        Basis::Reported => NanoUsd::ZERO.saturating_sub(by_time),
+        Basis::Priced | Basis::Held | Basis::Expired => booked,
+    };
+    if !settle(turn, hold, of_money, estimated)? {
+        return Err(Refusal::Invalid("the account could not book this amount".to_owned()).into());
+    }
+    let usage = report.usage.as_ref();
+    let model = usage.map_or("", |usage| &usage.model);
+    Ok(Used {
+        basis: Some(basis),
+        labels: report.labels.iter().flatten().cloned().collect(),
+        success: (!report.partial).then_some(report.success),
+        model,
+        tokens_in: report.tokens_in,
+        tokens_out: report.tokens_out,
+        duration_ms: usage.map_or(0, |usage| usage.duration_ms),
+        tokens_cached: cached(report),
+        closed_periods: meters::settle(turn, hold, of_meters, model, tokens(report))?,
+    })
 }
 
 /// Says whether a call was settled by an equal report.
@@ -165,6 +203,22 @@ fn note(turn: &Turn<'_>, report: &PostExec, session: &mut Session, booked: NanoU
     }
 }
 
+/// Guards alone name labels.
+fn labels_are_known(report: &PostExec, path: &GuardPath) -> Result<(), Refusal> {
+    let named = || path.guards().iter().flat_map(|(_, guard)| guard.names_labels());
+    match report
+        .labels
+        .iter()
+        .flatten()
+        .find(|label| !named().any(|named| named == *label))
+    {
+        Some(label) => Err(Refusal::Invalid(format!(
+            "labels: no guard of the session names {label}"
+        ))),
+        None => Ok(()),
+    }
+}
+
 fn may_be_partial(report: &PostExec, call: &Call, late: bool) -> Result<(), Refusal> {
     let number = report.call_number;
     if report.partial && late {
@@ -198,32 +252,39 @@ fn settled(turn: &Turn<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, sequen
 
 /// What the report adds to what is charged: a part, or the final amount on top of the partial ones and in the place
 /// of what time has charged. An unknown cost is charged at the hold, never at zero.
-fn charge(report: &PostExec, path: &GuardPath, hold: &Hold, by_time: NanoUsd) -> NanoUsd {
-    let actual = report.actual.or_else(|| priced(path, report));
+fn charge(report: &PostExec, path: &GuardPath, hold: &Hold, by_time: NanoUsd) -> (NanoUsd, Basis) {
+    let reported = report.actual.map(|actual| (actual, Basis::Reported));
+    let known = reported.or_else(|| Some((priced(path, report)?, Basis::Priced)));
     if report.partial {
-        return actual.unwrap_or(NanoUsd::ZERO);
+        return known.unwrap_or((NanoUsd::ZERO, Basis::Held));
     }
     let in_parts = hold.charged.saturating_sub(by_time);
     let rest_of_hold = hold.amount.saturating_sub(in_parts).max(NanoUsd::ZERO);
-    let due = match actual {
-        None => rest_of_hold,
-        Some(actual) if hold.at_least => actual.max(rest_of_hold),
-        Some(actual) => actual,
-    };
-    due.saturating_sub(by_time)
+    let (due, basis) = known
+        .filter(|(actual, _)| !hold.at_least || *actual >= rest_of_hold)
+        .unwrap_or((rest_of_hold, Basis::Held));
+    (due.saturating_sub(by_time), basis)
 }
 
 fn tokens(report: &PostExec) -> u64 {
     report.tokens_in.saturating_add(report.tokens_out)
 }
 
-/// The first bytes of a digest over the model and its tokens: what two equal reports have in common.
+fn cached(report: &PostExec) -> u64 {
+    report.usage.as_ref().map_or(0, |usage| usage.tokens_cached)
+}
+
+/// The first bytes of a digest over the model, its tokens and the labels: what two equal reports have in common.
 fn use_of(report: &PostExec) -> u64 {
     let mut said = format!("{} {}", report.tokens_in, report.tokens_out);
+    if cached(report) > 0 {
+        said = format!("{said}/{}", cached(report));
+    }
     if let Some(model) = &report.model {
         said.push(' ');
         said.push_str(model);
     }
+    said.extend(report.labels.iter().flatten().map(|label| format!("\n{label}")));
     let digest = Digest::of(said.as_bytes());
     let [a, b, c, d, e, f, g, h, ..] = *digest.as_bytes();
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
@@ -233,7 +294,12 @@ fn use_of(report: &PostExec) -> u64 {
 fn priced(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
     let prices = path.guards().iter().map(|(_, guard)| &guard.prices);
     let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
-    price::of_tokens(prices, model, report.tokens_in, report.tokens_out)
+    let tokens = price::Tokens {
+        input: report.tokens_in,
+        cached: cached(report),
+        output: report.tokens_out,
+    };
+    price::of_tokens(prices, model, tokens)
 }
 
 /// The most that may still be charged for a call: its hold, and as far beyond it as its guard lets one report go.

@@ -4,12 +4,13 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use decision::RuleSet;
+use decision::catalogue::{Catalogue, DecisionType, TOOL_ROWS_MAX, ToolFact};
 use decision::facts::Mode;
 use decision::limits::Rate;
 use decision::policy::{Rule, check_rules};
 use decision::{
     AgentId, Breakers, Called, Digest, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, ToolName,
-    ToolPattern,
+    ToolPattern, Word,
 };
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
@@ -19,6 +20,9 @@ use crate::row::price::Prices;
 
 /// Entries of one list of a guard: it is read with every call.
 pub const LIST_MAX: usize = 64;
+
+/// Keys that may sign below one guard: every node tries each.
+pub const POLICY_KEYS_MAX: usize = 4;
 
 /// Encoded bytes of one guard: some hundred ordinary rules.
 pub const GUARD_BYTES_MAX: usize = 16 << 10;
@@ -59,6 +63,12 @@ macro_rules! guard {
                 Canonical::of("haltgate guard v1")$(.put($number, &self.$setting))*
             }
 
+            /// Reads a [`body`](Self::body) back; none where it is damaged, or says more than this release knows.
+            pub fn from_body(body: &[u8]) -> Option<Self> {
+                let guard = Self { $($setting: Canonical::field(body, $number)?,)* };
+                (guard.body() == body).then_some(guard)
+            }
+
             /// Takes over whatever another guard on the same path limits more.
             pub fn tighten(&mut self, other: &Guard) {
                 $($tighten(&mut self.$setting, &other.$setting);)*
@@ -78,7 +88,7 @@ macro_rules! guard {
                 $($(if $since > version && self.$setting != shipped.$setting {
                     return Some(stringify!($setting));
                 })?)*
-                None
+                (version < 10 && self.reads_content()).then_some("rules over signals, labels or expressions")
             }
 
             /// Says what no guard may say, wherever it is put. The edge refuses it; so does this.
@@ -157,6 +167,18 @@ guard! {
     38 [8] follow_approvals: Option<bool> = None, least;
     /// Whether a session may stand for many runs; unset says yes.
     39 [8] many_runs: Option<bool> = None, least;
+    /// What tools are.
+    40 [10] tools: Option<Catalogue> = None, own, short_catalogue;
+    /// What tools of each type may do; unset allows every operation.
+    41 [10] types: Option<Vec<DecisionType>> = None, own, short_or_unset;
+    /// Unset allows every type.
+    42 [10] allowed_types: Option<Vec<Word>> = None, own, short_or_unset;
+    /// How long an agent keeps the labels of its sessions.
+    43 [10] label_hold: Option<DurationNs> = None, larger;
+    /// Ed25519 keys, of which one has to sign the guards below this one.
+    44 [10] policy_keys: Option<Vec<[u8; 32]>> = None, own, short_or_unset;
+    /// What a call holds of meters in tokens where it names none.
+    45 [10] default_tokens: Option<u64> = None, larger;
 }
 
 /// A guard as a row: whoever reads it shares it, and its digest is made once.
@@ -275,6 +297,11 @@ impl Guard {
         self.canonical().digest()
     }
 
+    /// The bytes that its digest is of; they stand in the audit chain.
+    pub fn body(&self) -> Vec<u8> {
+        self.canonical().into_bytes()
+    }
+
     /// The same guard over many runs that nobody tells apart: equal calls are no loop there, denials no misbehaviour of one, and a
     /// question to people stops its call alone.
     pub(crate) fn for_many_runs(&self) -> Self {
@@ -335,6 +362,27 @@ impl Guard {
     /// Says whether sessions of an agent may run under this guard by its name.
     pub fn is_for(&self, agent: &AgentId) -> bool {
         self.agents.iter().any(|pattern| pattern.matches(agent))
+    }
+
+    /// Says whether calls under it are inspected.
+    pub fn reads_content(&self) -> bool {
+        self.tools.is_some() || !self.rules.iter().all(Rule::is_plain)
+    }
+
+    pub fn catalogue(&self) -> &[ToolFact] {
+        self.tools.as_ref().map_or(&[], |rows| &rows.0)
+    }
+
+    /// The labels that its tools and rules give.
+    pub fn gives_labels(&self) -> impl Iterator<Item = &Word> {
+        let of_rules = self.rules.iter().flat_map(|rule| rule.labels.iter().flatten());
+        self.catalogue().iter().flat_map(|row| &row.reads).chain(of_rules)
+    }
+
+    /// Those, and the ones that its rules ask for.
+    pub fn names_labels(&self) -> impl Iterator<Item = &Word> {
+        self.gives_labels()
+            .chain(self.rules.iter().flat_map(Rule::asks_for))
     }
 
     /// P2, of this guard alone.
@@ -485,6 +533,13 @@ fn short_or_unset<T>(setting: &str, list: &Option<Vec<T>>) -> Result<(), String>
     short(setting, list.as_deref().unwrap_or_default())
 }
 
+fn short_catalogue(setting: &str, rows: &Option<Catalogue>) -> Result<(), String> {
+    if rows.as_ref().is_some_and(|rows| rows.0.len() > TOOL_ROWS_MAX) {
+        return Err(format!("{setting} has more than {TOOL_ROWS_MAX} rows"));
+    }
+    Ok(())
+}
+
 fn above_zero_rate(setting: &str, rate: &Option<Rate>) -> Result<(), String> {
     if rate.is_some_and(|rate| rate.calls == 0 || rate.span.nanos() == 0) {
         return Err(format!(
@@ -512,6 +567,7 @@ fn sound_prices(_: &str, prices: &Prices) -> Result<(), String> {
     for price in models.chain([prices.other_models]) {
         not_negative("model_prices", &price.input)?;
         not_negative("model_prices", &price.output)?;
+        not_negative_or_unset("model_prices", &price.cached_input)?;
     }
     Ok(())
 }

@@ -1,14 +1,16 @@
 //! What is looked up for one call: the facts of every rule, by the guards above it and the approval it comes after.
 
+use audit::facts::{About, Bytes, Grounds};
 use decision::facts::Mode;
 use decision::limits::{timed_out, total_calls_reached};
 use decision::policy::{Denied, Matched};
 use decision::{
     ApprovalId, BudgetFacts, Decision, Digest, Facts, HumanDecision, NanoUsd, ProbabilisticDraw, Status,
-    Timestamp, Transition, Verdict, decide,
+    Timestamp, Transition,
 };
 
 use crate::command::{Params, PreExec};
+use crate::content::Weighed;
 use crate::feature::Feature;
 use crate::guard_path::GuardPath;
 use crate::row::{
@@ -19,31 +21,10 @@ use crate::step::money::Accounts;
 use crate::stops::Stops;
 use crate::turn::Turn;
 
-/// What the rules found, a guard at a time; none where they are not those that are current.
-pub(crate) fn rules_of<'c>(path: &GuardPath, call: &'c PreExec) -> Option<&'c [Matched]> {
-    let guards = path.guards();
-    if guards.iter().all(|(_, guard)| guard.rules.is_empty()) {
-        return Some(&[]);
-    }
-    call.rules
-        .as_ref()
-        .filter(|facts| facts.policy_digest == path.digest() && facts.matched.len() == guards.len())
-        .map(|facts| facts.matched.as_slice())
-}
-
-/// What the call is held at: what it names, else the dearest price of its tool, else the default; and never less
-/// than a rule says.
+/// What the call is held at: never less than a rule says.
 pub(crate) fn price(path: &GuardPath, call: &PreExec, matched: &[Matched]) -> NanoUsd {
-    let listed = || {
-        let guards = path.guards().iter();
-        guards
-            .filter_map(|(_, guard)| guard.prices.of_tool(call.called()))
-            .max()
-    };
-    let named = call.estimate.or_else(listed);
     let least = matched.iter().filter_map(|found| found.cost).max();
-    named
-        .unwrap_or(path.effective().default_cost)
+    path.price(call.called(), call.estimate)
         .max(least.unwrap_or(NanoUsd::ZERO))
 }
 
@@ -242,7 +223,7 @@ pub(crate) struct CallFacts<'a> {
     pub path: &'a GuardPath,
     pub accounts: &'a Accounts,
     pub approval: &'a CallApproval,
-    pub matched: &'a [Matched],
+    pub weighed: &'a Weighed,
     pub stops: Stops,
     pub nonces: &'a Nonces,
     pub now: Timestamp,
@@ -256,23 +237,36 @@ pub(crate) struct CallFacts<'a> {
 }
 
 impl CallFacts<'_> {
-    /// Where some guards only observe, those that enforce decide first; what they allow is looked at once more, and
-    /// the answer names what would have stopped it.
-    pub fn decide(&self) -> Decision {
-        let all = self.path.effective();
-        let Some(enforced) = self.path.enforced() else {
-            return decide(&self.facts(all, Mode::Enforce, false));
+    /// Decides; gives the facts of the entry, too.
+    pub fn decide(&self, turn: &Turn<'_>) -> (Decision, Option<Bytes>) {
+        let (all, enforced) = (self.path.effective(), self.path.enforced());
+        let budget_off = enforced.is_some() && !self.path.enforces_own_account();
+        let grounds = Grounds {
+            about: self.about(),
+            enforced: self.facts(enforced.unwrap_or(all), Mode::Enforce, budget_off),
+            observed: enforced.map(|_| self.facts(all, Mode::Observe, false)),
         };
-        let strict = decide(&self.facts(enforced, Mode::Enforce, !self.path.enforces_own_account()));
-        match strict.verdict {
-            Verdict::Allow => decide(&self.facts(all, Mode::Observe, false)),
-            Verdict::Deny | Verdict::Hitl => strict,
+        decide_on(turn, &grounds, self.call)
+    }
+
+    fn about(&self) -> About<'_> {
+        let weighed = self.weighed;
+        About {
+            inspectors: weighed.inspectors,
+            signals: weighed.noticed.signals,
+            rules: weighed.hits.clone(),
+            labels: weighed.noticed.labels.clone(),
+            points: weighed.points,
+            level: weighed.level,
+            short_meter: self.accounts.short_meter(),
+            ..about(self.path, self.call)
         }
     }
 
     fn facts(&self, guard: &Guard, mode: Mode, budget_off: bool) -> Facts<'_> {
         let (call, session, accounts) = (self.call, self.session, self.accounts);
         let enforcing = mode == Mode::Enforce && self.path.enforced().is_some();
+        let counts = |strictest: &Mode| !enforcing || *strictest == Mode::Enforce;
         let asks = self.matched(enforcing).find_map(|found| found.asks.as_ref());
         let denied = first_denied(self.matched(enforcing));
         Facts {
@@ -295,9 +289,11 @@ impl CallFacts<'_> {
             nonce: Some(call.nonce),
             digest: self.approval.digest(call, accounts.hold),
             nonce_seen: self.nonces.has(call.nonce),
-            transition: self.approval.transition.as_ref(),
+            transition: self.approval.transition,
             delegation_failed: self.delegation_failed(),
             tool_not_allowed: !self.path.allows(&call.tool, enforcing),
+            type_not_allowed: self.weighed.type_refused.first().is_some_and(counts),
+            operation_not_allowed: self.weighed.operation_refused.first().is_some_and(counts),
             policy_denied: denied.map(|denied| denied.rule.as_str()),
             params_missing: self.params_missing(guard, enforcing),
             too_dear: guard.max_call.is_some_and(|most| accounts.hold > most),
@@ -305,6 +301,7 @@ impl CallFacts<'_> {
             budget: self.budget(),
             budget_off,
             estimate: accounts.hold,
+            meter: accounts.own_meter,
             ancestor_denied: accounts.denied_ancestor(),
             ancestor_observed: accounts.observed_ancestor(),
             organization_exceeded: accounts.organization_exceeded,
@@ -367,7 +364,7 @@ impl CallFacts<'_> {
 
     /// What the rules of the guards found, outermost first; of those that enforce where the others only observe.
     fn matched(&self, enforcing: bool) -> impl Iterator<Item = &Matched> {
-        found_by(self.path, self.matched, enforcing)
+        found_by(self.path, &self.weighed.matched, enforcing)
     }
 
     /// P1: the guard that the session runs under is no longer for its agent.
@@ -375,6 +372,25 @@ impl CallFacts<'_> {
         let named = self.session.guard.as_ref()?;
         let (_, guard) = self.path.named().find(|(id, _)| *id == named)?;
         (!guard.is_for(&self.session.agent)).then_some("guard_not_permitted")
+    }
+}
+
+/// INVARIANT: what is recorded is what was decided on (I16).
+pub(crate) fn decide_on(turn: &Turn<'_>, grounds: &Grounds<'_>, call: &PreExec) -> (Decision, Option<Bytes>) {
+    let facts = turn.facts(|| grounds.bytes(Some(call.nonce), call.digest));
+    (grounds.decide(), facts)
+}
+
+/// What every verdict's entry says of its call and its guards.
+pub(crate) fn about<'c>(path: &GuardPath, call: &'c PreExec) -> About<'c> {
+    About {
+        guards: match path.guards() {
+            [_] => Vec::new(),
+            many => many.iter().map(|(_, guard)| guard.digest()).collect(),
+        },
+        model: call.model.as_deref(),
+        estimated_tokens: call.tokens,
+        ..About::default()
     }
 }
 

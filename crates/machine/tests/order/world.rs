@@ -51,6 +51,7 @@ impl World {
             guard: Some(GuardId::parse("g").unwrap()),
             session_key: None,
             many_runs: None,
+            software: None,
         }));
         let Reply::Registered(registered) = registered else {
             panic!("{registered:?}")
@@ -106,6 +107,8 @@ impl World {
             any_case: false,
             streaks_any_case: None,
             follows: None,
+            model: None,
+            tokens: None,
         }
     }
 
@@ -119,6 +122,7 @@ impl World {
         RuleFacts {
             policy_digest: leash.digest(),
             matched: vec![decision::policy::Matched::default(), matched],
+            inspected: None,
         }
     }
 
@@ -205,6 +209,8 @@ impl World {
             model: None,
             result: None,
             call: None,
+            usage: None,
+            labels: None,
         }));
         self.put(wide());
     }

@@ -18,7 +18,7 @@ use machine::{AccountId, Command, GuardScope, Scope};
 use super::found::{approval_at, facts, hold_at, person_about, seal, stopped, used};
 use super::names::{
     ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, agent_of, digest, guard_at, guards, operators, person, request,
-    root,
+    root, set_meter, slice,
 };
 use super::step::{Call, Report, SESSIONS, Step};
 
@@ -68,6 +68,7 @@ impl Cast {
                 guard: guard.map(|id| decision::GuardId::parse(id).unwrap()),
                 session_key: None,
                 many_runs: None,
+                software: None,
             })
         };
         vec![
@@ -176,6 +177,17 @@ impl Cast {
                 })
             }
             Step::Budget { .. } | Step::Grant { .. } | Step::Correct { .. } => self.money(rows, step)?,
+            Step::Meter {
+                account,
+                meter,
+                amount,
+                request,
+            } => set_meter(self.account(*account)?, *meter, *amount, *request),
+            Step::Slice {
+                kind,
+                amount,
+                request,
+            } => slice(*kind, *amount, *request),
             Step::Guard {
                 scope,
                 guard,
@@ -205,6 +217,13 @@ impl Cast {
                 act: *act,
                 justification: "so".into(),
                 request: operators(*request, &format!("{act:?} {session}")),
+            }),
+            Step::ClearLabels(session, request) => Command::ClearLabels(machine::command::ClearLabels {
+                by: root(),
+                session: self.session_at(*session)?.0.clone(),
+                labels: Default::default(),
+                justification: "so".into(),
+                request: operators(*request, &format!("clear {session}")),
             }),
             Step::Decide { .. } => person_about(rows, step)?,
             Step::Redeem {
@@ -266,6 +285,7 @@ impl Cast {
             guard,
             session_key: key.map(|key| SessionKey::parse(&format!("run-{key}")).unwrap()),
             many_runs: None,
+            software: None,
         })
     }
 
@@ -313,6 +333,8 @@ impl Cast {
             any_case: false,
             streaks_any_case: None,
             follows: None,
+            model: (call.digest == 1).then(|| "model-1".to_owned()),
+            tokens: call.cost.map(i64::unsigned_abs),
         };
         asked.rules = facts(rows, &asked, call.digest, call.stale);
         asked.request = call.request.map(|id| called(&asked, id));
@@ -348,6 +370,8 @@ impl Cast {
             any_case: false,
             streaks_any_case: None,
             follows: None,
+            model: None,
+            tokens: None,
         };
         if let (true, Some(next)) = (successor, &approval.successor) {
             call.call_number = next.call_number;
@@ -393,6 +417,11 @@ impl Cast {
             model: (*tokens > 9).then(|| "model-1".to_owned()),
             result: (*tokens > 0).then(|| Digest::of(&tokens.to_be_bytes())),
             call: None,
+            usage: (*tokens > 9).then(|| machine::command::Usage {
+                model: "model-1".to_owned(),
+                ..Default::default()
+            }),
+            labels: None,
         })
     }
 

@@ -2,7 +2,6 @@
 
 use audit::{Entry, Seal, Signer};
 use decision::json::Value;
-use decision::policy::{Asked, evaluate};
 use decision::{ApprovalId, Digest, NanoUsd, SessionId};
 use machine::command::{Decide, Params, PreExec, RuleFacts, Ruling, Successor};
 use machine::row::Approval;
@@ -19,21 +18,18 @@ pub fn facts(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<Rul
     let leash = GuardPath::of(rows, &session).unwrap();
     let text = arguments(digest);
     let value = Value::parse(&text, 8).unwrap();
-    let asked = Asked {
-        tool: &call.tool,
-        tags: &session.metadata,
-        params: (call.params != Params::HashOnly).then_some(&value),
-    };
-    let guards = leash.guards();
-    let matched: Vec<_> = guards
-        .iter()
-        .map(|(_, guard)| evaluate(&guard.rules, &asked))
-        .collect();
+    let params = (call.params != Params::HashOnly).then_some(&value);
+    let facts = machine::content::judge(
+        &leash,
+        &session,
+        call,
+        (&session.metadata, params),
+        &mut Default::default(),
+    )?;
     Some(RuleFacts {
         policy_digest: if stale { Digest::of(b"old") } else { leash.digest() },
-        matched,
+        ..facts
     })
-    .filter(|_| guards.iter().any(|(_, guard)| !guard.rules.is_empty()))
 }
 
 /// The newest approvals that are not over come first.

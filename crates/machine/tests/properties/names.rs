@@ -1,17 +1,21 @@
 //! Who asks, under which guards, with what arguments, and how requests are told apart.
 
 use decision::RuleSet;
+use decision::Word;
 use decision::behaviour::{Cycle, ErrorRate, Storm};
+use decision::catalogue::{Catalogue, ToolFact};
 use decision::facts::Mode;
 use decision::limits::Rate;
-use decision::policy::{self, Decimal, Effect, Predicate, Scalar, Test};
+use decision::policy::{self, Decimal, Effect, Expr, Given, LabelTest, Predicate, Scalar, Test};
 use decision::{
-    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, RequestId,
-    Rule, RuleId, ToolPattern,
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, Period,
+    RequestId, Rule, RuleId, ToolPattern,
 };
-use machine::command::{AgentPattern, Principal, Request};
+use machine::command::{AgentPattern, Carve, MeterChange, Principal, Request, ReturnSlice, SetMeter};
+use machine::row::meter::{Meter, Unit};
 use machine::{
-    BudgetScope, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window,
+    AccountId, BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy,
+    Unsettled, Window,
 };
 
 /// Two organizations, one of them with two agents.
@@ -115,7 +119,7 @@ pub fn guard_at(scope: &GuardScope, place: usize) -> Guard {
     guard
 }
 
-pub const GUARDS: usize = 20;
+pub const GUARDS: usize = 22;
 
 /// Guards that differ in what they limit.
 pub fn guards(place: usize) -> Guard {
@@ -251,6 +255,12 @@ pub fn guards(place: usize) -> Guard {
             hitl: HitlRule::OnThreshold(PerBillion::from_percent(70).unwrap()),
             ..guard
         },
+        20 => with_labels(guard),
+        21 => Guard {
+            mode: Mode::Observe,
+            allowed_types: Some(vec![Word::parse("other").unwrap()]),
+            ..with_labels(guard)
+        },
         _ => Guard {
             allowed_tools: Some(vec![ToolPattern::parse("tool-0").unwrap()]),
             ..guard
@@ -261,11 +271,9 @@ pub fn guards(place: usize) -> Guard {
 /// One tool is denied with some arguments and trips, another is asked for, and some are dear.
 fn rules() -> Vec<policy::Rule> {
     let rule = |id: &str, tool: &str, when: Vec<Predicate>, effect| policy::Rule {
-        id: RuleId::parse(id).unwrap(),
         tools: vec![ToolPattern::parse(tool).unwrap()],
-        tags: Vec::new(),
         when,
-        effect,
+        ..policy::Rule::new(RuleId::parse(id).unwrap(), effect)
     };
     let a_is = |number: i64| Predicate {
         path: vec!["a".to_owned()],
@@ -276,4 +284,83 @@ fn rules() -> Vec<policy::Rule> {
         rule("ask-one", "tool-0", vec![a_is(1)], Effect::Ask),
         rule("dear", "*", Vec::new(), Effect::Cost(NanoUsd::new(3))),
     ]
+}
+
+pub fn set_meter(account: AccountId, place: usize, amount: i64, id: u16) -> Command {
+    let name = decision::MeterName::parse(&format!("m{place}")).unwrap();
+    let only = |at, text| Vec::from_iter((place == at).then(|| decision::Pattern::parse(text).unwrap()));
+    let meter = Meter {
+        name: name.clone(),
+        unit: [Unit::Usd, Unit::Tokens, Unit::Calls, Unit::Usd][place],
+        period: [Period::Hour, Period::Hour, Period::Day, Period::Week][place],
+        // An hour ends a minute after log time begins.
+        offset_minutes: -1,
+        tools: only(2, "*-1"),
+        models: only(3, "model-*"),
+        amount,
+        alerts: vec![50, 100],
+    };
+    Command::SetMeter(SetMeter {
+        by: root(),
+        request: operators(id, &format!("meter {account} {place} {amount}")),
+        account,
+        change: if amount > 0 {
+            MeterChange::Put(meter)
+        } else {
+            MeterChange::Remove(name)
+        },
+        justification: String::new(),
+    })
+}
+
+pub fn slice(kind: usize, amount: Option<i64>, id: u16) -> Command {
+    let (source, guard) = [(0, "team"), (0, "left"), (5, "left")][kind];
+    let (by, justification) = (root(), String::new());
+    let request = operators(id, &format!("slice {kind} {amount:?}"));
+    match amount {
+        Some(amount) => Command::Carve(Carve {
+            by,
+            account: ACCOUNTS[source].parse().unwrap(),
+            guard: decision::GuardId::parse(guard).unwrap(),
+            amount: NanoUsd::new(amount),
+            request,
+            justification,
+        }),
+        None => Command::ReturnSlice(ReturnSlice {
+            by,
+            account: format!("org/acme/guard/{guard}").parse().unwrap(),
+            request,
+            justification,
+        }),
+    }
+}
+
+/// One tool brings a label; after two of its calls some arguments are denied, which brings another.
+fn with_labels(guard: Guard) -> Guard {
+    let word = |word| Word::parse(word).unwrap();
+    let reads = ToolFact {
+        of_type: Some(word("web")),
+        reads: vec![word("untrusted")],
+        ..ToolFact::of(ToolPattern::parse("tool-0").unwrap())
+    };
+    let test = LabelTest {
+        label: word("untrusted"),
+        at_least: 2,
+    };
+    let tainted = policy::Rule {
+        expr: Expr::parse("args.a == 2 || 'tool.unlisted' in signals").ok(),
+        given: Some(Given {
+            labels: vec![test],
+            ..Given::default()
+        }),
+        labels: Some(vec![word("blocked")]),
+        points: Some(7),
+        ..policy::Rule::new(RuleId::parse("tainted").unwrap(), Effect::Deny { trips: false })
+    };
+    Guard {
+        tools: Some(Catalogue([reads].into())),
+        rules: rules().into_iter().chain([tainted]).collect(),
+        label_hold: Some(DurationNs::from_secs(60)),
+        ..guard
+    }
 }

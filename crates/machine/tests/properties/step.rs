@@ -50,6 +50,19 @@ pub enum Step {
         amount: Option<i64>,
         request: u16,
     },
+    /// One of a few meters; 0 removes it.
+    Meter {
+        account: usize,
+        meter: usize,
+        amount: i64,
+        request: u16,
+    },
+    /// A slice for `team`, or for `left` from the organization or from `team`; no amount returns it.
+    Slice {
+        kind: usize,
+        amount: Option<i64>,
+        request: u16,
+    },
     Guard {
         scope: usize,
         guard: usize,
@@ -69,6 +82,7 @@ pub enum Step {
         scope: usize,
         request: u16,
     },
+    ClearLabels(usize, u16),
     Act {
         session: usize,
         act: Act,
@@ -154,13 +168,14 @@ pub fn step() -> impl Strategy<Value = Step> {
         1 => session().prop_map(Step::Seen),
         1 => session().prop_map(Step::End),
         4 => Just(Step::Due),
-        6 => money(),
+        9 => money(),
         2 => (0..GUARD_SCOPES.len(), 0..GUARDS, flag(0.1), request())
             .prop_map(|(scope, guard, stale, request)| Step::Guard { scope, guard, stale, request }),
         2 => engages(),
         6 => (0..PEOPLE, 0..SCOPES.len() + SESSIONS, request())
             .prop_map(|(by, scope, request)| Step::Release { by, scope, request }),
         5 => (session(), act(), request()).prop_map(|(session, act, request)| Step::Act { session, act, request }),
+        1 => (session(), request()).prop_map(|(session, request)| Step::ClearLabels(session, request)),
         6 => decides(),
         5 => (session(), 0..4_usize, flag(0.1), request())
             .prop_map(|(session, call, wrong, request)| Step::Redeem { session, call, wrong, request }),
@@ -236,6 +251,10 @@ fn cost() -> impl Strategy<Value = Option<i64>> {
 fn money() -> impl Strategy<Value = Step> {
     let account = || 0..ACCOUNTS.len() + SESSIONS;
     prop_oneof![
+        1 => (account(), 0..4_usize, 0..40_i64, request())
+            .prop_map(|(account, meter, amount, request)| Step::Meter { account, meter, amount, request }),
+        1 => (0..3_usize, proptest::option::of(0..30_i64), request())
+            .prop_map(|(kind, amount, request)| Step::Slice { kind, amount, request }),
         2 => (account(), 0..12_u8, request()).prop_map(|(account, limit, request)| Step::Budget {
             account,
             limit,

@@ -50,6 +50,7 @@ impl Script {
         Ok(Some(RuleFacts {
             policy_digest,
             matched,
+            inspected: None,
         }))
     }
 

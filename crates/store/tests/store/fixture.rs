@@ -168,6 +168,7 @@ pub fn crowd(index: u64, agents: std::ops::Range<u64>) -> Entry {
                     guard: None,
                     session_key: None,
                     many_runs: None,
+                    software: None,
                 })
             })
             .collect(),
@@ -230,6 +231,7 @@ fn register(number: u64) -> Command {
         guard: None,
         session_key: None,
         many_runs: None,
+        software: None,
     })
 }
 
@@ -251,6 +253,8 @@ fn pre_exec(index: u64) -> Command {
         any_case: false,
         streaks_any_case: None,
         follows: None,
+        model: None,
+        tokens: None,
     })
 }
 
@@ -271,6 +275,8 @@ fn post_exec(index: u64) -> Command {
         model: None,
         result: None,
         call: None,
+        usage: None,
+        labels: None,
     })
 }
 

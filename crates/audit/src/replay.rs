@@ -1,0 +1,143 @@
+//! Every verdict of a chain, decided again from its own entry (I16).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use decision::{Decision, Digest};
+
+use crate::detail::Detail;
+use crate::entry::{Entry, Kind};
+use crate::facts::Grounds;
+
+/// The version of the rules from which entries have facts.
+const FACTS_SINCE: u32 = 10;
+
+/// An entry that does not follow from what is on record.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("entry {sequence}: {how}")]
+pub struct Differs {
+    pub sequence: u64,
+    pub how: String,
+}
+
+/// What a replay went through.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Replayed {
+    pub verdicts: u64,
+    /// Verdicts from before facts were recorded.
+    pub without_facts: u64,
+}
+
+/// Takes the entries of a chain from its first on. That they are whole is the [`Verifier`](crate::Verifier)'s to say.
+#[derive(Debug, Clone, Default)]
+pub struct Replayer {
+    counts: Replayed,
+    /// The chain was founded with facts, or their version was activated: none may be missing from here on.
+    has_facts: bool,
+    /// The guards whose bodies came.
+    guards: BTreeSet<Digest>,
+    /// Guards that were cited before their bodies came, and by which entry first: after an upgrade, bodies follow.
+    awaited: BTreeMap<Digest, u64>,
+}
+
+impl Replayer {
+    /// # Errors
+    /// The entry says something else than its facts.
+    pub fn push(&mut self, entry: &Entry) -> Result<(), Differs> {
+        self.has_facts |= match entry.kind {
+            Kind::Genesis => entry.facts.is_some(),
+            Kind::VersionActivated => matches!(
+                Detail::of(entry),
+                Ok(Detail::Activated {
+                    version: FACTS_SINCE..,
+                    ..
+                })
+            ),
+            _ => false,
+        };
+        let checked = match entry.kind {
+            _ if entry.facts.is_some() && !self.has_facts => {
+                Err("it has facts, and the entries before it lack theirs".to_owned())
+            }
+            Kind::Genesis | Kind::GuardPut | Kind::GuardKept if self.has_facts => self.guard(entry),
+            Kind::Verdict => self.verdict(entry),
+            _ => Ok(()),
+        };
+        let sequence = entry.sequence;
+        checked.map_err(|how| Differs { sequence, how })
+    }
+
+    /// # Errors
+    /// A verdict cites a guard whose body never came, or the chain has no facts at all.
+    pub fn finish(self) -> Result<Replayed, Differs> {
+        if !self.has_facts {
+            let how = format!(
+                "this chain has no facts to replay: they begin with version {FACTS_SINCE} of the rules"
+            );
+            return Err(Differs { sequence: 1, how });
+        }
+        match self.awaited.into_iter().min_by_key(|(_, sequence)| *sequence) {
+            None => Ok(self.counts),
+            Some((digest, sequence)) => Err(Differs {
+                sequence,
+                how: format!("it cites guard {digest}, whose body no entry has"),
+            }),
+        }
+    }
+
+    fn guard(&mut self, entry: &Entry) -> Result<(), String> {
+        let digest = Digest::of(entry.facts());
+        if entry.policy_digest != digest.as_bytes() {
+            return Err("the guard's body is not the one that its digest names".to_owned());
+        }
+        if entry.kind == Kind::GuardKept {
+            self.awaited.remove(&digest);
+        }
+        self.guards.insert(digest);
+        Ok(())
+    }
+
+    fn verdict(&mut self, entry: &Entry) -> Result<(), String> {
+        if !self.has_facts {
+            self.counts.without_facts = self.counts.without_facts.saturating_add(1);
+            return Ok(());
+        }
+        let (_, cited) = decide_again(entry)?;
+        for digest in cited.into_iter().filter(|digest| !self.guards.contains(digest)) {
+            self.awaited.entry(digest).or_insert(entry.sequence);
+        }
+        self.counts.verdicts = self.counts.verdicts.saturating_add(1);
+        Ok(())
+    }
+}
+
+/// Decides one verdict again; gives the decision, and the guards that the entry cites.
+///
+/// # Errors
+/// How the entry differs from what its facts give.
+pub fn decide_again(entry: &Entry) -> Result<(Decision, Vec<Digest>), String> {
+    let grounds = Grounds::of(entry).ok_or("its facts are missing, damaged, or of a newer release")?;
+    let decision = grounds.decide();
+    let again = entry.clone().decided(&decision);
+    if again != *entry {
+        let said = |it: &Entry| {
+            let verdict = it.verdict.map_or("nothing", decision::Verdict::word);
+            let all = it.all_reasons.join(", ");
+            format!(
+                "{verdict} {} (all reasons: {all}; deny_reason {})",
+                it.reason,
+                it.deny_reason.number()
+            )
+        };
+        return Err(format!(
+            "it says {}, and its facts give {}",
+            said(entry),
+            said(&again)
+        ));
+    }
+    let of_path = Digest::from_slice(&entry.policy_digest).ok_or("it cites no guard")?;
+    match grounds.about.guards {
+        cited if cited.is_empty() => Ok((decision, vec![of_path])),
+        cited if Digest::of_all(cited.iter().copied()) == of_path => Ok((decision, cited)),
+        _ => Err("the guards that it cites are not those of its policy_digest".to_owned()),
+    }
+}

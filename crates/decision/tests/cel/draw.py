@@ -1,0 +1,44 @@
+"""Writes answers.txt.gz: 2,000 random expressions of the subset, each with what CEL makes of it.
+
+pip install common-expression-language; python draw.py
+"""
+
+import gzip
+import json
+import pathlib
+import random
+import re
+
+import cel
+
+ARGS = {"n": 3, "m": -2, "s": "abc", "t": "", "ns": [1, 2, 3], "ss": ["a", "bc"], "o": {"n": 7}}
+# Of each type its leaves, and its forms. B is a truth, N a number, S a text, L a list of numbers; X and Y are truths about an item.
+FORMS = {
+    "B": ("true|false|has(args.n)|has(args.o.no)|(args.no > 1)|('n' in args.o)",
+          "B && B;B || B;(B || B);!(B);N < N;N <= N;N > N;N >= N;N == N;N != N;S == S;S < S;N in L;S in args.ss;L == L;"
+          "(S).startsWith(S);(S).endsWith(S);(S).contains(S);(L).all(x, X);(L).exists(x, X);args.ss.exists(x, Y)"),
+    "N": ("0|1|2|3|7|args.n|args.m|args.o.n|args['n']|args.ns[1]", "N + N;N - N;N * N;(N - N);(-(N));size(S);size(L)"),
+    "S": ("''|'a'|'bc'|\"abc\"|args.s|args.t", "S + S"),
+    "L": ("[]|[1, 2, 3]|args.ns", "[N];[N, N];L + L"),
+    "X": ("x > 1|x == args.n", "x < N;x * x >= N;x in L"),
+    "Y": ("x == 'a'", "(S).contains(x);size(x) == N"),
+}
+
+
+def draw(kind, depth):
+    leaves, forms = FORMS[kind]
+    if depth == 0 or depth < 3 and random.random() < 0.3:
+        return random.choice(leaves.split("|"))
+    return re.sub(r"\b[BNSLXY]\b", lambda hole: draw(hole[0], depth - 1), random.choice(forms.split(";")))
+
+
+def answer(text):
+    try:
+        return json.dumps(cel.evaluate(text, {"args": ARGS}))
+    except Exception:
+        return "error"
+
+
+random.seed(11)
+lines = [json.dumps(ARGS)] + [f"{answer(text)} {text}" for text in (draw("B", 3) for _ in range(2000))]
+pathlib.Path(__file__).with_name("answers.txt.gz").write_bytes(gzip.compress("\n".join(lines).encode(), mtime=0))

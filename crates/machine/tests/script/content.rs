@@ -1,0 +1,171 @@
+//! Lines about catalogues, signals, labels and bundles.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use decision::catalogue::{Catalogue, DecisionType, Dialect, Inspect, Kind, Sink, ToolFact};
+use decision::json::Value;
+use decision::policy::{Effect, Expr, LabelTest, Rule};
+use decision::{GuardId, Pattern, RuleId, ToolPattern, Word};
+use goldenscript::ArgumentConsumer;
+use machine::command::{ClearLabels, Params, PostExec, PutBundle};
+use machine::row::Read as _;
+use machine::{Command, Guard, GuardPath, content};
+
+use super::Script;
+use super::read::{Failed, guard, operator, request, required, signer, span, unknown};
+
+impl Script {
+    pub fn of_content(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
+        let labels: BTreeSet<Word> = words(args.take_key("labels").unwrap_or_default())?;
+        let own_request = format!("{name}{}", self.index);
+        Ok(match name {
+            // A call as a node proposes it; its one argument is `text`.
+            "judged" => {
+                let times = args.take_key("times").map_or(Ok(1), str::parse)?;
+                let text = args.take_key("text").unwrap_or_default().repeat(times);
+                let params = Value::Object(vec![("text".into(), Value::String(text.into()))]);
+                let mut call = self.pre_exec(args)?;
+                let session = self.rows.session(&call.session)?.ok_or("no session")?;
+                let looked_at = (
+                    &BTreeMap::new(),
+                    (call.params == Params::Clear).then_some(&params),
+                );
+                call.rules = content::judge(
+                    &GuardPath::of(&self.rows, &session)?,
+                    &session,
+                    &call,
+                    looked_at,
+                    &mut Default::default(),
+                );
+                Command::PreExec(call)
+            }
+            "saw" => Command::PostExec(PostExec {
+                labels: Some(labels),
+                ..self.post_exec(args)?
+            }),
+            "clear" => Command::ClearLabels(ClearLabels {
+                by: operator(args)?,
+                session: self.session(args.next_pos().unwrap_or("1"))?,
+                labels,
+                justification: "looked at".to_owned(),
+                request: required(request(args)?, &own_request),
+            }),
+            // `bundle SCOPE "SCOPE<PARENT" signed=1`, each with the settings of the line.
+            _ => {
+                let (by, request) = (operator(args)?, required(request(args)?, &own_request));
+                let signer = args.take_key("signed").map(signer).transpose()?;
+                let guard = guard(args)?;
+                let mut guards = Vec::new();
+                while let Some(scope) = args.next_pos() {
+                    let (scope, parent) = scope.split_once('<').unwrap_or((scope, ""));
+                    guards.push((
+                        scope.parse()?,
+                        Guard {
+                            parent: GuardId::parse(parent).ok(),
+                            ..guard.clone()
+                        },
+                    ));
+                }
+                let signature = signer.map_or(Vec::new(), |signer| {
+                    PutBundle::signed(&guards).sign(&signer).to_vec()
+                });
+                Command::PutBundle(PutBundle {
+                    by,
+                    guards,
+                    request,
+                    justification: String::new(),
+                    signature,
+                })
+            }
+        })
+    }
+}
+
+/// `fact="send; sinks egress; mail *@acme"`, `denies="id; signals shell.*; given blocked/3; labels a,b"`, and so on.
+pub fn setting(guard: &mut Guard, key: &str, value: &str) -> Result<(), Failed> {
+    let (name, rest) = value.split_once("; ").unwrap_or((value, ""));
+    let parts = rest
+        .split_terminator("; ")
+        .map(|part| part.split_once(' ').unwrap());
+    match key {
+        "fact" => {
+            guard.tools = Some(Catalogue(
+                [guard.catalogue(), &[fact(name, parts)?]].concat().into(),
+            ))
+        }
+        "denies" => guard
+            .rules
+            .push(rule(name, Effect::Deny { trips: false }, parts)?),
+        "asks" => guard.rules.push(rule(name, Effect::Ask, parts)?),
+        "notes" => guard.rules.push(rule(name, Effect::Note, parts)?),
+        "matrix" => guard.types.get_or_insert_default().push(DecisionType {
+            name: Word::parse(name)?,
+            operations: words(rest)?,
+        }),
+        "types" => guard.allowed_types = Some(words(value)?),
+        "label_hold" => guard.label_hold = Some(span(value)?),
+        "policy_key" => guard.policy_keys = Some(vec![signer(value)?.public()]),
+        other => return Err(unknown(other)),
+    }
+    Ok(())
+}
+
+fn fact<'p>(tool: &str, parts: impl Iterator<Item = (&'p str, &'p str)>) -> Result<ToolFact, Failed> {
+    let mut row = ToolFact::of(ToolPattern::parse(tool)?);
+    for (key, value) in parts {
+        match key {
+            "type" => row.of_type = Some(Word::parse(value)?),
+            "operation" => row.operation = Some(Word::parse(value)?),
+            "reads" => row.reads = words(value)?,
+            "sinks" => row.sinks.push(Sink::from_word(value).unwrap()),
+            "target" => row.target.push(value.to_owned()),
+            kind => row.inspect.push(Inspect {
+                path: vec!["text".to_owned()],
+                kind: Kind::from_word(kind).unwrap(),
+                known: vec![Pattern::parse(value)?],
+                dialect: Dialect::Generic,
+            }),
+        }
+    }
+    Ok(row)
+}
+
+fn rule<'p>(
+    id: &str,
+    effect: Effect,
+    parts: impl Iterator<Item = (&'p str, &'p str)>,
+) -> Result<Rule, Failed> {
+    let mut rule = Rule::new(RuleId::parse(id)?, effect);
+    for (key, value) in parts {
+        match key {
+            "tools" => rule.tools.push(ToolPattern::parse(value)?),
+            "signals" => rule.signals = Some(vec![Pattern::parse(value)?]),
+            "expr" => rule.expr = Some(Expr::parse(value)?),
+            "labels" => rule.labels = Some(words(value)?),
+            "points" => rule.points = Some(value.parse()?),
+            "level" => rule.level = Some(value.parse()?),
+            "sinks" => rule
+                .given
+                .get_or_insert_default()
+                .sinks
+                .push(Sink::from_word(value).unwrap()),
+            "given" => {
+                let (label, count) = value.split_once('/').unwrap_or((value, "1"));
+                let test = LabelTest {
+                    label: Word::parse(label)?,
+                    at_least: count.parse()?,
+                };
+                rule.given.get_or_insert_default().labels.push(test);
+            }
+            other => return Err(unknown(other)),
+        }
+    }
+    Ok(rule)
+}
+
+fn words<T: FromIterator<Word>>(list: &str) -> Result<T, Failed> {
+    Ok(list
+        .split_terminator(',')
+        .map(Word::parse)
+        .collect::<Result<_, _>>()?)
+}
