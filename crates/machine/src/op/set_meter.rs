@@ -17,6 +17,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {
         justification: &it.justification,
         kind: Kind::BudgetSet,
     };
+    let by_provider = it.by.organization.is_none();
     order.once(turn, |turn, entry| {
         let mut account = order.find(turn)?;
         let (MeterChange::Put(Meter { name, .. }) | MeterChange::Remove(name)) = &it.change;
@@ -28,7 +29,12 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {
         }
         let detail = match (&it.change, earlier) {
             (MeterChange::Put(meter), _) => {
-                may_put(meter, earlier, account.meters().len())?;
+                // Counted apart: else a tenant could keep its provider's meters out.
+                let alike = account
+                    .meters()
+                    .iter()
+                    .filter(|state| state.by_provider == by_provider && !is_named(state));
+                may_put(meter, earlier, alike.count())?;
                 format!("{named} {meter}")
             }
             (MeterChange::Remove(_), Some(state)) => {
@@ -46,7 +52,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {
             let mut state = MeterState {
                 meter: meter.clone(),
                 id: earlier.as_ref().map_or(sequence, |state| state.id),
-                by_provider: it.by.organization.is_none(),
+                by_provider,
                 figures: earlier.map(|state| kept(&state, meter)).unwrap_or_default(),
             };
             meters::alert(turn, &it.account, &mut state)?;
@@ -59,13 +65,13 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {
     })
 }
 
-fn may_put(meter: &Meter, earlier: Option<&MeterState>, meters: usize) -> Result<(), Refusal> {
+fn may_put(meter: &Meter, earlier: Option<&MeterState>, others: usize) -> Result<(), Refusal> {
     meter
         .check()
         .map_err(|(field, why)| Refusal::Invalid(format!("meter.{field} {why}")))?;
     let measure = |it: &Meter| (it.unit, it.period, it.offset_minutes);
     match earlier {
-        None if meters >= METERS_MAX => Err(Refusal::Invalid(format!(
+        _ if others >= METERS_MAX => Err(Refusal::Invalid(format!(
             "meter: an account has at most {METERS_MAX}"
         ))),
         Some(earlier) if measure(&earlier.meter) != measure(meter) => Err(Refusal::Precondition(
