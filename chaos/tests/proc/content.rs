@@ -213,11 +213,9 @@ async fn an_expression_that_is_refused_is_named_and_writes_nothing() {
             }),
             ..Default::default()
         };
-        let refused = cluster
-            .pool_of(0, "admin")
-            .call(&put, PATIENCE)
-            .await
-            .unwrap_err();
+        let (admin, asked) = (cluster.pool_of(0, "admin"), std::time::Instant::now());
+        let refused = admin.call(&put, PATIENCE).await.unwrap_err();
+        println!("refused after {:?}, with the handshake", asked.elapsed());
         assert!(
             refused.message().contains("config.rules[0].expr: at byte"),
             "{refused}"
