@@ -214,7 +214,17 @@ impl Inspectors {
                     {
                         self.any_text(text, found)
                     }
-                    Some(_) => self.walk(with, field, mail::names_recipients(key), found),
+                    Some(_) => {
+                        found.note(Signal::MailUnresolved, key.contains('@'));
+                        // Beside an address stands its owner's name.
+                        let is_plain = field.as_str().is_some_and(|text| !text.contains('@'));
+                        self.walk(
+                            with,
+                            field,
+                            is_recipient && !is_plain || mail::names_recipients(key),
+                            found,
+                        )
+                    }
                     None => self.walk(with, field, false, found),
                 }
             }),

@@ -60,14 +60,15 @@ pub fn judge(
     Some(facts)
 }
 
-/// From the top, so that no guard below uses up the steps of one above.
+/// From the top, so that no guard below uses up the steps of one above; nor does one that only observes.
 fn inspect<'p>(
     path: &'p GuardPath,
     asked: &Asked<'_>,
     mut around: Around<'p>,
     inspectors: &mut Inspectors,
 ) -> Inspected {
-    let (mut tool, mut steps, mut rows_seen) = (Tool::default(), Steps::default(), None);
+    let (mut tool, mut rows_seen) = (Tool::default(), None);
+    let (mut enforcing, mut observing) = (Steps::default(), Steps::default());
     let (mut judged, mut wanted, mut is_asked) = (BTreeMap::new(), Signals::NONE, false);
     for (place, guard) in path.downwards() {
         tool.join(guard.tools.as_ref(), asked.tool);
@@ -82,7 +83,11 @@ fn inspect<'p>(
         }
         for (at, (guard, is_plain, hits)) in &mut judged {
             if *at == place || !*is_plain && around != before {
-                let now = Hits::when(&guard.rules, asked, &around, &mut steps);
+                let steps = match guard.mode {
+                    Mode::Enforce => &mut enforcing,
+                    Mode::Observe => &mut observing,
+                };
+                let now = Hits::when(&guard.rules, asked, &around, steps);
                 wanted |= now
                     .holding(&guard.rules)
                     .map(|rule| rule.wanted(around.signals))

@@ -30,11 +30,17 @@ pub(super) fn is_address(text: &str) -> bool {
 
 /// Says whether a key is one that tools take recipients from.
 pub(super) fn names_recipients(key: &str) -> bool {
+    let is_camel = key
+        .split(char::is_uppercase)
+        .next()
+        .is_some_and(|first| matches!(first, "to" | "cc"))
+        || key.contains("Cc");
     let key = key.to_ascii_lowercase();
     let mut words = key.split(['_', '-']);
     let is_of_a_reply = key.starts_with("in");
-    words.any(|word| matches!(word, "cc" | "bcc") || word == "to" && !is_of_a_reply)
-        || ["recipient", "participant", "attendee", "address"]
+    is_camel
+        || words.any(|word| word == "cc" || word == "to" && !is_of_a_reply)
+        || ["bcc", "recipient", "participant", "attendee", "address"]
             .iter()
             .any(|word| key.contains(word))
 }

@@ -28,10 +28,7 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &
     // Who knows `/var/lib/app` has said that it is not the system's.
     found.note(Signal::PathSystem, place.is_system() && deepest < Some(2));
     // Who writes there chooses what `git status` runs.
-    found.note(
-        Signal::PathSystem,
-        place.parts.iter().any(|part| part.eq_ignore_ascii_case(".git")),
-    );
+    found.note(Signal::PathSystem, place.is_of_git());
     is_literal(text, &place).then_some(())?;
     *found |= deepest.map_or(Signal::PathOutside, |_| Signal::PathInside);
     Some(())
@@ -179,7 +176,20 @@ impl<'t> Place<'t> {
             || self
                 .parts
                 .iter()
-                .any(|part| part.starts_with('.') && is_wild(part))
+                .skip_while(|part| !part.starts_with('.') || **part == "..")
+                .any(is_wild)
+    }
+
+    pub fn is_of_git(&self) -> bool {
+        self.parts.iter().any(|part| part.eq_ignore_ascii_case(".git"))
+    }
+
+    /// As `/dev/stdin` is.
+    pub fn may_be_stream(&self) -> bool {
+        matches!(
+            self.parts.iter().find(|part| **part != ".."),
+            Some(&"dev" | &"proc")
+        )
     }
 
     pub fn is_disk(&self) -> bool {

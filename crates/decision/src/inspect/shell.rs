@@ -144,6 +144,14 @@ impl Shell<'_> {
                 self.assign(assignment, scope, false)?;
             }
         }
+        let program = line.first().copied().unwrap_or_default();
+        // Behind a subshell the folder of before holds again.
+        self.doubt(among(program, "cd pushd") && !self.folder.is_empty() && (scope.is_unsure || depth > 0));
+        // A file's name can be an option.
+        let may_be_option = |field: &Field| field.is_wild && field.text.starts_with(['*', '?', '[']);
+        self.doubt(
+            fields.iter().any(may_be_option) && line.iter().any(|word| programs::runs_by_option(word)),
+        );
         let output = self.run(&line, input, depth)?;
         Some(output.filter(|_| !fields.iter().any(|field| field.is_wild)))
     }
@@ -206,7 +214,8 @@ impl Shell<'_> {
         }
         self.found
             .note(Signal::ShellDiskWrite, Place::of(&self.folder, file).is_disk());
-
+        // bash expands the word behind `>&` twice. What is written into `.git` is run by git.
+        self.doubt(redirect == Redirect::Copy || Place::of(&self.folder, file).is_of_git());
         // `ls *` does not say that `ls` may write anywhere.
         self.list(&[">", file])
     }
@@ -257,6 +266,10 @@ impl Shell<'_> {
         self.shows_environment |= name == "printenv" || matches!(name, "env" | "set") && rest.is_empty();
         if let Some((inner, is_understood)) = programs::wrapped(name, rest) {
             self.doubt(!is_understood || name == "xargs");
+            let own = rest.strip_suffix(inner)?;
+            for assignment in own.iter().filter(|word| word.contains('=')) {
+                self.list(&[assignment])?;
+            }
             if name != "xargs" {
                 return self.run(inner, input, depth + 1);
             }
@@ -408,7 +421,7 @@ impl Shell<'_> {
     }
 
     fn file(&mut self, file: &str) {
-        match file == "$" || file.contains("dev/") || file.contains("proc/") {
+        match file == "$" || Place::of(&self.folder, file).may_be_stream() {
             true => self.unseen(),
             false => self.found |= Signal::ShellRunFile,
         }

@@ -32,6 +32,13 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &
         Signal::SqlUnresolved,
         is_plain != Some(true) || statements().next().is_none(),
     );
+    // SQLite reads `$a(')` as one variable.
+    let is_variable = |four: &[&str]| match four {
+        [":", ":", _, "("] => inspect.dialect != Dialect::Postgres,
+        [_, "$" | "@" | "#" | ":", _, "("] => true,
+        _ => false,
+    };
+    found.note(Signal::SqlUnresolved, tokens.windows(4).any(is_variable));
     statements().try_for_each(|tokens| statement(tokens, &inspect.known, steps, found))
 }
 
@@ -136,7 +143,9 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut 
         depth += nesting(token);
         found.note(Signal::SqlUnresolved, depth < 0);
         match (before, *token, after) {
-            ("SHOW", "CREATE", _) => {}
+            ("SHOW", "CREATE", _) if first == "SHOW" => {}
+            ("BEFORE" | "AFTER", "DELETE" | "UPDATE" | "TRUNCATE", _)
+                if first == "CREATE" && !is_of_tables => {}
             (_, "DROP", ["TABLE" | "TABLES", ..] | [_, "TABLE", ..]) => {
                 *found = *found | Signal::SqlDropTable | Signal::SqlWrite
             }
@@ -145,7 +154,7 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut 
             }
             // Rights, triggers, locks and upserts name these without running them over a table.
             (
-                "ON" | "FOR" | "DO" | "KEY" | "THEN" | "GRANT" | "REVOKE" | "," | "OR" | "BEFORE" | "AFTER",
+                "ON" | "FOR" | "DO" | "KEY" | "THEN" | "GRANT" | "REVOKE" | "," | "OR",
                 "DELETE" | "UPDATE" | "TRUNCATE",
                 _,
             ) => {

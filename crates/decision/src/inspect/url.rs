@@ -75,6 +75,12 @@ fn scheme(text: &str) -> Option<(&str, &str)> {
     Some((scheme, rest.strip_prefix(':')?)).filter(|_| length > 1)
 }
 
+fn begins_with_port(text: &str) -> bool {
+    text.split(['/', '?', '#'])
+        .next()
+        .is_some_and(|port| port.parse::<u16>().is_ok())
+}
+
 fn is_http(scheme: &str) -> bool {
     scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
 }
@@ -90,7 +96,7 @@ fn read(written: &str) -> (Signals, String) {
     found.note(Signal::UrlUnresolved, text.len() != written.len());
     let (rest, slashes) = match scheme(&text) {
         Some((scheme, rest)) if is_http(scheme) => (rest, "//"),
-        Some((_, rest)) if !rest.starts_with(|c: char| c.is_ascii_digit()) => {
+        Some((_, rest)) if !begins_with_port(rest) => {
             let named = rest.strip_prefix("//").and_then(|rest| rest.split('/').next());
             let signs = named.map_or(Signals::NONE, |named| authority(named).0 & OF_A_MENTION);
             return (found | signs | Signal::UrlNotHttp, String::new());

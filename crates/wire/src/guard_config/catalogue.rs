@@ -63,6 +63,9 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, Invalid> {
         (Kind::Url, host) if host.contains(['/', ':']) && !host.ends_with(']') => {
             Some("must be hosts, without scheme, port or path")
         }
+        (Kind::Url, host) if host.len() > 1 && host.ends_with('*') => {
+            Some("must not end with `*`: anybody can have a host that begins so")
+        }
         (Kind::Mail, address) if !address.contains('@') => Some("must be addresses, such as *@example.com"),
         _ => None,
     };

@@ -36,7 +36,7 @@ class Cluster(Three):
     def __init__(self, settings: str = "") -> None:
         super().__init__(settings)
         self.calls = count(1)
-        self.agents = ThreadPoolExecutor(16)
+        self.agents = ThreadPoolExecutor(32)
         self.cli("budget", "set", "org/acme", "500.00")
         self.guard(ASKS)
 

@@ -204,6 +204,15 @@ const UNREAD: &str = "for case select function coproc if then elif else while un
     getopts shopt enable hash fc bind compgen popd chroot nsenter unshare flock script strace ltrace gdb taskset chrt fakeroot systemd-run at crontab tmux screen \
     expect parallel runuser iex invoke-expression psql mysql sqlite3 redis-cli mongosh vi vim ex ed";
 
+/// Says whether an option can make a program run another.
+pub(super) fn runs_by_option(program: &str) -> bool {
+    let name = program.rsplit('/').next();
+    matches!(
+        name,
+        Some("find" | "git" | "tar" | "rsync" | "sort" | "rg" | "sed" | "awk")
+    )
+}
+
 pub(super) fn deletes(name: &str) -> bool {
     matches!(
         name,
@@ -257,7 +266,11 @@ fn git(args: Arguments<'_>) -> Signals {
             "config",
         ],
     );
-    let sets = verb == "config" && args.operands().count() > 1 && !args.have("user.name user.email");
+    let introduces = matches!(
+        args.0,
+        ["user.name" | "user.email", _] | ["--global" | "--local", "user.name" | "user.email", _]
+    );
+    let sets = verb == "config" && args.operands().count() > 1 && !introduces;
     let repeats = verb == "filter-branch" || among(verb, "bisect submodule") && args.have("run foreach");
     found.note(Signal::ShellUnresolved, runs || sets || repeats);
     found
@@ -309,7 +322,8 @@ pub(super) fn wrapped<'a>(name: &str, mut rest: &'a [&'a str]) -> Option<(&'a [&
                 more
             }
             [assignment, more @ ..] if assignment.contains('=') => {
-                is_understood &= !steers(assignment);
+                // For others it is the program.
+                is_understood &= among(name, "env sudo") && !steers(assignment);
                 more
             }
             _ => return Some((rest.get(operands..).unwrap_or_default(), is_understood)),
