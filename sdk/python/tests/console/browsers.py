@@ -90,7 +90,7 @@ class Cluster(Three):
 
     def send(self, body: dict[str, Any], id: str, wait: str = "0s") -> Future[dict[str, Any]]:
         headers = {"authorization": f"Bearer {self.api_key}", "idempotency-key": id}
-        request = Request(f"{self.url}/v1/calls?wait={wait}", json.dumps(body).encode(), headers)
+        request = Request(f"{self.url}/v1/calls?wait={wait}", json.dumps(body, separators=(",", ":")).encode(), headers)
         trusts = ssl.create_default_context(cafile=self.ca)
         return self.agents.submit(lambda: json.load(urlopen(request, context=trusts)))
 
