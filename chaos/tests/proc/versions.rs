@@ -60,6 +60,8 @@ async fn mixed(other: &Path, at_least: Duration) -> (Cluster, Load) {
     let mut cluster = Cluster::lay_out(3, "");
     cluster.run_by(2, other);
     cluster.begin();
+    // Until its key is under a seal, a node hands leadership back.
+    cluster.wait_quiet();
     cluster.fund("org/acme", "1000.00");
     let pace = Pace {
         agents: 8,

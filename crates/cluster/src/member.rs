@@ -284,14 +284,11 @@ impl Node {
             .await
             .map_err(|fatal| Unavailable::Stopped(fatal.to_string()))?;
         let mut changed = self.changed();
-        let moved = changed.wait_for(|status| {
-            status
-                .leader
-                .as_ref()
-                .is_some_and(|(leader, _)| *leader != status.raft_id)
-        });
+        let moved = changed.wait_for(|now| now.term > status.term && now.leader.is_some());
         match tokio::time::timeout(within, moved).await {
-            Ok(Ok(status)) => Ok(status.leader.as_ref().map_or(0, |(leader, _)| *leader)),
+            // The other lost, or handed back at once, as one does whose key nobody has vouched for yet: ask again.
+            Ok(Ok(now)) if now.leads() && to != now.raft_id => Err(Unavailable::NoLeader.into()),
+            Ok(Ok(now)) => Ok(now.leader.as_ref().map_or(0, |(leader, _)| *leader)),
             Ok(Err(_closed)) => Err(Unavailable::Stopped("the status watcher ended".to_owned()).into()),
             Err(_elapsed) => Err(Unavailable::Deadline.into()),
         }

@@ -125,7 +125,7 @@ async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> R
         session_id: session.clone(),
         call_number: number,
         tool_name: "prepare".to_owned(),
-        params_json: b"{}".to_vec(),
+        params_json: br#"{"command":"grep"}"#.to_vec(),
         estimated_cost_usd: usd,
         nonce,
         ..sp::PreExecRequest::default()
