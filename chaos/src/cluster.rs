@@ -328,9 +328,13 @@ impl Cluster {
         );
         let known = self.dir.join(format!("keys-{}.json", node + 1));
         std::fs::write(&known, keys.stdout).expect("a file of keys");
+        let entries = crate::record::read(&file);
+        // Beside a release before version 10 there are none.
+        let has_facts = |entry: &Line| entry["facts"].as_str().is_some_and(|facts| !facts.is_empty());
         let verified = haltgate()
-            .args(["audit", "verify", &path, "--replay", "--keys"])
+            .args(["audit", "verify", &path, "--keys"])
             .arg(known)
+            .args(entries.iter().any(has_facts).then_some("--replay"))
             .output()
             .expect("haltgate runs");
         assert!(
@@ -338,7 +342,7 @@ impl Cluster {
             "verify: {}",
             String::from_utf8_lossy(&verified.stderr)
         );
-        crate::record::read(&file)
+        entries
     }
 
     /// The chains of all running nodes once these are equal, as far as they were then: entries that a node writes by
