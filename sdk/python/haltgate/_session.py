@@ -9,6 +9,7 @@ import os
 import threading
 import traceback
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from random import uniform
 from time import monotonic, sleep
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
 _REMEMBERED = 10_000
 # The stream has a comment every 15 s.
 _SILENCE = 40.0
+# The sessions that this process ended last, by whichever of its clients: the cluster may not have heard of it yet.
+_ended: deque[str] = deque(maxlen=_REMEMBERED)
 
 
 class BaseSession:
@@ -99,7 +102,8 @@ class BaseSession:
         # First, since the cluster tells of this end, too.
         self._follower.is_over = True
         if is_ours:
-            self._hub._outbox.put(Request("POST", f"{path(self.id)}/end"))
+            _ended.append(self.id)
+            self._hub._outbox.put(ending(self.id))
 
     def _leave(self) -> None:
         """A question to people is open as long as its session: whoever names the run again goes on."""
@@ -139,7 +143,7 @@ class BaseSession:
             if self._opening.acquire(blocking=False):
                 try:
                     if not self._is_open:
-                        self.id = yield from self._hub._cluster.ask(self._register, lambda answer: str(answer["session"]))
+                        self.id = yield from self._registered()
                         self._opener = self._opener or os.getpid()
                         self._follower = Follower(self, path(self.id))
                         self._follower.start()
@@ -149,6 +153,15 @@ class BaseSession:
                 raise unavailable("daemon_unavailable", "the session could not be opened")
             else:
                 yield 0.005
+
+    def _registered(self) -> Steps[str]:
+        """A run that is named again just after its end is a new one, not the old one about to end under its calls."""
+        ask = self._hub._cluster.ask
+        id = yield from ask(self._register, _named)
+        if not self._is_named or id not in _ended:
+            return id
+        yield from ask(ending(id), lambda answer: None)
+        return (yield from ask(self._register, _named))
 
     def _ask(self, id: str | None, wait: Wait | None, estimate: Money | None, **members: Any) -> Steps[Verdict]:
         # What is wrong with these is told at once, not as an outage.
@@ -344,6 +357,14 @@ def told(callback: Callable[[str], object], reason: str) -> None:
 
 def path(session: str) -> str:
     return f"/v1/sessions/{quote(session, safe='')}"
+
+
+def _named(answer: Any) -> str:
+    return str(answer["session"])
+
+
+def ending(session: str) -> Request:
+    return Request("POST", f"{path(session)}/end")
 
 
 def ended(session: str, call: str, outcome: Mapping[str, Any]) -> Request:

@@ -4,7 +4,14 @@ from pathlib import Path
 import pytest
 from scripted import Node
 
-from haltgate import Haltgate, Session
+from haltgate import Haltgate, Session, _session
+
+
+@pytest.fixture(autouse=True)
+def _no_session_has_ended() -> None:
+    """Every scripted node names its session alike."""
+    while "ses_1" in _session._ended:
+        _session._ended.remove("ses_1")
 
 
 @pytest.fixture

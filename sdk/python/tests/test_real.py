@@ -21,6 +21,7 @@ import pytest
 from test_session import until
 
 from haltgate import AsyncHaltgate, Denied, Haltgate, Held, Unavailable
+from haltgate._http import Request
 from haltgate.testing import Node
 
 BINARY = os.environ.get("HALTGATE_BIN") or shutil.which("haltgate")
@@ -86,6 +87,17 @@ def test_a_certificate_says_who_asks_as_well_as_a_key(real: Node) -> None:
     agent = real.folder / "clients/agent"
     with Haltgate(real.url, cert=f"{agent}.crt", key=f"{agent}.key", ca=real.ca, timeout=20) as hub, hub.session() as session:
         assert session.ask("search", {}).allowed
+
+
+def test_a_run_that_is_named_again_is_not_ended_by_the_end_before(real: Node, hub: Haltgate, monkeypatch: pytest.MonkeyPatch) -> None:
+    late: list[Request] = []
+    with Haltgate(real.url, api_key=real.api_key, ca=real.ca, timeout=20) as other:
+        monkeypatch.setattr(other._outbox, "put", late.append)
+        with other.session("again") as first:
+            pass
+        with hub.session("again") as second:
+            other._send(*late)
+            assert second.ask("search", {}).allowed and second.id != first.id
 
 
 def test_budgets_and_guards_deny(real: Node, hub: Haltgate) -> None:
