@@ -39,6 +39,7 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser as _};
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::{Cli, Command, Conformance, Hook};
 use crate::failed::{Failed, file};
@@ -69,10 +70,22 @@ fn main() -> ExitCode {
     end(runtime.block_on(run(cli)))
 }
 
+/// Drops the work at SIGINT or SIGTERM, so that it takes its nodes and their files with it.
+async fn until_signal(work: impl Future<Output = Result<(), Failed>>) -> Result<(), Failed> {
+    let listen = |kind| signal(kind).map_err(|error| Failed::refused(error.to_string()));
+    let (mut interrupt, mut term) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    tokio::select! {
+        done = work => return done,
+        _ = interrupt.recv() => {}
+        _ = term.recv() => {}
+    }
+    Err(Failed::refused("stopped by a signal"))
+}
+
 async fn run(cli: Cli) -> Result<(), Failed> {
     let output = cli.output;
     match cli.command {
-        Command::Demo => command::demo::run().await,
+        Command::Demo => until_signal(Box::pin(command::demo::run())).await,
         Command::Dev(args) => Box::pin(command::dev::run(args, output)).await,
         Command::Doctor(args) => command::doctor::run(args, output).await,
         Command::Server(args) => command::server::run(args).await,
@@ -106,7 +119,7 @@ async fn run(cli: Cli) -> Result<(), Failed> {
             Ok(())
         }
         Command::Conformance(Conformance::Run { file }) => command::conformance::run(&file),
-        Command::Bench(args) => command::bench::run(args, output).await,
+        Command::Bench(args) => until_signal(Box::pin(command::bench::run(args, output))).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "haltgate", &mut script);
