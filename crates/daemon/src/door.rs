@@ -164,7 +164,7 @@ impl Door {
         if self.own.has(&own) {
             return Ok(());
         }
-        let here = self.node.reader().row::<Session>(id);
+        let here = self.node.reader().glance().get::<Session>(id);
         // A session that was opened elsewhere a moment ago may not be here yet.
         let session = match here.map_err(|error| storage(&error))? {
             Some(session) => Some(session),

@@ -74,7 +74,7 @@ pub fn about<R: Rows>(
     looked_at: &LookedAt<'_>,
     inspectors: &mut Inspectors,
 ) -> Result<Option<RuleFacts>, Fault> {
-    let Some(session) = rows.session(&call.session)? else {
+    let Some(session) = rows.get::<Session>(&call.session)? else {
         return Ok(None);
     };
     let tags = BTreeMap::from_iter(looked_at.tags.clone());

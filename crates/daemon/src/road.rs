@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use cluster::Unavailable;
 use decision::{SessionId, Verdict};
-use machine::command::{PreExec, RuleFacts};
+use machine::command::PreExec;
 use machine::query;
 use machine::reply::VerdictReply;
 use machine::row::Read as _;
 use prost::Message as _;
-use store::{HeldPart, StateView};
+use store::HeldPart;
 use wire::guard::Question;
 use wire::proto::shackle::v1 as proto;
 use wire::rpc::Rpc;
@@ -92,7 +92,8 @@ fn shed<'d>(door: &'d Door, ask: &Ask) -> Result<Option<Waiting<'d>>, Failure> {
 /// machine sends back what is not current.
 async fn decide(door: &Door, ask: &Ask, question: &Question<'_>) -> Result<VerdictReply, Failure> {
     let mut rules = if door.rules_are_used() {
-        first_found(door, ask, question).await?
+        // Rows of two positions may not fit together: then the call comes back as well.
+        judge::found(door, &door.node.reader().glance(), question).unwrap_or_default()
     } else {
         None
     };
@@ -116,18 +117,6 @@ async fn decide(door: &Door, ask: &Ask, question: &Question<'_>) -> Result<Verdi
         Code::DaemonUnavailable,
         "the rules above this session change faster than the call can be judged",
     ))
-}
-
-/// What this node knows. A session that was opened elsewhere a moment ago may not be here yet.
-async fn first_found(door: &Door, ask: &Ask, question: &Question<'_>) -> Result<Option<RuleFacts>, Failure> {
-    let read = |view: &StateView<'_>| match view.session(&question.call.session)? {
-        Some(_) => judge::found(door, view, question).map(Some),
-        None => Ok(None),
-    };
-    match door.local(read)? {
-        Some(found) => Ok(found),
-        None => Ok(door.read(ask, read).await?.flatten()),
-    }
 }
 
 /// The last look before an ALLOW leaves: a halt that this node has applied since must not be overtaken.

@@ -29,7 +29,12 @@ impl Few {
         if let Self::Unread = self {
             *self = Self::read(disk)?;
         }
-        Ok(matches!(self, Self::Known(keys) if !keys.contains(key)))
+        Ok(self.is_known_to_lack(key))
+    }
+
+    /// The same without asking the disk.
+    pub fn is_known_to_lack(&self, key: &Key) -> bool {
+        matches!(self, Self::Known(keys) if !keys.contains(key))
     }
 
     /// Takes in a row that was written.

@@ -20,6 +20,7 @@
 //! A `Disk` is RocksDB, or the twin in memory that keeps synced and unsynced writes apart (simulations).
 
 mod archive;
+mod cache;
 mod chain;
 mod config;
 mod disk;
@@ -47,6 +48,7 @@ mod work;
 mod writer;
 
 pub use archive::{Archive, Gap, RECENT_ENTRIES};
+pub use cache::Glance;
 pub use config::{
     Answers, Entry, LogId, Member, Membership, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership, Vote,
 };

@@ -7,9 +7,9 @@ use machine::Event;
 use machine::row::{Fault, Read as _, Rows};
 use tokio::sync::{broadcast, watch};
 
+use crate::cache::StateDisk;
 use crate::config::{LogId, StoredMembership};
-use crate::disk::{Disk, DiskError, Read, Space};
-use crate::due::NextDue;
+use crate::disk::{DiskError, Read, Space};
 use crate::error::StoreError;
 use crate::guarded::Guarded;
 use crate::keys;
@@ -36,22 +36,6 @@ struct Positions(VecDeque<(u64, [u8; 32])>);
 
 /// Positions kept: some seconds of full load, while a peer's answer is a second old.
 const POSITIONS_MAX: usize = 8_192;
-
-/// A state's disk, and what is kept in memory for all who read it.
-#[derive(Debug)]
-pub(crate) struct StateDisk {
-    pub disk: Arc<dyn Disk>,
-    pub due: Guarded<NextDue>,
-}
-
-impl StateDisk {
-    pub fn new(disk: Arc<dyn Disk>) -> Arc<Self> {
-        Arc::new(Self {
-            disk,
-            due: Guarded::default(),
-        })
-    }
-}
 
 #[derive(Debug, Clone, Copy)]
 struct Applied {

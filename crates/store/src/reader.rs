@@ -9,6 +9,7 @@ use machine::row::{Chain, Cluster, Fault, Key, Led, Read as _, Row, Rows, Table}
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{broadcast, watch};
 
+use crate::cache::Glance;
 use crate::chain::ChainView;
 use crate::config::{LogId, StoredMembership};
 use crate::disk::{Backlog, Disk, Read, Space};
@@ -105,6 +106,11 @@ impl StateReader {
     pub fn row<T: Table>(&self, id: &T::Id) -> Result<Option<T>, StoreError> {
         let state = self.live.state();
         DiskRows(state.disk.as_ref()).get(id).map_err(damaged)
+    }
+
+    /// Reads what every call reads, for what never changes or is checked again in the log.
+    pub fn glance(&self) -> Glance {
+        Glance(self.live.state())
     }
 
     /// How far the state is applied; changes are seen by waiting on it.

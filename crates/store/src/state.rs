@@ -14,14 +14,14 @@ use openraft::base::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 
 use crate::archive::Archive;
+use crate::cache::StateDisk;
 use crate::config::{Answers, Entry, LogId, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership};
 use crate::disk::{Durability, Op, Space};
 use crate::error::StoreError;
 use crate::home::Home;
 use crate::keys;
-use crate::live::{Live, Progress, StateDisk, read_meta};
+use crate::live::{Live, Progress, read_meta};
 use crate::record;
-use crate::rows::RowCache;
 use crate::snapshot::{self, SnapshotBuilder, SnapshotData, Stage};
 use crate::tail;
 use crate::work::Work;
@@ -29,7 +29,7 @@ use crate::work::Work;
 /// The state machine as openraft drives it.
 pub struct StateMachine {
     // Dropped in this order: the database closes, the directory is unlocked.
-    rows: RowCache,
+    rows: Arc<StateDisk>,
     live: Arc<Live>,
     home: Arc<dyn Home>,
     rows_max: usize,
@@ -62,10 +62,9 @@ impl StateMachine {
         rows_max: usize,
         stop_install_at: Option<Stage>,
     ) -> Result<Self, StoreError> {
-        let state = live.state();
-        let (applied, membership) = read_meta(state.disk.view().as_ref())?;
+        let rows = live.state();
+        let (applied, membership) = read_meta(rows.disk.view().as_ref())?;
         let taken = home.snapshot().and_then(|snapshot| snapshot.info().applied);
-        let rows = RowCache::over(state, rows_max);
         check_version(&rows)?;
         Ok(Self {
             rows,
@@ -86,7 +85,7 @@ impl StateMachine {
     /// Applies entries from the front of the run until its time is over: plain verdicts, one write, the news, other answers.
     fn apply_run(&mut self, run: &mut VecDeque<EntryResponder<Raft>>) -> Result<(), io::Error> {
         let took = self.work.stopwatch();
-        let mut working = Working::over(&self.rows);
+        let mut working = Working::over(&*self.rows);
         let mut chain = RunEntries::over(self.live.state());
         let mut members = members_of(&self.membership);
         let mut applied = self.applied;
@@ -143,7 +142,7 @@ impl StateMachine {
         }
         let mut changes = working.into_changes();
         // Rows first: what is written is taken in beside its change.
-        let mut ops = RowCache::ops(&mut changes);
+        let mut ops = StateDisk::ops(&mut changes);
         ops.extend(audited);
         ops.extend(applied.iter().flat_map(|applied| self.place(applied)));
         if let Some(membership) = &membership {
@@ -151,14 +150,14 @@ impl StateMachine {
             ops.push(Op::Put(Space::StateMeta, keys::MEMBERSHIP.to_vec(), bytes));
         }
         // Unsynced: the synced log brings the state forward again, and is not purged beyond what is durable.
-        self.live.state().disk.write(&ops, Durability::Unsynced)?;
+        self.rows.disk.write(&ops, Durability::Unsynced)?;
         self.rows.take_in(changes, ops);
         self.applied = applied;
         if let Some(membership) = membership {
             self.membership = membership;
         }
         // First the progress: whoever has one of these finds what it says applied here.
-        let progress = Progress::of(&self.rows, applied).map_err(io::Error::other)?;
+        let progress = Progress::of(&*self.rows, applied).map_err(io::Error::other)?;
         self.live.publish(applied, progress, passed, events);
         answers.into_iter().for_each(send);
         Ok(())
@@ -187,14 +186,14 @@ impl StateMachine {
             .run(move || snapshot::install(home.as_ref(), &archive, &data, stop_at))
             .await
             .map_err(StoreError::file("installing a snapshot"))?;
-        let state = StateDisk::new(installed?);
-        self.rows = RowCache::over(Arc::clone(&state), self.rows_max);
+        let state = StateDisk::over(installed?, self.rows_max);
+        self.rows = Arc::clone(&state);
         check_version(&self.rows)?;
         self.applied = info.applied;
         self.taken = info.applied.max(self.taken);
         self.membership = info.membership;
-        let progress =
-            Progress::of(&self.rows, info.applied).map_err(|fault| StoreError::Damaged(fault.to_string()))?;
+        let progress = Progress::of(&*self.rows, info.applied)
+            .map_err(|fault| StoreError::Damaged(fault.to_string()))?;
         self.live.replace(state, info.applied, progress);
         self.archive.missing().map(drop)
     }
@@ -280,7 +279,7 @@ fn position(log_id: &LogId) -> Position {
 }
 
 fn apply_payload(
-    rows: &mut Working<'_, RowCache>,
+    rows: &mut Working<'_, StateDisk>,
     context: Context<'_>,
     payload: &Payload,
 ) -> Result<machine::Applied, io::Error> {
@@ -292,7 +291,7 @@ fn apply_payload(
 }
 
 /// Nothing is applied, or answered, under a version of the rules that this binary lacks.
-fn check_version(rows: &RowCache) -> Result<(), StoreError> {
+fn check_version(rows: &StateDisk) -> Result<(), StoreError> {
     let cluster = rows.cluster().map_err(|fault| StoreError::of(fault, ""))?;
     match cluster {
         Some(cluster) => machine::feature::check(cluster.version).map_err(|fault| StoreError::of(fault, "")),

@@ -2,12 +2,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::archive::{Archive, RECENT_ENTRIES};
+use crate::cache::StateDisk;
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::format::Identity;
 use crate::held::HeldArguments;
 use crate::home::{DirectoryHome, Home};
-use crate::live::{Live, Progress, StateDisk, read_meta};
+use crate::live::{Live, Progress, read_meta};
 use crate::log::LogStore;
 use crate::memory::MemoryNode;
 use crate::reader::StateReader;
@@ -119,7 +120,11 @@ impl Store {
         let (applied, _) = read_meta(state.view().as_ref())?;
         let progress = Progress::of(&DiskRows(state.view().as_ref()), applied)
             .map_err(|fault| StoreError::Damaged(fault.to_string()))?;
-        let live = Arc::new(Live::over(StateDisk::new(state), applied, progress));
+        let live = Arc::new(Live::over(
+            StateDisk::over(state, options.rows_max),
+            applied,
+            progress,
+        ));
         let Options {
             log_memory_bytes,
             rows_max,

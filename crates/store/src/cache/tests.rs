@@ -6,10 +6,10 @@ use machine::row::{DueWork, Key, Nonces, Row, Rows};
 use machine::{Change, GuardScope, Scope};
 use proptest::prelude::*;
 
-use super::{DiskRows, RowCache};
+use super::{Glance, StateDisk};
 use crate::disk::{Disk, Durability};
-use crate::live::StateDisk;
 use crate::memory::MemoryDisk;
+use crate::rows::DiskRows;
 
 fn session(number: u8) -> SessionId {
     SessionId::parse(&format!("s{number}")).unwrap()
@@ -53,7 +53,7 @@ proptest! {
     #[test]
     fn a_cache_over_a_disk_reads_as_a_map_does(steps in proptest::collection::vec(step(), 1..60), rows_max in 0..64_usize) {
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
-        let cache = RowCache::over(StateDisk::new(Arc::clone(&disk)), rows_max);
+        let cache = StateDisk::over(Arc::clone(&disk), rows_max);
         let mut model: BTreeMap<Key, Row> = BTreeMap::new();
         for step in steps {
             match step {
@@ -66,7 +66,7 @@ proptest! {
                             None => Change::Delete(key),
                         })
                         .collect();
-                    let ops = RowCache::ops(&mut changes);
+                    let ops = StateDisk::ops(&mut changes);
                     disk.write(&ops, Durability::Unsynced).unwrap();
                     for change in &changes {
                         match change {
@@ -76,7 +76,11 @@ proptest! {
                     }
                     cache.take_in(changes, ops);
                 }
-                Step::Read(key) => prop_assert_eq!(cache.read(&key), Ok(model.get(&key).cloned())),
+                Step::Read(key) => {
+                    let expected = Ok(model.get(&key).cloned());
+                    prop_assert_eq!(&Glance(Arc::clone(&cache)).read(&key), &expected);
+                    prop_assert_eq!(cache.read(&key), expected);
+                }
                 Step::Due { from, until, limit } => {
                     let at = |at| Key::Due(seconds(at), DueWork::HoldExpiry(session(0), 0));
                     scans_alike(&cache, disk.as_ref(), &model, [at(from), at(until)], limit)?;
@@ -96,7 +100,7 @@ fn put(key: Key, row: Row) -> Change {
 }
 
 fn scans_alike(
-    cache: &RowCache,
+    cache: &StateDisk,
     disk: &dyn Disk,
     model: &BTreeMap<Key, Row>,
     [from, until]: [Key; 2],
@@ -122,16 +126,16 @@ fn more_may_be_due_at_once_than_is_read_at_once() {
     let at = |number: u64| Key::Due(Timestamp::from_nanos(5), DueWork::HoldExpiry(session(0), number));
     let mark = Row::Nonces(Nonces::default());
     let mut changes: Vec<Change> = (0..10_000).map(|number| put(at(number), mark.clone())).collect();
-    disk.write(&RowCache::ops(&mut changes), Durability::Unsynced)
+    disk.write(&StateDisk::ops(&mut changes), Durability::Unsynced)
         .unwrap();
-    let cache = RowCache::over(StateDisk::new(Arc::clone(&disk)), 16);
+    let cache = StateDisk::over(Arc::clone(&disk), 16);
     for (limit, expected) in [(1, 1), (4_096, 4_096), (5_000, 5_000), (20_000, 10_000)] {
         let found = cache.scan(&at(0), &at(u64::MAX), limit).unwrap();
         let keys: Vec<Key> = found.into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys, (0..expected).map(at).collect::<Vec<_>>());
     }
     let mut gone: Vec<Change> = (0..9_999).map(|number| Change::Delete(at(number))).collect();
-    let ops = RowCache::ops(&mut gone);
+    let ops = StateDisk::ops(&mut gone);
     disk.write(&ops, Durability::Unsynced).unwrap();
     cache.take_in(gone, ops);
     assert_eq!(cache.scan(&at(0), &at(u64::MAX), 9), Ok(vec![(at(9_999), mark)]));
@@ -140,12 +144,12 @@ fn more_may_be_due_at_once_than_is_read_at_once() {
 #[test]
 fn every_halt_is_found_however_many_there_are() {
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
-    let open = || RowCache::over(StateDisk::new(Arc::clone(&disk)), 16);
+    let open = || StateDisk::over(Arc::clone(&disk), 16);
     let halt = |number| Key::Halt(Scope::Session(SessionId::parse(&format!("s{number}")).unwrap()));
     let running = open();
     assert_eq!(running.read(&halt(0)), Ok(None));
     let mut changes: Vec<Change> = (0..20_000).map(|number| put(halt(number), Row::Mark)).collect();
-    let ops = RowCache::ops(&mut changes);
+    let ops = StateDisk::ops(&mut changes);
     disk.write(&ops, Durability::Unsynced).unwrap();
     running.take_in(changes, ops);
     for cache in [running, open()] {
@@ -154,15 +158,18 @@ fn every_halt_is_found_however_many_there_are() {
 }
 
 #[test]
-fn the_rows_of_many_calls_push_out_no_session() {
+fn neither_the_rows_of_many_calls_nor_glances_push_out_a_session() {
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
-    let cache = RowCache::over(StateDisk::new(Arc::clone(&disk)), 64);
+    let cache = StateDisk::over(Arc::clone(&disk), 64);
     let of_calls = (0..1_000).map(|number| Key::Hold(session(0), number));
     let keys = [Key::Session(session(0))].into_iter().chain(of_calls);
     let mut changes: Vec<Change> = keys.map(|key| put(key, Row::Mark)).collect();
-    let ops = RowCache::ops(&mut changes);
+    let ops = StateDisk::ops(&mut changes);
     // The disk has none of them: what is read was kept.
     cache.take_in(changes, ops);
+    let glance = Glance(Arc::clone(&cache));
+    assert!((1..200).all(|unknown| glance.read(&Key::Session(session(unknown))) == Ok(None)));
+    assert_eq!(glance.read(&Key::Session(session(0))), Ok(Some(Row::Mark)));
     assert_eq!(cache.read(&Key::Session(session(0))), Ok(Some(Row::Mark)));
     assert_eq!(cache.read(&Key::Hold(session(0), 0)), Ok(None));
 }
