@@ -25,8 +25,8 @@ BASELINE := baseline.binpb
 # tests and the tools would each compile their own tokio.
 BUILD := cargo build --locked --workspace --bins
 # The same with one made-up version of the rules more, for tests of rolling upgrades: `machine` and what is above it are
-# compiled once more, beside the others, and the binary has a folder of its own.
-NEXT := env CARGO_BUILD_BUILD_DIR=$(CARGO_TARGET_DIR) $(BUILD) --features machine/made-up-version \
+# compiled once more, beside the others, and the binary has a folder of its own. `.ci/simulate bugs` uses the same crates.
+NEXT := env CARGO_BUILD_BUILD_DIR=$(CARGO_TARGET_DIR) $(BUILD) --features machine/made-up-version,store/planted-bugs \
   --target-dir $(CARGO_TARGET_DIR)/next
 CLIPPY := cargo clippy --locked --workspace --all-targets -- -D warnings
 # Every link in a doc comment leads somewhere.
@@ -103,8 +103,14 @@ test: setup ## everything that CI checks, cheapest first
 	@$(STEP) build    $(BUILD)
 	@$(STEP) build-next $(NEXT)
 	@$(STEP) tests    .ci/tests
+	@$(STEP) simulation .ci/simulate 0..200
+	@$(STEP) planted  .ci/simulate bugs
 	@$(STEP) doctests cargo test --locked --workspace --doc -q
 	@$(STEP) surface  .ci/surface
+
+.PHONY: simulate
+simulate: setup ## SEEDS=1000 seeds of the simulation that tests/simulation.ledger does not have yet; a second each
+	@.ci/simulate more $(or $(SEEDS),1000)
 
 .PHONY: storm
 storm: build ## 400,000 sessions due at once, on three real nodes; some minutes

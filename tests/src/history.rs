@@ -1,6 +1,5 @@
 //! What clients asked and were told, in simulated time.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use machine::{Command, Reply};
@@ -20,27 +19,31 @@ pub struct Attempt {
 #[derive(Debug, Default)]
 pub struct History {
     pub attempts: Vec<Attempt>,
-    trace: String,
+    pub reads: Vec<Reading>,
+    notes: Vec<(Duration, String)>,
+}
+
+/// A linearizable read that was answered.
+#[derive(Debug, Clone)]
+pub struct Reading {
+    pub node: String,
+    pub invoked: Duration,
+    /// The log index that it saw the state of.
+    pub applied: u64,
 }
 
 impl History {
-    pub fn push(&mut self, attempt: Attempt) {
-        // Writing into a string cannot fail.
-        let _written = writeln!(
-            self.trace,
-            "{:?} {:?} c{} {} {:?} -> {:?}",
-            attempt.invoked, attempt.returned, attempt.client, attempt.node, attempt.command, attempt.reply
-        );
-        self.attempts.push(attempt);
-    }
-
     pub fn note(&mut self, at: Duration, what: &str) {
-        let _written = writeln!(self.trace, "{at:?} {what}");
+        self.notes.push((at, what.to_owned()));
     }
 
-    /// Everything that happened, byte for byte: the same seed gives the same.
-    pub fn trace(&self) -> &str {
-        &self.trace
+    /// Everything that happened, in order: the same seed gives the same bytes.
+    pub fn trace(&self) -> Vec<(Duration, String)> {
+        let mut lines = self.notes.clone();
+        lines.extend(self.attempts.iter().map(|it| (it.returned, format!("{it:?}"))));
+        lines.extend(self.reads.iter().map(|it| (it.invoked, format!("{it:?}"))));
+        lines.sort_by_key(|(at, _)| *at);
+        lines
     }
 
     /// Attempts that were answered.

@@ -1,5 +1,5 @@
 //! What tests of whole clusters share: a cluster in one thread (`sim`), what its clients saw (`history`),
-//! and what must hold of it (`invariants`).
+//! what is done to it (`nemesis`), and what must hold of it (`invariants`).
 
 #![expect(
     missing_debug_implementations,
@@ -9,4 +9,5 @@
 
 pub mod history;
 pub mod invariants;
+pub mod nemesis;
 pub mod sim;

@@ -1,49 +1,28 @@
 //! A whole cluster in one thread, repeatable by its seed: the real node, the real store over simulated
 //! disks, and a network that loses, delays and cuts.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::net::IpAddr;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+mod door;
+mod host;
+mod shared;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use audit::Signer;
-use cluster::{
-    Clock, Connecting, Connector, Entropy, Founding, Io, Node, Options, PeerIdentity, Setup, Status, Urgency,
-};
+use cluster::{Node, Options, Status};
 use decision::Timestamp;
-use machine::command::Principal;
-use machine::reply::VerdictReply;
-use machine::row::Read as _;
-use machine::{Command, Guard, Reply};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
-use store::{HeldPart, Kept, Member, MemoryNode, StateReader, Store};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Server;
-use tonic::transport::server::Connected;
-use turmoil::net::{TcpListener, TcpStream};
+use store::{Kept, MemoryNode};
 
-use crate::history::{Attempt, History};
+pub use door::Asker;
+pub use host::member;
+use host::{Host, timestamp};
+use shared::{Job, lock};
+pub use shared::{Shared, SimResult};
 
-const PEER_PORT: u16 = 9001;
-const DOOR_PORT: u16 = 9000;
-/// The arguments of each call that waits for people.
-const PARAMS_BYTES: usize = 60_000;
-/// How long a node works on a client's command.
-const NODE_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a client waits for an answer before it asks again.
-const CLIENT_PATIENCE: Duration = Duration::from_millis(2_500);
-
-pub type SimResult = Result<(), Box<dyn std::error::Error>>;
-
-/// Work that a node is given from outside the simulated world.
-type Job = Box<dyn FnOnce(Node) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
-/// How often a node looks for such work.
-const JOBS_EVERY: Duration = Duration::from_millis(50);
+/// The longest that a message takes over a healthy link.
+pub const LATENCY_MAX: Duration = Duration::from_millis(20);
 
 /// A simulated cluster and everything that survives its nodes' crashes.
 pub struct Sim {
@@ -55,27 +34,6 @@ pub struct Sim {
     /// Their next sync fails, or one after it, and ends them.
     failing: BTreeSet<String>,
     cuts: BTreeSet<(String, String)>,
-}
-
-/// What hosts and the test have in common; it is outside the simulated world.
-#[derive(Default)]
-pub struct Shared {
-    pub history: Mutex<History>,
-    pub readers: Mutex<BTreeMap<String, StateReader>>,
-    nodes: Mutex<BTreeMap<String, Node>>,
-    jobs: Mutex<BTreeMap<String, Vec<Job>>>,
-    /// How many nanoseconds a node's clock is ahead of the true time.
-    clocks: Mutex<BTreeMap<String, i64>>,
-    disks: Mutex<BTreeMap<String, MemoryNode>>,
-    starts: Mutex<BTreeMap<String, u64>>,
-    failing: Mutex<BTreeSet<String>>,
-    pub finished: Mutex<usize>,
-}
-
-impl Shared {
-    pub fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Sim {
@@ -102,7 +60,7 @@ impl Sim {
             .simulation_duration(Duration::from_secs(3_600))
             .tick_duration(Duration::from_millis(2))
             .min_message_latency(Duration::from_millis(1))
-            .max_message_latency(Duration::from_millis(20))
+            .max_message_latency(LATENCY_MAX)
             .tcp_capacity(4_096)
             .build();
         let names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
@@ -167,40 +125,18 @@ impl Sim {
         self.turmoil.elapsed()
     }
 
-    /// One random fault, or the end of one: a crash, a restart, a cut, a repair.
-    pub fn disturb(&mut self) {
-        let names = self.names.clone();
-        let pick = |rng: &mut StdRng| names[rng.random_range(0..names.len())].clone();
-        match self.rng.random_range(0..100_u32) {
-            // A minority at a time: more is the business of its own test.
-            0..35 if self.down.len() + self.failing.len() < names.len() / 2 => {
-                let name = pick(&mut self.rng);
-                if self.rng.random_bool(0.2) {
-                    self.fail_sync(&name);
-                } else {
-                    self.crash(&name);
-                }
-            }
-            0..35 => {}
-            35..70 => {
-                if let Some(name) = self.down.first().or(self.failing.first()).cloned() {
-                    self.restart(&name);
-                }
-            }
-            70..74 => {
-                // One node's only: what a majority's clocks show is the time.
-                let ahead = self.rng.random_range(-3_600_000..=3_600_000_i64);
-                self.set_clock("n2", ahead);
-            }
-            74..85 => {
-                let (a, b) = (pick(&mut self.rng), pick(&mut self.rng));
-                if a != b {
-                    let oneway = self.rng.random_bool(0.3);
-                    self.cut(&a, &b, oneway);
-                }
-            }
-            _ => self.repair_all(),
-        }
+    /// Gives a node the release before, or this one, from its next start on.
+    pub fn set_outdated(&mut self, name: &str, is_outdated: bool) {
+        let mut outdated = lock(&self.shared.outdated);
+        match is_outdated {
+            true => outdated.insert(name.to_owned()),
+            false => outdated.remove(name),
+        };
+    }
+
+    /// Whether all that a node has written to its log is on the disk.
+    pub fn is_synced(&self, name: &str) -> bool {
+        !self.failing.contains(name) && self.disk(name).log().waiting() == 0
     }
 
     /// Kills a node: its unsynced writes may be lost, but for a prefix.
@@ -314,359 +250,15 @@ impl Sim {
         }
     }
 
-    /// Ends every fault.
+    /// Repairs every cut, and starts every node.
     pub fn heal(&mut self) {
-        lock(&self.shared.clocks).clear();
-        self.heal_but_clocks();
-    }
-
-    /// Ends every fault but the clocks'.
-    pub fn heal_but_clocks(&mut self) {
         self.repair_all();
         for name in self.down.union(&self.failing).cloned().collect::<Vec<_>>() {
             self.restart(&name);
         }
     }
 
-    fn note(&self, what: &str) {
+    pub fn note(&self, what: &str) {
         self.shared.history().note(self.now(), what);
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// One node's process, from start to crash.
-struct Host {
-    seed: u64,
-    place: u64,
-    name: String,
-    names: Vec<String>,
-    shared: Arc<Shared>,
-    options: Options,
-}
-
-impl Host {
-    async fn run(self) -> SimResult {
-        let start = {
-            let mut starts = lock(&self.shared.starts);
-            let start = starts.entry(self.name.clone()).or_default();
-            *start += 1;
-            *start
-        };
-        let disk = lock(&self.shared.disks)
-            .get(&self.name)
-            .cloned()
-            .ok_or("no disk")?;
-        let options = store::Options {
-            recent_entries: 64,
-            ..store::Options::default()
-        };
-        let store = Store::in_memory(&disk, options)?;
-        let rng = StdRng::seed_from_u64(self.seed.wrapping_mul(1_000_003) ^ (self.place << 32) ^ start);
-        let node = Node::start(Setup {
-            member: member(&self.name),
-            listed: self.names.iter().map(|name| member(name)).collect(),
-            store,
-            options: self.options,
-            connector: Arc::new(SimConnector {
-                name: self.name.clone(),
-            }),
-            clock: Arc::new(SimClock {
-                name: self.name.clone(),
-                shared: self.shared.clone(),
-            }),
-            entropy: Arc::new(SimEntropy(Mutex::new(rng))),
-            signer: Signer::from_seed(&[u8::try_from(self.place)?; 32]),
-        })
-        .await?;
-        lock(&self.shared.readers).insert(self.name.clone(), node.reader().clone());
-        lock(&self.shared.nodes).insert(self.name.clone(), node.clone());
-
-        let peers = serve_peers(&node).await?;
-        let door = tokio::spawn(serve_door(node.clone()));
-        if self.place == 1 {
-            tokio::spawn(found(node.clone(), self.names.clone()));
-        }
-        tokio::spawn(work_off(node.clone(), self.name.clone(), self.shared.clone()));
-        tokio::select! {
-            served = peers => served?,
-            served = door => served??,
-            why = node.stopped() => {
-                if !lock(&self.shared.failing).contains(&self.name) {
-                    return Err(format!("{} stopped: {why}", self.name).into());
-                }
-                lock(&self.shared.readers).remove(&self.name);
-                lock(&self.shared.nodes).remove(&self.name);
-            }
-        }
-        Ok(())
-    }
-}
-
-async fn work_off(node: Node, name: String, shared: Arc<Shared>) {
-    loop {
-        let jobs = lock(&shared.jobs).remove(&name).unwrap_or_default();
-        for job in jobs {
-            tokio::spawn(job(node.clone()));
-        }
-        tokio::time::sleep(JOBS_EVERY).await;
-    }
-}
-
-/// How a simulated node introduces itself.
-pub fn member(name: &str) -> Member {
-    Member {
-        name: name.to_owned(),
-        peer: format!("{name}:{PEER_PORT}"),
-        ..Member::default()
-    }
-}
-
-async fn found(node: Node, names: Vec<String>) {
-    let founding = Founding {
-        by: Principal {
-            name: "cluster/admin/sim".to_owned(),
-            organization: None,
-            agents: Vec::new(),
-            credential: None,
-        },
-        members: names.iter().map(|name| member(name)).collect(),
-        default_guard: Guard::default(),
-        unfunded_organizations: false,
-    };
-    loop {
-        match node.found(founding.clone(), Duration::from_secs(10)).await {
-            Ok(()) | Err(cluster::MemberError::Taken { .. }) => return,
-            Err(_again) => tokio::time::sleep(Duration::from_millis(500)).await,
-        }
-    }
-}
-
-/// Serves the peer port; a connection begins with its node's name, which stands for the certificate.
-async fn serve_peers(node: &Node) -> io::Result<impl Future<Output = Result<(), tonic::transport::Error>>> {
-    let listener = TcpListener::bind((IpAddr::from([0, 0, 0, 0]), PEER_PORT)).await?;
-    let (out, incoming) = mpsc::channel(64);
-    tokio::spawn(async move {
-        while let Ok((mut stream, _from)) = listener.accept().await {
-            let out = out.clone();
-            tokio::spawn(async move {
-                let mut name = vec![0; 2];
-                if stream.read_exact(&mut name).await.is_ok() {
-                    let name = String::from_utf8_lossy(&name).into_owned();
-                    // The server ended: so does the connection.
-                    let _closed = out.send(Ok::<_, io::Error>(PeerStream { stream, name })).await;
-                }
-            });
-        }
-    });
-    let service = node.peer_service();
-    Ok(Server::builder()
-        .add_service(service)
-        .serve_with_incoming(ReceiverStream::new(incoming)))
-}
-
-struct PeerStream {
-    stream: TcpStream,
-    name: String,
-}
-
-impl Connected for PeerStream {
-    type ConnectInfo = PeerIdentity;
-
-    fn connect_info(&self) -> PeerIdentity {
-        PeerIdentity::new(self.name.clone(), || Ok(()))
-    }
-}
-
-impl AsyncRead for PeerStream {
-    fn poll_read(
-        mut self: std::pin::Pin<&mut Self>,
-        context: &mut std::task::Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> std::task::Poll<io::Result<()>> {
-        std::pin::Pin::new(&mut self.stream).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for PeerStream {
-    fn poll_write(
-        mut self: std::pin::Pin<&mut Self>,
-        context: &mut std::task::Context<'_>,
-        bytes: &[u8],
-    ) -> std::task::Poll<io::Result<usize>> {
-        std::pin::Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_flush(
-        mut self: std::pin::Pin<&mut Self>,
-        context: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<io::Result<()>> {
-        std::pin::Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(
-        mut self: std::pin::Pin<&mut Self>,
-        context: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<io::Result<()>> {
-        std::pin::Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-}
-
-/// The clients' port: a command in, a reply out, each behind its length.
-async fn serve_door(node: Node) -> io::Result<()> {
-    let listener = TcpListener::bind((IpAddr::from([0, 0, 0, 0]), DOOR_PORT)).await?;
-    loop {
-        let (mut stream, _from) = listener.accept().await?;
-        let node = node.clone();
-        tokio::spawn(async move {
-            let Ok(bytes) = receive(&mut stream).await else {
-                return;
-            };
-            let Ok(command) = minicbor::decode::<Command>(&bytes) else {
-                return;
-            };
-            let urgency = match command {
-                Command::Engage(_) | Command::Release(_) => Urgency::Urgent,
-                _ => Urgency::Call,
-            };
-            if let Ok(reply) = node.propose(command, urgency, NODE_PATIENCE).await {
-                hold(&node, &reply).await;
-                // A client that has gone asks again.
-                let _gone = send(&mut stream, &machine::row::bytes(&reply)).await;
-            }
-        });
-    }
-}
-
-/// A call that waits for people brings its arguments, as many bytes as it may.
-async fn hold(node: &Node, reply: &Reply) {
-    let Reply::Verdict(VerdictReply {
-        approval_id: Some(approval),
-        replayed: false,
-        session,
-        ..
-    }) = reply
-    else {
-        return;
-    };
-    let organization = node.reader().at(|view| view.session(session));
-    if let Ok(Ok(Some(session))) = organization {
-        node.hold_arguments(
-            session.organization,
-            approval.clone(),
-            HeldPart::Call,
-            vec![b' '; PARAMS_BYTES],
-        )
-        .await;
-    }
-}
-
-async fn receive(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let length = stream.read_u32().await?;
-    let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
-    stream.read_exact(&mut bytes).await?;
-    Ok(bytes)
-}
-
-async fn send(stream: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
-    stream
-        .write_u32(u32::try_from(bytes.len()).map_err(io::Error::other)?)
-        .await?;
-    stream.write_all(bytes).await?;
-    stream.flush().await
-}
-
-/// A client's way to the nodes: every attempt is on record.
-pub struct Asker {
-    pub number: usize,
-    names: Vec<String>,
-    shared: Arc<Shared>,
-    pub rng: StdRng,
-}
-
-impl Asker {
-    /// What a node that runs has applied: outside the simulated world, it costs no time.
-    pub fn reader(&self) -> Option<StateReader> {
-        lock(&self.shared.readers).values().next().cloned()
-    }
-
-    /// Sends a command to a random node, once.
-    pub async fn attempt(&mut self, command: &Command) -> Option<Reply> {
-        let node = self.names[self.rng.random_range(0..self.names.len())].clone();
-        let invoked = turmoil::sim_elapsed().unwrap_or_default();
-        let asking = async {
-            let mut stream = TcpStream::connect((node.as_str(), DOOR_PORT)).await?;
-            send(&mut stream, &machine::row::bytes(command)).await?;
-            receive(&mut stream).await
-        };
-        let reply = match tokio::time::timeout(CLIENT_PATIENCE, asking).await {
-            Ok(Ok(bytes)) => minicbor::decode(&bytes).ok(),
-            Ok(Err(_)) | Err(_) => None,
-        };
-        let returned = turmoil::sim_elapsed().unwrap_or_default();
-        let attempt = Attempt {
-            client: self.number,
-            node,
-            command: command.clone(),
-            invoked,
-            returned,
-            reply: reply.clone(),
-        };
-        self.shared.history().push(attempt);
-        reply
-    }
-
-    /// Sends a command until it is answered, or the time is up.
-    pub async fn ask(&mut self, command: &Command, until: Duration) -> Option<Reply> {
-        while turmoil::sim_elapsed().unwrap_or_default() < until {
-            if let Some(reply) = self.attempt(command).await {
-                return Some(reply);
-            }
-            tokio::time::sleep(Duration::from_millis(self.rng.random_range(5..100))).await;
-        }
-        None
-    }
-}
-
-struct SimConnector {
-    name: String,
-}
-
-impl Connector for SimConnector {
-    fn connect(&self, peer: &Member) -> Connecting {
-        let (own, peer) = (self.name.clone(), peer.name.clone());
-        Box::pin(async move {
-            let mut stream = TcpStream::connect((peer.as_str(), PEER_PORT)).await?;
-            stream.write_all(own.as_bytes()).await?;
-            let io: Box<dyn Io> = Box::new(stream);
-            Ok(io)
-        })
-    }
-}
-
-struct SimClock {
-    name: String,
-    shared: Arc<Shared>,
-}
-
-impl Clock for SimClock {
-    fn now(&self) -> Timestamp {
-        let ahead = lock(&self.shared.clocks).get(&self.name).copied().unwrap_or(0);
-        let now = timestamp(turmoil::since_epoch().unwrap_or_default());
-        Timestamp::from_nanos(now.nanos().saturating_add_signed(ahead))
-    }
-}
-
-fn timestamp(since_epoch: Duration) -> Timestamp {
-    Timestamp::from_nanos(u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX))
-}
-
-struct SimEntropy(Mutex<StdRng>);
-
-impl Entropy for SimEntropy {
-    fn fill(&self, bytes: &mut [u8]) {
-        lock(&self.0).fill_bytes(bytes);
     }
 }

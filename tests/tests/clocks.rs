@@ -57,12 +57,12 @@ fn a_leader_whose_clock_jumps_hands_on_and_does_not_lead_again() {
                 sim.crash(&leader);
                 next += MOVED;
             } else if sim.now() + MOVED / 2 >= next {
-                sim.heal_but_clocks();
+                sim.heal();
             }
             step(&mut sim);
             assert_ne!(sim.leader().as_ref(), Some(&bad), "seed {seed}, {:?}", sim.now());
         }
-        sim.heal_but_clocks();
+        sim.heal();
         run_until(&mut sim, RUN);
         calm(&sim, seed);
     }
@@ -123,7 +123,7 @@ fn after_an_outage_the_first_stamp_waits_for_the_others_clocks() {
     sim.restart(&bad);
     let until = sim.now() + Duration::from_secs(5);
     run_until(&mut sim, until);
-    sim.heal_but_clocks();
+    sim.heal();
     run_until(&mut sim, RUN);
     calm(&sim, 41);
     assert_ne!(sim.leader(), Some(bad));

@@ -7,7 +7,7 @@ use audit::Signer;
 use audit::seal::SEAL_ENTRIES_MAX;
 use machine::command::{RegisterKey, Seen};
 use machine::{Command, Refusal, Reply};
-use store::StateReader;
+use store::{Bug, StateReader};
 use tokio::time::Instant;
 
 use crate::node::Node;
@@ -187,6 +187,7 @@ pub(crate) async fn finish_changes(node: Node) {
         tokio::time::sleep(Duration::from_secs(1)).await;
         if node.leads()
             && node.status().changing
+            && !Bug::JointStepLost.is_planted()
             && let Err(error) = node.finish_change().await
         {
             tracing::warn!(%error, "a change of members could not be finished yet");

@@ -43,6 +43,10 @@ const CONNECT: Duration = Duration::from_secs(1);
 /// How long a connection may leave all that is asked on it unanswered. One question alone may wait longer: for a slow
 /// disk, or in vain, because its caller had little time.
 const SILENT: Duration = Duration::from_millis(450);
+/// A connection on which something is waited for, and nothing comes, is pinged after the first and closed after the second: a host
+/// that has lost power closes nothing, and only one lane has heartbeats. The ping may wait behind a megabyte of a snapshot.
+const PING_AFTER: Duration = Duration::from_secs(1);
+const PONG_WITHIN: Duration = Duration::from_secs(5);
 
 /// What a connection carries. Each lane has one of its own: calls that pile up delay neither Raft's heartbeats
 /// nor an operator.
@@ -183,6 +187,8 @@ impl Peers {
         // The address in the URI is never resolved: the connector knows the peer.
         Endpoint::from_static("http://peer")
             .connect_timeout(CONNECT)
+            .http2_keep_alive_interval(PING_AFTER)
+            .keep_alive_timeout(PONG_WITHIN)
             .tcp_nodelay(true)
             .connect_with_connector_lazy(service_fn(move |_uri| {
                 let connecting = connector.connect(&peer);

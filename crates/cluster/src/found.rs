@@ -60,7 +60,7 @@ impl Node {
             known
         };
         let mut nodes = BTreeMap::from([(self.raft_id(), self.member().clone())]);
-        let mut version = machine::VERSION;
+        let mut version = self.options().machine_version;
         for member in founding
             .members
             .iter()
@@ -131,7 +131,7 @@ impl Node {
             }
             let mut clusters = 0_usize;
             for member in ask.clone() {
-                let Ok(hello) = self.hello(&member, false).await else {
+                let Ok(hello) = self.ask(&member, HELLO).await else {
                     continue;
                 };
                 if hello.cluster_id.is_empty() {
@@ -171,7 +171,7 @@ impl Node {
             http_addr: own.http.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             last_log_index: self.status().last_log,
-            machine_version: machine::VERSION,
+            machine_version: self.options().machine_version,
         };
         let mut client = self.peers().client(member, Lane::Urgent);
         match tokio::time::timeout(HELLO, client.join(request)).await {
@@ -245,8 +245,7 @@ impl Node {
             .iter()
             .filter(|known| old.contains(&known.raft_id))
         {
-            let hello = tokio::time::timeout(HELLO, self.hello(&known.member, false)).await;
-            if hello.is_ok_and(|hello| hello.is_ok_and(|hello| hello.raft_id == known.raft_id)) {
+            if self.hello_of(known, HELLO).await.is_some() {
                 return Err(MemberError::Refused(format!(
                     "{} lives, as {}: two nodes have one name",
                     known.member, known.raft_id

@@ -9,6 +9,7 @@ use wire::proto::haltgate::peer::v1 as peer;
 use crate::connect::Lane;
 use crate::error::MemberError;
 use crate::node::Node;
+use crate::status::MemberStatus;
 
 /// How long one peer may take to say who it is.
 pub(crate) const HELLO: Duration = Duration::from_secs(2);
@@ -16,19 +17,22 @@ pub(crate) const HELLO: Duration = Duration::from_secs(2);
 pub(crate) const AGAIN: Duration = Duration::from_millis(200);
 
 impl Node {
-    pub(crate) async fn hello(
+    /// Whether the node with this Raft id answers there in time, and what.
+    pub(crate) async fn hello_of(
         &self,
-        member: &Member,
-        found: bool,
-    ) -> Result<peer::HelloResponse, tonic::Status> {
-        self.hello_by(Lane::Urgent, member, found).await
+        known: &MemberStatus,
+        within: Duration,
+    ) -> Option<peer::HelloResponse> {
+        let hello = self.hello(Lane::Urgent, &known.member, false, within).await;
+        hello.ok().filter(|hello| hello.raft_id == known.raft_id)
     }
 
-    async fn hello_by(
+    async fn hello(
         &self,
         lane: Lane,
         member: &Member,
         found: bool,
+        within: Duration,
     ) -> Result<peer::HelloResponse, tonic::Status> {
         let progress = self.progress();
         let request = peer::HelloRequest {
@@ -37,11 +41,13 @@ impl Node {
             found,
             applied_index: progress.applied_index,
         };
-        self.peers()
-            .client(member, lane)
-            .hello(request)
-            .await
-            .map(tonic::Response::into_inner)
+        match tokio::time::timeout(within, self.peers().client(member, lane).hello(request)).await {
+            Ok(answer) => answer.map(tonic::Response::into_inner),
+            Err(_elapsed) => {
+                self.peers().no_answer(member, lane);
+                Err(tonic::Status::deadline_exceeded("no answer"))
+            }
+        }
     }
 
     /// Asks a peer how it stands, beside Raft's heartbeats: no operator's command loses its connection by it.
@@ -50,13 +56,7 @@ impl Node {
         member: &Member,
         within: Duration,
     ) -> Result<peer::HelloResponse, tonic::Status> {
-        match tokio::time::timeout(within, self.hello_by(Lane::Raft, member, false)).await {
-            Ok(answer) => answer,
-            Err(_elapsed) => {
-                self.peers().no_answer(member, Lane::Raft);
-                Err(tonic::Status::deadline_exceeded("no answer"))
-            }
-        }
+        self.hello(Lane::Raft, member, false, within).await
     }
 
     pub(crate) async fn hello_until(
@@ -66,13 +66,9 @@ impl Node {
         deadline: Instant,
     ) -> Result<peer::HelloResponse, MemberError> {
         loop {
-            let why = match tokio::time::timeout(HELLO, self.hello(member, found)).await {
-                Ok(Ok(hello)) => return Ok(hello),
-                Ok(Err(status)) => status.message().to_owned(),
-                Err(_elapsed) => {
-                    self.peers().no_answer(member, Lane::Urgent);
-                    "no answer".to_owned()
-                }
+            let why = match self.hello(Lane::Urgent, member, found, HELLO).await {
+                Ok(hello) => return Ok(hello),
+                Err(status) => status.message().to_owned(),
             };
             if Instant::now() + AGAIN > deadline {
                 return Err(MemberError::Unreachable {

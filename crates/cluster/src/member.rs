@@ -8,7 +8,7 @@ use machine::{Command, Reply};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use store::{Member, StoreError};
+use store::{Bug, Member, StoreError};
 use tokio::time::Instant;
 
 use crate::error::{MemberError, Unavailable};
@@ -185,8 +185,7 @@ impl Node {
             if known.raft_id == self.raft_id() {
                 return None;
             }
-            let hello = tokio::time::timeout(HELLO, self.hello(&known.member, false)).await;
-            let answers = hello.is_ok_and(|hello| hello.is_ok_and(|hello| hello.raft_id == known.raft_id));
+            let answers = self.hello_of(known, HELLO).await.is_some();
             match (answers, near) {
                 (true, true) => None,
                 (true, false) => Some(format!("{} is still catching up", known.member.name)),
@@ -320,20 +319,18 @@ impl Node {
         version: Option<u32>,
     ) -> Result<(u32, u64), MemberError> {
         let _turn = self.membership_turn().lock_owned().await;
-        let version = version.unwrap_or(machine::VERSION);
+        let version = version.unwrap_or(self.options().machine_version);
         let known = self.status().members;
         let asking = known.iter().map(async |known| {
             if known.raft_id == self.raft_id() {
-                return Some(machine::VERSION);
+                return Some(self.options().machine_version);
             }
-            let hello = tokio::time::timeout(HELLO, self.hello(&known.member, false)).await;
-            let hello = hello.ok()?.ok()?;
-            (hello.raft_id == known.raft_id).then_some(hello.machine_version)
+            Some(self.hello_of(known, HELLO).await?.machine_version)
         });
         let answers = futures::future::join_all(asking).await;
         for (known, newest) in known.iter().zip(answers) {
             match newest {
-                Some(newest) if newest >= version => {}
+                Some(newest) if newest >= version || Bug::VersionGateOff.is_planted() => {}
                 Some(newest) => {
                     return Err(MemberError::Refused(format!(
                         "{} has no version above {newest}: start a release there that has version {version}",
@@ -368,12 +365,8 @@ impl Node {
             let said = if known.raft_id == self.raft_id() {
                 Some((self.progress().halt_epoch, self.missing_entries()))
             } else {
-                let hello = tokio::time::timeout(within, self.hello(&known.member, false)).await;
-                hello
-                    .ok()
-                    .and_then(Result::ok)
-                    .filter(|hello| hello.raft_id == known.raft_id)
-                    .map(|hello| (hello.halt_epoch, hello.missing_entries))
+                let hello = self.hello_of(&known, within).await;
+                hello.map(|hello| (hello.halt_epoch, hello.missing_entries))
             };
             Heard {
                 raft_id: known.raft_id,

@@ -300,7 +300,7 @@ impl Peer for PeerDoor {
             missing_entries: self.node.missing_entries(),
             uncommitted_ms: u64::try_from(uncommitted.as_millis()).unwrap_or(u64::MAX),
             wants_snapshot: self.node.standing().building() >= Building::Wanted,
-            machine_version: machine::VERSION,
+            machine_version: self.node.options().machine_version,
             builds_snapshot: self.node.standing().building() == Building::UnderWay,
             room_for: room::to_wire(self.node.disk_space().room_for).into(),
             leader_ended_in_term: self.node.standing().ended_term(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use machine::{Command, Reply};
 use prost::bytes::Bytes;
-use store::Member;
+use store::{Bug, Member};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -383,7 +383,7 @@ fn left(deadline: Instant) -> u32 {
 /// may a plain registration: a second session would be open that nobody knows of.
 fn may_be_repeated(command: &Command) -> bool {
     match command {
-        Command::PreExec(call) => call.request.is_some(),
+        Command::PreExec(call) => call.request.is_some() || Bug::DecidedTwice.is_planted(),
         Command::Register(register) => register.request.is_some() || register.session_key.is_some(),
         _ => true,
     }

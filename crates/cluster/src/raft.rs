@@ -37,6 +37,8 @@ pub struct Options {
     pub entry_bytes: usize,
     /// Encoded bytes of one command: a larger one is refused before it is proposed.
     pub command_bytes: usize,
+    /// The newest version of the rules that this node says it has: a simulated one may be of an earlier release.
+    pub machine_version: u32,
 }
 
 impl Default for Options {
@@ -51,6 +53,7 @@ impl Default for Options {
             log_age: Duration::from_hours(24),
             entry_bytes: 256 << 10,
             command_bytes: 1 << 20,
+            machine_version: machine::VERSION,
         }
     }
 }

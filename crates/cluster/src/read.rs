@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use decision::Timestamp;
 use openraft::ReadPolicy;
-use store::{Member, StateView};
+use store::{Bug, Member, StateView};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
@@ -41,7 +41,7 @@ impl Node {
             };
             let mut progress = self.reader().progress();
             let _applied = progress
-                .wait_for(|progress| progress.applied_index >= point.index)
+                .wait_for(|progress| progress.applied_index >= point.index || Bug::StaleRead.is_planted())
                 .await
                 .map_err(|_closed| Unavailable::Stopped("the state machine ended".to_owned()))?;
             self.reader()

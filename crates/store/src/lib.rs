@@ -35,6 +35,7 @@ mod keys;
 mod live;
 mod log;
 mod memory;
+mod planted;
 mod reader;
 mod record;
 mod rocks;
@@ -58,6 +59,7 @@ pub use held::{HELD_BYTES_MAX, HeldArguments, HeldPart};
 pub use live::Progress;
 pub use log::{LogReader, LogStore};
 pub use memory::{Kept, MemoryDisk, MemoryNode};
+pub use planted::Bug;
 pub use reader::{StateHash, StateReader, StateView};
 pub use room::{DiskSpace, Room, RoomFor};
 pub use snapshot::{

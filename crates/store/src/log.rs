@@ -19,6 +19,7 @@ use crate::guarded::Guarded;
 use crate::home::Home;
 use crate::keys;
 use crate::live::Live;
+use crate::planted::Bug;
 use crate::record;
 use crate::snapshot;
 use crate::tail::{self, Plan, Tail};
@@ -217,7 +218,13 @@ impl RaftLogStorage<Raft> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let put = Op::Put(Space::LogMeta, keys::VOTE.to_vec(), record::encode_vote(vote));
-        self.0.written(vec![put]).await?;
+        if Bug::VoteNotSynced.is_planted() {
+            self.0
+                .writer
+                .submit(vec![put], Durability::Unsynced, Box::new(drop));
+        } else {
+            self.0.written(vec![put]).await?;
+        }
         *self.0.vote.lock() = Some(*vote);
         Ok(())
     }
@@ -278,7 +285,11 @@ impl RaftLogStorage<Raft> for LogStore {
             }
             callback.io_completed(result.map_err(io::Error::from));
         };
-        self.0.writer.submit(ops, Durability::Synced, Box::new(done));
+        let durability = match Bug::AnswerBeforeSync.is_planted() {
+            true => Durability::Unsynced,
+            false => Durability::Synced,
+        };
+        self.0.writer.submit(ops, durability, Box::new(done));
         Ok(())
     }
 

@@ -21,6 +21,7 @@ use crate::error::StoreError;
 use crate::home::Home;
 use crate::keys;
 use crate::live::{Live, Progress, read_meta};
+use crate::planted::{self, Bug};
 use crate::record;
 use crate::snapshot::{self, SnapshotBuilder, SnapshotData, Stage};
 use crate::tail;
@@ -143,7 +144,9 @@ impl StateMachine {
         let mut changes = working.into_changes();
         // Rows first: what is written is taken in beside its change.
         let mut ops = StateDisk::ops(&mut changes);
-        ops.extend(audited);
+        if !Bug::AuditOutsideBatch.is_planted() {
+            ops.append(&mut audited);
+        }
         ops.extend(applied.iter().flat_map(|applied| self.place(applied)));
         if let Some(membership) = &membership {
             let bytes = record::encode_membership(membership);
@@ -151,6 +154,9 @@ impl StateMachine {
         }
         // Unsynced: the synced log brings the state forward again, and is not purged beyond what is durable.
         self.rows.disk.write(&ops, Durability::Unsynced)?;
+        if Bug::AuditOutsideBatch.is_planted() {
+            self.rows.disk.write(&audited, Durability::Unsynced)?;
+        }
         self.rows.take_in(changes, ops);
         self.applied = applied;
         if let Some(membership) = membership {
@@ -187,6 +193,7 @@ impl StateMachine {
             .await
             .map_err(StoreError::file("installing a snapshot"))?;
         let state = StateDisk::over(installed?, self.rows_max);
+        planted::lose_a_table(state.disk.as_ref())?;
         self.rows = Arc::clone(&state);
         check_version(&self.rows)?;
         self.applied = info.applied;

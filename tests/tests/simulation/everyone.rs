@@ -10,10 +10,10 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use rand::{Rng as _, RngExt as _};
 use tests::sim::{Asker, SimResult};
 
-use crate::TROUBLE;
 use crate::cast::{Cast, Rows};
 use crate::names::GUARDS;
 use crate::step::{Step, step};
+use crate::tenant::TROUBLE;
 
 /// How long a node may take until what was answered can be read there.
 const READ_WITHIN: Duration = Duration::from_secs(1);

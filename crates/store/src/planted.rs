@@ -1,0 +1,42 @@
+//! Bugs that a build with the feature `planted-bugs` has on demand: a harness that misses them proves nothing
+//! (docs/TESTING.md). Every other build has none of their code.
+
+use crate::disk::{Disk, DiskError, Durability, Op, Space};
+use crate::keys::table;
+
+/// `HALTGATE_BUG` names one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bug {
+    AnswerBeforeSync,
+    VoteNotSynced,
+    AuditOutsideBatch,
+    InstallLosesNonces,
+    InstallLosesLatches,
+    InstallLosesHalts,
+    StaleRead,
+    DecidedTwice,
+    JointStepLost,
+    VersionGateOff,
+}
+
+impl Bug {
+    #[inline]
+    pub fn is_planted(self) -> bool {
+        cfg!(feature = "planted-bugs") && std::env::var("HALTGATE_BUG") == Ok(format!("{self:?}"))
+    }
+}
+
+/// Of a state that was just installed, where such a bug is planted.
+pub(crate) fn lose_a_table(disk: &dyn Disk) -> Result<(), DiskError> {
+    for (bug, table) in [
+        (Bug::InstallLosesNonces, table::NONCES),
+        (Bug::InstallLosesLatches, table::TALLY),
+        (Bug::InstallLosesHalts, table::HALT),
+    ] {
+        if bug.is_planted() {
+            let lost = Op::DeleteRange(Space::Rows, vec![table], vec![table + 1]);
+            disk.write(&[lost], Durability::Synced)?;
+        }
+    }
+    Ok(())
+}

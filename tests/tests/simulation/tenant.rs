@@ -1,0 +1,203 @@
+//! One organization whose agents and operator know what they were told. Everyone else's orders are about others.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use decision::{
+    AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, SessionKey, ToolName, Verdict,
+};
+use machine::command::{
+    Engage, Limit, Params, PostExec, PreExec, Principal, Register, Release, Request, SetBudget,
+};
+use machine::row::HaltMode;
+use machine::{AccountId, Command, Reply, Scope};
+use rand::{Rng as _, RngExt as _};
+use tests::sim::{Asker, SimResult};
+
+pub const ORGANIZATION: &str = "initech";
+pub const LIMIT: NanoUsd = NanoUsd::new(1_500_000_000);
+pub const PRICE: NanoUsd = NanoUsd::new(50_000_000);
+/// Clients ask and faults strike until then: 10,000 steps.
+pub const TROUBLE: Duration = Duration::from_secs(20);
+
+/// An agent that registers, calls, reports, and asks again when it heard nothing.
+pub async fn agent(mut asker: Asker) -> SimResult {
+    let organization = OrganizationId::parse(ORGANIZATION)?;
+    let agent = AgentId::parse(&format!("bot-{}", asker.number))?;
+    let by = Principal::agent(&organization, &agent);
+    let mut number = 0;
+    'sessions: while turmoil::sim_elapsed().unwrap_or_default() < TROUBLE {
+        // Some name their run, and leave the numbers to the cluster.
+        let key = match asker.rng.random_bool(0.5) {
+            true => Some(SessionKey::parse(&format!("run-{:x}", asker.rng.next_u64()))?),
+            false => None,
+        };
+        let mut register = Register {
+            by: by.clone(),
+            organization: organization.clone(),
+            agent: agent.clone(),
+            resume: None,
+            request: Some(request(&mut asker)?),
+            metadata: BTreeMap::new(),
+            guard: None,
+            session_key: key.clone(),
+            many_runs: None,
+            software: None,
+        };
+        let command = Command::Register(register.clone());
+        let Some(Reply::Registered(registered)) = asker.ask(&command, TROUBLE).await else {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            continue;
+        };
+        if key.is_some() {
+            register.request = Some(request(&mut asker)?);
+            let again = asker.ask(&Command::Register(register), TROUBLE).await;
+            if let Some(Reply::Registered(again)) = again
+                && again.session != registered.session
+            {
+                return Err(format!("{key:?} is {} and {}", registered.session, again.session).into());
+            }
+        }
+        let mut first_nonce = None;
+        for _ in 0..40 {
+            if turmoil::sim_elapsed().unwrap_or_default() >= TROUBLE {
+                break 'sessions;
+            }
+            number += 1;
+            // Without an id it is sent once: nobody could tell it from another.
+            let request = match asker.rng.random_bool(0.7) {
+                true => Some(request(&mut asker)?),
+                false => None,
+            };
+            let is_known = request.is_some();
+            let is_numbered = key.is_none() || !is_known;
+            let fresh = u64::from(asker.rng.next_u32()).max(1);
+            let is_replay = is_known && asker.rng.random_bool(0.1);
+            let nonce = if is_replay {
+                *first_nonce.get_or_insert(fresh)
+            } else {
+                fresh
+            };
+            let call = PreExec {
+                by: by.clone(),
+                session: registered.session.clone(),
+                call_number: if is_numbered { number } else { 0 },
+                tool: ToolName::parse("search")?,
+                // Few different ones, so that loops are met too.
+                digest: Some(Digest::of(&[asker.rng.random_range(0..4)])),
+                params: Params::Clear,
+                estimate: Some(PRICE),
+                nonce: if is_numbered { nonce } else { 0 },
+                request,
+                parent_guard: None,
+                approval: None,
+                numbers: Vec::new(),
+                rules: None,
+                any_case: false,
+                streaks_any_case: None,
+                follows: None,
+                model: None,
+                tokens: None,
+            };
+            let command = Command::PreExec(call);
+            let answer = match is_known {
+                true => asker.ask(&command, TROUBLE).await,
+                false => asker.attempt(&command).await,
+            };
+            // Now and then the answer "was lost": the same request again.
+            if is_known && asker.rng.random_bool(0.3) {
+                asker.attempt(&command).await;
+            }
+            let Some(Reply::Verdict(answer)) = answer else {
+                continue;
+            };
+            number = number.max(answer.call_number);
+            if answer.verdict == Verdict::Allow && asker.rng.random_bool(0.7) {
+                settle(&mut asker, &by, &registered.session, answer.call_number).await?;
+                if is_known && asker.rng.random_bool(0.3) {
+                    asker.attempt(&command).await;
+                }
+            }
+            if answer.reason == decision::Reason::CircuitOpen {
+                continue 'sessions;
+            }
+            tokio::time::sleep(Duration::from_millis(asker.rng.random_range(10..400))).await;
+        }
+    }
+    Ok(())
+}
+
+async fn settle(asker: &mut Asker, by: &Principal, session: &SessionId, number: u64) -> SimResult {
+    let report = Command::PostExec(PostExec {
+        by: by.clone(),
+        session: session.clone(),
+        call_number: number,
+        actual: Some(NanoUsd::new(asker.rng.random_range(0..=PRICE.nanos()))),
+        success: asker.rng.random_bool(0.8),
+        error_signal: false,
+        partial: false,
+        request: None,
+        tokens_in: 0,
+        tokens_out: 0,
+        model: None,
+        result: None,
+        call: None,
+        usage: None,
+        labels: None,
+    });
+    asker.ask(&report, TROUBLE).await;
+    if asker.rng.random_bool(0.2) {
+        asker.attempt(&report).await;
+    }
+    Ok(())
+}
+
+/// An operator who funds the organization, and stops and releases it.
+pub async fn operator(mut asker: Asker) -> SimResult {
+    let by = Principal::of_cluster("cluster/admin/op");
+    let organization = OrganizationId::parse(ORGANIZATION)?;
+    let fund = Command::SetBudget(SetBudget {
+        by: by.clone(),
+        account: AccountId::Organization(organization.clone()),
+        limit: Limit::Amount(LIMIT),
+        request: request(&mut asker)?,
+        justification: String::new(),
+    });
+    while !matches!(asker.ask(&fund, TROUBLE).await, Some(Reply::Account(..)) | None) {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    let scope = Scope::Organization(organization);
+    while turmoil::sim_elapsed().unwrap_or_default() + Duration::from_secs(6) < TROUBLE {
+        let pause = asker.rng.random_range(1_000..6_000);
+        tokio::time::sleep(Duration::from_millis(pause)).await;
+        let engage = Command::Engage(Engage {
+            by: by.clone(),
+            scope: scope.clone(),
+            reason: "drill".to_owned(),
+            ticket: String::new(),
+            request: request(&mut asker)?,
+            mode: HaltMode::Halt,
+            ttl: None,
+            two_person: false,
+        });
+        asker.ask(&engage, TROUBLE).await;
+        tokio::time::sleep(Duration::from_millis(asker.rng.random_range(200..2_000))).await;
+        let release = Command::Release(Release {
+            by: by.clone(),
+            scope: scope.clone(),
+            justification: "drill over".to_owned(),
+            request: request(&mut asker)?,
+            ticket: String::new(),
+        });
+        asker.ask(&release, TROUBLE).await;
+    }
+    Ok(())
+}
+
+fn request(asker: &mut Asker) -> Result<Request, Box<dyn std::error::Error>> {
+    let id = format!("{:016x}", asker.rng.next_u64());
+    Ok(Request {
+        payload: Digest::of(id.as_bytes()),
+        id: RequestId::parse(&id)?,
+    })
+}
