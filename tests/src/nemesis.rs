@@ -123,11 +123,13 @@ impl Nemesis {
         Some(())
     }
 
-    fn ambushed(&self, sim: &Sim) -> Option<String> {
+    fn ambushed(&mut self, sim: &Sim) -> Option<String> {
         let term = self.ambush?;
+        // Some steps in, when others have the first half.
+        let is_late = self.rng.random_bool(0.1);
         let is_caught = |node: &&String| {
             sim.status(node)
-                .is_some_and(|it| it.term > term || it.changing && it.leads())
+                .is_some_and(|it| it.term > term || is_late && it.changing && it.leads())
         };
         self.nodes.iter().find(is_caught).cloned()
     }
@@ -237,6 +239,9 @@ impl Nemesis {
     fn add(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         let spare = self.nodes.last()?.clone();
         let id = sim.status(&spare).filter(|it| !it.is_voter())?.raft_id;
+        if self.rng.random() {
+            self.ambush(sim, spare.clone());
+        }
         order(sim, async move |leader| {
             leader.add_learner(&admin(), id, member(&spare)).await?;
             leader.promote(&admin(), id).await

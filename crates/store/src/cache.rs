@@ -106,9 +106,10 @@ impl Rows for StateDisk {
         if Few::counts(key) && self.few.lock().lacks(disk, key)? {
             return Ok(None);
         }
-        let (mut rows, passes) = (self.part(key).lock(), is_passing(key));
+        // Nobody else changes them; who glances does not wait for the disk.
+        let (rows, passes) = (self.part(key), is_passing(key));
         let key = keys::encode(key);
-        if let Some(row) = rows.get(&key) {
+        if let Some(row) = rows.lock().get(&key) {
             return Ok(row);
         }
         let found = disk.get(Space::Rows, &key).map_err(fault)?;
@@ -116,7 +117,7 @@ impl Rows for StateDisk {
         let row = found.map(|found| decode(&key, &found)).transpose()?;
         // What a new call brings is looked for once, and there a moment later.
         if row.is_some() || !passes {
-            rows.insert(key, Kept::of(row.clone(), bytes));
+            rows.lock().insert(key, Kept::of(row.clone(), bytes));
         }
         Ok(row)
     }

@@ -16,7 +16,7 @@ use tests::nemesis::Nemesis;
 use tests::sim::{Sim, SimResult};
 
 use crate::everyone::everyone;
-use crate::tenant::{LIMIT, ORGANIZATION, PRICE, TROUBLE, agent, operator};
+use crate::tenant::{HASTY, LIMIT, ORGANIZATION, PRICE, TROUBLE, agent, hasty, operator};
 
 const AGENTS: usize = 3;
 /// After the last fault has ended: a leader within the first, all else within the second.
@@ -50,7 +50,11 @@ impl Run {
         let nodes = [3, 3, 3, 3, 3, 4, 4, 5, 5, 6, 7][rng.random_range(0..11)];
         let mut sim = Sim::with_options(seed, nodes, 1, &options);
         sim.note(&format!("{nodes} nodes, {options:?}"));
-        (0..AGENTS).for_each(|number| sim.client(seed, number, agent));
+        match rng.random_bool(0.3) {
+            true => sim.client(seed, 0, hasty),
+            false => sim.client(seed, 0, agent),
+        }
+        (1..AGENTS).for_each(|number| sim.client(seed, number, agent));
         sim.client(seed, AGENTS, operator);
         sim.client(seed, AGENTS + 1, everyone);
         Self {
@@ -185,6 +189,7 @@ impl Run {
         invariants::nobody_overspent(members[0].reader(), LIMIT, ORGANIZATION)?;
         invariants::no_nonce_is_allowed_twice(chain)?;
         invariants::no_plain_call_repeats_itself(history, ORGANIZATION)?;
+        invariants::no_plain_call_repeats_itself(history, HASTY)?;
         invariants::no_allow_while_engaged_in_the_chain(chain, ORGANIZATION)?;
         invariants::no_allow_while_tripped(chain)?;
         invariants::verdicts_follow(chain)?;

@@ -1,6 +1,7 @@
-//! One organization whose agents and operator know what they were told. Everyone else's orders are about others.
+//! Organizations whose agents and operator know what they were told. Everyone else's orders are about others.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::time::Duration;
 
 use decision::{
@@ -15,6 +16,7 @@ use rand::{Rng as _, RngExt as _};
 use tests::sim::{Asker, SimResult};
 
 pub const ORGANIZATION: &str = "initech";
+pub const HASTY: &str = "hooli";
 pub const LIMIT: NanoUsd = NanoUsd::new(1_500_000_000);
 pub const PRICE: NanoUsd = NanoUsd::new(50_000_000);
 /// Clients ask and faults strike until then: 10,000 steps.
@@ -33,16 +35,8 @@ pub async fn agent(mut asker: Asker) -> SimResult {
             false => None,
         };
         let mut register = Register {
-            by: by.clone(),
-            organization: organization.clone(),
-            agent: agent.clone(),
-            resume: None,
-            request: Some(request(&mut asker)?),
-            metadata: BTreeMap::new(),
-            guard: None,
             session_key: key.clone(),
-            many_runs: None,
-            software: None,
+            ..registration(&mut asker, &organization, &agent)?
         };
         let command = Command::Register(register.clone());
         let Some(Reply::Registered(registered)) = asker.ask(&command, TROUBLE).await else {
@@ -79,25 +73,12 @@ pub async fn agent(mut asker: Asker) -> SimResult {
                 fresh
             };
             let call = PreExec {
-                by: by.clone(),
-                session: registered.session.clone(),
                 call_number: if is_numbered { number } else { 0 },
-                tool: ToolName::parse("search")?,
                 // Few different ones, so that loops are met too.
                 digest: Some(Digest::of(&[asker.rng.random_range(0..4)])),
-                params: Params::Clear,
-                estimate: Some(PRICE),
                 nonce: if is_numbered { nonce } else { 0 },
                 request,
-                parent_guard: None,
-                approval: None,
-                numbers: Vec::new(),
-                rules: None,
-                any_case: false,
-                streaks_any_case: None,
-                follows: None,
-                model: None,
-                tokens: None,
+                ..plain_call(&by, &registered.session, number)?
             };
             let command = Command::PreExec(call);
             let answer = match is_known {
@@ -123,6 +104,80 @@ pub async fn agent(mut asker: Asker) -> SimResult {
             }
             tokio::time::sleep(Duration::from_millis(asker.rng.random_range(10..400))).await;
         }
+    }
+    Ok(())
+}
+
+/// An agent that nothing stops, and that has a call without a request id under way whenever a leader dies.
+pub async fn hasty(mut asker: Asker) -> SimResult {
+    let (organization, agent) = (OrganizationId::parse(HASTY)?, AgentId::parse("bot")?);
+    let by = Principal::agent(&organization, &agent);
+    fund(&mut asker, &organization, Limit::Unlimited).await?;
+    loop {
+        let register = Command::Register(registration(&mut asker, &organization, &agent)?);
+        let Some(Reply::Registered(registered)) = asker.ask(&register, TROUBLE).await else {
+            return Ok(());
+        };
+        for number in (1..16).take_while(|_| turmoil::sim_elapsed().unwrap_or_default() < TROUBLE) {
+            asker
+                .attempt(&Command::PreExec(plain_call(&by, &registered.session, number)?))
+                .await;
+        }
+    }
+}
+
+fn registration(
+    asker: &mut Asker,
+    organization: &OrganizationId,
+    agent: &AgentId,
+) -> Result<Register, Box<dyn Error>> {
+    Ok(Register {
+        by: Principal::agent(organization, agent),
+        organization: organization.clone(),
+        agent: agent.clone(),
+        resume: None,
+        request: Some(request(asker)?),
+        metadata: BTreeMap::new(),
+        guard: None,
+        session_key: None,
+        many_runs: None,
+        software: None,
+    })
+}
+
+fn plain_call(by: &Principal, session: &SessionId, number: u64) -> Result<PreExec, Box<dyn Error>> {
+    Ok(PreExec {
+        by: by.clone(),
+        session: session.clone(),
+        call_number: number,
+        tool: ToolName::parse("search")?,
+        digest: Some(Digest::of(&number.to_be_bytes())),
+        params: Params::Clear,
+        estimate: Some(PRICE),
+        nonce: number,
+        request: None,
+        parent_guard: None,
+        approval: None,
+        numbers: Vec::new(),
+        rules: None,
+        any_case: false,
+        streaks_any_case: None,
+        follows: None,
+        model: None,
+        tokens: None,
+    })
+}
+
+async fn fund(asker: &mut Asker, organization: &OrganizationId, limit: Limit) -> SimResult {
+    let fund = Command::SetBudget(SetBudget {
+        by: Principal::of_cluster("cluster/admin/op"),
+        account: AccountId::Organization(organization.clone()),
+        limit,
+        request: request(asker)?,
+        justification: String::new(),
+    });
+    while !matches!(asker.ask(&fund, TROUBLE).await, Some(Reply::Account(..)) | None) {
+        tokio::time::sleep(Duration::from_millis(200)).await;
     }
     Ok(())
 }
@@ -156,16 +211,7 @@ async fn settle(asker: &mut Asker, by: &Principal, session: &SessionId, number: 
 pub async fn operator(mut asker: Asker) -> SimResult {
     let by = Principal::of_cluster("cluster/admin/op");
     let organization = OrganizationId::parse(ORGANIZATION)?;
-    let fund = Command::SetBudget(SetBudget {
-        by: by.clone(),
-        account: AccountId::Organization(organization.clone()),
-        limit: Limit::Amount(LIMIT),
-        request: request(&mut asker)?,
-        justification: String::new(),
-    });
-    while !matches!(asker.ask(&fund, TROUBLE).await, Some(Reply::Account(..)) | None) {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    fund(&mut asker, &organization, Limit::Amount(LIMIT)).await?;
     let scope = Scope::Organization(organization);
     while turmoil::sim_elapsed().unwrap_or_default() + Duration::from_secs(6) < TROUBLE {
         let pause = asker.rng.random_range(1_000..6_000);
@@ -194,7 +240,7 @@ pub async fn operator(mut asker: Asker) -> SimResult {
     Ok(())
 }
 
-fn request(asker: &mut Asker) -> Result<Request, Box<dyn std::error::Error>> {
+fn request(asker: &mut Asker) -> Result<Request, Box<dyn Error>> {
     let id = format!("{:016x}", asker.rng.next_u64());
     Ok(Request {
         payload: Digest::of(id.as_bytes()),
