@@ -268,13 +268,22 @@ impl Nemesis {
     /// A rolling upgrade by somebody who tries to activate it too early, too.
     fn upgrade(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         let is_outdated = |node: &&String| sim.shared.newest_version(node) < machine::VERSION;
-        if let Some(node) = self.nodes.iter().find(is_outdated).cloned() {
+        let activate = |sim: &mut Sim| {
+            order(sim, async |leader| leader.activate_version(&admin(), None).await);
+        };
+        if let Some(node) = self
+            .nodes
+            .iter()
+            .find(is_outdated)
+            .cloned()
+            .filter(|_| self.rng.random_bool(0.7))
+        {
             sim.set_outdated(&node, false);
             self.crash(sim, node);
+        } else {
+            activate(sim);
         }
-        self.later(sim, |sim| {
-            order(sim, async |leader| leader.activate_version(&admin(), None).await);
-        })
+        self.later(sim, activate)
     }
 
     /// Many commands of one sender at once, of up to 32 KiB.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use audit::Kind;
 use cluster::{Node, Options, Urgency};
 use machine::Command;
 use rand::rngs::StdRng;
@@ -170,6 +171,8 @@ impl Run {
         }
         let history = &self.sim.shared.history();
         let mut met = self.nemesis.struck.clone();
+        let activations = chain.iter().filter(|entry| entry.kind == Kind::VersionActivated);
+        met.insert("activations", activations.count());
         met.extend([
             (
                 "verdicts",
