@@ -248,6 +248,33 @@ fn a_snapshot_over_entries_that_wait_ends_nobody() {
     }
 }
 
+/// Whatever it is doing just then: asking to join, taking in a snapshot, fetching the chain.
+#[test]
+fn a_wiped_node_joins_whenever_its_connections_die_in_silence() {
+    let options = Options {
+        snapshot_every: 20,
+        log_kept: 10,
+        ..Options::default()
+    };
+    for steps in (0..150).step_by(3) {
+        let mut sim = Sim::with_options(60, 3, 0, &options);
+        sim.client(60, 0, operator);
+        wait_for(&mut sim, "a purged log", |sim| {
+            (sim.status(&sim.leader()?)?.purged > 0).then_some(())
+        });
+        sim.crash("n3");
+        sim.put_disk("n3", store::MemoryNode::new(9));
+        sim.restart("n3");
+        (0..steps).for_each(|_| step(&mut sim));
+        sim.cut("n3", "n1", false);
+        sim.cut("n3", "n2", false);
+        sim.repair_all();
+        wait_for(&mut sim, &format!("a vote, cut at step {steps}"), |sim| {
+            sim.status("n3")?.is_voter().then_some(())
+        });
+    }
+}
+
 /// Three nodes that have something to do, and a spare one; an operator halts and releases without end.
 fn cluster(seed: u64) -> Sim {
     let mut sim = Sim::with_spares(seed, 3, 1);
