@@ -103,8 +103,13 @@ test: setup ## everything that CI checks, cheapest first
 	@$(STEP) build    $(BUILD)
 	@$(STEP) build-next $(NEXT)
 	@$(STEP) tests    .ci/tests
+	@$(STEP) fuzz     .ci/fuzz --smoke
 	@$(STEP) doctests cargo test --locked --workspace --doc -q
 	@$(STEP) surface  .ci/surface
+
+.PHONY: fuzz
+fuzz: setup ## every parser and inspector under libFuzzer, going on from its ledger; hours; RUNS=n, TARGETS="shell sql"
+	@.ci/fuzz $(if $(RUNS),--runs $(RUNS)) $(TARGETS)
 
 .PHONY: storm
 storm: build ## 400,000 sessions due at once, on three real nodes; some minutes

@@ -331,7 +331,8 @@ impl Config {
         Self::parse(&text, path, folder, std::env::vars())
     }
 
-    fn parse(
+    /// The same of a text and variables that are given.
+    pub fn parse(
         text: &str,
         path: &Path,
         folder: &Path,

@@ -57,6 +57,7 @@ pub use live::Progress;
 pub use log::{LogReader, LogStore};
 pub use memory::{Kept, MemoryDisk, MemoryNode};
 pub use reader::{StateHash, StateReader, StateView};
+pub use record::decode_entry;
 pub use room::{DiskSpace, Room, RoomFor};
 pub use snapshot::{
     CHUNK_BYTES, Chunk, Receiving, SnapshotBuilder, SnapshotData, SnapshotInfo, Snapshots, Stage,

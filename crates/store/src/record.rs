@@ -22,7 +22,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
 }
 
 /// Decodes a log entry; the error says what is wrong with its bytes.
-pub(crate) fn decode_entry(bytes: &[u8]) -> Result<Entry, String> {
+pub fn decode_entry(bytes: &[u8]) -> Result<Entry, String> {
     let record: EntryRecord<'_> = exact(bytes)?;
     let payload = match record.payload {
         PayloadRecord::Blank => EntryPayload::Blank,

@@ -1,4 +1,4 @@
-//! The inspectors: their table, their bounds, random texts, and what bash makes of the texts that they prove.
+//! The inspectors: their table, their bounds, and what bash makes of the texts that they prove.
 
 #![expect(
     clippy::unwrap_used,
@@ -8,15 +8,11 @@
 
 mod signals;
 
-use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use decision::catalogue::{Dialect, Inspect, Kind};
 use decision::json::Value;
 use decision::{Signal, Signals};
-use proptest::prelude::{Strategy as _, any};
-use proptest::strategy::ValueTree as _;
-use proptest::test_runner::TestRunner;
 
 struct Case {
     inspect: Option<Inspect>,
@@ -120,60 +116,6 @@ fn dice(mut state: usize) -> impl FnMut(usize) -> usize {
         state ^= state << 17;
         (state >> 8) % bound
     }
-}
-
-/// Splices the table's texts into each other; a text that gives new signals is spliced further.
-fn fuzz(runs: usize) {
-    let seed = any::<usize>()
-        .new_tree(&mut TestRunner::default())
-        .unwrap()
-        .current();
-    let (cases, mut dice) = (cases(), dice(seed | 1));
-    for kind in Kind::ALL.iter().copied().map(Some).chain([None]) {
-        let own: Vec<_> = cases
-            .iter()
-            .filter(|case| case.inspect.as_ref().map(|it| it.kind) == kind)
-            .collect();
-        let mut corpus: Vec<_> = own.iter().map(|case| case.text.clone()).collect();
-        let (mut inspect, mut seen) = (own[0].inspect.clone(), BTreeSet::new());
-        for _ in 0..runs {
-            let mut text = corpus[dice(corpus.len())].clone();
-            for _ in 0..=dice(3) {
-                let other = &cases[dice(cases.len())].text;
-                let letter =
-                    char::from_u32(u32::try_from(dice(0x1_0000) >> dice(12)).unwrap()).unwrap_or('\0');
-                let is_letter = dice(4) == 0;
-                let mut span = |text: &str, most| {
-                    let from = text.floor_char_boundary(dice(text.len() + 1));
-                    from..text.floor_char_boundary(from + dice(most))
-                };
-                let piece = if is_letter {
-                    letter.to_string()
-                } else {
-                    other[span(other, 12)].to_owned()
-                };
-                text.replace_range(span(&text, 4), &piece);
-            }
-            inspect
-                .iter_mut()
-                .for_each(|it| it.dialect = Dialect::ALL[dice(Dialect::ALL.len())]);
-            if seen.insert(of(inspect.as_ref(), &text).0) && text.len() < 100 {
-                corpus.push(text);
-            }
-        }
-        println!("{kind:?}: {runs} texts, {} sets of signals", seen.len());
-    }
-}
-
-#[test]
-fn no_random_text_makes_an_inspector_panic() {
-    fuzz(50_000);
-}
-
-#[test]
-#[ignore = "minutes"]
-fn nor_do_ten_million_for_each() {
-    fuzz(10_000_000);
 }
 
 /// Only `ok` is known; bash says where it would run anything else.

@@ -1,0 +1,108 @@
+//! A call's arguments: their canonical form, the inspectors, expressions over them.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use decision::catalogue::{Dialect, Inspect, Kind};
+use decision::inspect::Inspectors;
+use decision::json::Value;
+use decision::policy::{Around, Asked, Expr};
+use decision::steps::Steps;
+use decision::{Pattern, Signal, Signals, ToolName, params};
+
+/// Of the argument `it`: each kind in each of its dialects.
+static INSPECTIONS: LazyLock<BTreeMap<Kind, Vec<Inspect>>> = LazyLock::new(|| {
+    use Dialect::{Argv, Generic, Mssql, Mysql, Postgres, Sqlite};
+    let row = |kind, dialects: &[Dialect], known: &str| {
+        let inspect = |&dialect| Inspect {
+            path: vec!["it".to_owned()],
+            kind,
+            known: known.split(", ").map(|it| Pattern::parse(it).unwrap()).collect(),
+            dialect,
+        };
+        (kind, dialects.iter().map(inspect).collect())
+    };
+    BTreeMap::from([
+        row(
+            Kind::Shell,
+            &[Generic, Argv],
+            "ls *, cat *, git *, sed *, find *, cd *, env *, > /tmp/*",
+        ),
+        row(Kind::Sql, &[Generic, Postgres, Mysql, Sqlite, Mssql], "my_*"),
+        row(Kind::Path, &[Generic], r"/srv/app, C:\work"),
+        row(Kind::Url, &[Generic], "*.acme.example"),
+        row(Kind::Mail, &[Generic], "*@acme.example"),
+    ])
+});
+
+fn signals<'i>(inspections: impl IntoIterator<Item = &'i Inspect>, params: &Value<'_>) -> Signals {
+    let mut inspectors = Inspectors::default();
+    let found = inspectors.arguments(inspections, params);
+    assert_eq!(inspectors.faults, 0);
+    found
+}
+
+fn argument(text: &str) -> Value<'_> {
+    Value::Object(vec![("it".into(), Value::String(text.into()))])
+}
+
+/// Leaves out what is not UTF-8, so that every execution reaches the inspector.
+fn letters(bytes: &[u8]) -> String {
+    bytes.utf8_chunks().map(|chunk| chunk.valid()).collect()
+}
+
+/// A text that is proven harmless hides no harm that follows it.
+pub fn inspector(kind: Kind, bytes: &[u8]) -> Option<()> {
+    let (text, dialects) = (letters(bytes), &INSPECTIONS[&kind]);
+    let inspect = &dialects[bytes.len() % dialects.len()];
+    let is_proven = |text: &str| signals([inspect], &argument(text)).has(Signals::PROOFS);
+    if is_proven(&text) {
+        let longer = match kind {
+            Kind::Shell => text + "\n\nrm x",
+            Kind::Sql => text + "\n;DROP TABLE t",
+            Kind::Path => text + &"/..".repeat(bytes.len() + 3),
+            Kind::Mail => text + ",eve@evil.example",
+            // What follows a host is that host's.
+            Kind::Url => return Some(()),
+        };
+        assert!(!is_proven(&longer), "{longer:?} as {}", inspect.dialect);
+    }
+    Some(())
+}
+
+/// The two that see every string, secrets and disguises: an invisible character hides no secret.
+pub fn text(bytes: &[u8]) -> Option<()> {
+    let mut text = letters(bytes);
+    let secrets = Signals::of(&[Signal::SecretKey, Signal::SecretToken, Signal::SecretPrivateKey]);
+    if signals([], &argument(&text)).has(secrets) && text.is_ascii() {
+        text.insert(text.len() / 2, '\u{200b}');
+        assert!(signals([], &argument(&text)).has(secrets), "{text:?}");
+    }
+    Some(())
+}
+
+/// What is taken is JSON for another parser, too; its canonical form is its own; inspectors take it in any shape.
+pub fn json(bytes: &[u8]) -> Option<()> {
+    let canonical = params::canonical_params(bytes).ok()?;
+    serde_json::from_slice::<serde_json::Value>(bytes).unwrap();
+    let [read, again] = [bytes, canonical.as_bytes()].map(params::inspect);
+    assert_eq!((read.digest, read.opaque), (again.digest, again.opaque));
+    read.numbers();
+    signals(
+        INSPECTIONS.values().flat_map(|it| it.iter().take(2)),
+        &read.value.unwrap(),
+    );
+    Some(())
+}
+
+pub fn expr(bytes: &[u8]) -> Option<()> {
+    let expr = Expr::parse(&letters(bytes)).ok()?;
+    let params = r#"{"a":[1,-2.5,"x",[null]],"b":true,"n":9223372036854775807,"o":{"e":1e300},"s":"aä"}"#;
+    let asked = Asked {
+        tool: &ToolName::parse("pay").unwrap(),
+        tags: &BTreeMap::new(),
+        params: Some(&Value::parse(params.as_bytes(), 8).unwrap()),
+    };
+    expr.holds(&asked, &Around::default(), &mut Steps::default())
+        .map(drop)
+}

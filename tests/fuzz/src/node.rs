@@ -1,0 +1,143 @@
+//! What comes from clients, peers, disks and files.
+
+use std::fmt::Debug;
+use std::path::Path;
+
+use audit::{Checkpoint, Detail, Entry, KeyRing, Start, Unsealed, Verifier};
+use daemon::identity::Identity;
+use decision::Digest;
+use futures::FutureExt as _;
+use machine::command::Principal;
+use minicbor::{Decode, Encode};
+use openraft::storage::RaftStateMachine as _;
+use prost::Message as _;
+use store::{Chunk, MemoryNode, Options, SnapshotInfo, Store};
+use wire::proto::shackle::v1::PreExecRequest;
+
+use crate::export::Line;
+
+/// Whoever writes a value down finds the same value there: else a node that restarts parts from the others.
+fn rests<T: Encode<()> + for<'b> Decode<'b, ()> + PartialEq + Debug>(value: T) {
+    assert_eq!(
+        minicbor::decode::<T>(&machine::row::bytes(&value)).unwrap(),
+        value
+    );
+}
+
+pub fn pre_exec(bytes: &[u8]) -> Option<()> {
+    let message = PreExecRequest::decode(bytes).ok()?;
+    rests(
+        wire::guard::pre_exec(&message, Principal::of_cluster("x"))
+            .ok()?
+            .call,
+    );
+    Some(())
+}
+
+pub fn log_entry(bytes: &[u8]) -> Option<()> {
+    if let openraft::EntryPayload::Normal(payload) = store::decode_entry(bytes).ok()?.payload {
+        rests(payload.decode().ok()?);
+    }
+    Some(())
+}
+
+/// As a peer forwards it.
+pub fn command(bytes: &[u8]) -> Option<()> {
+    minicbor::decode::<machine::Command>(bytes).ok().map(rests)
+}
+
+/// Or an audit entry, as the archive keeps it and peers send it.
+pub fn row(bytes: &[u8]) -> Option<()> {
+    if let Ok(entry) = minicbor::decode::<Entry>(bytes) {
+        look_into(&entry);
+        rests(entry);
+    }
+    minicbor::decode::<machine::row::Row>(bytes).ok().map(rests)
+}
+
+fn look_into(entry: &Entry) {
+    _ = (
+        Detail::of(entry),
+        audit::facts::lines(entry),
+        audit::replay::decide_again(entry),
+    );
+    _ = KeyRing::default().learn(entry);
+}
+
+/// A description; and records, received and installed under the hashes that a hostile peer would give them.
+pub fn snapshot(bytes: &[u8]) -> Option<()> {
+    if let Ok(info) = SnapshotInfo::decode(bytes) {
+        assert_eq!(SnapshotInfo::decode(&info.encode()).unwrap(), info);
+    }
+    let sha256 = *Digest::of(bytes).as_bytes();
+    let info = SnapshotInfo {
+        cluster_id: "c".to_owned(),
+        applied: None,
+        membership: Default::default(),
+        chunks: 1,
+        bytes: bytes.len().try_into().unwrap(),
+        sha256: *Digest::of(&sha256).as_bytes(),
+    };
+    let mut store = Store::in_memory(&MemoryNode::new(1), Options::default()).unwrap();
+    let mut receiving = store.snapshots.receive(info.clone()).unwrap();
+    receiving
+        .chunk(Chunk {
+            number: 0,
+            sha256,
+            bytes: bytes.to_vec(),
+        })
+        .ok()?;
+    let install = async {
+        let data = receiving.finish().await.unwrap();
+        store.state.install_snapshot(&info.meta(), data).await.ok()?;
+        _ = store.reader.entries(1, 8);
+        store.reader.state_hash().await.ok().map(drop)
+    };
+    install.now_or_never().unwrap()
+}
+
+/// Lines of an export, from any entry on.
+pub fn export(bytes: &[u8]) -> Option<()> {
+    let mut verifier = None;
+    for line in str::from_utf8(bytes).ok()?.lines() {
+        match serde_json::from_str(line).ok()? {
+            Line::Entry(line) => {
+                let entry = Entry::try_from(*line).ok()?;
+                look_into(&entry);
+                let start = match entry.sequence {
+                    1 => Start::Genesis,
+                    sequence => Start::At { sequence },
+                };
+                verifier
+                    .get_or_insert(Verifier::new(start, KeyRing::default()))
+                    .push_entry(&entry)
+                    .ok()?;
+            }
+            Line::Seal(line) => verifier.as_mut()?.push_seal(&line.try_into().ok()?).ok()?,
+            Line::Key(line) => _ = line.public(),
+        }
+    }
+    verifier?.finish(Unsealed::Allow).ok().map(drop)
+}
+
+pub fn config(bytes: &[u8]) -> Option<()> {
+    let (text, nowhere) = (str::from_utf8(bytes).ok()?, Path::new("/nowhere"));
+    let config = daemon::Config::parse(text, nowhere, nowhere, std::iter::empty()).ok()?;
+    _ = (config.raft_options(), config.members(), config.console_url());
+    config.default_guard().ok().map(rests)
+}
+
+/// A certificate, or its URI names. An identity has one spelling: it is revoked by that.
+pub fn spiffe(bytes: &[u8]) -> Option<()> {
+    _ = Identity::of_certificate("d", bytes);
+    let mut uris = str::from_utf8(bytes).ok()?.split(' ');
+    let spelled = format!("spiffe://d/{}", Identity::of_uris("d", uris.clone()).ok()?);
+    assert!(uris.any(|uri| uri == spelled), "{spelled}");
+    Some(())
+}
+
+pub fn checkpoint(bytes: &[u8]) -> Option<()> {
+    let checkpoint = Checkpoint::parse(str::from_utf8(bytes).ok()?).ok()?;
+    assert_eq!(checkpoint.to_note().as_bytes(), bytes);
+    Some(())
+}

@@ -1,0 +1,150 @@
+//! The ten rules a second time, as the tables of docs/SPEC.md 7 and 8.3, sharing no function with `decide`.
+
+use decision::Verdict::{Allow, Deny, Hitl};
+use decision::{
+    BudgetFacts, Digest, Facts, HitlRule, HumanDecision, NanoUsd, PerBillion, Terminal, Transition, Verdict,
+    decide,
+};
+
+pub fn agree(bytes: &[u8]) -> Option<()> {
+    let facts = Dice(bytes).facts();
+    let decided = decide(&facts);
+    assert_eq!(
+        (decided.verdict, decided.reason.to_string().as_str()),
+        rules(&facts),
+        "{facts:?}"
+    );
+    Some(())
+}
+
+type Answer = (Verdict, &'static str);
+
+fn first(table: &[(bool, Verdict, &'static str)]) -> Answer {
+    let (_, verdict, reason) = table.iter().find(|(matches, ..)| *matches).unwrap();
+    (*verdict, reason)
+}
+
+#[rustfmt::skip]
+fn rules(f: &Facts<'_>) -> Answer {
+    let wide = |amount: NanoUsd| i128::from(amount.nanos());
+    let (initial, left) = f.budget.map_or((0, 0), |it| (wide(it.initial), wide(it.available)));
+    let counts = f.budget.is_some() && !f.budget_off;
+    let overrun = counts && left - wide(f.estimate) < 0;
+    let low = matches!(f.hitl, HitlRule::OnThreshold(ratio)
+        if initial > 0 && left * 1_000_000_000 <= initial * i128::from(ratio.parts()));
+    let amplified = f.error_amplification && f.last_error_signal && f.repeats > 0;
+    let repeated = f.max_repeat.is_some_and(|max| f.repeats + u32::from(amplified) >= max);
+    let over = f.transition.is_some_and(|it| it.terminal.is_some());
+    let (said, why) = f.transition.map_or((Deny, ""), |it| transition(&it, f));
+    first(&[
+        (f.malformed,                           Deny,  "policy_violation:malformed_input"),
+        (f.circuit_tripped,                     Deny,  "circuit_open"),
+        (f.nonce_seen && over,                  Deny,  "policy_violation:duplicate_resume_no_effect"),
+        (f.nonce_seen,                          Deny,  "policy_violation:duplicate_nonce"),
+        (f.transition.is_some(),                said,  why),
+        (counts && left <= 0,                   Deny,  "budget_exhausted"),
+        (overrun && f.hitl != HitlRule::OnDeny, Deny,  "budget_overrun"),
+        (f.same_tool && repeated,               Deny,  "max_repeat_exceeded"),
+        (overrun,                               Hitl,  "budget_overrun"),
+        (f.hitl == HitlRule::Always,            Hitl,  "hitl_all_calls"),
+        (low,                                   Hitl,  "budget_threshold"),
+        (f.opaque,                              Hitl,  "fail_closed:opaque_context"),
+        (true,                                  Allow, "within_thresholds"),
+    ])
+}
+
+#[rustfmt::skip]
+fn transition(t: &Transition, f: &Facts<'_>) -> Answer {
+    let is = |word| t.decision.word() == word;
+    let (nonce, digest) =
+        if is("modify") { (t.successor_nonce, t.successor_digest) } else { (t.original_nonce, t.original_digest) };
+    let is_original = f.nonce.is_some_and(|it| t.original_nonce == Some(it));
+    first(&[
+        (is("unknown"),                            Deny,  "hitl_transition:unknown_decision"),
+        (t.terminal.is_some() && t.resume_attempt, Deny,  "policy_violation:duplicate_resume_no_effect"),
+        (is("reject"),                             Deny,  "hitl_transition:reject"),
+        (is("defer") || is("escalate"),            Hitl,  "hitl_transition:defer_escalate"),
+        (is("modify") && is_original,              Deny,  "hitl_transition:superseded_original"),
+        (is("approve") && t.terminal.is_some(),    Deny,  "hitl_transition:terminal_no_effect"),
+        ((nonce, digest) == (None, None),          Deny,  "hitl_transition:unbound_authorization"),
+        (![None, f.nonce].contains(&nonce),        Deny,  "hitl_transition:nonce_mismatch"),
+        (![None, f.digest].contains(&digest),      Deny,  "hitl_transition:digest_mismatch"),
+        (is("modify"),                             Allow, "hitl_transition:modify_successor"),
+        (true,                                     Allow, "hitl_transition:approve"),
+    ])
+}
+
+/// A byte a choice, among few values, so that they often meet.
+struct Dice<'b>(&'b [u8]);
+
+impl Dice<'_> {
+    fn of<T: Copy>(&mut self, values: &[T]) -> T {
+        values[usize::from(*self.0.split_off_first().unwrap_or(&0)) % values.len()]
+    }
+
+    fn flag(&mut self) -> bool {
+        self.of(&[false, false, true])
+    }
+
+    fn money(&mut self) -> NanoUsd {
+        let near = self.of(&[
+            0,
+            2,
+            5,
+            10,
+            1_000_000_000,
+            i64::MAX / 2,
+            i64::MAX - 1,
+            i64::MIN + 1,
+        ]);
+        NanoUsd::new(near + self.of(&[0, 1, -1]))
+    }
+
+    fn nonce(&mut self) -> Option<u64> {
+        self.of(&[None, Some(0), Some(u64::MAX)])
+    }
+
+    fn digest(&mut self) -> Option<Digest> {
+        self.of(&[None, Some([0; 32]), Some([1; 32])]).map(Digest::new)
+    }
+
+    /// With every extension unset.
+    fn facts(&mut self) -> Facts<'static> {
+        let ratio = PerBillion::new(self.of(&[0, 1, 200_000_000, 500_000_000, 1_000_000_000])).unwrap();
+        Facts {
+            hitl: self.of(&[
+                HitlRule::Never,
+                HitlRule::OnDeny,
+                HitlRule::OnThreshold(ratio),
+                HitlRule::Always,
+            ]),
+            budget: self.flag().then_some(BudgetFacts {
+                initial: self.money(),
+                available: self.money(),
+            }),
+            budget_off: self.flag(),
+            estimate: self.money(),
+            max_repeat: self.of(&[None, Some(1), Some(2), Some(3), Some(u32::MAX)]),
+            repeats: self.of(&[0, 1, 2, 3, u32::MAX - 1]),
+            same_tool: self.flag(),
+            last_error_signal: self.flag(),
+            error_amplification: self.flag(),
+            opaque: self.flag(),
+            nonce: self.nonce(),
+            digest: self.digest(),
+            transition: self.flag().then_some(Transition {
+                decision: self.of(HumanDecision::ALL),
+                original_nonce: self.nonce(),
+                original_digest: self.digest(),
+                successor_nonce: self.nonce(),
+                successor_digest: self.digest(),
+                terminal: self.flag().then_some(self.of(Terminal::ALL)),
+                resume_attempt: self.flag(),
+            }),
+            nonce_seen: self.flag(),
+            circuit_tripped: self.flag(),
+            malformed: self.flag(),
+            ..Facts::default()
+        }
+    }
+}
