@@ -54,6 +54,7 @@ const LAYERS: [(&str, &[&str]); 16] = [
             "client",
             "local",
             "workload",
+            "outbound",
             "daemon",
             "gateway",
             "cluster",

@@ -36,3 +36,4 @@ mod traces;
 mod trees;
 mod versions;
 mod wedge;
+mod witness;

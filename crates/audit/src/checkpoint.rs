@@ -1,9 +1,9 @@
 use base64ct::{Base64, Encoding as _};
-use sha2::{Digest as _, Sha256};
 
 use crate::error::Error;
 use crate::key::Signer;
 use crate::keyring::{KeyRing, PublicKey};
+use crate::note::{ED25519, NoteSignature, is_name, key_hash, verifier_key};
 
 /// Longest note that is read, bytes; C2SP asks for no more and it holds some 600 signatures.
 pub const NOTE_BYTES_MAX: usize = 65_536;
@@ -12,8 +12,6 @@ pub const NOTE_SIGNATURES_MAX: usize = 64;
 
 const ORIGIN: &str = "haltgate/";
 const HEAD: &str = "head ";
-/// The signature type byte of Ed25519 in a signed note.
-const ED25519: u8 = 1;
 
 decision::stored! {
     /// A statement of how long the chain is and what is in it, signed by nodes (docs/SPEC.md 16).
@@ -33,23 +31,12 @@ decision::stored! {
         3 head: [u8; 32],
         4 signatures: Vec<NoteSignature>,
     }
-
-    /// One signature line of a note; lines of strangers are kept as they came.
-    pub struct NoteSignature {
-        0 name: String,
-        #[cbor(with = "minicbor::bytes")]
-        1 key_hash: [u8; 4],
-        /// What follows the key hash; 64 bytes for Ed25519.
-        #[cbor(with = "minicbor::bytes")]
-        2 signature: Vec<u8>,
-    }
 }
 
 impl Checkpoint {
     /// Makes an unsigned checkpoint; errors where the chain id cannot stand in a note.
     pub fn new(chain_id: &str, size: u64, root: [u8; 32], head: [u8; 32]) -> Result<Self, Error> {
-        if chain_id.is_empty() || chain_id.contains(|c: char| c.is_whitespace() || c.is_control() || c == '+')
-        {
+        if !is_name(chain_id) {
             return Err(Error::ChainIdUnusable {
                 chain_id: chain_id.to_owned(),
             });
@@ -70,7 +57,7 @@ impl Checkpoint {
 
     /// Makes a node's signature without adding it: what a replica that agrees sends to the others.
     pub fn signed_by(&self, signer: &Signer) -> NoteSignature {
-        let key_hash = note_key_hash(&self.origin(), &signer.public());
+        let key_hash = key_hash(&self.origin(), ED25519, &signer.public());
         let signature = signer.sign(self.body().as_bytes()).to_vec();
         NoteSignature {
             name: self.origin(),
@@ -92,23 +79,33 @@ impl Checkpoint {
     ///
     /// Signatures of unknown keys are passed over, as C2SP asks; a key retired before `size` counts as unknown.
     pub fn verify(&self, ring: &KeyRing) -> Result<Vec<String>, Error> {
+        Ok(self
+            .signed(ring)?
+            .iter()
+            .map(|(key, _)| key.key_id.clone())
+            .collect())
+    }
+
+    /// The same keys, each once, with their lines.
+    pub fn signed<'k>(&self, ring: &'k KeyRing) -> Result<Vec<(&'k PublicKey, &NoteSignature)>, Error> {
         let origin = self.origin();
         let body = self.body();
         let mut signed_by = Vec::new();
         for line in self.signatures.iter().filter(|line| line.name == origin) {
             for key in ring
                 .iter()
-                .filter(|key| note_key_hash(&origin, &key.public) == line.key_hash)
+                .filter(|key| key_hash(&origin, ED25519, &key.public) == line.key_hash)
             {
-                if ring.signing(&key.key_id, self.size).is_err() {
+                if ring.signing(&key.key_id, self.size).is_err() || signed_by.iter().any(|(by, _)| *by == key)
+                {
                     continue;
                 }
-                if !verifies(key, &body, &line.signature) {
+                if !key.verifies(body.as_bytes(), &line.signature) {
                     return Err(Error::CheckpointSignature {
                         key_id: key.key_id.clone(),
                     });
                 }
-                signed_by.push(key.key_id.clone());
+                signed_by.push((key, line));
             }
         }
         if signed_by.is_empty() {
@@ -129,15 +126,7 @@ impl Checkpoint {
     pub fn to_note(&self) -> String {
         let mut note = self.body();
         note.push('\n');
-        for NoteSignature {
-            name,
-            key_hash,
-            signature,
-        } in &self.signatures
-        {
-            let blob = [key_hash.as_slice(), signature].concat();
-            note.push_str(&format!("\u{2014} {name} {}\n", Base64::encode_string(&blob)));
-        }
+        note.extend(self.signatures.iter().map(ToString::to_string));
         note
     }
 
@@ -161,7 +150,9 @@ impl Checkpoint {
             .ok_or(malformed("no signature"))?
             .split('\n')
         {
-            checkpoint.signatures.push(signature_line(line)?);
+            checkpoint
+                .signatures
+                .push(NoteSignature::parse(line).ok_or(malformed("not a signature line"))?);
         }
         if checkpoint.signatures.len() > NOTE_SIGNATURES_MAX {
             return Err(malformed("too many signatures"));
@@ -173,41 +164,23 @@ impl Checkpoint {
         }
     }
 
-    fn origin(&self) -> String {
-        format!("{ORIGIN}{}", self.chain_id)
+    /// A node's key as other C2SP programs want it.
+    pub fn verifier_key(&self, key: &PublicKey) -> String {
+        verifier_key(&self.origin(), ED25519, &key.public)
     }
-}
 
-fn signature_line(line: &str) -> Result<NoteSignature, Error> {
-    let rest = line
-        .strip_prefix("\u{2014} ")
-        .ok_or(malformed("not a signature line"))?;
-    let (name, blob) = rest.split_once(' ').ok_or(malformed("not a signature line"))?;
-    let blob = Base64::decode_vec(blob).map_err(|_| malformed("a signature is not base64"))?;
-    let (key_hash, signature) = blob
-        .split_first_chunk::<4>()
-        .ok_or(malformed("a signature is too short"))?;
-    Ok(NoteSignature {
-        name: name.to_owned(),
-        key_hash: *key_hash,
-        signature: signature.to_vec(),
-    })
-}
+    /// The first line of a chain's checkpoints.
+    pub fn origin_of(chain_id: &str) -> String {
+        format!("{ORIGIN}{chain_id}")
+    }
 
-/// Gives the first 4 bytes of SHA-256(name ‖ line break ‖ type ‖ key), as C2SP signed notes name a key.
-fn note_key_hash(name: &str, public: &[u8; 32]) -> [u8; 4] {
-    let digest: [u8; 32] = Sha256::new()
-        .chain_update(name)
-        .chain_update([b'\n', ED25519])
-        .chain_update(public)
-        .finalize()
-        .into();
-    let [a, b, c, d, ..] = digest;
-    [a, b, c, d]
-}
+    fn origin(&self) -> String {
+        Self::origin_of(&self.chain_id)
+    }
 
-fn verifies(key: &PublicKey, body: &str, signature: &[u8]) -> bool {
-    <&[u8; 64]>::try_from(signature).is_ok_and(|signature| key.verifies(body.as_bytes(), signature))
+    pub(crate) fn tree(&self) -> (u64, [u8; 32]) {
+        (self.size, self.root)
+    }
 }
 
 fn hash(text: &str) -> Result<[u8; 32], Error> {

@@ -91,4 +91,10 @@ pub enum Error {
     CheckpointUnsigned,
     #[error("a chain id in a checkpoint has no space, plus sign or line break: {chain_id:?}")]
     ChainIdUnusable { chain_id: String },
+    #[error(
+        "a witness's key is NAME+HASH+KEY, for Ed25519 cosignatures, with no space or plus sign in the name"
+    )]
+    WitnessKeyMalformed,
+    #[error("the checkpoint has no cosignature of witness {name} that verifies")]
+    NotCosigned { name: String },
 }

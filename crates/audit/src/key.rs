@@ -1,7 +1,7 @@
 use std::fmt;
 
 use decision::{Digest, hex};
-use ed25519_dalek::{Signer as _, SigningKey};
+use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
 
 /// A node's Ed25519 signing key; it is wiped when dropped and never printed.
 pub struct Signer {
@@ -36,6 +36,13 @@ impl fmt::Debug for Signer {
             .field("key_id", &self.key_id)
             .finish_non_exhaustive()
     }
+}
+
+/// Tells whether a key made the signature, by the strict rules (no malleable or weak ones).
+pub(crate) fn verifies(public: &[u8; 32], message: &[u8], signature: &[u8]) -> bool {
+    VerifyingKey::from_bytes(public)
+        .and_then(|key| key.verify_strict(message, &Signature::from_slice(signature)?))
+        .is_ok()
 }
 
 /// Gives the id of a public key: the first 8 bytes of its SHA-256, in hex.

@@ -2,13 +2,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use base64ct::{Base64, Encoding as _};
-use ed25519_dalek::{Signature, VerifyingKey};
+use ed25519_dalek::VerifyingKey;
 use minicbor::{Decode, Encode};
 
 use crate::canonical::length;
 use crate::entry::{Entry, Kind};
 use crate::error::Error;
-use crate::key::{Signer, key_id};
+use crate::key::{Signer, key_id, verifies};
 use crate::together::all_verify;
 
 /// Most keys of one chain, retired ones included: some hundred rotations of each of a few nodes.
@@ -155,12 +155,8 @@ impl KeyRing {
 }
 
 impl PublicKey {
-    /// Tells whether this key made the signature, by the strict rules (no malleable or weak ones).
-    pub(crate) fn verifies(&self, message: &[u8], signature: &[u8; 64]) -> bool {
-        VerifyingKey::from_bytes(&self.public).is_ok_and(|key| {
-            key.verify_strict(message, &Signature::from_bytes(signature))
-                .is_ok()
-        })
+    pub(crate) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
+        verifies(&self.public, message, signature)
     }
 
     /// Tells whether this key made all of these signatures, each over its message; by the same rules for one as for many.

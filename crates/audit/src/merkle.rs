@@ -1,5 +1,9 @@
+mod proof;
+
 use minicbor::{Decode, Encode};
 use sha2::{Digest as _, Sha256};
+
+pub use proof::{Prover, extends, includes};
 
 /// The right edge of an RFC 6962 Merkle tree over entry hashes: enough to append and to give the root.
 ///
@@ -35,6 +39,16 @@ impl Frontier {
             .copied()
             .reduce(|right, left| node_hash(&left, &right));
         joined.unwrap_or_else(|| Sha256::digest([]).into())
+    }
+
+    /// The largest earlier tree of at most so many entries that is still known.
+    #[must_use]
+    pub fn back_to(mut self, size: u64) -> Self {
+        while self.size > size {
+            self.size &= self.size - 1;
+            self.subtrees.pop();
+        }
+        self
     }
 
     fn push_data(&mut self, data: &[u8]) {
@@ -73,25 +87,25 @@ pub fn node_hash(left: &[u8; 32], right: &[u8; 32]) -> [u8; 32] {
 mod tests {
     use super::{Frontier, leaf_hash, node_hash};
 
+    pub const LEAVES: [&[u8]; 8] = [
+        &[],
+        &[0x00],
+        &[0x10],
+        &[0x20, 0x21],
+        &[0x30, 0x31],
+        &[0x40, 0x41, 0x42, 0x43],
+        &[0x50, 0x51, 0x52, 0x53, 0x54, 0x55, 0x56, 0x57],
+        &[
+            0x60, 0x61, 0x62, 0x63, 0x64, 0x65, 0x66, 0x67, 0x68, 0x69, 0x6a, 0x6b, 0x6c, 0x6d, 0x6e, 0x6f,
+        ],
+    ];
+
     fn hex(bytes: &[u8]) -> String {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     #[test]
     fn roots_are_those_published_for_certificate_transparency() {
-        let leaves: [&[u8]; 8] = [
-            &[],
-            &[0x00],
-            &[0x10],
-            &[0x20, 0x21],
-            &[0x30, 0x31],
-            &[0x40, 0x41, 0x42, 0x43],
-            &[0x50, 0x51, 0x52, 0x53, 0x54, 0x55, 0x56, 0x57],
-            &[
-                0x60, 0x61, 0x62, 0x63, 0x64, 0x65, 0x66, 0x67, 0x68, 0x69, 0x6a, 0x6b, 0x6c, 0x6d, 0x6e,
-                0x6f,
-            ],
-        ];
         let roots = [
             "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855",
             "6e340b9cffb37a989ca544e6bb780a2c78901d3fb33738768511a30617afa01d",
@@ -105,7 +119,7 @@ mod tests {
         ];
         let mut frontier = Frontier::default();
         assert_eq!(hex(&frontier.root()), roots[0]);
-        for (leaf, root) in leaves.iter().zip(&roots[1..]) {
+        for (leaf, root) in LEAVES.iter().zip(&roots[1..]) {
             frontier.push_data(leaf);
             assert_eq!(hex(&frontier.root()), *root, "size {}", frontier.size());
         }

@@ -18,7 +18,9 @@ pub use nodes::{
     ActivateVersion, Dev, Doctor, Drain, Join, LocalCluster, Members, OfNode, OnMember, Pki, Probe, Server,
     Status,
 };
-pub use record::{Audit, AuditKey, Breakers, Conformance, Explain, VerifyAudit};
+pub use record::{
+    Audit, AuditKey, Breakers, Conformance, Explain, ServeWitness, TakeCheckpoint, VerifyAudit, Witness,
+};
 
 /// Decides, before it runs, whether an AI agent's tool call may run.
 #[derive(Debug, Parser)]
@@ -109,6 +111,9 @@ pub enum Command {
     /// The audit log.
     #[command(subcommand)]
     Audit(Audit),
+    /// Somebody outside the cluster who signs that its audit log only grows (docs/WITNESSES.md).
+    #[command(subcommand)]
+    Witness(Witness),
     /// Says what an audit entry was made from, and decides a verdict again. Ends with 1 where that gives another.
     Explain(Explain),
     /// The loop breakers, on what agents did before.

@@ -87,6 +87,12 @@ impl From<Status> for Failed {
     }
 }
 
+impl From<audit::Error> for Failed {
+    fn from(error: audit::Error) -> Self {
+        Self::refused(error.to_string())
+    }
+}
+
 impl From<daemon::ConfigError> for Failed {
     fn from(error: daemon::ConfigError) -> Self {
         Self::usage(error.to_string())

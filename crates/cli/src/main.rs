@@ -29,9 +29,12 @@ mod command {
     pub mod running;
     pub mod server;
     pub mod session;
+    pub mod witness;
 }
 mod export;
 mod failed;
+mod kept;
+mod new_file;
 mod print;
 mod remote;
 
@@ -98,6 +101,7 @@ async fn run(cli: Cli) -> Result<(), Failed> {
         Command::Panic(args) => command::panic::run(&args, output),
         Command::Approvals(command) => command::approvals::run(command, output).await,
         Command::Audit(command) => command::audit::run(command, output).await,
+        Command::Witness(command) => command::witness::run(command, output).await,
         Command::Explain(args) => command::explain::run(args, output).await,
         Command::Breakers(command) => command::breakers::run(&command, output),
         Command::Hook(Hook::ClaudeCode(args)) => command::hook::claude_code(args).await,

@@ -46,7 +46,9 @@ pub async fn prove(State(cluster): State<Cluster>, guest: Guest, asked: Asked, _
 }
 
 async fn size(cluster: &Cluster, asked: &Asked) -> Result<u64, Failure> {
-    let answer = cluster.ask(asked, audit::AuditGetCheckpointRequest {}).await?;
+    let answer = cluster
+        .ask(asked, audit::AuditGetCheckpointRequest::default())
+        .await?;
     Ok(answer.checkpoint.ok_or_else(missing)?.size)
 }
 

@@ -63,6 +63,7 @@ mod visitor;
 
 pub use config::{Config, ConfigError};
 pub use guard_section::GuardSection;
+pub use http::Few;
 pub use offline::Offline;
 pub use run::{Addresses, RunError, Running, check, run};
 pub use signing_key::load_or_make as signing_seed;

@@ -10,4 +10,6 @@ static TARGET: LazyLock<fuzz::Target> = LazyLock::new(|| {
     found.expect("FUZZ_TARGET names a target").1
 });
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| _ = TARGET(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
+    TARGET(bytes);
+});

@@ -3,7 +3,8 @@
 use std::fmt::Debug;
 use std::path::Path;
 
-use audit::{Checkpoint, Detail, Entry, KeyRing, Start, Unsealed, Verifier};
+use audit::tlog::Inclusion;
+use audit::{Checkpoint, Detail, Entry, KeyRing, Start, Unsealed, Verifier, WitnessKey, merkle};
 use daemon::identity::Identity;
 use decision::Digest;
 use futures::FutureExt as _;
@@ -136,8 +137,17 @@ pub fn spiffe(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
+/// Alone or in a proof, which a request to a witness is read like; and a witness's key.
 pub fn checkpoint(bytes: &[u8]) -> Option<()> {
-    let checkpoint = Checkpoint::parse(str::from_utf8(bytes).ok()?).ok()?;
+    let text = str::from_utf8(bytes).ok()?;
+    _ = text.parse::<WitnessKey>();
+    if let Some(proof) = Inclusion::parse(text) {
+        let tree = (proof.checkpoint.size, proof.checkpoint.root);
+        assert!(!merkle::includes(tree, proof.index, b"made up", &proof.hashes));
+        merkle::extends(tree, (proof.index, proof.checkpoint.head), &proof.hashes);
+        assert_eq!(Inclusion::parse(&proof.to_string()), Some(proof));
+    }
+    let checkpoint = Checkpoint::parse(text).ok()?;
     assert_eq!(checkpoint.to_note().as_bytes(), bytes);
     Some(())
 }

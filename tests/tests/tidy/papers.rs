@@ -93,7 +93,7 @@ fn paths_that_documents_name_exist() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// SPEC 19: each row begins with its number, D1 or I1, and ends with the tests that hold it.
+/// SPEC 19: each row begins with its number, D1 or I1, and ends with the tests that hold it. So does each threat end.
 #[test]
 fn properties_and_invariants_name_tests_that_exist() {
     let sources: Vec<_> = rust_files()
@@ -101,17 +101,17 @@ fn properties_and_invariants_name_tests_that_exist() {
         .iter()
         .map(|file| fs::read_to_string(file).unwrap())
         .collect();
-    let rows = rows_of(&text_of(SPEC), "## 19 ");
+    let mut rows = rows_of(&text_of(SPEC), "## 19 ");
+    rows.retain(|cells| cells.first().is_some_and(|cell| is_property(cell)));
+    let numbers: BTreeSet<_> = rows.iter().filter_map(|cells| cells.first().cloned()).collect();
+    for heading in ["## A stolen key", "## Without one"] {
+        rows.extend(rows_of(&text_of("docs/THREATS.md"), heading).split_off(1));
+    }
     let mut wrong = Vec::new();
-    let mut numbers = BTreeSet::new();
-    for cells in rows
-        .iter()
-        .filter(|cells| cells.first().is_some_and(|cell| is_property(cell)))
-    {
+    for cells in &rows {
         let (Some(number), Some(held_by)) = (cells.first(), cells.last()) else {
             continue;
         };
-        numbers.insert(number.clone());
         let tests: Vec<_> = quoted(held_by).collect();
         if tests.is_empty() {
             wrong.push(format!("{number} names no test"));

@@ -1,7 +1,10 @@
 //! Commands about what happened: the audit log, sessions of the past, published vectors.
 
+use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
+use audit::WitnessKey;
 use clap::{Arg, Args, Subcommand};
 
 use super::Remote;
@@ -35,9 +38,26 @@ pub enum Audit {
         to: PathBuf,
     },
     /// Prints a signed checkpoint of the chain: keep it elsewhere.
-    Checkpoint {
-        #[command(flatten)]
-        remote: Remote,
+    Checkpoint(TakeCheckpoint),
+    /// Prints one entry with the proof that it is in a checkpoint (C2SP tlog-proof). It shows no other entry.
+    Prove {
+        sequence: u64,
+        /// An export that was made after the checkpoint.
+        #[arg(long)]
+        file: PathBuf,
+        /// What `audit checkpoint` printed.
+        #[arg(long)]
+        checkpoint: PathBuf,
+    },
+    /// Checks such a proof, and prints its entry.
+    VerifyProof {
+        file: PathBuf,
+        /// What `audit key list --output json` printed.
+        #[arg(long, value_name = "FILE")]
+        keys: PathBuf,
+        /// A witness that must have cosigned; may be repeated.
+        #[arg(long, value_name = "KEY")]
+        witness_key: Vec<WitnessKey>,
     },
     /// The keys that sign it.
     #[command(subcommand)]
@@ -74,6 +94,58 @@ pub enum AuditKey {
 }
 
 #[derive(Debug, Args)]
+pub struct TakeCheckpoint {
+    #[command(flatten)]
+    pub remote: Remote,
+    /// Has each node of `--endpoints` that answers sign it, from its own copy. Ends with 1 where two differ.
+    #[arg(long)]
+    pub cosigned: bool,
+    /// The same, and then this witness; may be repeated. Ends with 1 where one refuses, with 4 where one is away.
+    #[arg(long, num_args = 2, value_names = ["URL", "KEY"])]
+    pub witness: Vec<String>,
+    /// A small file that spares the next run from reading the whole chain again.
+    #[arg(long, value_name = "FILE", requires = "witness")]
+    pub cache: Option<PathBuf>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Witness {
+    /// Runs the witness of one chain in the foreground (C2SP tlog-witness), and prints its address and key.
+    Serve(ServeWitness),
+    /// Prints the last checkpoint that a witness has cosigned.
+    Latest {
+        url: String,
+        /// The id of the chain.
+        #[arg(long, value_name = "ID")]
+        chain: String,
+        /// As the witness printed it.
+        #[arg(long, value_name = "KEY")]
+        witness_key: WitnessKey,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct ServeWitness {
+    /// Where its key and the last checkpoint are; made at the first start.
+    pub dir: PathBuf,
+    /// What it signs as, such as `witness.example.com`.
+    #[arg(long)]
+    pub name: String,
+    /// The id of the chain.
+    #[arg(long, value_name = "ID")]
+    pub chain: String,
+    /// What `audit key list --output json` printed; read again for each request.
+    #[arg(long, value_name = "FILE")]
+    pub keys: PathBuf,
+    /// How many nodes must have signed a checkpoint: take a majority.
+    #[arg(long, value_name = "N")]
+    pub signers: NonZeroUsize,
+    /// Plain HTTP.
+    #[arg(long, default_value = "127.0.0.1:7380")]
+    pub listen: SocketAddr,
+}
+
+#[derive(Debug, Args)]
 pub struct VerifyAudit {
     pub file: PathBuf,
     /// Public keys of nodes that were kept elsewhere: what `audit key list --output json` printed.
@@ -85,6 +157,12 @@ pub struct VerifyAudit {
     /// A checkpoint kept elsewhere: vouches for its entries, and shows a cut or replaced tail.
     #[arg(long)]
     pub checkpoint: Option<PathBuf>,
+    /// A witness that must have cosigned that checkpoint; may be repeated.
+    #[arg(long, value_name = "KEY", requires = "checkpoint")]
+    pub witness_key: Vec<WitnessKey>,
+    /// Ends with 0 though there are entries after those that the witnesses have seen.
+    #[arg(long, requires = "witness_key")]
+    pub allow_unwitnessed: bool,
     /// The hash of the chain's first entry, which an earlier `verify` printed.
     #[arg(long, value_name = "HEX")]
     pub genesis: Option<String>,

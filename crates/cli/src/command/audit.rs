@@ -1,9 +1,8 @@
 //! `haltgate audit`: follow the log, take it home, and check it without trusting anyone.
 
 use std::collections::VecDeque;
-use std::fs::{self, File};
-use std::io::{self, BufWriter, Write as _};
-use std::path::{Path, PathBuf};
+use std::io::Write as _;
+use std::path::Path;
 
 use audit::{Entry, KeyRing};
 use machine::Scope;
@@ -12,14 +11,18 @@ use tokio::time::Instant;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::audit::v1 as proto;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use wire::proto::shackle::v1::AuditEntry;
 
 use crate::args::{Audit, Output};
 use crate::export::{EntryLine, KeyLine, Line, SealLine};
 use crate::failed::{End, Failed, file};
+use crate::new_file::NewFile;
 use crate::print;
 use crate::remote::Remote;
 
+mod checkpoint;
 pub mod key;
+mod proof;
 pub mod verify;
 
 /// Entries that `tail` shows when it is not told where to begin.
@@ -59,22 +62,17 @@ pub async fn run(command: Audit, output: Output) -> Result<(), Failed> {
             print::done(output, &json!({ "file": to, "entries": entries }), &words);
             Ok(())
         }
-        Audit::Checkpoint { remote } => {
-            let answer = checkpoint(&Remote::open(&remote)?).await?;
-            match output {
-                Output::Table => print::outln!("{}", answer.note.trim_end()),
-                Output::Json => print::outln!(
-                    "{}",
-                    json!({
-                        "chain_id": answer.chain_id, "size": answer.size, "note": answer.note,
-                        "head_hash": crate::export::hex(&answer.head_hash),
-                        "root_hash": crate::export::hex(&answer.root_hash),
-                        "key_ids": answer.key_ids,
-                    })
-                ),
-            }
-            Ok(())
-        }
+        Audit::Checkpoint(args) => Box::pin(checkpoint::run(&args, output)).await,
+        Audit::Prove {
+            sequence,
+            file,
+            checkpoint,
+        } => proof::prove(sequence, &file, &checkpoint, output),
+        Audit::VerifyProof {
+            file,
+            keys,
+            witness_key,
+        } => proof::verify(&file, &keys, &witness_key, output),
         Audit::Key(command) => key::run(command, output).await,
     }
 }
@@ -108,13 +106,17 @@ async fn tail(
 ) -> Result<(), Failed> {
     let from_sequence = match from {
         Some(from) => from.max(1),
-        None => checkpoint(remote)
+        None => checkpoint::of_one(remote, 0)
             .await?
             .size
             .saturating_sub(if of.is_some() { LOOKED_THROUGH } else { TAIL })
             .saturating_add(1),
     };
-    let to_sequence = if follow { 0 } else { checkpoint(remote).await?.size };
+    let to_sequence = if follow {
+        0
+    } else {
+        checkpoint::of_one(remote, 0).await?.size
+    };
     if !follow && from_sequence > to_sequence {
         return Ok(());
     }
@@ -145,62 +147,21 @@ async fn tail(
     Ok(())
 }
 
-async fn checkpoint(remote: &Remote) -> Result<proto::Checkpoint, Failed> {
-    let answer = remote.call(proto::AuditGetCheckpointRequest {}).await?;
-    answer
-        .checkpoint
-        .ok_or_else(|| Failed::refused("the node gave no checkpoint"))
-}
-
-/// A file that is written beside its place, and put there once it is whole: until then what was there stays.
-struct NewFile {
-    out: BufWriter<File>,
-    place: PathBuf,
-    /// None where it cannot be beside: the place is a pipe or a device.
-    beside: Option<PathBuf>,
-}
-
-impl NewFile {
-    fn create(place: &Path) -> io::Result<Self> {
-        // Behind a link is the file that is meant.
-        let place = fs::canonicalize(place).unwrap_or_else(|_| place.to_owned());
-        let is_stream = fs::metadata(&place).is_ok_and(|there| !there.is_file());
-        let beside = (!is_stream).then(|| {
-            let mut name = place.clone().into_os_string();
-            name.push(format!(".{}.part", std::process::id()));
-            PathBuf::from(name)
-        });
-        let out = File::create(beside.as_ref().unwrap_or(&place))?;
-        Ok(Self {
-            out: BufWriter::new(out),
-            place,
-            beside,
-        })
+/// Reads the entry that follows so many.
+fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, Failed> {
+    let entry = wire::audit::entry(message).map_err(malformed)?;
+    if entry.sequence != entries.saturating_add(1) {
+        return Err(Failed::refused(
+            "this certificate sees the entries of its organization only: the whole chain is a cluster auditor's",
+        ));
     }
-
-    fn finish(mut self) -> io::Result<()> {
-        self.out.flush()?;
-        if let Some(beside) = &self.beside {
-            self.out.get_ref().sync_all()?;
-            fs::rename(beside, &self.place)?;
-            self.beside = None;
-        }
-        Ok(())
-    }
-}
-
-impl Drop for NewFile {
-    fn drop(&mut self) {
-        if let Some(beside) = &self.beside {
-            let _removed = fs::remove_file(beside);
-        }
-    }
+    Ok(entry)
 }
 
 /// Writes the whole chain as it is now, with its keys; gives the number of entries. Where no node signs any more, what is
 /// signed is written all the same.
 pub async fn export(remote: &Remote, to: &Path) -> Result<u64, Failed> {
-    let size = match checkpoint(remote).await {
+    let size = match checkpoint::of_one(remote, 0).await {
         Ok(checkpoint) => checkpoint.size,
         Err(failed) => unsigned_size(remote).await.ok_or(failed)?,
     };
@@ -229,12 +190,7 @@ pub async fn export(remote: &Remote, to: &Path) -> Result<u64, Failed> {
         };
         match item.item {
             Some(Item::Entry(message)) => {
-                let entry = wire::audit::entry(&message).map_err(malformed)?;
-                if entry.sequence != entries.saturating_add(1) {
-                    return Err(Failed::refused(
-                        "this certificate sees the entries of its organization only: the whole chain is a cluster auditor's",
-                    ));
-                }
+                let entry = next_entry(&message, entries)?;
                 entries = entry.sequence;
                 unsealed.push_back(entry);
             }
@@ -347,35 +303,10 @@ fn or_dash(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
-
-    use super::{NewFile, row};
+    use super::row;
     use crate::print::tests::{HOSTILE, assert_harmless};
     use audit::{Entry, Kind};
     use decision::Timestamp;
-
-    #[test]
-    fn a_file_stays_until_the_new_one_is_whole() {
-        let dir = std::env::temp_dir().join(format!("haltgate-export-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
-        let place = dir.join("audit.jsonl");
-        std::fs::write(&place, "old").unwrap();
-        let write = |text: &str| {
-            let mut new = NewFile::create(&place).unwrap();
-            new.out.write_all(text.as_bytes()).unwrap();
-            new
-        };
-        drop(write("half"));
-        assert_eq!(std::fs::read_to_string(&place).unwrap(), "old");
-        write("new").finish().unwrap();
-        assert_eq!(std::fs::read_to_string(&place).unwrap(), "new");
-        assert_eq!(
-            std::fs::read_dir(&dir).unwrap().count(),
-            1,
-            "nothing is left beside it"
-        );
-        std::fs::remove_dir_all(&dir).unwrap();
-    }
 
     #[test]
     fn a_row_of_hostile_names_is_one_harmless_line() {

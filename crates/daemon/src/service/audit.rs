@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use audit::{Checkpoint, Entry, Seal, canonical};
+use audit::{Checkpoint, Entry, Frontier, Seal, canonical};
 use decision::OrganizationId;
 use machine::row::Read as _;
 use tokio::sync::mpsc;
@@ -19,12 +19,15 @@ use crate::admit::Ask;
 use crate::caller::Caller;
 use crate::door::Door;
 use crate::follow::Leave;
+use crate::roles::Target;
 use crate::service::Streamed;
 
 /// Entries that are read at once: some hundred kilobytes.
 const CHUNK: u64 = 256;
 /// The same where they have the bodies of guards.
 const CHUNK_FACTS_BYTES: usize = 256 << 10;
+/// Entries that are read again for a checkpoint of an earlier size: about a second's.
+const REHASHED_MAX: u64 = 32_768;
 /// Seals that are read at once.
 const SEALS: usize = 64;
 /// Messages that wait for a slow reader.
@@ -101,11 +104,18 @@ pub async fn get_entry(
 pub async fn get_checkpoint(
     door: &Arc<Door>,
     ask: &Ask,
-    _: proto::AuditGetCheckpointRequest,
+    message: proto::AuditGetCheckpointRequest,
 ) -> Result<proto::AuditGetCheckpointResponse, Failure> {
     let (chain, keys) = door.read(ask, |view| Ok((view.chain()?, view.keys()?))).await?;
     let chain = chain.ok_or(machine::Refusal::NotInitialized)?;
-    let size = chain.head.sequence;
+    let (tree, head) = match message.size {
+        0 => (chain.frontier, chain.head.hash),
+        size => {
+            door.admission.permit(ask, Target::Cluster)?;
+            earlier(door, chain.frontier, size).await?
+        }
+    };
+    let size = tree.size();
     let known = keys.unwrap_or_default();
     let signer = door.node.signer();
     known.signing(signer.key_id(), size).map_err(|error| {
@@ -115,13 +125,40 @@ pub async fn get_checkpoint(
         )
     })?;
     let internal = |error: audit::Error| Failure::new(Code::Internal, error.to_string());
-    let mut checkpoint = Checkpoint::new(&chain.head.chain_id, size, chain.frontier.root(), chain.head.hash)
-        .map_err(internal)?;
+    let mut checkpoint = Checkpoint::new(&chain.head.chain_id, size, tree.root(), head).map_err(internal)?;
     checkpoint.sign(&signer);
     let key_ids = checkpoint.verify(&known).map_err(internal)?;
     Ok(proto::AuditGetCheckpointResponse {
         checkpoint: Some(wire::audit::checkpoint_message(&checkpoint, key_ids)),
     })
+}
+
+/// The tree at an earlier size, and the hash of its last entry, from this node's own entries.
+async fn earlier(door: &Door, now: Frontier, size: u64) -> Result<(Frontier, [u8; 32]), Failure> {
+    let has = now.size();
+    let absent = || {
+        Failure::new(
+            Code::NotFound,
+            format!("{size} is no recent size of this chain of {has} entries"),
+        )
+    };
+    let mut tree = now.back_to(size);
+    if size > has || size - tree.size() > REHASHED_MAX {
+        return Err(absent());
+    }
+    let reader = door.node.reader().clone();
+    let read = tokio::task::spawn_blocking(move || {
+        // One at a time: some have the bodies of guards.
+        let hash = |sequence| Some(canonical::hash(&reader.entry(sequence).ok()??));
+        for sequence in tree.size() + 1..=size {
+            tree.push(&hash(sequence)?);
+        }
+        Some((tree, hash(size)?))
+    });
+    read.await
+        .ok()
+        .flatten()
+        .ok_or_else(|| Failure::new(Code::DaemonUnavailable, "this node cannot read those entries now"))
 }
 
 pub async fn list_keys(

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::args::{Output, VerifyAudit};
 use crate::export::{KeyLine, Line, fixed, hex};
 use crate::failed::{End, Failed, file};
+use crate::kept::{self, Witnessed};
 use crate::print;
 
 /// A line of an export is one seal of 4,096 signatures at the most.
@@ -25,6 +26,7 @@ pub struct Known {
     genesis: Option<[u8; 32]>,
     chain: Option<String>,
     checkpoint: Option<Checkpoint>,
+    witnesses: Vec<Witnessed>,
     /// Where the keys and the checkpoint came from.
     sources: [String; 2],
 }
@@ -50,14 +52,18 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), Failed> {
             }
         }
     }
-    match alone {
-        Some(alone) if args.self_signed_ok => {
-            print::note(&alone);
-            Ok(())
+    let doubts = [
+        (alone, args.self_signed_ok),
+        (not_witnessed(&verified, &known), args.allow_unwitnessed),
+    ];
+    for doubt in doubts {
+        match doubt {
+            (Some(words), true) => print::note(&words),
+            (Some(words), false) => return Err(Failed::new(End::NotVouchedFor, words)),
+            (None, _) => {}
         }
-        Some(alone) => Err(Failed::new(End::NotVouchedFor, alone)),
-        None => Ok(()),
     }
+    Ok(())
 }
 
 impl Known {
@@ -72,16 +78,12 @@ impl Known {
             .map(|key| Ok((hash(key, "--key")?, None)))
             .collect::<Result<Vec<_>, Failed>>()?;
         if let Some(path) = &args.keys {
-            keys.extend(listed(path)?);
+            keys.extend(kept::keys(path)?.iter().map(|key| (key.public, key.retired_at)));
         }
-        let checkpoint = match &args.checkpoint {
-            Some(path) => {
-                let text = std::fs::read_to_string(path).map_err(file(path))?;
-                let read = Checkpoint::parse(&text);
-                Some(read.map_err(|error| Failed::usage(format!("{}: {error}", path.display())))?)
-            }
-            None => None,
-        };
+        let checkpoint = args.checkpoint.as_deref().map(kept::checkpoint).transpose()?;
+        let witnesses = checkpoint
+            .as_ref()
+            .map(|it| kept::witnessed(it, &args.witness_key));
         Ok(Self {
             keys,
             genesis: args
@@ -91,6 +93,7 @@ impl Known {
                 .transpose()?,
             chain: args.chain.clone(),
             checkpoint,
+            witnesses: witnesses.transpose()?.unwrap_or_default(),
             sources: [&args.keys, &args.checkpoint].map(|path| {
                 let named = path.as_ref().map(|path| path.display().to_string());
                 named.unwrap_or_else(|| "the command line".to_owned())
@@ -128,18 +131,6 @@ impl Known {
         }
         Ok(verifier)
     }
-}
-
-/// The keys of a file that `audit key list --output json` printed.
-fn listed(path: &Path) -> Result<Vec<KnownKey>, Failed> {
-    let text = std::fs::read_to_string(path).map_err(file(path))?;
-    let wrong = |error: &dyn std::fmt::Display| Failed::usage(format!("{}: {error}", path.display()));
-    let lines: Vec<KeyLine> = serde_json::from_str(&text).map_err(|error| wrong(&error))?;
-    let keys = lines
-        .iter()
-        .map(|line| Ok((line.public()?, line.retired_sequence)));
-    keys.collect::<Result<_, crate::export::Malformed>>()
-        .map_err(|error| wrong(&error))
 }
 
 /// Checks an export.
@@ -297,6 +288,17 @@ fn not_vouched(verified: &Verified) -> Option<String> {
     }
 }
 
+/// Whoever has the nodes' keys can put any end behind a checkpoint that was witnessed.
+fn not_witnessed(verified: &Verified, known: &Known) -> Option<String> {
+    let (to, last) = (known.witnesses.first()?.to, verified.last);
+    (to < last).then(|| {
+        format!(
+            "no witness vouches for entries {} to {last}: others may have been shown different ones",
+            to + 1
+        )
+    })
+}
+
 fn in_words(verified: &Verified, known: &Known) -> Vec<String> {
     let [keys, checkpoint] = &known.sources;
     let Verified {
@@ -331,6 +333,7 @@ fn in_words(verified: &Verified, known: &Known) -> Vec<String> {
             verified.vouched.to
         ));
     }
+    lines.extend(known.witnesses.iter().map(ToString::to_string));
     lines.push(format!("head {}", hex(&verified.head.hash)));
     if let Some(genesis) = &verified.genesis {
         lines.push(format!("genesis {}", hex(genesis)));
@@ -371,6 +374,8 @@ fn statement(verified: &Verified, replayed: Option<Replayed>, known: &Known, alo
         "vouched_to": verified.vouched.to,
         "vouched_by": by.collect::<Vec<_>>(),
         "not_vouched": alone,
+        "witnesses": known.witnesses,
+        "not_witnessed": not_witnessed(verified, known),
         "replayed": replayed.map(|it| json!({ "verdicts": it.verdicts, "without_facts": it.without_facts })),
     })
 }

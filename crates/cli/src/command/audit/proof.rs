@@ -1,0 +1,88 @@
+//! `haltgate audit prove` and `verify-proof`: one entry, for somebody who may not see the others.
+
+use std::fs::{self, File};
+use std::io::BufReader;
+use std::path::Path;
+
+use audit::merkle::Prover;
+use audit::tlog::Inclusion;
+use audit::{Entry, WitnessKey, canonical};
+use serde_json::json;
+
+use crate::args::Output;
+use crate::command::audit::{HEADER, columns, row, to_json};
+use crate::export::{EntryLine, Line};
+use crate::failed::{Failed, file};
+use crate::{kept, print};
+
+pub fn prove(sequence: u64, export: &Path, checkpoint: &Path, output: Output) -> Result<(), Failed> {
+    let checkpoint = kept::checkpoint(checkpoint)?;
+    let size = checkpoint.size;
+    let index = sequence.checked_sub(1).filter(|index| *index < size);
+    let index = index.ok_or_else(|| Failed::usage(format!("the checkpoint has entries 1 to {size}")))?;
+    let wrong = |why: &dyn std::fmt::Display| Failed::refused(format!("{}: {why}", export.display()));
+    let reader = BufReader::new(File::open(export).map_err(file(export))?);
+    let mut lines = serde_json::Deserializer::from_reader(reader).into_iter();
+    let (mut prover, mut extra) = (Prover::inclusion(index, size), Vec::new());
+    while prover.tree().size() < size
+        && let Some(line) = lines.next()
+    {
+        if let Line::Entry(line) = line.map_err(|why| wrong(&why))? {
+            if prover.tree().size() == index {
+                extra = to_json(&line)?.to_string().into_bytes();
+            }
+            prover.push(&canonical::hash(
+                &Entry::try_from(*line).map_err(|why| wrong(&why))?,
+            ));
+        }
+    }
+    let hashes = prover
+        .proof(&checkpoint.root)
+        .ok_or_else(|| wrong(&"it does not have the entries of the checkpoint"))?;
+    let proof = Inclusion {
+        extra,
+        index,
+        hashes,
+        checkpoint,
+    }
+    .to_string();
+    match output {
+        Output::Table => print::outln!("{}", proof.trim_end()),
+        Output::Json => print::outln!("{}", json!({ "proof": proof })),
+    }
+    Ok(())
+}
+
+pub fn verify(path: &Path, keys: &Path, witnesses: &[WitnessKey], output: Output) -> Result<(), Failed> {
+    let wrong = |why| Failed::refused(format!("{}: {why}", path.display()));
+    let text = fs::read_to_string(path).map_err(file(path))?;
+    let proof = Inclusion::parse(&text).ok_or_else(|| wrong("this is no proof"))?;
+    let line = serde_json::from_slice::<EntryLine>(&proof.extra).ok();
+    let entry = line
+        .and_then(|line| Entry::try_from(line).ok())
+        .filter(|entry| proof.shows(entry));
+    let entry = entry.ok_or_else(|| wrong("its entry is not in its checkpoint"))?;
+    let key_ids = proof.checkpoint.verify(&kept::keys(keys)?)?;
+    let witnesses = kept::witnessed(&proof.checkpoint, witnesses)?;
+    let size = proof.checkpoint.size;
+    match output {
+        Output::Json => print::outln!(
+            "{}",
+            json!({
+                "verified": true, "entry": EntryLine::from(&entry), "size": size,
+                "key_ids": key_ids, "witnesses": witnesses,
+            })
+        ),
+        Output::Table => {
+            print::outln!(
+                "one of {size} entries of chain {}, signed by {}",
+                entry.chain_id,
+                key_ids.join(", ")
+            );
+            witnesses.iter().for_each(|witness| print::outln!("{witness}"));
+            print::headline(print::Look::Heading, &columns(HEADER));
+            print::outln!("{}", row(&entry));
+        }
+    }
+    Ok(())
+}

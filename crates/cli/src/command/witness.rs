@@ -1,0 +1,215 @@
+//! `haltgate witness`: remembers how far a chain has come, where those who run the cluster cannot make it forget.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
+use audit::checkpoint::NOTE_BYTES_MAX;
+use audit::tlog::{Declined, Witness};
+use audit::{Checkpoint, Signer, WitnessKey};
+use axum::Router;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::{Request, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, post};
+use decision::Digest;
+use outbound::Outbound;
+use serde_json::json;
+use tokio::net::TcpListener;
+use tokio::sync::Mutex;
+
+use crate::args::{self, Output, ServeWitness};
+use crate::failed::{End, Failed, file};
+use crate::new_file::NewFile;
+use crate::{kept, print};
+
+pub const ADD: &str = "/add-checkpoint";
+
+pub async fn run(command: args::Witness, output: Output) -> Result<(), Failed> {
+    match command {
+        args::Witness::Serve(args) => serve(args, output).await,
+        args::Witness::Latest {
+            url,
+            chain,
+            witness_key,
+        } => {
+            let (status, note) = ask(&url, &path_of_latest(&chain), None).await?;
+            let read = Checkpoint::parse(&note).ok().filter(|it| it.chain_id == chain);
+            let checkpoint = read.ok_or_else(|| {
+                Failed::refused(format!("{url} gave no checkpoint of that chain ({status})"))
+            })?;
+            let witnesses = kept::witnessed(&checkpoint, &[witness_key])?;
+            match output {
+                Output::Table => print::outln!("{}", note.trim_end()),
+                Output::Json => print::outln!(
+                    "{}",
+                    json!({ "size": checkpoint.size, "note": note, "witnesses": witnesses })
+                ),
+            }
+            Ok(())
+        }
+    }
+}
+
+fn path_of_latest(chain_id: &str) -> String {
+    format!(
+        "/{}/checkpoint",
+        Digest::of(Checkpoint::origin_of(chain_id).as_bytes())
+    )
+}
+
+/// Asks a witness, once more where no answer comes: no request does harm a second time.
+pub async fn ask(url: &str, path: &str, body: Option<String>) -> Result<(StatusCode, String), Failed> {
+    let out = Outbound::new(None, true).map_err(|error| Failed::usage(error.to_string()))?;
+    let request = Request::builder()
+        .method(if body.is_some() { "POST" } else { "GET" })
+        .uri(format!("{}{path}", url.trim_end_matches('/')))
+        .body(body.unwrap_or_default().into_bytes())
+        .map_err(|error| Failed::usage(format!("{url}: {error}")))?;
+    let answer = match out.send(request.clone()).await {
+        Err(_) => out.send(request).await,
+        answer => answer,
+    };
+    let answer = answer.map_err(|error| Failed::new(End::Unavailable, format!("{url}: {error}")))?;
+    Ok((
+        answer.status(),
+        String::from_utf8_lossy(answer.body()).into_owned(),
+    ))
+}
+
+async fn serve(args: ServeWitness, output: Output) -> Result<(), Failed> {
+    let desk = Desk::open(&args)?;
+    let no_port = |error| Failed::refused(format!("{}: {error}", args.listen));
+    let listener = TcpListener::bind(args.listen).await.map_err(no_port)?;
+    let url = format!("http://{}", listener.local_addr().map_err(no_port)?);
+    let key = desk.witness.key.to_string();
+    print::done(
+        output,
+        &json!({ "url": url, "witness_key": key }),
+        &format!("ready: --witness {url} {key}"),
+    );
+    let routes = Router::new()
+        .route(
+            ADD,
+            post(async |State(desk), body: String| in_turn(desk, move |it| it.add(&body)).await),
+        )
+        .route(
+            &path_of_latest(&args.chain),
+            get(async |State(desk)| in_turn(desk, Desk::show).await),
+        )
+        .layer(DefaultBodyLimit::max(NOTE_BYTES_MAX))
+        .with_state(Arc::new(Mutex::new(desk)));
+    axum::serve(daemon::Few::of(listener), routes)
+        .await
+        .map_err(no_port)
+}
+
+/// One request at a time, and each to its end: two that began from the same checkpoint could be signed both.
+async fn in_turn(desk: Arc<Mutex<Desk>>, work: impl FnOnce(&Desk) -> Result<Response, Failed>) -> Response {
+    let desk = desk.lock().await;
+    tokio::task::block_in_place(|| work(&desk)).unwrap_or_else(|failed| {
+        print::note(&failed.to_string());
+        StatusCode::INTERNAL_SERVER_ERROR.into_response()
+    })
+}
+
+/// A witness and its files, which are all that it remembers.
+struct Desk {
+    witness: Witness,
+    /// Locked.
+    dir: File,
+    latest: PathBuf,
+    keys: PathBuf,
+}
+
+/// What stands in place of the first checkpoint. A file that is empty or gone was lost.
+const NOTHING_YET: &str = "nothing yet\n";
+
+impl Desk {
+    fn open(args: &ServeWitness) -> Result<Self, Failed> {
+        kept::keys(&args.keys)?;
+        let dir = fs::create_dir_all(&args.dir)
+            .and_then(|()| File::open(&args.dir))
+            .map_err(file(&args.dir))?;
+        dir.try_lock()
+            .map_err(|_| Failed::refused(format!("{} is in use by another witness", args.dir.display())))?;
+        let [latest, secret] = ["checkpoint", "witness.key"].map(|name| args.dir.join(name));
+        // INVARIANT: only a new key begins from nothing.
+        if !secret.exists() && !latest.exists() {
+            NewFile::write(&latest, NOTHING_YET.as_bytes()).map_err(file(&latest))?;
+        }
+        let seed = daemon::signing_seed(&secret).map_err(|error| Failed::usage(error.to_string()))?;
+        dir.sync_all().map_err(file(&args.dir))?;
+        let signer = Signer::from_seed(&seed);
+        let witness = Witness {
+            key: WitnessKey::new(&args.name, signer.public())
+                .map_err(|error| Failed::usage(error.to_string()))?,
+            signer,
+            chain_id: args.chain.clone(),
+            signers: args.signers.get(),
+        };
+        let desk = Self {
+            witness,
+            dir,
+            latest,
+            keys: args.keys.clone(),
+        };
+        desk.latest().map(|_| desk)
+    }
+
+    fn latest(&self) -> Result<Option<Checkpoint>, Failed> {
+        let note = fs::read_to_string(&self.latest).map_err(file(&self.latest))?;
+        let Witness { key, chain_id, .. } = &self.witness;
+        match Checkpoint::parse(&note) {
+            Ok(it) if it.chain_id == *chain_id && key.cosignature(&it.body(), &it.signatures).is_ok() => {
+                Ok(Some(it))
+            }
+            _ if note == NOTHING_YET => Ok(None),
+            _ => Err(Failed::usage(format!(
+                "{} is damaged, or of another chain, name or key",
+                self.latest.display()
+            ))),
+        }
+    }
+
+    fn show(&self) -> Result<Response, Failed> {
+        Ok(self
+            .latest()?
+            .map(|it| it.to_note())
+            .ok_or(StatusCode::NOT_FOUND)
+            .into_response())
+    }
+
+    fn add(&self, request: &str) -> Result<Response, Failed> {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let cosigned = match self
+            .witness
+            .add(&kept::keys(&self.keys)?, self.latest()?.as_ref(), request, now)
+        {
+            Ok(cosigned) => cosigned,
+            Err(why) => return Ok(declined(why)),
+        };
+        let written = NewFile::write(&self.latest, cosigned.to_note().as_bytes());
+        written
+            .and_then(|()| self.dir.sync_all())
+            .map_err(file(&self.latest))?;
+        Ok(cosigned
+            .signatures
+            .last()
+            .map(ToString::to_string)
+            .unwrap_or_default()
+            .into_response())
+    }
+}
+
+fn declined(why: Declined) -> Response {
+    let (status, form) = match why {
+        Declined::Malformed => (StatusCode::BAD_REQUEST, "text/plain"),
+        Declined::Unsigned => (StatusCode::FORBIDDEN, "text/plain"),
+        Declined::OtherChain => (StatusCode::NOT_FOUND, "text/plain"),
+        Declined::Has(_) => (StatusCode::CONFLICT, "text/x.tlog.size"),
+        Declined::Inconsistent => (StatusCode::UNPROCESSABLE_ENTITY, "text/plain"),
+    };
+    (status, [(header::CONTENT_TYPE, form)], format!("{why}\n")).into_response()
+}
