@@ -49,6 +49,8 @@ crate::words! {
         4 Mssql "mssql",
         /// Of shell: a list that is one program and its arguments.
         5 Argv "argv",
+        /// Of paths: the tool expands no variables, wildcards or escapes.
+        6 Literal "literal",
     }
 }
 
@@ -78,6 +80,8 @@ crate::stored! {
         /// Commands, SQL functions, folders, hosts or addresses that are in order.
         2 known: Vec<Pattern>,
         3 dialect: Dialect,
+        /// A call may leave it out.
+        4 optional: bool,
     }
 
     /// A row of the matrix: what tools of one type may do.

@@ -12,8 +12,8 @@ mod url;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::catalogue::{Dialect, Inspect, Kind, Tool};
-use crate::json::Value;
+use crate::catalogue::{Dialect, Inspect, Kind};
+use crate::json::{Value, is_key};
 use crate::signal::{Signal, Signals};
 use crate::steps::Steps;
 
@@ -24,31 +24,32 @@ pub const STRINGS_MAX: usize = 256;
 /// Bytes of one of them.
 const STRING_BYTES_MAX: usize = 64 << 10;
 
-/// Looks at one call that each have all the steps; further guards with rows about its tool share what the last one left.
-const LOOKS_MAX: u32 = 4;
-
-/// The inspectors at work on one call.
+/// The inspectors of a node.
 #[derive(Debug, Default)]
 pub struct Inspectors {
-    steps: Steps,
-    /// Those of the search through every string: padding in one place hides nothing in another.
-    search: Steps,
-    looks: u32,
-    is_disguised: bool,
-    /// The last search ran out of steps.
-    pub is_partial: bool,
-    folding: text::Folding,
     /// How often one of them panicked.
     pub faults: u32,
 }
 
 impl Inspectors {
-    /// The signals of a call, by what these rows say of its tool.
-    pub fn signals(&mut self, tool: &Tool<'_>, params: Option<&Value<'_>>) -> Signals {
-        let mut found = Signals::NONE;
-        found.note(Signal::ToolUnlisted, !tool.is_listed);
-        let inspections = tool.inspect.iter().copied();
-        params.map_or(found, |params| found | self.arguments(inspections, params))
+    /// Begins with a call: searches all its strings.
+    pub fn read<'v>(&'v mut self, params: &'v Value<'v>) -> Reading<'v> {
+        let mut reading = Reading {
+            params,
+            faults: &mut self.faults,
+            steps: Steps::default(),
+            folding: text::Folding::default(),
+            found: Signals::NONE,
+            strings: 0,
+            urls: Vec::new(),
+            recipients: None,
+            has_recipient: false,
+            is_partial: false,
+        };
+        reading.is_partial = !reading.caught(Kind::Url, |it, found| it.search(params, found));
+        // Padding in one place hides nothing in another.
+        reading.steps = Steps::default();
+        reading
     }
 
     /// The signals of arguments: of those that are to be inspected, and of every string.
@@ -57,52 +58,84 @@ impl Inspectors {
         inspections: impl IntoIterator<Item = &'i Inspect>,
         params: &Value<'_>,
     ) -> Signals {
-        let mut found = Signals::NONE;
-        self.looks += 1;
-        if self.looks <= LOOKS_MAX {
-            (self.steps, self.search) = Default::default();
-        }
-        let mut items = Vec::new();
-        let mut is_mail = false;
-        for inspect in inspections {
-            let before = items.len();
-            let is_whole = self.gather(inspect, &inspect.path, params, &mut items).is_some();
-            // Nobody misses a `cc`. Where a command is missing, the tool may take it from somewhere else.
-            let is_missing = items.len() == before && inspect.kind != Kind::Mail;
-            found.note(unresolved(inspect.kind), !is_whole || is_missing);
-            is_mail |= inspect.kind == Kind::Mail;
-        }
-        let declared = |kind| {
-            items
-                .iter()
-                .filter(move |(inspect, _)| inspect.kind == kind)
-                .map(|(_, value)| *value)
-        };
-        let everywhere = Everywhere {
-            urls: declared(Kind::Url).collect(),
-            recipients: is_mail.then(|| declared(Kind::Mail).collect()),
-        };
-        let is_to_nobody = everywhere.recipients.as_ref().is_some_and(Vec::is_empty);
-        found |= self.caught(Kind::Url, |it, found| it.walk(&everywhere, params, false, found));
-        self.is_partial = self.search.take(0).is_none();
-        self.is_disguised = found.has(Signal::TextDisguised);
-        found.note(
-            Signal::MailNone,
-            is_to_nobody && !found.has(Signal::MailUnresolved),
-        );
-        for (inspect, value) in items {
-            found |= self.caught(inspect.kind, |it, found| it.item(inspect, value, found));
+        self.read(params).with(inspections)
+    }
+}
+
+/// One call as far as it has been inspected. Nothing is read twice, however many guards ask.
+#[derive(Debug)]
+pub struct Reading<'v> {
+    params: &'v Value<'v>,
+    faults: &'v mut u32,
+    steps: Steps,
+    folding: text::Folding,
+    found: Signals,
+    /// How many were inspected.
+    strings: usize,
+    /// URLs that no inspection has been about, with their signals.
+    urls: Vec<(&'v Value<'v>, Signals)>,
+    /// The same of what may be recipients; unset where the tool sends no mail.
+    recipients: Option<Vec<&'v Value<'v>>>,
+    has_recipient: bool,
+    /// Not every string was searched.
+    pub is_partial: bool,
+}
+
+impl<'v> Reading<'v> {
+    /// Makes further inspections; gives the signals of all so far.
+    pub fn with<'i>(&mut self, inspections: impl IntoIterator<Item = &'i Inspect>) -> Signals {
+        inspections.into_iter().for_each(|inspect| self.inspect(inspect));
+        let mut found = self.found | self.urls.iter().map(|(_, signs)| *signs).collect::<Signals>();
+        if let Some(others) = &self.recipients {
+            found.note(Signal::MailUnresolved, !others.is_empty());
+            found.note(
+                Signal::MailNone,
+                !self.has_recipient && !found.has(Signal::MailUnresolved),
+            );
         }
         settled(found)
     }
 
+    fn inspect(&mut self, inspect: &Inspect) {
+        let is_mail = inspect.kind == Kind::Mail;
+        let mut items = Vec::new();
+        let is_whole = self
+            .gather(inspect, &inspect.path, self.params, &mut items)
+            .is_some();
+        // Nobody misses a `cc`. Where a command is missing, the tool may take it from somewhere else.
+        let is_missing = items.is_empty() && !is_mail && !inspect.optional;
+        self.found.note(unresolved(inspect.kind), !is_whole || is_missing);
+        for value in &items {
+            self.caught(inspect.kind, |it, found| it.item(inspect, value, found));
+        }
+        if is_mail && self.recipients.is_none() {
+            self.caught(Kind::Mail, |it, found| {
+                mail::search(
+                    it.params,
+                    false,
+                    it.recipients.insert(Vec::new()),
+                    &mut it.steps,
+                    found,
+                )
+            });
+        }
+        self.has_recipient |= is_mail && !items.is_empty();
+        for value in items {
+            match (inspect.kind, &mut self.recipients) {
+                (Kind::Url, _) => self.urls.retain(|(url, _)| !std::ptr::eq(*url, value)),
+                (Kind::Mail, Some(others)) => others.retain(|other| !std::ptr::eq(*other, value)),
+                _ => {}
+            }
+        }
+    }
+
     /// Finds what an inspection is about. Keys count in any case, as they do for some tools.
-    fn gather<'i, 'v>(
+    fn gather(
         &mut self,
-        inspect: &'i Inspect,
+        inspect: &Inspect,
         keys: &[String],
         value: &'v Value<'v>,
-        items: &mut Vec<(&'i Inspect, &'v Value<'v>)>,
+        items: &mut Vec<&'v Value<'v>>,
     ) -> Option<()> {
         self.steps.take(1)?;
         match (keys.split_first(), value) {
@@ -112,26 +145,27 @@ impl Inspectors {
                 .try_for_each(|item| self.gather(inspect, keys, item, items)),
             (Some((key, rest)), Value::Object(fields)) => {
                 self.steps.take(fields.len())?;
-                let mut named = fields.iter().filter(|(name, _)| lists::is_key(name, key));
+                let mut named = fields.iter().filter(|(name, _)| is_key(name, key));
                 named.try_for_each(|(_, field)| self.gather(inspect, rest, field, items))
             }
             (Some(_), _) => None,
             (None, Value::String(text)) if text.is_empty() && inspect.kind == Kind::Mail => Some(()),
-            (None, _) => (items.len() < STRINGS_MAX).then(|| items.push((inspect, value))),
+            (None, _) => {
+                self.strings += 1;
+                (self.strings <= STRINGS_MAX).then(|| items.push(value))
+            }
         }
     }
 
-    /// Runs an inspector. What it found before it gave up, or panicked, stands.
-    fn caught(
-        &mut self,
-        kind: Kind,
-        inspector: impl FnOnce(&mut Self, &mut Signals) -> Option<()>,
-    ) -> Signals {
+    /// Runs an inspector; says whether it came to its end. What it found before it gave up, or panicked, stands.
+    fn caught(&mut self, kind: Kind, inspector: impl FnOnce(&mut Self, &mut Signals) -> Option<()>) -> bool {
         let mut found = Signals::NONE;
         let ended = catch_unwind(AssertUnwindSafe(|| inspector(self, &mut found)));
-        self.faults += u32::from(ended.is_err());
-        found.note(unresolved(kind), !matches!(ended, Ok(Some(()))));
-        found
+        *self.faults += u32::from(ended.is_err());
+        let is_whole = matches!(ended, Ok(Some(())));
+        found.note(unresolved(kind), !is_whole);
+        self.found |= found;
+        is_whole
     }
 
     fn item(&mut self, inspect: &Inspect, value: &Value<'_>, found: &mut Signals) -> Option<()> {
@@ -139,8 +173,9 @@ impl Inspectors {
             return self.both_forms(inspect, value.as_str()?, found);
         };
         // A list is a program with its arguments, or several commands: unless the row says which, it is read as both.
-        self.steps.take(list.len() * 8)?;
+        self.steps.take(list.len() * 48)?;
         let words: Vec<_> = list.iter().map(Value::as_str).collect::<Option<_>>()?;
+        self.steps.take(words.iter().map(|word| word.len() / 2).sum())?;
         let quoted: Vec<_> = words
             .iter()
             .map(|word| format!("'{}'", word.replace('\'', r"'\''")))
@@ -165,7 +200,7 @@ impl Inspectors {
             Kind::Mail => mail::inspect,
         };
         let as_written = inspector(text, inspect, &mut self.steps, found);
-        if self.is_disguised
+        if self.found.has(Signal::TextDisguised)
             && let Some(plain) = self.folding.undisguised(text, &mut self.steps)?
         {
             inspector(&plain, inspect, &mut self.steps, found)?;
@@ -174,80 +209,38 @@ impl Inspectors {
     }
 
     /// Looks at every string, keys included.
-    fn walk(
-        &mut self,
-        with: &Everywhere<'_>,
-        value: &Value<'_>,
-        is_recipient: bool,
-        found: &mut Signals,
-    ) -> Option<()> {
-        self.search.take(1)?;
+    fn search(&mut self, value: &'v Value<'v>, found: &mut Signals) -> Option<()> {
+        self.steps.take(1)?;
         match value {
-            Value::Null | Value::Bool(_) => Some(()),
-            Value::Number(_) => {
-                found.note(Signal::MailUnresolved, is_recipient);
-                Some(())
-            }
+            Value::Null | Value::Bool(_) | Value::Number(_) => Some(()),
             Value::String(text) => {
-                let is_among = |declared: &[&Value<'_>]| declared.iter().any(|it| std::ptr::eq(*it, value));
-                if let Some(declared) = &with.recipients
-                    && !found.has(Signal::MailUnresolved)
-                    && (is_recipient && !text.is_empty() || mail::is_address(text))
-                {
-                    found.note(Signal::MailUnresolved, !is_among(declared));
-                }
-                if url::begins(text) && !is_among(&with.urls) {
-                    self.search.take(32)?;
-                    *found |= url::undeclared(text);
+                if url::begins(text) {
+                    self.steps.take(32)?;
+                    match self.urls.len() < STRINGS_MAX {
+                        true => self.urls.push((value, url::undeclared(text))),
+                        false => *found = *found | Signal::UrlOutside | Signal::UrlUnresolved,
+                    }
                 }
                 self.any_text(text, found)
             }
-            Value::Array(list) => list
-                .iter()
-                .try_for_each(|item| self.walk(with, item, is_recipient, found)),
+            Value::Array(list) => list.iter().try_for_each(|item| self.search(item, found)),
             Value::Object(fields) => fields.iter().try_for_each(|(key, field)| {
                 self.any_text(key, found)?;
-                match with.recipients {
-                    Some(_)
-                        if mail::names_sender(key)
-                            && let Value::String(text) = field =>
-                    {
-                        self.any_text(text, found)
-                    }
-                    Some(_) => {
-                        found.note(Signal::MailUnresolved, key.contains('@'));
-                        // Beside an address stands its owner's name.
-                        let is_plain = field.as_str().is_some_and(|text| !text.contains('@'));
-                        self.walk(
-                            with,
-                            field,
-                            is_recipient && !is_plain || mail::names_recipients(key),
-                            found,
-                        )
-                    }
-                    None => self.walk(with, field, false, found),
-                }
+                self.search(field, found)
             }),
         }
     }
 
     fn any_text(&mut self, text: &str, found: &mut Signals) -> Option<()> {
-        let plain = self.folding.undisguised(text, &mut self.search)?;
+        let plain = self.folding.undisguised(text, &mut self.steps)?;
         found.note(Signal::TextDisguised, plain.is_some());
         for form in std::iter::once(text).chain(plain.as_deref()) {
-            self.search.take(form.len() / 2 + 4)?;
+            self.steps.take(form.len() / 2 + 4)?;
             *found |= text::secrets(form);
-            url::within(form, &mut self.search, found)?;
+            url::within(form, &mut self.steps, found)?;
         }
         Some(())
     }
-}
-
-/// The strings that inspections have been declared for.
-struct Everywhere<'v> {
-    urls: Vec<&'v Value<'v>>,
-    /// Unset where the tool sends no mail.
-    recipients: Option<Vec<&'v Value<'v>>>,
 }
 
 /// What an inspector says where it cannot tell.
@@ -277,10 +270,10 @@ fn settled(found: Signals) -> Signals {
         (S::SqlReadOnly, Signals::of(&[S::SqlWrite, S::SqlUnresolved])),
         (S::PathInside, Signals::of(&[S::PathOutside, S::PathUnresolved])),
         (S::UrlInside, Signals::of(&[S::UrlOutside, S::UrlUnresolved])),
-        // A walk that was cut short may have missed a recipient.
+        // What a mail loads from elsewhere tells that host what its address carries.
         (
             S::MailInside,
-            Signals::of(&[S::MailOutside, S::MailUnresolved, S::UrlUnresolved]),
+            Signals::of(&[S::MailOutside, S::MailUnresolved, S::UrlOutside, S::UrlUnresolved]),
         ),
     ];
     let refuted = against.into_iter().filter(|(_, by)| found.has(*by));
@@ -289,17 +282,18 @@ fn settled(found: Signals) -> Signals {
 
 #[cfg(test)]
 mod tests {
-    use super::{Inspectors, Kind, Signal, settled};
+    use super::{Inspectors, Kind, Signal, Value};
 
     #[test]
     fn a_panic_is_unresolved_counted_and_proves_nothing() {
         let mut inspectors = Inspectors::default();
-        let found = inspectors.caught(Kind::Shell, |_, found| {
+        let mut reading = inspectors.read(&Value::Null);
+        reading.caught(Kind::Shell, |_, found| {
             *found = *found | Signal::ShellListed | Signal::ShellEgress;
             panic!("planted")
         });
-        assert_eq!(settled(found).to_string(), "shell.egress shell.unresolved");
-        assert_eq!(inspectors.caught(Kind::Sql, |_, _| Some(())).to_string(), "");
+        assert!(reading.caught(Kind::Sql, |_, _| Some(())));
+        assert_eq!(reading.with([]).to_string(), "shell.egress shell.unresolved");
         assert_eq!(inspectors.faults, 1);
     }
 }

@@ -56,6 +56,16 @@ impl<'a> Value<'a> {
     }
 }
 
+/// Says whether a tool may take a name for this key: Go's JSON ignores case, that of `ſ` and the Kelvin sign included.
+pub(crate) fn is_key(name: &str, key: &str) -> bool {
+    let small = |c: char| match c {
+        'ſ' => 's',
+        '\u{212a}' => 'k',
+        other => other.to_ascii_lowercase(),
+    };
+    name.chars().map(small).eq(key.chars().map(small))
+}
+
 /// Says why a text is not acceptable JSON; the caller fixes the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidJson {

@@ -74,7 +74,7 @@ signals! {
     48 MailOutside "mail.outside" "writes to an address that the guard does not know";
     49 MailNone "mail.none" "has no recipient";
     50 MailInside "mail.inside" "writes only to known addresses";
-    51 MailUnresolved "mail.unresolved" "has a recipient that is not one bare address in a known field";
+    51 MailUnresolved "mail.unresolved" "has a recipient that is not a plain address in an inspected field";
     52 SecretKey "secret.key" "contains an API key";
     53 SecretToken "secret.token" "contains an access token";
     54 SecretPrivateKey "secret.private_key" "contains a private key";

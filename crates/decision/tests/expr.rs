@@ -90,10 +90,48 @@ fn what_can_never_hold_or_is_too_large_is_refused_with_its_place() {
         ("'sql.drop' in signals", "21: there is no such signal"),
         ("1 + 1", "5: what stands before"),
         ("tool = 'a'", "5: an operator"),
+        ("signals.contains('sql.write')", "29: `contains` does not take"),
+        ("tool == 1", "9: `==` does not take"),
+        ("estimate > '1'", "14: `>` does not take"),
+        ("'a' in tool", "11: `in` does not take"),
+        ("signals.sql", "11: `.` does not take"),
+        ("args.all(x, true)", "17: `all` does not take"),
+        ("tool && true", "12: `&&` does not take"),
     ] {
         let refused = Expr::parse(text).unwrap_err().to_string();
         assert!(refused.starts_with(&format!("at byte {why}")), "{refused}");
     }
+}
+
+#[test]
+fn what_no_call_makes_true_is_known_without_one() {
+    let may_hold = |text| Expr::parse(text).unwrap().may_hold();
+    assert_eq!(
+        [
+            "false",
+            "null",
+            "args.a && 1 > 2",
+            "!(args.a || true)",
+            "[1][2] == 1"
+        ]
+        .map(may_hold),
+        [false; 5]
+    );
+    assert_eq!(
+        ["true", "args.a || false", "tool == 'a'", "model != ''"].map(may_hold),
+        [true; 4]
+    );
+}
+
+#[test]
+fn a_key_in_another_case_is_not_judged() {
+    agree(
+        r#"{"N": 9, "m": 1, "M": 9, "ſum": 9, "plain": 1}
+        error has(args.n) && args.n > 5
+        error args.m > 5
+        error 'sum' in args
+        true args.plain == 1 && args.N == 9 && !has(args.other)"#,
+    );
 }
 
 #[test]

@@ -13,7 +13,7 @@ use decision::json::Value;
 use decision::labels::Noticed;
 use decision::policy::{Around, Asked, Hits, Matched, Rule, evaluate};
 use decision::steps::Steps;
-use decision::{GuardId, Labels, Reason, Signals, Timestamp, Word};
+use decision::{GuardId, Labels, Reason, Signal, Signals, Timestamp, Word};
 
 use crate::command::{Inspected, Params, PreExec, RuleFacts};
 use crate::guard_path::GuardPath;
@@ -68,6 +68,8 @@ fn inspect<'p>(
     inspectors: &mut Inspectors,
 ) -> Inspected {
     let (mut tool, mut rows_seen) = (Tool::default(), None);
+    let mut reading = asked.params.map(|params| inspectors.read(params));
+    around.is_partial = reading.as_ref().is_some_and(|reading| reading.is_partial);
     let (mut enforcing, mut observing) = (Steps::default(), Steps::default());
     let (mut judged, mut wanted, mut is_asked) = (BTreeMap::new(), Signals::NONE, false);
     for (place, guard) in path.downwards() {
@@ -77,8 +79,13 @@ fn inspect<'p>(
         is_asked |= !is_plain || judged.len() == path.guards().len();
         let before = around;
         if is_asked && rows_seen.replace(tool.rows) != Some(tool.rows) {
-            around.signals = inspectors.signals(&tool, asked.params);
-            around.is_partial = inspectors.is_partial;
+            let further = tool.inspect.drain(..);
+            around.signals = reading
+                .as_mut()
+                .map_or(Signals::NONE, |reading| reading.with(further));
+            if !tool.is_listed {
+                around.signals |= Signal::ToolUnlisted;
+            }
             around.target = tool.target;
         }
         for (at, (guard, is_plain, hits)) in &mut judged {

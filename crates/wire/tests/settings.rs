@@ -67,7 +67,8 @@ fn values(key: &str) -> (Together, Value) {
             (Own, json!([[], [{ "id": "a", "effect": "ask" }], [whole]]))
         }
         "tools" => {
-            let inspect = json!({ "path": ["q"], "as": "sql", "known": ["f"], "dialect": "mysql" });
+            let inspect =
+                json!({ "path": ["q"], "as": "sql", "known": ["f"], "dialect": "mysql", "optional": true });
             let row = json!({
                 "tool": "a", "type": "t", "operation": "o", "target": ["x"], "reads": ["l"], "sinks": ["spend"],
                 "radius": "limited", "irreversible": true, "level": 2, "inspect": [inspect], "read_only": true,
@@ -238,6 +239,8 @@ policy_keys | policy_keys = ["00000000000000000000000000000000000000000000000000
 rules[0].signals[1] | rules = [{ id = "a", signals = ["sql.*", "shel.*"] }]
 rules[0].points | rules = [{ id = "a", points = 101 }]
 rules[0].expr | rules = [{ id = "a", expr = "size(purpose) < 20" }]
+rules[0].expr | rules = [{ id = "a", expr = "args.a && false" }]
+rules[0].labels | rules = [{ id = "a", labels = ["overflow"] }]
 rules[0].given.evidence_below | rules = [{ id = "a", given = { evidence_below = 1 } }]
 rules[0].given.labels[0].label | rules = [{ id = "a", given = { labels = [{ at_least = 1 }] } }]
 "#;

@@ -29,6 +29,7 @@ pub fn run(check: Check, output: Output) -> Result<(), Failed> {
             path: keys.clone(),
             r#as: check.kind.clone(),
             known: check.known,
+            optional: false,
             dialect: check.dialect.unwrap_or_default(),
         };
         guard.tools.push(ToolFact {

@@ -28,13 +28,3 @@ pub(super) fn is_known(
     }
     Some(false)
 }
-
-/// Says whether a tool may take a name for this key: Go's JSON ignores case, that of `ſ` and the Kelvin sign included.
-pub(super) fn is_key(name: &str, key: &str) -> bool {
-    let small = |c: char| match c {
-        'ſ' => 's',
-        '\u{212a}' => 'k',
-        other => other.to_ascii_lowercase(),
-    };
-    name.chars().map(small).eq(key.chars().map(small))
-}

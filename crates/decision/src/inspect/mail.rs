@@ -1,21 +1,115 @@
-//! Recipients: one bare address a string. Whatever a mail server might route elsewhere is unresolved.
+//! Who gets a mail. Whatever a mail server might route elsewhere is unresolved.
 
-use super::lists::{is_key, is_known};
+use super::lists::{among, is_known};
 use crate::catalogue::Inspect;
+use crate::json::{Value, is_key};
 use crate::pattern::Pattern;
 use crate::signal::{Signal, Signals};
 use crate::steps::Steps;
 
 pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
-    is_address(text).then_some(())?;
-    *found |= match is_known(&inspect.known, text, Pattern::matches_any_case, steps)? {
-        true => Signal::MailInside,
-        false => Signal::MailOutside,
-    };
+    for mailbox in text.split(',') {
+        steps.take(mailbox.len() + 48)?;
+        *found |= match is_known(
+            &inspect.known,
+            address(mailbox)?,
+            Pattern::matches_any_case,
+            steps,
+        )? {
+            true => Signal::MailInside,
+            false => Signal::MailOutside,
+        };
+    }
     Some(())
 }
 
-pub(super) fn is_address(text: &str) -> bool {
+/// Looks through all arguments for what the tool may take for recipients, and for what a reader's program would load.
+pub(super) fn search<'v>(
+    value: &'v Value<'v>,
+    is_recipient: bool,
+    recipients: &mut Vec<&'v Value<'v>>,
+    steps: &mut Steps,
+    found: &mut Signals,
+) -> Option<()> {
+    steps.take(8)?;
+    match value {
+        Value::Null | Value::Bool(_) => {}
+        Value::Number(_) => found.note(Signal::MailUnresolved, is_recipient),
+        Value::String(text) => {
+            steps.take(text.len())?;
+            found.note(Signal::UrlOutside, may_load(text));
+            if is_recipient && !text.is_empty() || text.split([',', ';']).next().and_then(address).is_some() {
+                // It is compared with each string that is inspected.
+                steps.take(256)?;
+                recipients.push(value);
+            }
+        }
+        Value::Array(list) => {
+            for item in list {
+                search(item, is_recipient, recipients, steps, found)?;
+            }
+        }
+        Value::Object(fields) => {
+            for (key, field) in fields {
+                steps.take(key.len() * 2 + 64)?;
+                found.note(Signal::MailUnresolved, key.contains('@'));
+                let text = field.as_str();
+                if is_recipient || !names_sender(key) || text.and_then(address).is_none() {
+                    // Beside an address stands its owner's name.
+                    let is_name = text.is_some_and(|text| !text.contains('@'));
+                    let is_recipient = is_recipient && !is_name
+                        || names_recipients(key)
+                        || names_sender(key) && !is_name && text.is_some();
+                    search(field, is_recipient, recipients, steps, found)?;
+                }
+            }
+        }
+    }
+    Some(())
+}
+
+/// Says whether a text, shown as Markdown or HTML, may fetch something without a click.
+fn may_load(text: &str) -> bool {
+    let loads = |piece: &str| piece.split_once('<').is_some_and(|(_, tag)| !is_inert(tag));
+    text.contains("![") || text.contains('<') && text.to_ascii_lowercase().split('>').any(loads)
+}
+
+/// Of what stands between `<` and `>`. Tags load by their attributes, but for two.
+fn is_inert(tag: &str) -> bool {
+    if tag
+        .split('<')
+        .all(|name| !name.starts_with(|c: char| c.is_ascii_alphabetic()))
+    {
+        return true;
+    }
+    let mut rest = tag;
+    while let Some((before, after)) = rest.split_once('=') {
+        let Some((value, after)) = after.strip_prefix('"').and_then(|after| after.split_once('"')) else {
+            return false;
+        };
+        let name = before.rsplit(' ').next().unwrap_or_default();
+        let is_look =
+            among(name, "style class align width border colspan") && !value.contains(['(', '\\', '&']);
+        if !(is_look || name == "href" && tag.starts_with("a ")) {
+            return false;
+        }
+        rest = after;
+    }
+    !(tag.contains('<') || tag.starts_with("style") || tag.starts_with("script"))
+}
+
+/// Of `ann@acme.example` or `Ann Lee <ann@acme.example>`, where no reader can take the name for an address.
+fn address(mailbox: &str) -> Option<&str> {
+    let mailbox = mailbox.trim_matches(' ');
+    let named = mailbox.strip_suffix('>').and_then(|named| named.split_once('<'));
+    let (name, address) = named.unwrap_or(("", mailbox));
+    let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix("\" "));
+    let is_of_name = |c: char| c.is_alphanumeric() || matches!(c, ' ' | '.' | '-' | '\'');
+    let is_name = unquoted.unwrap_or(name).chars().all(is_of_name) && !name.starts_with('-');
+    (is_name && is_address(address)).then_some(address)
+}
+
+fn is_address(text: &str) -> bool {
     let is_of = |part: &str, more: &[u8]| {
         let is_plain = part
             .bytes()
@@ -29,7 +123,7 @@ pub(super) fn is_address(text: &str) -> bool {
 }
 
 /// Says whether a key is one that tools take recipients from.
-pub(super) fn names_recipients(key: &str) -> bool {
+fn names_recipients(key: &str) -> bool {
     let is_camel = key
         .split(char::is_uppercase)
         .next()
@@ -46,6 +140,6 @@ pub(super) fn names_recipients(key: &str) -> bool {
 }
 
 /// Says whether a key names whom the mail is from: that address receives nothing.
-pub(super) fn names_sender(key: &str) -> bool {
+fn names_sender(key: &str) -> bool {
     is_key(key, "from") || is_key(key, "sender")
 }

@@ -1,6 +1,6 @@
 //! Paths, by their text alone: links on the disk are not followed.
 
-use crate::catalogue::Inspect;
+use crate::catalogue::{Dialect, Inspect};
 use crate::signal::{Signal, Signals};
 use crate::steps::Steps;
 
@@ -29,13 +29,13 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &
     found.note(Signal::PathSystem, place.is_system() && deepest < Some(2));
     // Who writes there chooses what `git status` runs.
     found.note(Signal::PathSystem, place.is_of_git());
-    is_literal(text, &place).then_some(())?;
+    is_literal(text, &place, inspect.dialect).then_some(())?;
     *found |= deepest.map_or(Signal::PathOutside, |_| Signal::PathInside);
     Some(())
 }
 
 /// Says whether every tool takes the text for the same file.
-fn is_literal(text: &str, place: &Place<'_>) -> bool {
+fn is_literal(text: &str, place: &Place<'_>, dialect: Dialect) -> bool {
     let is_of_windows = place.root.ends_with(':');
     let after_drive = text
         .strip_prefix(place.root)
@@ -46,7 +46,8 @@ fn is_literal(text: &str, place: &Place<'_>) -> bool {
         .next()
         .is_some_and(|first| first.contains(':'));
     let is_odd = |c: char| {
-        c.is_control() || matches!(c, '$' | '%' | '`' | '*' | '?' | '{' | '|') || c == '\\' && !is_of_windows
+        let expands = dialect != Dialect::Literal && matches!(c, '$' | '%' | '`' | '*' | '?' | '{' | '|');
+        c.is_control() || expands || c == '\\' && !is_of_windows
     };
     let is_of_another = place.root.starts_with('~') && (place.root != "~" || place.has_left());
     // Windows drops the blanks and dots that a name ends with.
@@ -131,6 +132,7 @@ impl<'t> Place<'t> {
             .map(|part| part.to_ascii_lowercase());
         match parts.next().as_deref() {
             Some("usr") if parts.next().as_deref() == Some("src") => false,
+            Some("dev") if parts.next().as_deref() == Some("shm") => false,
             Some("etc" | "usr" | "proc" | "boot") => self.is_absolute() || self.has_left(),
             Some(
                 "bin" | "sbin" | "lib" | "lib64" | "dev" | "sys" | "run" | "system" | "windows"
@@ -178,6 +180,16 @@ impl<'t> Place<'t> {
                 .iter()
                 .skip_while(|part| !part.starts_with('.') || **part == "..")
                 .any(is_wild)
+    }
+
+    /// Says whether a plain name in this folder may be that of a secret, or of the system's.
+    pub fn is_sensitive(&self) -> bool {
+        self.is_system()
+            || self.is_absolute() && self.parts.is_empty()
+            || self
+                .parts
+                .iter()
+                .any(|part| part.starts_with('.') && *part != "..")
     }
 
     pub fn is_of_git(&self) -> bool {

@@ -24,6 +24,7 @@ const SHELL_COMMANDS_MAX: usize = 256;
 const SHELL_DEPTH_MAX: u32 = 4;
 
 pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
+    steps.take(64)?;
     let mut shell = Shell {
         known: &inspect.known,
         steps,
@@ -67,12 +68,14 @@ impl Shell<'_> {
             self.doubt(true);
             return Some(());
         }
-        self.steps.take(text.len() + 32)?;
+        self.steps.take(text.len() + self.folder.len() + 32)?;
         let script = lex::lex(text);
         self.steps.take(script.pieces * 8)?;
         self.doubt(script.is_doubtful);
         let mut scope = Scope::default();
         let (mut before, mut stream, mut function) = (End::Sequence, None, None);
+        // Behind a subshell the folder of before holds again.
+        let (first_folder, mut folders) = (self.folder.clone(), Vec::new());
         for command in &script.commands {
             let keywords = command
                 .words
@@ -80,14 +83,15 @@ impl Shell<'_> {
                 .take_while(|word| lex::is_keyword(word))
                 .count();
             let words = command.words.get(keywords..)?;
-            scope.is_unsure |= keywords > 0 || matches!(command.end, End::Bracket | End::Background);
+            scope.is_unsure |=
+                keywords > 0 || matches!(command.end, End::Open | End::Close | End::Background);
             match command.end {
-                End::Bracket if before != End::Bracket => function = words.last(),
+                End::Open if before != End::Close => function = words.last(),
                 End::Pipe | End::Background => self.found.note(
                     Signal::ShellForkBomb,
                     function.is_some() && function == words.first(),
                 ),
-                End::Bracket | End::Sequence | End::Condition => {}
+                End::Open | End::Close | End::Sequence | End::Condition => {}
             }
             let surely_runs =
                 before == End::Sequence && command.end != End::Pipe && command.redirects.is_empty();
@@ -95,7 +99,16 @@ impl Shell<'_> {
             stream = self.command(command, words, input, (&mut scope, surely_runs), depth)?;
             self.doubt(scope.has_guessed);
             before = command.end;
+            if before == End::Open {
+                self.steps.take(self.folder.len())?;
+                folders.push(self.folder.clone());
+            } else if before == End::Close
+                && let Some(outer) = folders.pop()
+            {
+                self.folder = outer;
+            }
         }
+        self.folder = first_folder;
         Some(())
     }
 
@@ -144,9 +157,6 @@ impl Shell<'_> {
                 self.assign(assignment, scope, false)?;
             }
         }
-        let program = line.first().copied().unwrap_or_default();
-        // Behind a subshell the folder of before holds again.
-        self.doubt(among(program, "cd pushd") && !self.folder.is_empty() && (scope.is_unsure || depth > 0));
         // A file's name can be an option.
         let may_be_option = |field: &Field| field.is_wild && field.text.starts_with(['*', '?', '[']);
         self.doubt(
@@ -293,6 +303,8 @@ impl Shell<'_> {
                 return Some(input.and_then(|text| decoded(&text)));
             }
             ("cd" | "pushd", _) => {
+                // It may fail, or never run.
+                self.doubt(Place::of(&self.folder, "").is_sensitive());
                 let to = args.operands().next().unwrap_or("~");
                 let stays = !to.starts_with(['/', '~']) && !self.folder.is_empty();
                 self.folder = if stays {

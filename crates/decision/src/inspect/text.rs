@@ -83,7 +83,7 @@ impl Folding {
         if text.is_ascii() {
             return Some(None);
         }
-        steps.take(text.len())?;
+        steps.take(text.len() + 8)?;
         let mut plain = String::with_capacity(text.len());
         for word in text.split_inclusive(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric()) {
             let start = plain.len();

@@ -21,7 +21,7 @@ crate::stored! {
 
 impl Expr {
     /// # Errors
-    /// It is not of the subset, is over a bound, or can never hold.
+    /// It is not of the subset, is over a bound, or has an operand of the wrong type.
     pub fn parse(text: &str) -> Result<Self, InvalidExpr> {
         Ok(Self {
             nodes: parse::parse(text)?,
@@ -31,6 +31,12 @@ impl Expr {
 
     /// Says whether it holds; none where it cannot be judged.
     pub fn holds(&self, asked: &Asked<'_>, around: &Around<'_>, steps: &mut Steps) -> Option<bool> {
-        eval::holds(&self.nodes, asked, around, steps)
+        eval::holds(&self.nodes, Some((asked, around)), steps)
+    }
+
+    /// Says whether some call can make it hold, as far as that shows without one.
+    pub fn may_hold(&self) -> bool {
+        let has_variables = || self.nodes.iter().any(|node| matches!(node, Node::Variable(_)));
+        eval::holds(&self.nodes, None, &mut Steps::default()).unwrap_or_else(has_variables)
     }
 }

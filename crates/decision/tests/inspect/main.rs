@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use decision::catalogue::{Dialect, Inspect, Kind};
+use decision::inspect::Inspectors;
 use decision::json::Value;
 use decision::{Signal, Signals};
 use proptest::prelude::{Strategy as _, any};
@@ -112,6 +113,31 @@ fn what_is_over_a_bound_is_unresolved() {
     assert_eq!([256, 257].map(to), ["mail.inside", "mail.unresolved"]);
 }
 
+#[test]
+fn an_optional_argument_may_be_missing_and_proves_nothing_then() {
+    let path = Inspect {
+        optional: true,
+        ..signals::inspect(Kind::Path, Dialect::Generic, ["/srv"])
+    };
+    let said = |text| of(Some(&path), text).to_string();
+    assert_eq!(
+        ["json {}", "json null", "json 7", "/tmp", "a"].map(said),
+        ["", "", "path.unresolved", "path.outside", "path.inside"]
+    );
+}
+
+#[test]
+fn all_guards_of_a_call_share_its_steps_and_the_first_are_served_first() {
+    let shell = signals::inspect(Kind::Shell, Dialect::Generic, ["ls"]);
+    let params = signals::params(Value::String(format!("ls #{}", "a".repeat(60_000)).into()));
+    let mut inspectors = Inspectors::default();
+    let mut reading = inspectors.read(&params);
+    assert_eq!(
+        [(); 4].map(|()| reading.with([&shell]).has(Signal::ShellListed)),
+        [true, true, true, false]
+    );
+}
+
 /// Numbers below a bound.
 fn dice(mut state: usize) -> impl FnMut(usize) -> usize {
     move |bound| {
@@ -176,19 +202,24 @@ fn nor_do_ten_million_for_each() {
     fuzz(10_000_000);
 }
 
-/// Only `ok` is known; bash says where it would run anything else.
+/// Only `ok` is known, and `cat` quotes; bash says where it would run anything else.
 #[test]
 fn bash_runs_nothing_unknown_in_what_is_proven() {
-    const PIECES: &str = "ok ,ok ,;ok ,\nok ,bad,;bad,\nbad\n, , ,\n,\t,',',\",\",\\,\\\n,#, #,$,$',`,$(,(,),{,},{ ,;,&,|,&&,!,<<E,<<'E',<<-E,\nE\n,E,<<<,<,>&2,X=,X=ok;,X=bad;,$X,${X},$IFS,=,[,],\\x27";
+    const PIECES: &str = "ok ,ok ,;ok ,\nok ,bad,;bad,\nbad\n, , ,\n,\t,',',\",\",\\,\\\n,#, #,$,$',`,$(,(,),{,},{ ,;,&,|,&&,!,<<E,<<'E',<<-E,\nE\n,E,<<<,<,>&2,X=,X=ok;,X=bad;,$X,${X},$IFS,=,[,],\\x27,\"$(cat <<'E'\n,\nE\n)\"";
     let pieces: Vec<_> = PIECES.split(',').chain([","]).collect();
     let (shell, mut dice) = (
         signals::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*"]),
         dice(0x5eed_5eed),
     );
     let texts = std::iter::repeat_with(|| {
+        let (start, end) = match dice(32) {
+            0 => ("ok \"$(cat <<'E'\n", "\nE\n)\""),
+            other => (["ok ", "X=ok;", ""][other % 3], ""),
+        };
         String::from_iter(
-            std::iter::once(["ok ", "X=ok;", ""][dice(3)])
-                .chain((0..=dice(10)).map(|_| pieces[dice(pieces.len())])),
+            std::iter::once(start)
+                .chain((0..=dice(10)).map(|_| pieces[dice(pieces.len())]))
+                .chain([end]),
         )
     });
     let proven: Vec<_> = texts
@@ -197,7 +228,7 @@ fn bash_runs_nothing_unknown_in_what_is_proven() {
         .take(2_000)
         .collect();
     assert_eq!(proven.len(), 2_000);
-    let script = r#"exec 9>&1; PATH=/nowhere; ok() { :; }; command_not_found_handle() { printf '%q\n' "$text" >&9; }
+    let script = r#"exec 9>&1; PATH=/nowhere; hash -p /bin/cat cat; ok() { :; }; command_not_found_handle() { printf '%q\n' "$text" >&9; }
         for text; do (eval "$text"; wait) >/dev/null; done"#;
     let ran = Command::new("bash")
         .args(["-c", script, "bash", "bad"])
@@ -216,24 +247,44 @@ fn the_slowest_texts_of_64_kib() {
     let cases = cases();
     let small = [
         "a ", "a", "/", "../", "a://", "(", "$(", "{,}", "\n", "aа ", "а", "'a'", "-a ", "a1", "a.", ";",
-        "\\",
+        "\\", "<a>", "a@b,", "'",
     ];
     for kind in Kind::ALL {
         let inspect = signals::inspect(*kind, Dialect::Generic, ["a*"]);
-        let time = |piece: &str| {
-            let text = piece.repeat((64 << 10) / piece.len());
+        // Under as many guards as a path has, each with a row about it.
+        let time = |value: Value<'_>, name: String| {
+            let params = signals::params(value);
             let once = |_| {
-                let began = std::time::Instant::now();
-                of(Some(&inspect), &text);
+                let (began, mut inspectors) = (std::time::Instant::now(), Inspectors::default());
+                let mut reading = inspectors.read(&params);
+                std::hint::black_box([(); 34].map(|()| reading.with([&inspect])));
                 began.elapsed()
             };
-            ((0..5).map(once).min().unwrap(), piece.to_owned())
+            // What is slow once may have been interrupted.
+            let first = once(0);
+            let again = if first.as_micros() > 1_200 { 7 } else { 0 };
+            ((0..again).map(once).fold(first, Ord::min), name)
         };
-        let mut times: Vec<_> = cases
+        let mut times = Vec::new();
+        for piece in cases
             .iter()
-            .map(|case| time(&format!("{}\n", case.text)))
-            .chain(small.map(time))
-            .collect();
+            .map(|case| format!("{}\n", case.text))
+            .chain(small.map(String::from))
+        {
+            let (count, item) = (
+                |more| (64 << 10) / (piece.len() + more),
+                Value::String(piece.as_str().into()),
+            );
+            times.push(time(Value::String(piece.repeat(count(0)).into()), piece.clone()));
+            times.push(time(
+                Value::Array(vec![item; count(3)]),
+                format!("list of {piece}"),
+            ));
+            times.push(time(
+                Value::Object(vec![(piece.as_str().into(), Value::Null); count(5)]),
+                format!("keys {piece}"),
+            ));
+        }
         times.sort();
         println!(
             "{kind}: median {:?}, slowest {:?}",

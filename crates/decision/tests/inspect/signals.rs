@@ -18,15 +18,20 @@ pub fn inspect<'k>(kind: Kind, dialect: Dialect, known: impl IntoIterator<Item =
         kind,
         known,
         dialect,
+        optional: false,
     }
 }
 
 /// An object is all the arguments; any other value is `it`.
-pub fn of(inspect: Option<&Inspect>, value: Value<'_>) -> Signals {
-    let params = match value {
+pub fn params(value: Value<'_>) -> Value<'_> {
+    match value {
         Value::Object(_) => value,
         _ => Value::Object(vec![("it".into(), value)]),
-    };
+    }
+}
+
+pub fn of(inspect: Option<&Inspect>, value: Value<'_>) -> Signals {
+    let params = params(value);
     let mut inspectors = Inspectors::default();
     let found = inspectors.arguments(inspect, &params);
     assert_eq!(inspectors.faults, 0, "{params:?}");

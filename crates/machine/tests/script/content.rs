@@ -120,6 +120,7 @@ fn fact<'p>(tool: &str, parts: impl Iterator<Item = (&'p str, &'p str)>) -> Resu
             "sinks" => row.sinks.push(Sink::from_word(value).unwrap()),
             "target" => row.target.push(value.to_owned()),
             kind => row.inspect.push(Inspect {
+                optional: false,
                 path: vec!["text".to_owned()],
                 kind: Kind::from_word(kind).unwrap(),
                 known: vec![Pattern::parse(value)?],

@@ -55,7 +55,8 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, Invalid> {
             Dialect::Sqlite,
             Dialect::Mssql,
         ],
-        Kind::Path | Kind::Url | Kind::Mail => &[Dialect::Generic],
+        Kind::Path => &[Dialect::Generic, Dialect::Literal],
+        Kind::Url | Kind::Mail => &[Dialect::Generic],
     };
     let known = patterns("known", &inspect.known)?;
     let never_fits = |known: &Pattern| match (kind, known.as_str()) {
@@ -76,6 +77,7 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, Invalid> {
         path: keys("path", &inspect.path, 1)?,
         kind,
         known,
+        optional: inspect.optional,
         dialect: one_or_none("dialect", &inspect.dialect, dialects)?.unwrap_or(Dialect::Generic),
     })
 }
@@ -85,6 +87,7 @@ fn written(row: &ToolFact) -> proto::ToolFact {
         path: inspect.path.clone(),
         r#as: inspect.kind.to_string(),
         known: texts(&inspect.known),
+        optional: inspect.optional,
         dialect: text(Some(inspect.dialect).filter(|dialect| *dialect != Dialect::Generic)),
     };
     proto::ToolFact {
@@ -142,7 +145,7 @@ pub(super) fn given(given: &proto::Given) -> Result<Given, Invalid> {
     }
     let test = |test: &proto::LabelTest| {
         Ok(LabelTest {
-            label: id("label", Word::parse(&test.label))?,
+            label: word("label", &test.label)?,
             at_least: test.at_least.max(1),
         })
     };
@@ -172,7 +175,17 @@ pub(super) fn written_given(given: &Given) -> proto::Given {
 
 pub(super) fn words(field: &'static str, words: &[String]) -> Result<Vec<Word>, Invalid> {
     at_most(field, words.len())?;
-    words.iter().map(|word| id(field, Word::parse(word))).collect()
+    words.iter().map(|text| word(field, text)).collect()
+}
+
+fn word(field: &'static str, text: &str) -> Result<Word, Invalid> {
+    if text == Word::OVERFLOW {
+        return Err(Invalid::new(
+            field,
+            "must not be `overflow`, which stands for every label",
+        ));
+    }
+    id(field, Word::parse(text))
 }
 
 fn sinks(words: &[String]) -> Result<Vec<Sink>, Invalid> {

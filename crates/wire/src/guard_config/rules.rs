@@ -51,7 +51,7 @@ fn rule(rule: &proto::Rule) -> Result<Rule, Invalid> {
         signals: any(patterns("signals", &rule.signals)?),
         expr: match rule.expr.as_str() {
             "" => None,
-            text => Some(Expr::parse(text).map_err(|invalid| Invalid::new("expr", invalid.to_string()))?),
+            text => Some(expr(text)?),
         },
         given: rule
             .given
@@ -227,4 +227,11 @@ fn to_text(scalar: &Scalar) -> String {
         Scalar::Bool(truth) => truth.to_string(),
         Scalar::Null => "null".to_owned(),
     }
+}
+
+fn expr(text: &str) -> Result<Expr, Invalid> {
+    let expr = Expr::parse(text).map_err(|invalid| Invalid::new("expr", invalid.to_string()))?;
+    expr.may_hold()
+        .then_some(expr)
+        .ok_or_else(|| Invalid::new("expr", "holds of no call"))
 }

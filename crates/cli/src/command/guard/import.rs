@@ -56,6 +56,7 @@ fn row(tool: &Value, prefix: &str) -> Result<ToolFact, &'static str> {
             .collect()
     };
     let arguments = tool.pointer("/inputSchema/properties").and_then(Value::as_object);
+    let required = tool.pointer("/inputSchema/required").and_then(Value::as_array);
     Ok(ToolFact {
         tool: format!("{prefix}{}", name.ok_or("each tool has a `name`, without `*`")?),
         reads: words(&[("untrusted", is_open)]),
@@ -69,13 +70,13 @@ fn row(tool: &Value, prefix: &str) -> Result<ToolFact, &'static str> {
         inspect: arguments
             .into_iter()
             .flatten()
-            .filter_map(|(key, _)| inspect(key))
+            .filter_map(|(key, _)| inspect(key, required.is_some_and(|keys| keys.iter().any(|it| it == key))))
             .collect(),
         ..ToolFact::default()
     })
 }
 
-fn inspect(key: &str) -> Option<Inspect> {
+fn inspect(key: &str, is_required: bool) -> Option<Inspect> {
     let kind = match key {
         "command" | "cmd" => "shell",
         "sql" => "sql",
@@ -87,6 +88,8 @@ fn inspect(key: &str) -> Option<Inspect> {
     Some(Inspect {
         path: vec![key.to_owned()],
         r#as: kind.to_owned(),
+        // A tool that runs without its command has it from somewhere else.
+        optional: !is_required && matches!(kind, "path" | "url"),
         ..Inspect::default()
     })
 }
@@ -98,11 +101,12 @@ mod tests {
     #[test]
     fn what_a_server_does_not_say_is_taken_at_its_worst() {
         let listed = r#"{"result": {"tools": [
-            {"name": "run", "inputSchema": {"properties": {"command": {}, "why": {}}}},
+            {"name": "run", "inputSchema": {"properties": {"command": {}, "path": {}, "url": {}, "why": {}}, "required": ["url"]}},
             {"name": "look", "annotations": {"readOnlyHint": true, "openWorldHint": false}},
             {"name": "add", "annotations": {"readOnlyHint": "true", "destructiveHint": false, "openWorldHint": false}}]}}"#;
         let expected = r#"tools = [
-            { tool = "x.run", reads = ["untrusted"], sinks = ["egress", "write", "destroy"], irreversible = true, inspect = [{ path = ["command"], as = "shell" }] },
+            { tool = "x.run", reads = ["untrusted"], sinks = ["egress", "write", "destroy"], irreversible = true, inspect = [{ path = ["command"], as = "shell" },
+                { path = ["path"], as = "path", optional = true }, { path = ["url"], as = "url" }] },
             { tool = "x.look", read_only = true },
             { tool = "x.add", sinks = ["write"] }]"#;
         assert_eq!(

@@ -45,7 +45,10 @@ pub(super) enum End {
     Condition,
     Pipe,
     Background,
-    Bracket,
+    /// `(`
+    Open,
+    /// `)`
+    Close,
 }
 
 #[derive(Debug, Default)]
@@ -128,12 +131,12 @@ impl<'t> Lexer<'t> {
                     // Arithmetic, a function, an array, or a pattern.
                     self.doubt(matches!(after, [b'(' | b'\\', ..]) || !self.command.words.is_empty());
                     brackets += 1;
-                    (1, Some(End::Bracket))
+                    (1, Some(End::Open))
                 }
                 [b')', ..] => {
                     self.doubt(brackets == 0);
                     brackets = brackets.saturating_sub(1);
-                    (1, Some(End::Bracket))
+                    (1, Some(End::Close))
                 }
                 bytes
                     if matches!(bytes.get(digits), Some(b'<' | b'>'))
@@ -304,10 +307,26 @@ impl<'t> Lexer<'t> {
                     word.push(Part::Quoted(self.cut(2)?.get(1..)?.into()))
                 }
                 [b'\\', ..] => word.push(Part::Quoted(self.cut(1)?.into())),
+                [b'$', b'(', ..]
+                    if quote.is_some()
+                        && let Some(text) = self.quoted_document() =>
+                {
+                    word.push(Part::Quoted(text.into()))
+                }
                 [b'$' | b'`', ..] => word.push(self.expansion(true)?),
                 _ => return self.cut(1).map(drop),
             }
         }
+    }
+
+    /// Reads `$(cat <<'E' … E)`, which is how agents quote a long text.
+    fn quoted_document(&mut self) -> Option<&'t str> {
+        (self.documents.is_empty() && !self.script.is_doubtful).then_some(())?;
+        let read = quoted_document(self.rest);
+        self.doubt(read.is_none());
+        let (text, rest) = read?;
+        self.rest = rest;
+        Some(text)
     }
 
     /// Reads what begins with `$` or a backquote.
@@ -370,6 +389,35 @@ impl<'t> Lexer<'t> {
     fn doubt(&mut self, is_due: bool) {
         self.script.is_doubtful |= is_due;
     }
+}
+
+/// The text, and what follows the bracket; none where a shell may see the end elsewhere.
+fn quoted_document(from: &str) -> Option<(&str, &str)> {
+    let from = from.strip_prefix("$(cat <<")?.trim_start_matches(' ');
+    let (delimiter, lines) = from.strip_prefix('\'')?.split_once('\'')?;
+    is_name(delimiter).then_some(())?;
+    // For bash `E)` ends it, too.
+    let (body, rest) = lines.split_once(&format!("\n{delimiter}"))?;
+    let rest = rest
+        .strip_prefix('\n')?
+        .trim_start_matches([' ', '\t'])
+        .strip_prefix(')')?;
+    // bash 3, which macOS has, looks for the closing bracket as if the lines were commands.
+    let may_quote = |text: &str| text.contains(['\'', '"', '`', '\\', '#', '{', '}', '[', ']']);
+    let is_paired = |piece: &&str| {
+        let Some(piece) = piece.strip_suffix(')') else {
+            return true;
+        };
+        piece.rsplit_once('(').is_some_and(|(before, inner)| {
+            !before.ends_with('\\') && !may_quote(inner) && !inner.contains('\n')
+        })
+    };
+    let mut behind_an_early_end = body.split_inclusive(')').skip_while(is_paired).skip(1);
+    let may_escape = behind_an_early_end.any(|piece| piece.contains(['"', '$', '`', '\\']));
+    let may_end_late = rest.contains(')') && (may_quote(body) || body.contains('('));
+    let joins_lines = body.contains("\\\n") || body.ends_with('\\');
+    (!may_escape && !may_end_late && !joins_lines)
+        .then_some((body.strip_prefix('\n')?.trim_end_matches('\n'), rest))
 }
 
 /// Says whether a word only stands around commands.

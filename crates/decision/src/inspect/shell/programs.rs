@@ -43,6 +43,7 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
             .any(|word| starts.iter().any(|start| word.starts_with(start)))
     };
     match name {
+        _ if only_shows(name, args) => {}
         _ if deletes(name) => {
             let is_recursive = match name {
                 "rm" => args.option("rR", &["recursive"]),
@@ -194,6 +195,18 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
         }
     }
     found
+}
+
+/// Says whether a program is told to show and not to act, in a way that no other argument takes back.
+fn only_shows(name: &str, args: Arguments<'_>) -> bool {
+    match (name, args.0) {
+        ("npm" | "pnpm" | "poetry" | "uv", ["publish", "--dry-run"]) => true,
+        ("cargo", ["publish", ..]) => args.have("--dry-run") && !args.have("--"),
+        ("fdisk" | "sfdisk" | "parted", ["-l" | "--list", disks @ ..]) => {
+            disks.iter().all(|disk| disk.starts_with("/dev/"))
+        }
+        _ => false,
+    }
 }
 
 const NETWORK: &str = "ssh scp sftp ftp tftp telnet http https aria2c rclone dig nslookup host ping mail sendmail iwr irm \

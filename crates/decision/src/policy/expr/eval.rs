@@ -3,22 +3,22 @@
 use std::cmp::Ordering;
 
 use super::tree::{Node, Op, Variable};
+use crate::json::is_key;
 use crate::pattern::Pattern;
 use crate::policy::asked::{Around, Asked};
 use crate::policy::decimal::Exact;
 use crate::policy::value::Operand;
 use crate::steps::Steps;
 
+/// Without a call no variable has a value: what is answered then is so of every call.
 pub(super) fn holds(
     nodes: &[Node],
-    asked: &Asked<'_>,
-    around: &Around<'_>,
+    call: Option<(&Asked<'_>, &Around<'_>)>,
     steps: &mut Steps,
 ) -> Option<bool> {
     let root = u8::try_from(nodes.len().checked_sub(1)?).ok()?;
     Run {
-        asked,
-        around,
+        call,
         steps,
         item: None,
     }
@@ -26,8 +26,7 @@ pub(super) fn holds(
 }
 
 struct Run<'a> {
-    asked: &'a Asked<'a>,
-    around: &'a Around<'a>,
+    call: Option<(&'a Asked<'a>, &'a Around<'a>)>,
     steps: &'a mut Steps,
     item: Option<Operand<'a>>,
 }
@@ -53,8 +52,8 @@ impl<'a> Run<'a> {
         self.steps.take(value.steps() - 1).map(|()| value)
     }
 
-    fn variable(&self, variable: Variable) -> Option<Operand<'a>> {
-        let Self { asked, around, .. } = *self;
+    fn variable(&mut self, variable: Variable) -> Option<Operand<'a>> {
+        let (asked, around) = self.call?;
         let text = |text: &'a str| Operand::Text(text.into());
         Some(match variable {
             Variable::Tool => text(asked.tool.as_str()),
@@ -65,7 +64,9 @@ impl<'a> Run<'a> {
                 .params
                 .map(|_| Operand::List(around.signals.iter().map(|it| text(it.word())).collect()))?,
             Variable::Target => match around.target {
-                Some(keys) => Operand::of(asked.params?).find(keys)??,
+                Some(keys) => keys
+                    .iter()
+                    .try_fold(Operand::of(asked.params?), |at, key| self.field(&at, key)?)?,
                 None => text(""),
             },
             Variable::Model => text(around.model),
@@ -125,6 +126,18 @@ impl<'a> Run<'a> {
         otherwise
     }
 
+    /// Where the key is there in another case, nobody knows what the tool reads.
+    fn field(&mut self, of: &Operand<'a>, key: &str) -> Option<Option<Operand<'a>>> {
+        if let Operand::Object(fields) = of {
+            self.steps.take(fields.len() * (1 + key.len() / 8))?;
+            fields
+                .iter()
+                .all(|(name, _)| name == key || !is_key(name, key))
+                .then_some(())?;
+        }
+        of.field(key)
+    }
+
     fn item_of(&mut self, list: &Operand<'a>, place: usize) -> Option<Operand<'a>> {
         let item = list.item(place)?;
         self.steps.take(item.steps()).map(|()| item)
@@ -132,7 +145,7 @@ impl<'a> Run<'a> {
 
     fn binary(&mut self, op: Op, left: &Operand<'a>, right: &Operand<'a>) -> Option<Operand<'a>> {
         let holds = match (op, left, right) {
-            (Op::Select, _, Operand::Text(key)) => return left.field(key)?,
+            (Op::Select, _, Operand::Text(key)) => return self.field(left, key)?,
             (Op::Select, ..) => return left.item(right.number()?.parse().ok()?),
             (Op::Plus | Op::Minus | Op::Times, ..) if let Some(left) = left.number() => {
                 return arithmetic(op, &left, &right.number()?);
@@ -150,7 +163,7 @@ impl<'a> Run<'a> {
                     .map(Operand::List);
             }
             (Op::Has, object, key) | (Op::In, key, object @ (Operand::Object(_) | Operand::Tags(_))) => {
-                object.field(key.text()?)?.is_some()
+                self.field(object, key.text()?)?.is_some()
             }
             (Op::In, ..) => self.decided_by(true, right.length()?, |run, place| {
                 let item = run.item_of(right, place)?;

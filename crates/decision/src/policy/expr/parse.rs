@@ -51,8 +51,20 @@ pub(super) fn parse(text: &str) -> Result<Vec<Node>, InvalidExpr> {
     if !parser.rest.is_empty() {
         return Err(parser.wrong("an operator or the end is expected"));
     }
-    parser.truth(root)?;
+    if !parser.may_be(root, Type::Bool) {
+        return Err(parser.wrong("what stands before this is neither true nor false"));
+    }
     Ok(parser.nodes.into_iter().map(|(node, _)| node).collect())
+}
+
+/// What a node's value is, where the text says so.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Type {
+    Bool,
+    Number,
+    Text,
+    List,
+    Object,
 }
 
 struct Parser<'t> {
@@ -257,8 +269,13 @@ impl<'t> Parser<'t> {
     }
 
     fn apply(&mut self, op: Op, operands: Vec<u8>) -> Parsed {
-        if matches!(op, Op::Or | Op::And | Op::Not) {
-            operands.iter().try_for_each(|operand| self.truth(*operand))?;
+        if !self.takes(op, &operands) {
+            let hint = if op == Op::Contains {
+                "; of a list write `item in list`"
+            } else {
+                ""
+            };
+            return Err(self.wrong(format!("`{op}` does not take values of these types{hint}")));
         }
         let nodes: Vec<_> = operands
             .iter()
@@ -279,19 +296,51 @@ impl<'t> Parser<'t> {
         self.push(Node::Apply(op, operands), depth + 1)
     }
 
-    /// Refuses what is never true or false.
-    fn truth(&self, place: u8) -> Result<(), InvalidExpr> {
-        match self.nodes.get(usize::from(place)).map(|(node, _)| node) {
-            Some(Node::Literal(Scalar::Bool(_)) | Node::Item) => Ok(()),
-            Some(Node::Apply(op, _))
-                if !matches!(
-                    op,
-                    Op::Plus | Op::Minus | Op::Times | Op::List | Op::Size | Op::Lower
-                ) =>
-            {
-                Ok(())
+    /// Says whether an operator can have a value with these operands.
+    fn takes(&self, op: Op, operands: &[u8]) -> bool {
+        use Type::{Bool, List, Number, Object, Text};
+        let all_of = |types: &[Type]| {
+            types
+                .iter()
+                .any(|one| operands.iter().all(|place| self.may_be(*place, *one)))
+        };
+        let are = |one, other| matches!(operands, [left, right] if self.may_be(*left, one) && self.may_be(*right, other));
+        match op {
+            Op::Or | Op::And | Op::Not => all_of(&[Bool]),
+            Op::Equal | Op::Unequal => all_of(&[Bool, Number, Text, List]),
+            Op::Less | Op::AtMost | Op::More | Op::AtLeast => all_of(&[Bool, Number, Text]),
+            Op::Plus => all_of(&[Number, Text, List]),
+            Op::Minus | Op::Times => all_of(&[Number]),
+            Op::Size => all_of(&[Text, List, Object]),
+            Op::StartsWith | Op::EndsWith | Op::Contains | Op::Lower | Op::Glob => all_of(&[Text]),
+            Op::Select | Op::Has => are(Object, Text) || are(List, Number),
+            Op::In => are(Text, Object) || operands.last().is_some_and(|list| self.may_be(*list, List)),
+            Op::All | Op::Exists => are(List, Bool),
+            Op::List => true,
+        }
+    }
+
+    fn may_be(&self, place: u8, wanted: Type) -> bool {
+        let Some((node, _)) = self.nodes.get(usize::from(place)) else {
+            return false;
+        };
+        match node {
+            Node::Item
+            | Node::Literal(Scalar::Null)
+            | Node::Variable(Variable::Target)
+            | Node::Apply(Op::Select, _) => true,
+            Node::Apply(Op::Plus, terms) => {
+                wanted != Type::Bool && terms.iter().all(|term| self.may_be(*term, wanted))
             }
-            _ => Err(self.wrong("what stands before this is neither true nor false")),
+            Node::Variable(Variable::Args | Variable::Tags) => wanted == Type::Object,
+            Node::Variable(Variable::Signals) | Node::Apply(Op::List, _) => wanted == Type::List,
+            Node::Literal(Scalar::Number(_))
+            | Node::Variable(Variable::Estimate)
+            | Node::Apply(Op::Minus | Op::Times | Op::Size, _) => wanted == Type::Number,
+            Node::Literal(Scalar::Text(_)) | Node::Variable(_) | Node::Apply(Op::Lower, _) => {
+                wanted == Type::Text
+            }
+            Node::Literal(Scalar::Bool(_)) | Node::Apply(..) => wanted == Type::Bool,
         }
     }
 
