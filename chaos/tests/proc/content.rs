@@ -148,6 +148,13 @@ async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
         (&shown["signals"], &shown["labels"]),
         (&json!(["secret.key"]), &json!({ "untrusted": 1 }))
     );
+    let sequence = held.audit_sequence;
+    let both = format!(
+        "haltgate explain {sequence}; haltgate audit export --to all && haltgate explain {sequence} --file all"
+    );
+    let (_, said) = shell(&cluster, &both);
+    let names_it = |line: &&str| line.starts_with("matched") && line.ends_with(" untrusted-to-sink");
+    assert_eq!(said.lines().filter(names_it).count(), 2, "{said}");
 
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| cluster.start(node));

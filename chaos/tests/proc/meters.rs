@@ -318,3 +318,49 @@ async fn the_guide_s_commands_run_and_people_are_told_which_meter_decided() {
         .unwrap();
     assert_eq!(String::from_utf8_lossy(&offline.stdout), explained, "{offline:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_approver_is_shown_the_meter_the_model_and_the_tokens() {
+    let cluster = Cluster::form(1, "");
+    cluster.fund("org/acme", "unlimited");
+    let asks = sp::GuardConfig {
+        budget_usd: 1.0,
+        hitl_mode: 1,
+        ..Default::default()
+    };
+    put_guard(&cluster, "org/acme", asks).await;
+    let session = register(&cluster, 0, "agent", "bot-1", None).await;
+    order(
+        &cluster,
+        &format!("budget meter set session/{session} words 100 --unit tokens --period total --model large"),
+    );
+    let call = [
+        "chat",
+        "--session",
+        &session,
+        "--model",
+        "large",
+        "--tokens",
+        "101",
+    ];
+    for (who, command) in [
+        ("admin", &["policy", "check", "--tool"][..]),
+        ("agent", &["call"]),
+    ] {
+        let ran = cluster.cli(who, &[command, &call].concat());
+        assert_eq!(ran.status.code(), Some(3), "{ran:?}");
+    }
+    let listed = order(&cluster, "approvals list");
+    let shown = order(
+        &cluster,
+        &format!("approvals show {}", listed[0]["approval"].as_str().unwrap()),
+    );
+    assert_eq!(
+        shown["short_meter"],
+        format!("session/{session}#words spent 0 held 0 of 100 tokens in all")
+    );
+    assert_eq!(
+        (&shown["model"], &shown["estimated_tokens"]),
+        (&"large".into(), &101.into())
+    );
+}

@@ -157,7 +157,6 @@ impl Message {
     fn of_alert(entry: &Entry, console: Option<&str>) -> Self {
         let (named, figures) = entry.detail.split_once(' ').unwrap_or_default();
         let (scope, meter) = named.split_once('#').unwrap_or_default();
-        let (figures, _) = figures.split_once(" since ").unwrap_or_default();
         let line = format!(
             "The meter {meter} of {scope} has reached {}: {figures}.",
             entry.reason

@@ -182,6 +182,8 @@ pub struct Call {
     /// The expected cost in dollars, such as `0.01`.
     #[arg(long)]
     pub cost: Option<String>,
+    #[command(flatten)]
+    pub metered: Metered,
     /// The call's number in its session.
     #[arg(long, default_value_t = 1)]
     pub number: u64,
@@ -197,6 +199,17 @@ pub struct Call {
     /// Waits so long for people where they are asked, such as `5m`, and goes on as they decide.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub wait: Option<Duration>,
+}
+
+// What meters count of a call besides its cost.
+#[derive(Debug, Args)]
+pub struct Metered {
+    /// The model that the call is for.
+    #[arg(long)]
+    pub model: Option<String>,
+    /// The tokens that it is expected to use, in and out.
+    #[arg(long)]
+    pub tokens: Option<u64>,
 }
 
 #[derive(Debug, Subcommand)]

@@ -7,7 +7,6 @@
 use std::io::{IsTerminal as _, Write as _};
 
 use serde_json::Value;
-use time::OffsetDateTime;
 use wire::invalid::{escape, is_visible};
 
 use crate::args::Output;
@@ -186,17 +185,9 @@ fn field(row: &Value, name: &str) -> String {
 
 /// Nanoseconds since 1970 as UTC to the second (RFC 3339); `-` for 0, which is no time.
 pub fn utc(nanos: i128) -> String {
-    match OffsetDateTime::from_unix_timestamp_nanos(nanos) {
-        _ if nanos == 0 => "-".to_owned(),
-        Ok(at) => format!(
-            "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}Z",
-            at.year(),
-            u8::from(at.month()),
-            at.day(),
-            at.hour(),
-            at.minute(),
-            at.second()
-        ),
+    match u64::try_from(nanos) {
+        Ok(0) => "-".to_owned(),
+        Ok(nanos) => decision::Timestamp::from_nanos(nanos).utc(),
         Err(_) => nanos.to_string(),
     }
 }

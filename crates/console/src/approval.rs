@@ -165,7 +165,15 @@ async fn body(
         decided(approval),
         facts([
             ("May cost", dollars(approval.estimate_nanos)),
+            ("Model", (&approval.model).into()),
+            (
+                "Tokens",
+                (approval.estimated_tokens > 0)
+                    .then(|| approval.estimated_tokens.to_string())
+                    .into()
+            ),
             ("Why a person is asked", why(&approval.reason)),
+            ("Meter with too little left", (&approval.short_meter).into()),
             (
                 "What was noticed",
                 in_words(&approval.signals, &approval.labels).into()

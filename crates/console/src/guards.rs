@@ -130,6 +130,7 @@ async fn checked(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<Ht
     let request = admin::GuardsCheckRequest {
         subject: Some(subject),
         tool_name: posted.text("tool"),
+        model: posted.text("model"),
         params_json: posted.text("params").into_bytes(),
         estimated_cost_nanos: (!cost.is_empty()).then(|| posted.nanos("cost")).transpose()?,
         ..Default::default()
@@ -238,6 +239,7 @@ fn call(guest: &Guest) -> Html {
             field("Tool", text("tool").has("required", true)),
             tag("label").holds(all![tag("span").holds("Arguments, as JSON"), params.holds("")]),
             field("Price in dollars, where it has one", text("cost")),
+            field("Model, where it is for one", text("model")),
             act("check").holds("Check this call"),
         ],
     )

@@ -257,11 +257,8 @@ const fn unresolved(kind: Kind) -> Signal {
 /// Takes back each proof that some item speaks against.
 fn settled(found: Signals) -> Signals {
     use Signal as S;
-    let of_shell = found
-        .iter()
-        .filter(|signal| signal.word().starts_with("shell."))
-        .collect::<Signals>()
-        - S::ShellListed;
+    // Those of the shell come first.
+    let of_shell = Signals((1 << S::SqlDropTable.number()) - 1) - S::ShellListed;
     // Whoever lists `git pull` knows that it uses the network.
     let everyday = Signals::of(&[S::ShellEgress, S::ShellDownload, S::ShellRunFile]);
     let against = [

@@ -33,7 +33,7 @@ impl Period {
             // Day 0 was a Thursday.
             Self::Week => ((day - (day + 3).rem_euclid(7)) * DAY, 7 * DAY),
             Self::Month => {
-                let (first, days) = month_of(day);
+                let (first, days, _) = month_of(day);
                 (first * DAY, days * DAY)
             }
         };
@@ -44,17 +44,31 @@ impl Period {
     }
 }
 
-/// The first day of a day's month, and how many it has; days count from 1 January 1970.
-fn month_of(day: i64) -> (i64, i64) {
+impl Timestamp {
+    /// As RFC 3339 writes it, to the second.
+    pub fn utc(self) -> String {
+        let seconds = self.since(Self::ZERO).secs().cast_signed();
+        let (first, _, (year, month)) = month_of(seconds / DAY);
+        let (day, hour) = (seconds / DAY - first + 1, seconds % DAY / HOUR);
+        format!(
+            "{year}-{month:02}-{day:02}T{hour:02}:{:02}:{:02}Z",
+            seconds % HOUR / 60,
+            seconds % 60
+        )
+    }
+}
+
+/// The first day of a day's month, how many it has, and its year and number; days count from 1 January 1970.
+fn month_of(day: i64) -> (i64, i64, (i64, u8)) {
     let leap_days_to = |year: i64| year / 4 - year / 100 + year / 400;
     // This year, or one before it.
     let mut year = 1970 + day.div_euclid(366);
     let mut first = (year - 1970) * 365 + leap_days_to(year - 1) - leap_days_to(1969);
     loop {
         let february = 28 + leap_days_to(year) - leap_days_to(year - 1);
-        for days in [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31] {
+        for (month, days) in (1..).zip([31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]) {
             if day < first + days {
-                return (first, days);
+                return (first, days, (year, month));
             }
             first += days;
         }

@@ -3,8 +3,8 @@
 use decision::facts::Mode;
 use decision::{AgentId, Called, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
-use crate::row::{Fault, Guard, Key, Read, Rows, Session, SharedGuard};
-use crate::scope::GuardScope;
+use crate::row::{Account, Fault, Guard, Key, Read, Rows, Session, SharedGuard};
+use crate::scope::{AccountId, GuardScope};
 
 /// Guards on one path at most: a tree is no deeper.
 pub const GUARD_DEPTH_MAX: usize = 16;
@@ -149,6 +149,29 @@ impl GuardPath {
         self.guards
             .iter()
             .filter_map(|(scope, guard)| Some((scope.named()?, &**guard)))
+    }
+
+    /// An account, or the slice of it that pays in its place on this path.
+    pub(crate) fn payer(
+        &self,
+        rows: &(impl Rows + ?Sized),
+        id: &AccountId,
+    ) -> Result<Option<Account>, Fault> {
+        let account = rows.account(id)?;
+        let has_slices = account.as_ref().is_some_and(|account| account.carved.is_some());
+        if let Some(of) = id.organization().filter(|_| has_slices) {
+            for (guard, _) in self.named().rev() {
+                let below = rows.account(&AccountId::Guard(of.clone(), guard.clone()))?;
+                if below
+                    .iter()
+                    .flat_map(|below| &below.slice)
+                    .any(|slice| slice.of == *id)
+                {
+                    return Ok(below);
+                }
+            }
+        }
+        Ok(account)
     }
 
     /// Says whether a guard is above the session.

@@ -322,7 +322,7 @@ pub fn found_again<R: Rows>(
 pub fn budget_left<R: Rows>(rows: &R, id: &SessionId, session: &Session) -> Result<Option<NanoUsd>, Fault> {
     let path = GuardPath::of(rows, session)?;
     let account = session.account(id, path.effective().budget_scope);
-    Ok(rows.account(&account)?.as_ref().and_then(Account::available))
+    Ok(path.payer(rows, &account)?.as_ref().and_then(Account::available))
 }
 
 /// What keeps a session's calls from running (K1): the outermost halt, else the outermost pause.

@@ -330,6 +330,7 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         decided: None,
         successor,
         noticed: None,
+        metering: None,
     };
     let held = approval.transition(Timestamp::from_nanos(1));
     if effect(&held, facts) == effect(transition, facts) {

@@ -360,7 +360,29 @@ fn asked(organization: &str) -> Row {
         decided: None,
         successor: None,
         noticed: None,
+        metering: None,
     }))
+}
+
+#[test]
+fn what_meters_count_is_shown_as_these_bytes() {
+    let Row::Approval(mut approval) = asked("acme") else {
+        panic!("an approval")
+    };
+    let id = decision::ApprovalId::parse("a").unwrap();
+    let before = approval.shown(&id);
+    approval.metering = Some(Box::default());
+    assert_eq!(approval.shown(&id), before);
+    let metering = approval.metering.as_mut().unwrap();
+    (metering.model, metering.tokens, metering.short_meter) = ("m".to_owned(), 7, "s".to_owned());
+    assert_eq!(
+        decision::hex(&minicbor::to_vec(metering).unwrap()),
+        "83616d076173"
+    );
+    assert_eq!(
+        decision::hex(approval.shown(&id).strip_prefix(&*before).unwrap()),
+        "000000016d0000000800000000000000070000000173"
+    );
 }
 
 #[test]

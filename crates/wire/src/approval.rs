@@ -4,6 +4,7 @@ use decision::{ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp
 use machine::command::{Decide, Principal, Ruling, Successor};
 use machine::query::ApprovalPlace;
 use machine::reply::ApprovalReply;
+use machine::row::approval::Metering;
 use machine::row::{Approval, ApprovalStatus};
 
 use crate::admin::REASON_BYTES_MAX;
@@ -111,6 +112,7 @@ fn successor(said: &proto::Successor) -> Result<Successor, Invalid> {
 pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Arguments) -> admin::Approval {
     let decided = approval.decided.as_ref();
     let noticed = approval.noticed.clone().unwrap_or_default();
+    let metering = approval.metering.clone().unwrap_or_default();
     admin::Approval {
         approval_id: approval_id.as_str().to_owned(),
         session_id: approval.session.as_str().to_owned(),
@@ -132,6 +134,9 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Argume
         params_json: arguments.call,
         signals: noticed.signals.words(),
         labels: labels::counts(&noticed.labels),
+        model: metering.model,
+        estimated_tokens: metering.tokens,
+        short_meter: metering.short_meter,
         info_digest: approval.info_digest.as_bytes().to_vec(),
         status: status(approval.status).into(),
         decided_by: decided.map_or(String::new(), |decided| decided.by.clone()),
@@ -177,6 +182,11 @@ pub fn info_digest(shown: &admin::Approval) -> Result<Digest, Invalid> {
         decided: None,
         successor: None,
         noticed: labels::noticed(&shown.signals, &shown.labels)?.if_any(),
+        metering: Some(Box::new(Metering {
+            model: shown.model.clone(),
+            tokens: shown.estimated_tokens,
+            short_meter: shown.short_meter.clone(),
+        })),
     };
     Ok(Digest::of(&approval.shown(&approval_id(&shown.approval_id)?)))
 }

@@ -65,6 +65,7 @@ pub fn check(message: proto::GuardsCheckRequest) -> Result<(Subject, shackle::Pr
         nonce: 1,
         tags: message.tags,
         model: message.model,
+        estimated_tokens: message.estimated_tokens,
         params_json: message.params_json,
         estimated_cost_nanos: message.estimated_cost_nanos,
         ..shackle::PreExecRequest::default()

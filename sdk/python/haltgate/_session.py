@@ -9,7 +9,7 @@ import os
 import threading
 import traceback
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from random import uniform
 from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any
@@ -59,6 +59,8 @@ class BaseSession:
         self._unheard: set[str] = set()
         # What people have not decided about.
         self._held: set[str] = set()
+        # Reports with labels, by session and call, until they are known to have been taken.
+        self._labelling: dict[tuple[str, str], Request] = {}
 
     def __del__(self) -> None:
         self._follower.is_over = True
@@ -84,14 +86,23 @@ class BaseSession:
         cost: Money | None = None,
         tokens_in: int = 0,
         tokens_out: int = 0,
+        tokens_cached: int = 0,
         model: str = "",
         result: object = None,
+        labels: Collection[str] = (),
     ) -> None:
         """How the allowed call `id` ended. Sent in the background; without a cost the call is charged at its estimate.
 
         Of `result` only a hash is sent: by it a call that brings something new is told from a loop.
+        `labels` say what was in it. No further call of this session is asked for until the cluster has taken them.
         """
-        self._hub._outbox.put(ended(self.id, id, outcome(ok, error, cost, tokens_in, tokens_out, model, result)))
+        self._report(self.id, id, outcome(ok, error, cost, tokens_in, tokens_out, tokens_cached, model, result, labels))
+
+    def _report(self, session: str, id: str, outcome: Mapping[str, Any]) -> None:
+        request = ended(session, id, outcome)
+        if outcome.get("labels"):
+            self._labelling[session, id] = request
+        self._hub._outbox.put(request)
 
     def end(self) -> None:
         """Ends the session, once its reports are sent. A forked process leaves that to its parent."""
@@ -157,6 +168,11 @@ class BaseSession:
 
     def _decide(self, id: str, body: bytes, wait: float) -> Steps[Verdict]:
         yield from self._open()
+        # A call that overtook them would be judged as clean. The same report counts once.
+        for (session, earlier), report in self._labelling.copy().items():
+            if session == self.id:
+                yield from self._hub._cluster.ask(report, lambda _: None)
+            self._labelling.pop((session, earlier), None)
         follower, call = self._follower, Request("POST", f"{path(self.id)}/calls", id, body)
         verdict = yield from self._hub._cluster.decide(call, wait)
         if verdict.verdict == "HITL":
@@ -282,11 +298,13 @@ class BaseCall:
         cost: Money | None = None,
         tokens_in: int = 0,
         tokens_out: int = 0,
+        tokens_cached: int = 0,
         model: str = "",
         result: object = None,
+        labels: Collection[str] = (),
     ) -> None:
         """Notes how it ended, as `report` does; told when the block is left."""
-        self._outcome = outcome(ok, error, cost, tokens_in, tokens_out, model, result)
+        self._outcome = outcome(ok, error, cost, tokens_in, tokens_out, tokens_cached, model, result, labels)
 
     def _enter(self) -> Steps[None]:
         if self.verdict is not None and self.verdict.allowed:
@@ -330,7 +348,7 @@ class BaseCall:
             why = "".join(traceback.format_exception_only(error)) if isinstance(error, Exception) else "cancelled"
             self._outcome |= {"ok": False, "error": plain(why.strip())}
         assert self.verdict is not None
-        self._session._hub._outbox.put(ended(self.verdict.session, self.id, self._outcome))
+        self._session._report(self.verdict.session, self.id, self._outcome)
         self._span.end(error, self._outcome["ok"])
 
 
@@ -392,7 +410,15 @@ def may_have_run(id: str) -> Unavailable:
 
 
 def outcome(
-    ok: bool, error: str, cost: Money | None, tokens_in: int, tokens_out: int, model: str, result: object
+    ok: bool,
+    error: str,
+    cost: Money | None,
+    tokens_in: int,
+    tokens_out: int,
+    tokens_cached: int,
+    model: str,
+    result: object,
+    labels: Collection[str],
 ) -> dict[str, Any]:
     return {
         "ok": ok,
@@ -400,6 +426,8 @@ def outcome(
         "cost": None if cost is None else dollars(cost),
         "tokens_in": tokens_in,
         "tokens_out": tokens_out,
+        "tokens_cached": tokens_cached or None,
+        "labels": sorted(labels) or None,
         "model": model,
         "result_hash": digest(result),
     }

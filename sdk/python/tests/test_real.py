@@ -98,6 +98,27 @@ def test_budgets_and_guards_deny(real: Node, hub: Haltgate) -> None:
         assert session.ask("pay", {}).reason == "escalation:tool_not_allowed"
 
 
+def test_reported_labels_count_for_the_next_call(real: Node, hub: Haltgate, monkeypatch: pytest.MonkeyPatch) -> None:
+    guard(
+        real,
+        "org/acme/guard/wary",
+        """agents = ["*"]
+        rules = [{ id = "wary", tools = ["send"], given.labels = [{ label = "untrusted" }] }]
+        model_prices = [{ model = "m", price = { input_usd = 1.0, output_usd = 1.0, cached_input_usd = 0.1 } }]""",
+    )
+    # However late the background is.
+    monkeypatch.setattr(hub._outbox, "put", lambda *_: None)
+    session = hub.session(guard="wary")
+    with session.call("read", {}) as call:
+        call.done(labels=["untrusted"], model="m", tokens_in=1_000, tokens_cached=1_000)
+    assert session.ask("send", {}).reason == "policy:wary"
+    assert cli(real, "session", "show", session.id)["budget_spent_usd"] == 0.0001
+    with session.call("read", {}, estimate="0") as call:
+        call.done(labels=["misspelt"])
+    with pytest.raises(Unavailable, match="misspelt"):
+        session.ask("search", {})
+
+
 CRASH = """
 import os, sys
 from haltgate import Haltgate

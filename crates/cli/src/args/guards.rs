@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Remote, pair};
+use super::{Metered, Remote, pair};
 
 #[derive(Debug, Subcommand)]
 pub enum Policy {
@@ -41,9 +41,8 @@ pub struct CheckPolicy {
     /// The expected cost in dollars; left out: unpriced.
     #[arg(long)]
     pub cost: Option<String>,
-    /// The model that the call is for.
-    #[arg(long)]
-    pub model: Option<String>,
+    #[command(flatten)]
+    pub metered: Metered,
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     pub tag: Vec<(String, String)>,
 }

@@ -12,8 +12,9 @@ use crate::print;
 use crate::remote::Remote;
 
 /// What `show` tells, in the order in which it is judged.
-const FIELDS: &str = "approval status reason noticed signals labels tool params estimate_usd organization agent requested_by session call_number \
-     opened_at expires_at decided_by decided_at note successor nonce params_hash info_digest";
+const FIELDS: &str = "approval status reason short_meter noticed signals labels tool params estimate_usd model estimated_tokens \
+     organization agent requested_by session call_number opened_at expires_at \
+     decided_by decided_at note successor nonce params_hash info_digest";
 
 pub async fn run(command: Approvals, output: Output) -> Result<(), Failed> {
     use admin::Ruling;
@@ -177,6 +178,9 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "nonce_text": approval.nonce.to_string(),
         "estimate_usd": usd,
         "reason": approval.reason,
+        "short_meter": approval.short_meter,
+        "model": approval.model,
+        "estimated_tokens": (approval.estimated_tokens > 0).then_some(approval.estimated_tokens),
         "signals": approval.signals,
         "labels": approval.labels,
         "noticed": wire::labels::in_words(&approval.signals, &approval.labels),

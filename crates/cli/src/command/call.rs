@@ -52,6 +52,8 @@ async fn request(call: &Call) -> Result<sp::PreExecRequest, Failed> {
         tool_name: call.tool.clone(),
         params_json: call.params.clone().into_bytes(),
         estimated_cost_nanos,
+        model: call.metered.model.clone().unwrap_or_default(),
+        estimated_tokens: call.metered.tokens.unwrap_or_default(),
         tags: call.tag.iter().cloned().collect(),
         nonce: call.nonce.unwrap_or_else(|| nonce_of(&request_id)),
         approval_id: call.approval.clone().unwrap_or_default(),

@@ -44,7 +44,20 @@ pub async fn run(command: Guard, output: Output) -> Result<(), Failed> {
             let answer = remote.call(request).await?;
             lost.iter().for_each(|words| print::note(words));
             bundle::note_ineffective(&answer.ineffective);
-            show(output, &scope, answer.guard)
+            let guard = answer.guard.unwrap_or_default();
+            let GuardConfig {
+                version,
+                rules,
+                tools,
+                ..
+            } = guard.config.clone().unwrap_or_default();
+            let words = format!(
+                "{scope} is at version {version} (rules: {}, tools: {})",
+                rules.len(),
+                tools.len()
+            );
+            print::done(output, &json(guard)?, &words);
+            Ok(())
         }
         Guard::Preset { presets } => {
             print::outln!("{}", files::presets(&presets).trim_end());

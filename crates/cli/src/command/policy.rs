@@ -37,7 +37,8 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), Failed> {
         params_json: check.params.unwrap_or_default().into_bytes(),
         estimated_cost_nanos,
         tags: check.tag.into_iter().collect(),
-        model: check.model.unwrap_or_default(),
+        model: check.metered.model.unwrap_or_default(),
+        estimated_tokens: check.metered.tokens.unwrap_or_default(),
     };
     let answer = Remote::open(&check.remote)?.call(request).await?;
     let verdict = answer.verdict();

@@ -9,17 +9,11 @@ use crate::row::account::Slice;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Account, Read as _, Record};
 use crate::scope::{AccountId, GuardScope};
-use crate::step::money::{Order, bears, fits, left};
+use crate::step::money::{bears, fits, left, order};
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, it: &Carve) -> Done {
-    let order = Order {
-        by: &it.by,
-        account: &it.account,
-        request: &it.request,
-        justification: &it.justification,
-        kind: Kind::Carved,
-    };
+    let order = order!(it, Kind::Carved);
     order.once(turn, |turn, entry| {
         let (id, amount) = (below(turn, it)?, it.amount);
         let mut source = order.find(turn)?;

@@ -6,17 +6,11 @@ use decision::NanoUsd;
 use crate::command::Correct;
 use crate::row::Account;
 use crate::row::reply::Refusal;
-use crate::step::money::Order;
+use crate::step::money::order;
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, correct: &Correct) -> Done {
-    let order = Order {
-        by: &correct.by,
-        account: &correct.account,
-        request: &correct.request,
-        justification: &correct.justification,
-        kind: Kind::Correction,
-    };
+    let order = order!(correct, Kind::Correction);
     order.carry_out(turn, |account| {
         let Some(account) = account else {
             return Err(Refusal::NotFound(format!("{} has no account", correct.account)));

@@ -3,7 +3,7 @@
 use decision::Timestamp;
 
 use crate::row::reply::Reply;
-use crate::row::{DueWork, Fault, Key, Recorded};
+use crate::row::{DueWork, Fault, Hold, Key, Recorded};
 use crate::step::session::{DUE_MAX, idle, remove, settle_ended};
 use crate::step::{approval, credential, guards, halts, labels, meters, settlement};
 use crate::turn::{Done, Turn};
@@ -39,7 +39,14 @@ fn carry_out(turn: &mut Turn<'_>, work: DueWork, left: usize) -> Result<usize, F
         DueWork::OlderGuards => return guards::keep_older(turn),
         DueWork::PeriodEnd(id) => return meters::end_periods(turn, &id),
         DueWork::HoldExpiry(id, number) => {
+            let metered = turn
+                .find::<Hold>(&(id.clone(), number))?
+                .and_then(|hold| hold.row.metered);
             settlement::expire_hold(turn, &id, number, "hold expired")?;
+            // Each of its meters may leave an entry.
+            return Ok(metered.map_or(0, |metered| {
+                metered.draws.iter().map(|(_, draws)| draws.len()).sum()
+            }));
         }
         DueWork::ApprovalExpiry(id) => approval::expire(turn, &id)?,
         DueWork::ApprovalRemoval(id) => approval::forget(turn, id)?,

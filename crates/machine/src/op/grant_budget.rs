@@ -6,17 +6,11 @@ use decision::{Limit, NanoUsd};
 use crate::command::GrantBudget;
 use crate::row::Account;
 use crate::row::reply::Refusal;
-use crate::step::money::Order;
+use crate::step::money::order;
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, grant: &GrantBudget) -> Done {
-    let order = Order {
-        by: &grant.by,
-        account: &grant.account,
-        request: &grant.request,
-        justification: &grant.justification,
-        kind: Kind::BudgetGranted,
-    };
+    let order = order!(grant, Kind::BudgetGranted);
     order.carry_out(turn, |account| {
         if grant.amount <= NanoUsd::ZERO {
             return Err(Refusal::Invalid("a grant is above zero".to_owned()));

@@ -50,7 +50,7 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
     };
     let path = GuardPath::of(&*turn.rows, &session)?;
     let guard = path.effective();
-    let before = own_available(turn, guard, &session)?;
+    let before = own_available(turn, &path, &session)?;
     let late = match call.phase {
         Phase::Held => None,
         Phase::Expired(charged) => Some(charged),
@@ -72,10 +72,10 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
 
     let mut hold = turn.need::<Hold>(&id)?;
     let by_time = late.unwrap_or(NanoUsd::ZERO);
-    let (charge, basis) = charge(report, &path, &hold, by_time);
+    let (charge, basis) = charge(turn, report, &path, &hold, by_time);
     let booked = charge.min(most(turn, guard, &hold));
     let used = book(turn, report, &mut hold, booked, by_time, basis)?;
-    let remaining = own_available(turn, guard, &session)?;
+    let remaining = own_available(turn, &path, &session)?;
     note(turn, report, &mut session, booked);
     labels::gain(turn, &mut session, &path, report.labels.iter().flatten())?;
     trip_if_outgrown(turn, &mut session, path.tripping(), number)?;
@@ -252,9 +252,15 @@ fn settled(turn: &Turn<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, sequen
 
 /// What the report adds to what is charged: a part, or the final amount on top of the partial ones and in the place
 /// of what time has charged. An unknown cost is charged at the hold, never at zero.
-fn charge(report: &PostExec, path: &GuardPath, hold: &Hold, by_time: NanoUsd) -> (NanoUsd, Basis) {
+fn charge(
+    turn: &Turn<'_>,
+    report: &PostExec,
+    path: &GuardPath,
+    hold: &Hold,
+    by_time: NanoUsd,
+) -> (NanoUsd, Basis) {
     let reported = report.actual.map(|actual| (actual, Basis::Reported));
-    let known = reported.or_else(|| Some((priced(path, report)?, Basis::Priced)));
+    let known = reported.or_else(|| Some((priced(turn, path, report)?, Basis::Priced)));
     if report.partial {
         return known.unwrap_or((NanoUsd::ZERO, Basis::Held));
     }
@@ -291,7 +297,7 @@ fn use_of(report: &PostExec) -> u64 {
 }
 
 /// What reported tokens cost, where no cost came with them.
-fn priced(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
+fn priced(turn: &Turn<'_>, path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
     let prices = path.guards().iter().map(|(_, guard)| &guard.prices);
     let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
     let tokens = price::Tokens {
@@ -299,7 +305,12 @@ fn priced(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
         cached: cached(report),
         output: report.tokens_out,
     };
-    price::of_tokens(prices, model, tokens)
+    // No tenant's row undercuts what a ceiling asks for the models that it does not list.
+    let ceiling = path.ceiling().map(|ceiling| &ceiling.prices);
+    let floor = ceiling.filter(|prices| {
+        turn.has(Feature::Meters) && prices.other_models != price::Prices::default().other_models
+    });
+    price::of_tokens(prices, model, tokens).max(price::of_tokens(floor.into_iter(), model, tokens))
 }
 
 /// The most that may still be charged for a call: its hold, and as far beyond it as its guard lets one report go.

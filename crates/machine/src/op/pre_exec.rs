@@ -341,7 +341,7 @@ impl Decided<'_> {
                 session,
                 self.call,
                 self.path,
-                accounts.hold,
+                accounts,
                 &self.decision.reason,
                 &self.weighed.noticed,
             ),

@@ -6,17 +6,11 @@ use decision::{Limit, NanoUsd};
 use crate::command::ReturnSlice;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Account, Record};
-use crate::step::money::{Order, left};
+use crate::step::money::{left, order};
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, it: &ReturnSlice) -> Done {
-    let order = Order {
-        by: &it.by,
-        account: &it.account,
-        request: &it.request,
-        justification: &it.justification,
-        kind: Kind::Carved,
-    };
+    let order = order!(it, Kind::Carved);
     order.once(turn, |turn, entry| {
         let Record { id, row: account } = order.find(turn)?;
         let (Some(slice), Limit::Amount(amount)) = (&account.slice, account.limit) else {

@@ -6,17 +6,11 @@ use crate::command::{MeterChange, SetMeter};
 use crate::row::meter::{Figures, METERS_MAX, Meter, MeterState};
 use crate::row::reply::{Refusal, Reply};
 use crate::step::meters;
-use crate::step::money::Order;
+use crate::step::money::order;
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {
-    let order = Order {
-        by: &it.by,
-        account: &it.account,
-        request: &it.request,
-        justification: &it.justification,
-        kind: Kind::BudgetSet,
-    };
+    let order = order!(it, Kind::BudgetSet);
     let by_provider = it.by.organization.is_none();
     order.once(turn, |turn, entry| {
         let mut account = order.find(turn)?;

@@ -35,6 +35,17 @@ decision::stored! {
         17 successor: Option<Successor>,
         /// The call's signals and its session's labels, where there are any.
         18 noticed: Option<Noticed>,
+        /// Unset where it was opened before version 10.
+        19 metering: Option<Box<Metering>>,
+    }
+
+    /// What meters would count of a held call. Texts are empty where there is nothing to say.
+    #[derive(Default)]
+    pub struct Metering {
+        0 model: String,
+        1 tokens: u64,
+        /// The meter for whose sake people are asked, with its figures.
+        2 short_meter: String,
     }
 }
 
@@ -139,7 +150,23 @@ impl Approval {
             .noticed
             .iter()
             .flat_map(|it| [it.signals.to_string(), it.labels.to_string()]);
-        for field in fields.into_iter().chain(noticed.map(String::into_bytes)) {
+        let metering = self
+            .metering
+            .as_deref()
+            .filter(|it| **it != Metering::default())
+            .cloned();
+        let metering = metering.into_iter().flat_map(|it| {
+            [
+                it.model.into_bytes(),
+                number(it.tokens),
+                it.short_meter.into_bytes(),
+            ]
+        });
+        for field in fields
+            .into_iter()
+            .chain(noticed.map(String::into_bytes))
+            .chain(metering)
+        {
             let length = u32::try_from(field.len()).unwrap_or(u32::MAX);
             bytes.extend_from_slice(&length.to_be_bytes());
             bytes.extend_from_slice(&field);
@@ -147,9 +174,10 @@ impl Approval {
         bytes
     }
 
-    /// Says whether a call is what was approved, tool and money included: the digest covers the arguments only.
-    pub fn is_about(&self, tool: &ToolName, hold: NanoUsd) -> bool {
-        self.tool == *tool && hold <= self.estimate
+    /// Says whether a call is what was approved, tool, model and amounts included: the digest covers the arguments only.
+    pub fn is_about(&self, tool: &ToolName, hold: NanoUsd, model: &str, tokens: u64) -> bool {
+        let is_as_shown = |shown: &Metering| shown.model == model && tokens <= shown.tokens;
+        self.tool == *tool && hold <= self.estimate && self.metering.as_deref().is_none_or(is_as_shown)
     }
 }
 

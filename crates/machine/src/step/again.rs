@@ -46,7 +46,7 @@ pub(crate) fn answer_again(
         }
         _ => {}
     }
-    let available = own_available(turn, path.effective(), session)?;
+    let available = own_available(turn, &path, session)?;
     let with = Recorded {
         path: &path,
         before: available,

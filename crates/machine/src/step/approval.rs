@@ -2,18 +2,20 @@
 
 use audit::{Entry, Kind};
 use decision::labels::Noticed;
-use decision::{ApprovalId, Digest, NanoUsd, Reason};
+use decision::{ApprovalId, Digest, Reason};
 
 use crate::command::PreExec;
 use crate::event::Event;
 use crate::feature::Feature;
 use crate::guard_path::GuardPath;
+use crate::row::approval::Metering;
 use crate::row::reply::{ApprovalReply, Refusal};
 use crate::row::{
     Approval, ApprovalStatus, Call, DueWork, Fault, Key, PauseScope, Phase, Record, SESSION_KEPT, Session,
     SessionStatus, Waiting,
 };
 use crate::step::memory::{close_call, see_nonce};
+use crate::step::money::Accounts;
 use crate::stops::Stops;
 use crate::turn::{Done, Turn};
 
@@ -33,7 +35,7 @@ pub(crate) fn open(
     session: &mut Record<Session>,
     call: &PreExec,
     path: &GuardPath,
-    hold: NanoUsd,
+    accounts: &Accounts,
     why: &Reason,
     noticed: &Noticed,
 ) -> Option<ApprovalId> {
@@ -48,7 +50,7 @@ pub(crate) fn open(
         tool: call.tool.clone(),
         digest: call.digest,
         nonce: call.nonce,
-        estimate: hold,
+        estimate: accounts.hold,
         why: why.clone(),
         policy_digest: path.digest(),
         opened_at: turn.now(),
@@ -58,6 +60,15 @@ pub(crate) fn open(
         decided: None,
         successor: None,
         noticed: noticed.clone().if_any(),
+        metering: turn.has(Feature::Meters).then(|| {
+            Box::new(Metering {
+                model: call.model.clone().unwrap_or_default(),
+                tokens: accounts.tokens(),
+                short_meter: accounts
+                    .meter_behind(why)
+                    .map_or(String::new(), |short| short.words.clone()),
+            })
+        }),
     };
     approval.info_digest = Digest::of(&approval.shown(&id));
     if guard.pause_scope == PauseScope::Session {

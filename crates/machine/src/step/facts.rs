@@ -143,10 +143,11 @@ impl CallApproval {
         self.stands_for.unwrap_or(call.call_number)
     }
 
-    /// The digest that rule 4 compares: of another tool, or for more money, the same arguments are another call.
-    fn digest(&self, call: &PreExec, hold: NanoUsd) -> Option<Digest> {
+    /// The digest that rule 4 compares: of another tool or model, or for more, the same arguments are another call.
+    fn digest(&self, call: &PreExec, accounts: &Accounts) -> Option<Digest> {
+        let model = call.model.as_deref().unwrap_or_default();
         match &self.approval {
-            Some(approval) if !approval.is_about(&call.tool, hold) => None,
+            Some(approval) if !approval.is_about(&call.tool, accounts.hold, model, accounts.tokens()) => None,
             Some(_) | None => call.digest,
         }
     }
@@ -287,7 +288,7 @@ impl CallFacts<'_> {
             malformed: call.params == Params::Malformed,
             circuit_tripped: session.trip.is_some(),
             nonce: Some(call.nonce),
-            digest: self.approval.digest(call, accounts.hold),
+            digest: self.approval.digest(call, accounts),
             nonce_seen: self.nonces.has(call.nonce),
             transition: self.approval.transition,
             delegation_failed: self.delegation_failed(),

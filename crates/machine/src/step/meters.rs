@@ -2,7 +2,7 @@
 
 use audit::{Entry, Kind};
 use decision::facts::Lack;
-use decision::{MeterName, NanoUsd, Timestamp};
+use decision::{MeterName, NanoUsd, Period, Timestamp};
 
 use crate::command::PreExec;
 use crate::row::hold::{Draw, Metered};
@@ -163,7 +163,7 @@ pub(crate) fn settle(
             closed.push(format!(
                 "{id}#{name} {} {unit} since {}",
                 unit.written(more),
-                draw.start
+                draw.start.utc()
             ));
         }
     })?;
@@ -179,16 +179,20 @@ fn mark_used(turn: &mut Turn<'_>, id: &AccountId, state: &mut MeterState) {
     }
 }
 
-/// Tells of each threshold that is reached, once a period.
+/// Tells of a threshold that is reached, once a period; of several at a stroke, of the highest.
 pub(crate) fn alert(turn: &mut Turn<'_>, id: &AccountId, state: &mut MeterState) -> Result<(), Fault> {
+    let mut highest = None;
     for percent in &state.meter.alerts {
         if state.figures.reach(&state.meter, *percent) && !state.figures.alerted.contains(percent) {
             state.figures.alerted.push(*percent);
-            turn.record_after(Entry {
-                reason: format!("{percent}%"),
-                ..entry(turn, Kind::BudgetAlert, id, state)?
-            });
+            highest = Some(percent);
         }
+    }
+    if let Some(percent) = highest {
+        turn.record_after(Entry {
+            reason: format!("{percent}%"),
+            ..entry(turn, Kind::BudgetAlert, id, state)?
+        });
     }
     Ok(())
 }
@@ -230,7 +234,11 @@ fn entry(turn: &Turn<'_>, kind: Kind, id: &AccountId, state: &MeterState) -> Res
 }
 
 pub(crate) fn words(id: &AccountId, meter: &Meter, figures: &Figures) -> String {
-    let (name, unit, start) = (&meter.name, meter.unit, figures.start);
+    let (name, unit) = (&meter.name, meter.unit);
+    let span = match meter.period {
+        Period::Total => "in all".to_owned(),
+        _ => format!("since {}", figures.start.utc()),
+    };
     let [spent, held, amount] = [figures.spent, figures.held, meter.amount].map(|it| unit.written(it));
-    format!("{id}#{name} spent {spent} held {held} of {amount} {unit} since {start}")
+    format!("{id}#{name} spent {spent} held {held} of {amount} {unit} {span}")
 }

@@ -150,6 +150,11 @@ impl Accounts {
             .then_some(short)
     }
 
+    /// The tokens that the call holds where it is allowed.
+    pub fn tokens(&self) -> u64 {
+        self.metered.tokens_held.unsigned_abs()
+    }
+
     /// When every meter will bear the call; none where one never does.
     pub fn meters_bear_at(&self) -> Option<Timestamp> {
         self.enforced_short()
@@ -291,13 +296,13 @@ pub(crate) fn own_account(guard: &Guard, session: &Record<Session>) -> AccountId
     session.account(&session.id, guard.budget_scope)
 }
 
-/// What is left in the account that the guard's budget scope names; none where it has no limit.
+/// What is left in a session's own account; none where it has no limit.
 pub(crate) fn own_available(
     turn: &Turn<'_>,
-    guard: &Guard,
+    path: &GuardPath,
     session: &Record<Session>,
 ) -> Result<Option<NanoUsd>, Fault> {
-    let account = turn.rows.account(&own_account(guard, session))?;
+    let account = path.payer(&*turn.rows, &own_account(path.effective(), session))?;
     Ok(account.as_ref().and_then(Account::available))
 }
 
@@ -323,9 +328,11 @@ fn is_borne_without_holds(account: &Account, hold: NanoUsd) -> bool {
     account.granted().is_some() && bears(&without_holds(account), hold)
 }
 
+/// What its slices have, no settlement brings back.
 fn without_holds(account: &Account) -> Account {
     Account {
         spent: account.spent,
+        held: account.carved.unwrap_or_default(),
         ..Account::opened(account.limit)
     }
 }
@@ -445,6 +452,20 @@ pub(crate) struct Order<'o> {
     pub justification: &'o str,
     pub kind: Kind,
 }
+
+/// The order of a command about money: they all have these fields.
+macro_rules! order {
+    ($command:ident, $kind:expr) => {
+        $crate::step::money::Order {
+            by: &$command.by,
+            account: &$command.account,
+            request: &$command.request,
+            justification: &$command.justification,
+            kind: $kind,
+        }
+    };
+}
+pub(crate) use order;
 
 impl Order<'_> {
     /// What every order about money is: in reach, and carried out once. `act` gets its entry, to fill in and record.

@@ -30,14 +30,14 @@ pub(crate) fn expire_hold(
     }
     let mut hold = turn.need::<Hold>(&id)?;
     let path = GuardPath::of(&*turn.rows, &session)?;
-    let before = own_available(turn, path.effective(), &session)?;
+    let before = own_available(turn, &path, &session)?;
     let in_parts = hold.charged;
     let charge = money::unsettled_charge(&hold);
     if !settle(turn, &mut hold, Settle::Close(charge), charge)? {
         // An account that full can book nothing more: the money is freed instead, and the entry says so.
         settle(turn, &mut hold, Settle::Close(NanoUsd::ZERO), NanoUsd::ZERO)?;
     }
-    let after = own_available(turn, path.effective(), &session)?;
+    let after = own_available(turn, &path, &session)?;
     let used = Used {
         basis: Some(Basis::Expired),
         closed_periods: meters::settle(turn, &mut hold, meters::Settled::ByTime, "", 0)?,

@@ -60,6 +60,11 @@ fn meter(args: &mut ArgumentConsumer<'_>) -> Result<MeterChange, Failed> {
         offset_minutes: args.take_key("offset").unwrap_or("0").parse()?,
         tools: Vec::from_iter(args.take_key("tool").map(Pattern::parse).transpose()?),
         models: Vec::from_iter(args.take_key("model").map(Pattern::parse).transpose()?),
-        alerts: Vec::from_iter(args.take_key("alert").map(str::parse).transpose()?),
+        alerts: args
+            .take_key("alert")
+            .into_iter()
+            .flat_map(|all| all.split('/'))
+            .map(str::parse)
+            .collect::<Result<_, _>>()?,
     }))
 }

@@ -214,6 +214,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                     },
                 });
             }
+            "other_input" => guard.prices.other_models.input = value.parse()?,
             "ask_tool" => guard.tool_limits.push(ToolLimit {
                 tool: ToolPattern::parse(value)?,
                 max_repeat_calls: None,
