@@ -12,13 +12,14 @@ use decision::{Pattern, Signal, Signals, ToolName, params};
 
 /// Of the argument `it`: each kind in each of its dialects.
 static INSPECTIONS: LazyLock<BTreeMap<Kind, Vec<Inspect>>> = LazyLock::new(|| {
-    use Dialect::{Argv, Generic, Mssql, Mysql, Postgres, Sqlite};
+    use Dialect::{Argv, Generic, Literal, Mssql, Mysql, Postgres, Sqlite};
     let row = |kind, dialects: &[Dialect], known: &str| {
         let inspect = |&dialect| Inspect {
             path: vec!["it".to_owned()],
             kind,
             known: known.split(", ").map(|it| Pattern::parse(it).unwrap()).collect(),
             dialect,
+            optional: false,
         };
         (kind, dialects.iter().map(inspect).collect())
     };
@@ -29,7 +30,7 @@ static INSPECTIONS: LazyLock<BTreeMap<Kind, Vec<Inspect>>> = LazyLock::new(|| {
             "ls *, cat *, git *, sed *, find *, cd *, env *, > /tmp/*",
         ),
         row(Kind::Sql, &[Generic, Postgres, Mysql, Sqlite, Mssql], "my_*"),
-        row(Kind::Path, &[Generic], r"/srv/app, C:\work"),
+        row(Kind::Path, &[Generic, Literal], r"/srv/app, C:\work"),
         row(Kind::Url, &[Generic], "*.acme.example"),
         row(Kind::Mail, &[Generic], "*@acme.example"),
     ])
