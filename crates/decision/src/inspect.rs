@@ -144,7 +144,7 @@ impl<'v> Reading<'v> {
                 .iter()
                 .try_for_each(|item| self.gather(inspect, keys, item, items)),
             (Some((key, rest)), Value::Object(fields)) => {
-                self.steps.take(fields.len())?;
+                self.steps.take(fields.len() * (8 + key.len() / 4))?;
                 let mut named = fields.iter().filter(|(name, _)| is_key(name, key));
                 named.try_for_each(|(_, field)| self.gather(inspect, rest, field, items))
             }
@@ -232,6 +232,11 @@ impl<'v> Reading<'v> {
     }
 
     fn any_text(&mut self, text: &str, found: &mut Signals) -> Option<()> {
+        // Files begin with a byte order mark.
+        let text = text
+            .strip_prefix('\u{feff}')
+            .filter(|file| file.contains('\n'))
+            .unwrap_or(text);
         let plain = self.folding.undisguised(text, &mut self.steps)?;
         found.note(Signal::TextDisguised, plain.is_some());
         for form in std::iter::once(text).chain(plain.as_deref()) {

@@ -38,7 +38,7 @@ pub(super) fn search<'v>(
         Value::String(text) => {
             steps.take(text.len())?;
             found.note(Signal::UrlOutside, may_load(text));
-            if is_recipient && !text.is_empty() || text.split([',', ';']).next().and_then(address).is_some() {
+            if is_recipient && !text.is_empty() || text.contains('@') {
                 // It is compared with each string that is inspected.
                 steps.take(256)?;
                 recipients.push(value);
@@ -51,16 +51,21 @@ pub(super) fn search<'v>(
         }
         Value::Object(fields) => {
             for (key, field) in fields {
-                steps.take(key.len() * 2 + 64)?;
+                steps.take(key.len() * 3 + 96)?;
                 found.note(Signal::MailUnresolved, key.contains('@'));
-                let text = field.as_str();
-                if is_recipient || !names_sender(key) || text.and_then(address).is_none() {
+                match field.as_str() {
+                    Some(text) if !is_recipient && only_mentions(key, text) => {
+                        steps.take(text.len())?;
+                        found.note(Signal::UrlOutside, may_load(text));
+                    }
                     // Beside an address stands its owner's name.
-                    let is_name = text.is_some_and(|text| !text.contains('@'));
-                    let is_recipient = is_recipient && !is_name
-                        || names_recipients(key)
-                        || names_sender(key) && !is_name && text.is_some();
-                    search(field, is_recipient, recipients, steps, found)?;
+                    text => search(
+                        field,
+                        is_recipient && text.is_none() || names_recipients(key),
+                        recipients,
+                        steps,
+                        found,
+                    )?,
                 }
             }
         }
@@ -139,7 +144,22 @@ fn names_recipients(key: &str) -> bool {
             .any(|word| key.contains(word))
 }
 
-/// Says whether a key names whom the mail is from: that address receives nothing.
-fn names_sender(key: &str) -> bool {
-    is_key(key, "from") || is_key(key, "sender")
+/// Says whether addresses in an argument receive nothing. A line's end in a header begins another.
+fn only_mentions(key: &str, text: &str) -> bool {
+    let key = key.to_ascii_lowercase().replace(['_', '-'], "");
+    let is_raw = || {
+        text.lines()
+            .take_while(|line| !line.is_empty())
+            .filter_map(|line| line.split_once(':'))
+            .any(|(name, _)| {
+                ["to", "cc", "bcc"]
+                    .iter()
+                    .any(|header| is_key(name.trim(), header))
+            })
+    };
+    among(&key, "from sender subject title inreplyto references messageid") && !text.contains(['\r', '\n'])
+        || among(
+            &key,
+            "body text html content message htmlbody textbody description",
+        ) && !is_raw()
 }

@@ -46,16 +46,20 @@ fn is_literal(text: &str, place: &Place<'_>, dialect: Dialect) -> bool {
         .next()
         .is_some_and(|first| first.contains(':'));
     let is_odd = |c: char| {
-        let expands = dialect != Dialect::Literal && matches!(c, '$' | '%' | '`' | '*' | '?' | '{' | '|');
+        let expands =
+            dialect != Dialect::Literal && matches!(c, '$' | '%' | '`' | '*' | '?' | '[' | '{' | '|');
         c.is_control() || expands || c == '\\' && !is_of_windows
     };
     let is_of_another = place.root.starts_with('~') && (place.root != "~" || place.has_left());
     // Windows drops the blanks and dots that a name ends with.
-    let is_dots = |part: &&str| *part != ".." && part.trim_matches(['.', ' ']).is_empty();
+    let is_dots = |part: &&str| *part != ".." && part.ends_with(['.', ' ']);
+    // And it has streams, and short names.
+    let has_alias = is_of_windows && after_drive.contains([':', '~']);
     !(text.is_empty()
         || text.trim() != text
         || text.contains(is_odd)
         || has_scheme
+        || has_alias
         || is_of_another
         || place.parts.iter().any(is_dots))
 }

@@ -142,6 +142,7 @@ impl Shell<'_> {
             self.assign(&assignment, scope, surely_runs && words.is_empty())?;
         }
         for (redirect, word) in &command.redirects {
+            self.steps.take(64)?;
             if *redirect == Redirect::Here {
                 input = Some(scope.text(word, self.steps)?);
                 continue;
@@ -157,11 +158,18 @@ impl Shell<'_> {
                 self.assign(assignment, scope, false)?;
             }
         }
-        // A file's name can be an option.
-        let may_be_option = |field: &Field| field.is_wild && field.text.starts_with(['*', '?', '[']);
-        self.doubt(
-            fields.iter().any(may_be_option) && line.iter().any(|word| programs::runs_by_option(word)),
-        );
+        let mut wild = fields
+            .iter()
+            .filter(|field| field.is_wild && field.text != "[")
+            .peekable();
+        if wild.peek().is_some() {
+            self.steps.take(line.len() * 16)?;
+            let are_paths = wild.all(Field::stays_a_path);
+            self.doubt(
+                line.iter()
+                    .any(|word| programs::is_steered_by_names(word, are_paths)),
+            );
+        }
         let output = self.run(&line, input, depth)?;
         Some(output.filter(|_| !fields.iter().any(|field| field.is_wild)))
     }
@@ -185,7 +193,10 @@ impl Shell<'_> {
             .first()
             .is_some_and(|name| among(&name.text, "ssh scp sftp"));
         let mut is_identity = false;
-        for Field { text, is_wild } in &fields {
+        let words: Vec<_> = fields.iter().map(|field| field.text.as_str()).collect();
+        let texts = programs::texts(&words);
+        for (at, Field { text, is_wild }) in fields.iter().enumerate() {
+            let is_read = !is_identity && (*is_wild || !texts.contains(&at));
             self.steps
                 .take(text.len().min(PATH_BYTES_MAX) * 2 + self.folder.len() * 2 + 40)?;
             self.found |= text::secrets(text);
@@ -199,7 +210,12 @@ impl Shell<'_> {
             if path.len() <= PATH_BYTES_MAX && (!path.contains(' ') || path.contains('/')) {
                 let place = Place::of(&self.folder, path.trim_start_matches('@'));
                 self.found
-                    .note(Signal::ShellSecretPath, !is_identity && place.is_secret());
+                    .note(Signal::ShellSecretPath, is_read && place.is_secret());
+                // Folders that the shell remembers.
+                self.found.note(
+                    Signal::ShellUnresolved,
+                    matches!(path.as_bytes(), [b'~', b'+' | b'-' | b'0'..=b'9', ..]),
+                );
                 self.doubt(
                     *is_wild
                         && (place.may_hide()
@@ -224,8 +240,8 @@ impl Shell<'_> {
         }
         self.found
             .note(Signal::ShellDiskWrite, Place::of(&self.folder, file).is_disk());
-        // bash expands the word behind `>&` twice. What is written into `.git` is run by git.
-        self.doubt(redirect == Redirect::Copy || Place::of(&self.folder, file).is_of_git());
+        // What is written into `.git` is run by git.
+        self.doubt(Place::of(&self.folder, file).is_of_git());
         // `ls *` does not say that `ls` may write anywhere.
         self.list(&[">", file])
     }
@@ -277,6 +293,7 @@ impl Shell<'_> {
         if let Some((inner, is_understood)) = programs::wrapped(name, rest) {
             self.doubt(!is_understood || name == "xargs");
             let own = rest.strip_suffix(inner)?;
+            self.doubt(own.iter().any(|word| word.contains(['*', '?', '['])));
             for assignment in own.iter().filter(|word| word.contains('=')) {
                 self.list(&[assignment])?;
             }
@@ -294,7 +311,9 @@ impl Shell<'_> {
             ("echo", ["-n", words @ ..] | words)
                 if Arguments(words).operands().next() == words.first().copied() =>
             {
-                return Some(Some(words.join(" ")).filter(|text| !text.contains('\\')));
+                return Some(
+                    Some(words.join(" ")).filter(|text| !text.contains('\\') && !text.contains("$?")),
+                );
             }
             ("printf", [format]) if !format.contains(['%', '"']) => return Some(lex::unescaped(format)),
             ("cat", [] | ["-"]) => return Some(input),
@@ -313,18 +332,41 @@ impl Shell<'_> {
                     to.to_owned()
                 };
             }
-            ("curl" | "wget", _) => {
-                for address in args
-                    .operands()
-                    .filter(|word| word.contains(['.', '/', ':']) && word.len() > 4)
-                {
-                    self.steps.take(address.len() + 64)?;
-                    self.found |= url::mentioned(address) - Signal::UrlCredentials;
-                }
-            }
+            ("curl" | "wget", _) => rest.iter().try_for_each(|word| self.sent(word))?,
+            ("sed", ["-i", _, file]) => self.redirect(Redirect::Write, file)?,
             _ => self.unfold(name, args, input, depth + 1)?,
         }
         Some(None)
+    }
+
+    /// Looks at an argument of curl or wget: an address, or the files that it sends.
+    fn sent(&mut self, word: &str) -> Option<()> {
+        self.steps.take(word.len() + 128)?;
+        let is_address = word.contains(['.', '/', ':']) && word.len() > 4 || word.len() > 8;
+        if is_address && !word.starts_with('-') {
+            self.found |= url::mentioned(word) - Signal::UrlCredentials;
+        }
+        // curl has braces and ranges of its own.
+        let host = word
+            .split_once("://")
+            .map_or(word, |(_, rest)| rest)
+            .split(['/', '?'])
+            .next()?;
+        self.doubt(
+            host.contains(['{', '['])
+                && host.contains('.')
+                && !word.contains(['"', ' '])
+                && !host.contains('='),
+        );
+        let attached = word.strip_prefix('-').and_then(|options| options.split_once('T'));
+        if let Some((_, files)) = word.split_once(['@', '<']).or(attached) {
+            for file in files.split([';', ',', '"']) {
+                self.steps.take(self.folder.len() + 40)?;
+                self.found
+                    .note(Signal::ShellSecretPath, Place::of(&self.folder, file).is_secret());
+            }
+        }
+        Some(())
     }
 
     /// Reads what a shell, an interpreter or `find` is told to run.

@@ -15,7 +15,8 @@ const HARMLESS: &str = "IN AS AND OR NOT ON FROM JOIN WHERE SELECT VALUES EXISTS
     LTRIM RTRIM SUBSTR SUBSTRING LEFT RIGHT REPLACE CONCAT CONCAT_WS POSITION INSTR SPLIT_PART NOW GETDATE DATE DATETIME YEAR \
     MONTH DAY EXTRACT DATE_TRUNC DATE_PART DATE_ADD DATE_SUB DATEADD DATEDIFF DATE_FORMAT STRFTIME TO_CHAR TO_DATE ROW_NUMBER \
     RANK DENSE_RANK NTILE LAG LEAD FIRST_VALUE LAST_VALUE PERCENTILE_CONT STRING_AGG ARRAY_AGG GROUP_CONCAT JSON_AGG \
-    JSON_EXTRACT UNNEST CONFLICT";
+    JSON_EXTRACT UNNEST CONFLICT VERSION GENERATE_SERIES GEN_RANDOM_UUID PG_SIZE_PRETTY PG_RELATION_SIZE PG_TOTAL_RELATION_SIZE \
+    KEY UNIQUE CHECK DEFAULT INT TINYINT BIGINT TIMESTAMP NVARCHAR VARYING IDENTITY";
 
 pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
     steps.take(text.len() / 2)?;
@@ -49,7 +50,9 @@ fn lex<'t>(mut rest: &'t str, dialect: Dialect, tokens: &mut Vec<&'t str>) -> Op
     let may_be_mysql = matches!(dialect, Dialect::Mysql | Dialect::Generic);
     let mut is_plain = true;
     for _ in 0..TOKENS_MAX {
-        rest = rest.trim_ascii_start();
+        let (blanks, next) = rest.split_at_checked(rest.len() - rest.trim_ascii_start().len())?;
+        rest = next;
+        is_plain &= !(blanks.contains('\n') && is_for_the_client(rest));
         let until = |from: usize, end: &str| Some(from + rest.get(from..)?.find(end)? + end.len());
         let line = || rest.find('\n').unwrap_or(rest.len());
         let run = |is: fn(u8) -> bool| rest.bytes().take_while(|byte| is(*byte)).count();
@@ -83,6 +86,15 @@ fn lex<'t>(mut rest: &'t str, dialect: Dialect, tokens: &mut Vec<&'t str>) -> Op
     None
 }
 
+/// Says whether a line begins as those do that sqlite3, sqlcmd and the like take for themselves.
+fn is_for_the_client(line: &str) -> bool {
+    match line.as_bytes() {
+        [b'/', b'*', ..] | [b'/', b' ', b'(' | b'0'..=b'9' | b'A'..=b'Z', ..] => false,
+        [b'/' | b'.', ..] | [b'!' | b':', b'!', ..] | [b':', b'R', b' ', ..] => true,
+        _ => false,
+    }
+}
+
 fn is_of_word(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii()
 }
@@ -104,8 +116,9 @@ fn reads_alike(token: &str, after: &str, dialect: Dialect) -> bool {
         [b'/'] => !after.starts_with('/'),
         [b'\\' | b'{' | 0..=0x1f] => false,
         b"Q" | b"NQ" => !after.starts_with('\''),
-        // `1E0INTO` is two tokens.
-        [b'0'..=b'9', ..] => !after.bytes().next().is_some_and(is_of_word),
+        // `1E0INTO` is two tokens, and in `p$1. f` the dot is not a number's.
+        [b'0'..=b'9', ..] => !token.ends_with('.') && !after.bytes().next().is_some_and(is_of_word),
+        [first, ..] if is_of_word(*first) && after.starts_with('$') => false,
         _ => token.is_ascii() || !token.contains(char::is_whitespace),
     }
 }
@@ -128,7 +141,7 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut 
         tokens,
         ["CREATE" | "DROP", "TABLE" | "INDEX" | "DATABASE" | "SCHEMA", ..] | ["TRUNCATE", ..]
     );
-    let has_expressions = is_of_rows || tokens.contains(&"AS");
+    let has_expressions = is_of_rows || tokens.contains(&"AS") || tokens.contains(&"WHERE");
     found.note(Signal::SqlUnresolved, !is_of_rows && !is_of_tables && !is_frame);
     // The bracket behind the table of an INSERT has its columns.
     let columns = match tokens {
@@ -152,13 +165,8 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut 
             (_, "DROP", ["DATABASE" | "SCHEMA" | "OWNED", ..]) => {
                 *found = *found | Signal::SqlDropDatabase | Signal::SqlWrite
             }
-            // Rights, triggers, locks and upserts name these without running them over a table.
-            (
-                "ON" | "FOR" | "DO" | "KEY" | "THEN" | "GRANT" | "REVOKE" | "," | "OR",
-                "DELETE" | "UPDATE" | "TRUNCATE",
-                _,
-            ) => {
-                *found |= Signal::SqlWrite;
+            (_, "DELETE" | "UPDATE" | "TRUNCATE", _) if is_only_named(before, after) => {
+                *found |= Signal::SqlWrite
             }
             (_, "TRUNCATE", [next, ..]) if *next != "(" => {
                 *found = *found | Signal::SqlTruncate | Signal::SqlWrite
@@ -169,16 +177,28 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut 
             (_, "UPDATE", _) => {
                 *found |= reach(after, Signal::SqlUpdateAll, Signal::SqlUpdateTautology, steps)?
             }
-            (
-                _,
-                "INSERT" | "INTO" | "MERGE" | "CREATE" | "ALTER" | "DROP" | "GRANT" | "REVOKE" | "SET",
-                _,
-            ) => *found |= Signal::SqlWrite,
-            (_, word, _) if runs_something(word) || (before, word) == ("NEXT", "VALUE") => {
+            (_, "INSERT" | "INTO" | "SET", _)
+            | (_, "CREATE" | "DROP", ["TABLE" | "INDEX" | "DATABASE" | "SCHEMA", ..]) => {
+                *found |= Signal::SqlWrite
+            }
+            (_, "MERGE" | "CREATE" | "ALTER" | "DROP" | "GRANT" | "REVOKE", _) => {
+                *found = *found | Signal::SqlWrite | Signal::SqlUnresolved
+            }
+            (_, word, _)
+                if runs_something(word)
+                    || matches!(
+                        (before, word),
+                        ("NEXT", "VALUE") | ("END" | "MOVE", "CONVERSATION") | ("SEND", "ON")
+                    ) =>
+            {
                 *found |= Signal::SqlUnresolved
             }
             ("WITH" | "RECURSIVE", _, _) => {}
-            (_, name, ["(", ..]) if has_expressions && is_name(name) && columns != Some(after.len()) => {
+            ("AS", _, _) if is_query => {}
+            ("REFERENCES", _, _) if is_of_tables => {}
+            (_, name, ["(", ..])
+                if (has_expressions || depth > 0) && is_name(name) && columns != Some(after.len()) =>
+            {
                 steps.take(64)?;
                 let is_harmless = before != "."
                     && (among(name, HARMLESS) || is_known(known, name, Pattern::matches_any_case, steps)?);
@@ -189,12 +209,20 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut 
         (before, rest) = (token, after);
     }
     found.note(Signal::SqlUnresolved, depth != 0);
-    found.note(
-        Signal::SqlUnresolved,
-        has_expressions && may_call_by_field(tokens),
-    );
+    found.note(Signal::SqlUnresolved, may_call_by_field(tokens));
     found.note(Signal::SqlReadOnly, is_query);
     Some(())
+}
+
+/// Rights, keys, locks and upserts name DELETE, UPDATE and TRUNCATE without running them over a table.
+fn is_only_named(before: &str, after: &[&str]) -> bool {
+    match (before, after) {
+        ("ON", [action, ..]) => among(action, "CASCADE RESTRICT SET NO CURRENT_TIMESTAMP NOW TO"),
+        ("DO", ["SET", ..]) | ("FOR" | "THEN" | "GRANT" | "REVOKE" | "," | "OR", _) => true,
+        ("KEY", [] | ["OF" | "NOWAIT" | "SKIP" | ")", ..] | [_, "=", ..] | [_, ".", _, "=", ..]) => true,
+
+        _ => false,
+    }
 }
 
 /// PostgreSQL reads `(1).f` as `f(1)`, and `p.f` likewise where `p` is a function in FROM.
@@ -246,6 +274,8 @@ fn runs_something(word: &str) -> bool {
             | "GO"
             | "SETUSER"
             | "REVERT"
+            | "PRAGMA"
+            | "RECEIVE"
     )
 }
 

@@ -12,13 +12,16 @@ use crate::steps::Steps;
 const OF_A_MENTION: Signals = Signals::of(&[Signal::UrlPrivate, Signal::UrlMetadata, Signal::UrlCredentials]);
 
 pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
-    steps.take(text.len() + 32)?;
+    steps.take(text.len() + 96)?;
     let (signs, host) = read(text);
     *found |= signs;
     // A tool that splits at blanks would open the second one too.
-    let has_more = text.split_once(' ').is_some();
+    let has_more = text.contains(char::is_whitespace);
     found.note(Signal::UrlUnresolved, has_more);
-    let is_plain = !has_more && !signs.has(Signals::of(&[Signal::UrlUnresolved, Signal::UrlNotHttp]));
+    // Without a scheme it may be taken for a path, or an option.
+    let is_plain = !has_more
+        && scheme(text).is_some_and(|(scheme, _)| is_http(scheme))
+        && !signs.has(Signals::of(&[Signal::UrlUnresolved, Signal::UrlNotHttp]));
     *found |= match is_plain && is_known(&inspect.known, &host, Pattern::matches_any_case, steps)? {
         true => Signal::UrlInside,
         false => Signal::UrlOutside,
@@ -29,8 +32,16 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &
 /// Says whether a string begins as URLs do.
 pub(super) fn begins(text: &str) -> bool {
     let text = text.trim_start_matches(|c| c <= ' ');
-    text.get(..4)
-        .is_some_and(|start| start.eq_ignore_ascii_case("www."))
+    // Browsers drop tabs and line ends.
+    let starts = |with: &str| {
+        text.bytes()
+            .filter(|byte| *byte >= b' ')
+            .map(|byte| byte.to_ascii_lowercase())
+            .take(with.len())
+            .eq(with.bytes())
+    };
+    ["www.", "http:/", "https:/"].into_iter().any(starts)
+        || starts("//") && text.contains('.') && !text.contains([' ', '\n'])
         || scheme(text)
             .is_some_and(|(scheme, rest)| rest.starts_with("//") || is_http(scheme) && !rest.starts_with(' '))
 }
@@ -50,7 +61,10 @@ pub(super) fn within(text: &str, steps: &mut Steps, found: &mut Signals) -> Opti
     if !text.contains("://") {
         return Some(());
     }
-    for rest in text.split("://").skip(1) {
+    for rest in text
+        .match_indices(':')
+        .filter_map(|(at, _)| text.get(at..)?.strip_prefix("://"))
+    {
         let ends = |c: char| {
             c <= ' '
                 || matches!(
@@ -59,7 +73,7 @@ pub(super) fn within(text: &str, steps: &mut Steps, found: &mut Signals) -> Opti
                 )
         };
         let named = rest.split(ends).next().unwrap_or(rest);
-        steps.take(named.len() + 32)?;
+        steps.take(named.len() + 48)?;
         *found |= authority(named).0 & OF_A_MENTION;
     }
     Some(())
@@ -182,6 +196,7 @@ fn decoded(host: &str) -> String {
 
 /// Reads an address as `inet_aton` does: one to four numbers in any base, of which the last fills what is left.
 fn v4(host: &str) -> Option<Ipv4Addr> {
+    host.starts_with(|c: char| c.is_ascii_digit()).then_some(())?;
     let number = |part: &str| match part.strip_prefix("0x") {
         Some("") => Some(0),
         Some(digits) => u32::from_str_radix(digits, 16).ok(),

@@ -202,19 +202,19 @@ fn nor_do_ten_million_for_each() {
     fuzz(10_000_000);
 }
 
-/// Only `ok` is known, and `cat` quotes; bash says where it would run anything else.
+/// Only `ok` is known, and `bare` without arguments; `cat` quotes. bash says where it would run anything else.
 #[test]
 fn bash_runs_nothing_unknown_in_what_is_proven() {
-    const PIECES: &str = "ok ,ok ,;ok ,\nok ,bad,;bad,\nbad\n, , ,\n,\t,',',\",\",\\,\\\n,#, #,$,$',`,$(,(,),{,},{ ,;,&,|,&&,!,<<E,<<'E',<<-E,\nE\n,E,<<<,<,>&2,X=,X=ok;,X=bad;,$X,${X},$IFS,=,[,],\\x27,\"$(cat <<'E'\n,\nE\n)\"";
+    const PIECES: &str = "ok ,ok ,;ok ,\nok ,bad,;bad,\nbad\n, , ,\n,\t,',',\",\",\\,\\\n,#, #,$,$',`,$(,(,),{,},{ ,;,&,|,&&,!,<<E,<<'E',<<-E,\nE\n,E,<<<,<,>&2,<&,>&,-,>/dev/null ,X=,X=ok;,X=bad;,$X,${X},$IFS,=,[,],\\x27,\"$(cat <<'E'\n,\nE\n)\"";
     let pieces: Vec<_> = PIECES.split(',').chain([","]).collect();
     let (shell, mut dice) = (
-        signals::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*"]),
+        signals::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*", "bare"]),
         dice(0x5eed_5eed),
     );
     let texts = std::iter::repeat_with(|| {
         let (start, end) = match dice(32) {
             0 => ("ok \"$(cat <<'E'\n", "\nE\n)\""),
-            other => (["ok ", "X=ok;", ""][other % 3], ""),
+            other => (["ok ", "X=ok;", "", "bare "][other % 4], ""),
         };
         String::from_iter(
             std::iter::once(start)
@@ -228,7 +228,8 @@ fn bash_runs_nothing_unknown_in_what_is_proven() {
         .take(2_000)
         .collect();
     assert_eq!(proven.len(), 2_000);
-    let script = r#"exec 9>&1; PATH=/nowhere; hash -p /bin/cat cat; ok() { :; }; command_not_found_handle() { printf '%q\n' "$text" >&9; }
+    let script = r#"exec 9>&1; PATH=/nowhere; hash -p /bin/cat cat; ok() { :; }; bare() { [ $# = 0 ] || bad; };
+        command_not_found_handle() { printf '%q\n' "$text" >&9; }
         for text; do (eval "$text"; wait) >/dev/null; done"#;
     let ran = Command::new("bash")
         .args(["-c", script, "bash", "bad"])

@@ -23,6 +23,14 @@ pub(super) struct Field {
     pub is_wild: bool,
 }
 
+impl Field {
+    /// Says whether all that its wildcards stand for begins as a path does, and so is no option, verb or script.
+    pub fn stays_a_path(&self) -> bool {
+        let start = self.text.split(['*', '?', '[']).next().unwrap_or_default();
+        start.contains(['/', '.']) && !start.contains([' ', '\t', '\n', '='])
+    }
+}
+
 impl Scope {
     /// The arguments that a word comes to; none where the steps run out.
     pub fn fields(&mut self, word: &Word<'_>, fields: &mut Vec<Field>, steps: &mut Steps) -> Option<()> {

@@ -106,11 +106,17 @@ impl<'t> Lexer<'t> {
         let mut may_have_ended = None;
         loop {
             self.piece()?;
-            self.span(|byte| matches!(byte, b' ' | b'\t'));
+            let blanks = self.span(|byte| matches!(byte, b' ' | b'\t'));
             let digits = self.rest.bytes().take_while(u8::is_ascii_digit).count();
             let (length, end) = match self.rest.as_bytes() {
                 [] => return (brackets == 0).then_some(()),
-                [b'\\', b'\n', ..] => (2, None),
+                [b'\\', b'\n', after @ ..] => {
+                    // It may stand inside an operator.
+                    self.doubt(
+                        blanks.is_empty() && after.first().is_some_and(|next| b"&|;<>\\".contains(next)),
+                    );
+                    (2, None)
+                }
                 [b'#', ..] => (self.rest.find('\n').unwrap_or(self.rest.len()), None),
                 [b'\n', ..] => {
                     self.cut(1)?;
@@ -187,8 +193,12 @@ impl<'t> Lexer<'t> {
                 || operator == "<>"
                 || from.starts_with('#'),
         );
+        let written = from.strip_suffix(self.rest)?;
+        // Behind these bash ends a word at `-`, and expands others twice.
+        self.doubt(
+            operator.ends_with('&') && !matches!(written.as_bytes(), [b'-' | b'0'..=b'9'] | b"/dev/null"),
+        );
         if matches!(operator, "<<" | "<<-") {
-            let written = from.strip_suffix(self.rest)?;
             let unquoted = |quote| written.strip_prefix(quote)?.strip_suffix(quote);
             let delimiter = unquoted('\'').or_else(|| unquoted('"')).unwrap_or(written);
             delimiter.bytes().all(is_of_name).then_some(())?;
@@ -336,6 +346,16 @@ impl<'t> Lexer<'t> {
             [_, b'(', ..] => return self.bracketed(b'(', b')').map(Part::Output),
             [_] | [_, b' ' | b'\n', ..] => return Some(Part::Quoted(self.cut(1)?.into())),
             [_, b'"', ..] if is_quoted => return Some(Part::Quoted(self.cut(1)?.into())),
+            // A number, and only printed.
+            [_, b'?', ..]
+                if self
+                    .command
+                    .words
+                    .first()
+                    .is_some_and(|name| *name == [Part::Bare("echo")]) =>
+            {
+                return Some(Part::Quoted(self.cut(2)?.into()));
+            }
             [_, b'{', ..] => self.bracketed(b'{', b'}')?,
             [_, b'0'..=b'9' | b'@' | b'*' | b'#' | b'?' | b'$' | b'!', ..] => self.cut(2)?,
             _ => {

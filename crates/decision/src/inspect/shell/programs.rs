@@ -1,5 +1,7 @@
 //! What is known of programs: their bad signs, and which of them run others.
 
+use std::ops::Range;
+
 use crate::inspect::lists::among;
 use crate::inspect::path::Place;
 use crate::signal::{Signal, Signals};
@@ -10,7 +12,12 @@ pub(super) struct Arguments<'a>(pub &'a [&'a str]);
 
 impl<'a> Arguments<'a> {
     pub fn operands(self) -> impl Iterator<Item = &'a str> {
-        self.0.iter().copied().filter(|word| !word.starts_with('-'))
+        let mut are_options_over = false;
+        self.0.iter().copied().filter(move |word| {
+            let is_operand = are_options_over || !word.starts_with('-');
+            are_options_over |= *word == "--";
+            is_operand
+        })
     }
 
     /// Says whether any of these words is there.
@@ -69,7 +76,17 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
         "find" => found.note(S::ShellFindDelete, args.have("-delete")),
         "git" => found |= git(args),
         "chmod" => {
-            for mode in args.operands().take(1).flat_map(|modes| modes.split(',')) {
+            let dashed = args
+                .0
+                .iter()
+                .copied()
+                .filter(|word| word.starts_with('-') && !word.starts_with("--"));
+            for mode in args
+                .operands()
+                .take(1)
+                .chain(dashed)
+                .flat_map(|modes| modes.split(','))
+            {
                 let bits = u32::from_str_radix(mode, 8).unwrap_or(0);
                 let (who, rights) = mode.split_once(['+', '=']).unwrap_or_default();
                 found.note(
@@ -88,6 +105,7 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
                 .copied()
                 .filter(|word| !word.starts_with("-X"))
                 .collect();
+            found.note(S::ShellUnresolved, Arguments(&args).option("K", &["config"]));
             found.note(
                 S::ShellDownload,
                 Arguments(&args).option("oO", &["output", "remote-name"]),
@@ -114,7 +132,18 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
             );
             found.note(S::ShellUnresolved, args.option("e", &["rsh"]));
         }
-        "npm" | "pnpm" | "yarn" | "cargo" | "poetry" | "uv" | "twine" | "gem" | "mvn" | "nuget" => {
+        "npm" | "pnpm" | "yarn" | "cargo" | "poetry" | "uv" | "twine" | "gem" | "mvn" | "nuget" | "pip"
+        | "pip3" => {
+            found.note(
+                S::ShellEgress,
+                args.have("install i add view info show search download")
+                    || args.0.iter().any(|word| word.contains("://")),
+            );
+            // npm takes any beginning of a verb.
+            found.note(
+                S::ShellPublish,
+                name == "npm" && args.have("pu pub publ publi publis") || verb(&["unpu"]),
+            );
             found.note(S::ShellPublish, args.have("publish unpublish upload push deploy"));
         }
         "docker" | "podman" | "docker-compose" | "nerdctl" => {
@@ -133,7 +162,7 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
                 S::ShellCloudDelete,
                 args.have("rm rb -destroy --delete") || verb(&["delete", "terminate", "destroy", "purge"]),
             );
-            found.note(S::ShellEgress, args.have("cp sync gist api"));
+            found.note(S::ShellEgress, name == "gh" || args.have("cp sync api"));
         }
         "kubectl" | "oc" | "helm" => {
             found.note(S::ShellClusterDelete, args.have("delete uninstall drain"));
@@ -146,7 +175,20 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
                 written.any(|path| Place::of(folder, path).is_disk()),
             );
         }
-        "tee" | "cp" => found.note(S::ShellDiskWrite, places().any(|place| place.is_disk())),
+        "tee" | "cp" | "mv" | "ln" | "install" => {
+            found.note(S::ShellDiskWrite, places().any(|place| place.is_disk()));
+            let writes_last =
+                among(name, "cp install") && !args.option("tmogS", &["target-directory", "suffix", "mode"]);
+            let mut written = places().skip(if writes_last {
+                args.operands().count().saturating_sub(1)
+            } else {
+                0
+            });
+            found.note(
+                S::PathSystem,
+                written.any(|place| place.is_system() && !place.may_be_stream() || place.is_of_git()),
+            );
+        }
         // Everyday programs that can be told to run another, or to write a file.
         "awk" | "gawk" | "mawk" => {
             let acts = args
@@ -160,22 +202,28 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
         "sed" => found.note(S::ShellUnresolved, !is_plain_sed(args)),
         "tar" => found.note(
             S::ShellUnresolved,
-            args.option(
-                "IF",
-                &[
-                    "to-command",
-                    "checkpoint-action",
-                    "use-compress-program",
-                    "rsh-command",
-                    "info-script",
-                ],
-            ),
+            // Its first options need no dash.
+            args.0.first().is_some_and(|first| first.contains(['I', 'F']))
+                || args.0.iter().any(|word| word.contains(':'))
+                || args.option(
+                    "IF",
+                    &[
+                        "to-command",
+                        "checkpoint-action",
+                        "use-compress-program",
+                        "rsh-command",
+                        "info-script",
+                        "new-volume-script",
+                    ],
+                ),
         ),
         "sort" => found.note(
             S::ShellUnresolved,
             args.option("o", &["output", "compress-program"]),
         ),
         "rg" => found.note(S::ShellUnresolved, args.option("", &["pre", "hostname-bin"])),
+        "printf" if args.operands().take(1).any(counts_into_variable) => found |= S::ShellUnresolved,
+        "export" | "jobs" => found.note(S::ShellUnresolved, args.option("aAfx", &[])),
         "printf" | "test" | "[" | "wait" => found.note(S::ShellUnresolved, args.option("vp", &[])),
         "set" => found.note(
             S::ShellUnresolved,
@@ -217,13 +265,38 @@ const UNREAD: &str = "for case select function coproc if then elif else while un
     getopts shopt enable hash fc bind compgen popd chroot nsenter unshare flock script strace ltrace gdb taskset chrt fakeroot systemd-run at crontab tmux screen \
     expect parallel runuser iex invoke-expression psql mysql sqlite3 redis-cli mongosh vi vim ex ed";
 
-/// Says whether an option can make a program run another.
-pub(super) fn runs_by_option(program: &str) -> bool {
-    let name = program.rsplit('/').next();
-    matches!(
-        name,
-        Some("find" | "git" | "tar" | "rsync" | "sort" | "rg" | "sed" | "awk")
-    )
+/// Of a format with `%n`.
+fn counts_into_variable(format: &str) -> bool {
+    let is_modifier = |c: char| !c.is_ascii_alphabetic() && c != '\\' || "hjlLtz".contains(c);
+    format
+        .split('%')
+        .skip(1)
+        .any(|rest| rest.trim_start_matches(is_modifier).starts_with('n'))
+}
+
+/// Says whether the names that wildcards stand for may be a program's options, verbs or scripts, which are read here.
+pub(super) fn is_steered_by_names(program: &str, are_paths: bool) -> bool {
+    const READ: &str = "find git tar rsync sort rg test [ printf wait export jobs set npm pnpm yarn cargo docker kubectl helm aws gh terraform";
+    let name = program.rsplit('/').next().unwrap_or(program);
+    among(name, "sed awk gawk mawk sh bash dash ash zsh ksh") || !are_paths && among(name, READ)
+}
+
+/// The places of those words of a command that are texts, whatever file they seem to name.
+pub(super) fn texts(line: &[&str]) -> Range<usize> {
+    match line {
+        ["echo", ..] => 1..line.len(),
+        ["grep" | "jq", rest @ ..] => {
+            let is_plain = |word: &&&str| {
+                word.strip_prefix('-').is_some_and(|letters| {
+                    !letters.is_empty() && letters.chars().all(|c| "nirlcqvwE".contains(c))
+                })
+            };
+            let options = rest.iter().take_while(is_plain).count();
+            let has_more = rest.iter().skip(options).any(|word| word.starts_with('-'));
+            if has_more { 0..0 } else { options + 1..options + 2 }
+        }
+        _ => 0..0,
+    }
 }
 
 pub(super) fn deletes(name: &str) -> bool {
@@ -232,6 +305,12 @@ pub(super) fn deletes(name: &str) -> bool {
         "rm" | "rmdir" | "unlink" | "shred" | "del" | "erase" | "rd" | "remove-item"
     )
 }
+
+/// Any other may be an alias, a helper, or plumbing that runs what it is told.
+const GIT_VERBS: &str = "status diff log show add commit push pull fetch clone checkout switch restore branch tag merge rebase reset revert \
+    stash cherry-pick cherry rm mv clean init config remote submodule worktree bisect blame grep describe shortlog reflog apply am format-patch \
+    archive notes gc fsck version ls-files ls-tree ls-remote rev-parse rev-list merge-base cat-file show-ref for-each-ref symbolic-ref \
+    check-ignore diff-tree range-diff name-rev count-objects sparse-checkout";
 
 fn git(args: Arguments<'_>) -> Signals {
     let mut found = Signals::NONE;
@@ -255,16 +334,19 @@ fn git(args: Arguments<'_>) -> Signals {
     found.note(Signal::ShellForcePush, verb == "push" && is_forced);
     found.note(
         Signal::ShellEgress,
-        among(verb, "push pull fetch clone ls-remote"),
+        among(verb, "push pull fetch clone ls-remote")
+            || among(verb, "remote submodule") && args.have("add update show prune set-head")
+            || verb == "archive" && args.option("", &["remote"]),
     );
     found.note(
         Signal::ShellDeleteRecursive,
         verb == "clean" && args.option("f", &["force"]),
     );
     let letters = match verb {
-        "rebase" | "difftool" => "x",
+        "rebase" => "x",
         "grep" => "O",
         "clone" => "uc",
+        "archive" | "format-patch" => "o",
         _ => "",
     };
     let runs = args.option(
@@ -274,7 +356,7 @@ fn git(args: Arguments<'_>) -> Signals {
             "upload-pack",
             "receive-pack",
             "open-files-in-pager",
-            "extcmd",
+            "template",
             "output",
             "config",
         ],
@@ -284,13 +366,21 @@ fn git(args: Arguments<'_>) -> Signals {
         ["user.name" | "user.email", _] | ["--global" | "--local", "user.name" | "user.email", _]
     );
     let sets = verb == "config" && args.operands().count() > 1 && !introduces;
-    let repeats = verb == "filter-branch" || among(verb, "bisect submodule") && args.have("run foreach");
-    found.note(Signal::ShellUnresolved, runs || sets || repeats);
+    let repeats = among(verb, "bisect submodule") && args.have("run foreach visualize view");
+    found.note(
+        Signal::ShellUnresolved,
+        runs || sets || repeats || !among(verb, GIT_VERBS),
+    );
     found
 }
 
 /// Says whether sed has one script that prints, deletes or replaces: others can run programs and write files.
 fn is_plain_sed(args: Arguments<'_>) -> bool {
+    // The file that it changes is looked at as a redirection is.
+    let args = match args.0 {
+        ["-i", rest @ ..] if rest.len() == 2 => Arguments(rest),
+        _ => args,
+    };
     let has_one_script = args
         .0
         .iter()
