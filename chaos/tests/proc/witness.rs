@@ -154,6 +154,14 @@ fn a_rollback_a_fork_and_a_split_view_are_found() {
     audit(&cluster, 0, "witnessed by w at 2");
 
     run(&copy, &show(&witness), 1, "rolled back");
+    let beside = |other: &str| {
+        format!(
+            "audit checkpoint --cosigned --endpoints {},{other}",
+            copy.endpoint(0)
+        )
+    };
+    run(&copy, &beside(&cluster.endpoint(0)), 1, &copy.endpoint(0));
+    run(&copy, &beside("127.0.0.1:1 --timeout 200ms"), 4, "");
     audit(&copy, 1, "the tail was cut");
 
     let size = |of| checkpoint(of, 0)["size"].as_u64().unwrap();
@@ -163,14 +171,12 @@ fn a_rollback_a_fork_and_a_split_view_are_found() {
     // An auditor who asks no witness, and takes the checkpoint that comes with the export.
     run(&copy, &verify("forked"), 1, "no cosignature of witness w");
     run(&copy, &verify("early"), 5, "no witness vouches for entries");
-    for [one, other] in [[&copy, &cluster], [&cluster, &copy]] {
-        let both = format!(
-            "audit checkpoint --cosigned --endpoints {},{}",
-            one.endpoint(0),
-            other.endpoint(0)
-        );
-        run(&cluster, &both, 1, "have signed different chains");
-    }
+    run(
+        &copy,
+        &beside(&cluster.endpoint(0)),
+        1,
+        "have signed different chains",
+    );
 
     run(&cluster, &show(&witness), 0, "— w ");
     drop(witness);

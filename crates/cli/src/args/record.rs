@@ -97,7 +97,8 @@ pub enum AuditKey {
 pub struct TakeCheckpoint {
     #[command(flatten)]
     pub remote: Remote,
-    /// Has each node of `--endpoints` that answers sign it, from its own copy. Ends with 1 where two differ.
+    /// Has each node of `--endpoints` that answers sign it, from its own copy. Ends with 1 where two differ, with 4
+    /// where no majority signs.
     #[arg(long)]
     pub cosigned: bool,
     /// The same, and then this witness; may be repeated. Ends with 1 where one refuses, with 4 where one is away.

@@ -183,17 +183,29 @@ impl Desk {
 
     fn add(&self, request: &str) -> Result<Response, Failed> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let cosigned = match self
+        let latest = self.latest()?;
+        let added = self
             .witness
-            .add(&kept::keys(&self.keys)?, self.latest()?.as_ref(), request, now)
-        {
-            Ok(cosigned) => cosigned,
-            Err(why) => return Ok(declined(why)),
+            .add(&kept::keys(&self.keys)?, latest.as_ref(), request, now);
+        let cosigned = match (added, latest) {
+            (Err(why), _) => {
+                if why == Declined::Inconsistent {
+                    print::note(&format!("{why}: {:.4000}", print::one_line(request)));
+                }
+                return Ok(declined(why));
+            }
+            // Anybody can send it again: that makes it no younger.
+            (Ok(again), Some(latest)) if again.size == latest.size => latest,
+            (Ok(new), _) => {
+                NewFile::write(&self.latest, new.to_note().as_bytes()).map_err(file(&self.latest))?;
+                if let Err(error) = self.dir.sync_all() {
+                    // The next request would be shown a cosignature that a power cut takes back.
+                    print::note(&file(&self.latest)(error).to_string());
+                    std::process::exit(1);
+                }
+                new
+            }
         };
-        let written = NewFile::write(&self.latest, cosigned.to_note().as_bytes());
-        written
-            .and_then(|()| self.dir.sync_all())
-            .map_err(file(&self.latest))?;
         Ok(cosigned
             .signatures
             .last()

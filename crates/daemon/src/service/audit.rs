@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use audit::{Checkpoint, Entry, Frontier, Seal, canonical};
 use decision::OrganizationId;
 use machine::row::Read as _;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use wire::audit::Range;
@@ -146,9 +146,12 @@ async fn earlier(door: &Door, now: Frontier, size: u64) -> Result<(Frontier, [u8
     if size > has || size - tree.size() > REHASHED_MAX {
         return Err(absent());
     }
-    let reader = door.node.reader().clone();
+    // The reading goes on where its caller has left: so for one at a time.
+    static TURN: Mutex<()> = Mutex::const_new(());
+    let (reader, turn) = (door.node.reader().clone(), TURN.lock().await);
     let read = tokio::task::spawn_blocking(move || {
-        // One at a time: some have the bodies of guards.
+        let _turn = turn;
+        // Singly: some have the bodies of guards.
         let hash = |sequence| Some(canonical::hash(&reader.entry(sequence).ok()??));
         for sequence in tree.size() + 1..=size {
             tree.push(&hash(sequence)?);

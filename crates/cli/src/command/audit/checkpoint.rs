@@ -129,9 +129,9 @@ async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), Failed> {
     }
     // The shortest chain is one that all can be compared with.
     others.sort_by_key(|(.., size)| std::cmp::Reverse(*size));
-    let (first, remote, _) = others
-        .pop()
-        .ok_or_else(|| Failed::new(End::Unavailable, "no node has signed"))?;
+    let longest = others.first().map(|(endpoint, _, size)| (*endpoint, *size));
+    let too_few = || Failed::new(End::Unavailable, "no majority of --endpoints has signed");
+    let (first, remote, _) = others.pop().ok_or_else(too_few)?;
     let mut rounds = 1..ROUNDS;
     loop {
         let mut checkpoint = of_one(&remote, 0).await?;
@@ -152,9 +152,16 @@ async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), Failed> {
                 Err(why) => missing.push((endpoint, why)),
             }
         }
+        // Reads are linearizable: no node is merely behind.
+        if let Some((other, before)) = longest.filter(|(_, before)| *before > size) {
+            return Err(Failed::refused(format!(
+                "{first} has {size} entries, after {other} had {before}"
+            )));
+        }
         if missing.is_empty() || rounds.next().is_none() {
             missing.iter().for_each(|(endpoint, why)| lacks(endpoint, why));
-            return Ok((remote, checkpoint));
+            let is_majority = others.len() + 1 - missing.len() > all.endpoints.len() / 2;
+            return is_majority.then_some((remote, checkpoint)).ok_or_else(too_few);
         }
     }
 }
@@ -193,7 +200,7 @@ async fn submit(
                 )));
             }
             _ => {
-                let end = if status.is_server_error() {
+                let end = if matches!(status.as_u16(), 408 | 429 | 500..) {
                     End::Unavailable
                 } else {
                     End::Refused
