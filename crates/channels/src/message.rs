@@ -93,11 +93,12 @@ impl Message {
             _ => (
                 "approval.requested",
                 format!(
-                    "{agent} of {} waits for a person to decide about {tool}, {} USD, until {}: {}",
+                    "{agent} of {} waits for a person to decide about {tool}, {} USD, until {}: {}{}",
                     approval.organization,
                     approval.estimate,
                     time(approval.expires_at),
                     approval.why.word(),
+                    grounds(approval),
                 ),
             ),
         };
@@ -187,6 +188,23 @@ impl Message {
             question: None,
             body: Value::Object(body),
         }
+    }
+}
+
+/// What else a button's digest is of: a sentence for each, behind a full stop.
+fn grounds(approval: &Approval) -> String {
+    let it = approval.metering.clone().unwrap_or_default();
+    let sentences = [
+        approval.noticed.as_ref().map(ToString::to_string),
+        (!it.model.is_empty()).then(|| format!("It is for the model {}.", it.model)),
+        (it.tokens > 0).then(|| format!("It holds {} tokens.", it.tokens)),
+        (!it.short_meter.is_empty()).then(|| format!("Too little is left: {}.", it.short_meter)),
+    ];
+    let said = Vec::from_iter(sentences.into_iter().flatten()).join(" ");
+    if said.is_empty() {
+        said
+    } else {
+        format!(". {said}")
     }
 }
 

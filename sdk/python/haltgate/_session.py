@@ -94,7 +94,8 @@ class BaseSession:
         """How the allowed call `id` ended. Sent in the background; without a cost the call is charged at its estimate.
 
         Of `result` only a hash is sent: by it a call that brings something new is told from a loop.
-        `labels` say what was in it. No further call of this session is asked for until the cluster has taken them.
+        `labels` say what was in it. No further call of this session is asked for until the cluster has taken them:
+        never, where no guard names one of them.
         """
         self._report(self.id, id, outcome(ok, error, cost, tokens_in, tokens_out, tokens_cached, model, result, labels))
 
@@ -169,10 +170,13 @@ class BaseSession:
     def _decide(self, id: str, body: bytes, wait: float) -> Steps[Verdict]:
         yield from self._open()
         # A call that overtook them would be judged as clean. The same report counts once.
-        for (session, earlier), report in self._labelling.copy().items():
-            if session == self.id:
+        for earlier, report in self._labelling.copy().items():
+            try:
                 yield from self._hub._cluster.ask(report, lambda _: None)
-            self._labelling.pop((session, earlier), None)
+            except Unavailable as why:
+                if why.reason != "SESSION_NOT_FOUND":
+                    raise
+            self._labelling.pop(earlier, None)
         follower, call = self._follower, Request("POST", f"{path(self.id)}/calls", id, body)
         verdict = yield from self._hub._cluster.decide(call, wait)
         if verdict.verdict == "HITL":
@@ -303,7 +307,7 @@ class BaseCall:
         result: object = None,
         labels: Collection[str] = (),
     ) -> None:
-        """Notes how it ended, as `report` does; told when the block is left."""
+        """Notes how it ended, as `report` does; the last note is told when the block is left."""
         self._outcome = outcome(ok, error, cost, tokens_in, tokens_out, tokens_cached, model, result, labels)
 
     def _enter(self) -> Steps[None]:
@@ -427,7 +431,7 @@ def outcome(
         "tokens_in": tokens_in,
         "tokens_out": tokens_out,
         "tokens_cached": tokens_cached or None,
-        "labels": sorted(labels) or None,
+        "labels": [labels] if isinstance(labels, str) else sorted(labels) or None,
         "model": model,
         "result_hash": digest(result),
     }

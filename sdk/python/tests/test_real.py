@@ -114,7 +114,7 @@ def test_reported_labels_count_for_the_next_call(real: Node, hub: Haltgate, monk
     assert session.ask("send", {}).reason == "policy:wary"
     assert cli(real, "session", "show", session.id)["budget_spent_usd"] == 0.0001
     with session.call("read", {}, estimate="0") as call:
-        call.done(labels=["misspelt"])
+        call.done(labels="misspelt")
     with pytest.raises(Unavailable, match="misspelt"):
         session.ask("search", {})
 

@@ -76,7 +76,8 @@ pub(super) fn search<'v>(
 /// Says whether a text, shown as Markdown or HTML, may fetch something without a click.
 fn may_load(text: &str) -> bool {
     let loads = |piece: &str| piece.split_once('<').is_some_and(|(_, tag)| !is_inert(tag));
-    text.contains("![") || text.contains('<') && text.to_ascii_lowercase().split('>').any(loads)
+    // A tag that is left open goes on in whatever the tool puts behind it.
+    text.contains("![") || text.contains('<') && (text.to_ascii_lowercase() + "x=").split('>').any(loads)
 }
 
 /// Of what stands between `<` and `>`. Tags load by their attributes, but for two.
@@ -92,7 +93,7 @@ fn is_inert(tag: &str) -> bool {
         let Some((value, after)) = after.strip_prefix('"').and_then(|after| after.split_once('"')) else {
             return false;
         };
-        let name = before.rsplit(' ').next().unwrap_or_default();
+        let (_, name) = before.rsplit_once(' ').unwrap_or_default();
         let is_look =
             among(name, "style class align width border colspan") && !value.contains(['(', '\\', '&']);
         if !(is_look || name == "href" && tag.starts_with("a ")) {
@@ -150,9 +151,10 @@ fn only_mentions(key: &str, text: &str) -> bool {
     let is_raw = || {
         text.lines()
             .take_while(|line| !line.is_empty())
+            .flat_map(|line| line.split('\r'))
             .filter_map(|line| line.split_once(':'))
             .any(|(name, _)| {
-                ["to", "cc", "bcc"]
+                ["to", "cc", "bcc", "resent-to", "resent-cc", "resent-bcc"]
                     .iter()
                     .any(|header| is_key(name.trim(), header))
             })

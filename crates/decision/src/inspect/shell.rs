@@ -194,9 +194,9 @@ impl Shell<'_> {
             .is_some_and(|name| among(&name.text, "ssh scp sftp"));
         let mut is_identity = false;
         let words: Vec<_> = fields.iter().map(|field| field.text.as_str()).collect();
-        let texts = programs::texts(&words);
+        let searched = programs::searched(&words).filter(|_| !fields.iter().any(|field| field.is_wild));
         for (at, Field { text, is_wild }) in fields.iter().enumerate() {
-            let is_read = !is_identity && (*is_wild || !texts.contains(&at));
+            let is_read = !is_identity && searched != Some(at);
             self.steps
                 .take(text.len().min(PATH_BYTES_MAX) * 2 + self.folder.len() * 2 + 40)?;
             self.found |= text::secrets(text);
@@ -450,6 +450,8 @@ impl Shell<'_> {
                         .windows(2)
                         .position(|two| matches!(two, [_, ";"] | ["{}", "+"]));
                     let line = end.and_then(|end| rest.get(..=end)).unwrap_or(rest);
+                    // It is not known which files are changed.
+                    self.doubt(line.contains(&"-i") && line.iter().any(|word| word.ends_with("sed")));
                     // The name of a file, put into a script, is a script.
                     self.doubt(line.iter().any(|word| *word != "{}" && word.contains("{}")));
                     self.found.note(

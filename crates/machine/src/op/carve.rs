@@ -9,7 +9,7 @@ use crate::row::account::Slice;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Account, Read as _, Record};
 use crate::scope::{AccountId, GuardScope};
-use crate::step::money::{bears, fits, left, order};
+use crate::step::money::{Order, bears, fits, left, order};
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, it: &Carve) -> Done {

@@ -6,7 +6,7 @@ use decision::{Limit, NanoUsd};
 use crate::command::ReturnSlice;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Account, Record};
-use crate::step::money::{left, order};
+use crate::step::money::{Order, left, order};
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, it: &ReturnSlice) -> Done {

@@ -6,7 +6,7 @@ use decision::{Limit, NanoUsd};
 use crate::command::SetBudget;
 use crate::row::Account;
 use crate::row::reply::Refusal;
-use crate::step::money::order;
+use crate::step::money::{Order, order};
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, set: &SetBudget) -> Done {

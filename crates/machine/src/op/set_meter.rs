@@ -6,7 +6,7 @@ use crate::command::{MeterChange, SetMeter};
 use crate::row::meter::{Figures, METERS_MAX, Meter, MeterState};
 use crate::row::reply::{Refusal, Reply};
 use crate::step::meters;
-use crate::step::money::order;
+use crate::step::money::{Order, order};
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {

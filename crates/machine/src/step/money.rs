@@ -456,7 +456,7 @@ pub(crate) struct Order<'o> {
 /// The order of a command about money: they all have these fields.
 macro_rules! order {
     ($command:ident, $kind:expr) => {
-        $crate::step::money::Order {
+        Order {
             by: &$command.by,
             account: &$command.account,
             request: &$command.request,

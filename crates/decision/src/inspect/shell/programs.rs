@@ -1,7 +1,5 @@
 //! What is known of programs: their bad signs, and which of them run others.
 
-use std::ops::Range;
-
 use crate::inspect::lists::among;
 use crate::inspect::path::Place;
 use crate::signal::{Signal, Signals};
@@ -50,7 +48,7 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
             .any(|word| starts.iter().any(|start| word.starts_with(start)))
     };
     match name {
-        _ if only_shows(name, args) => {}
+        _ if only_shows(name, args) => found.note(S::ShellEgress, args.have("publish")),
         _ if deletes(name) => {
             let is_recursive = match name {
                 "rm" => args.option("rR", &["recursive"]),
@@ -281,22 +279,18 @@ pub(super) fn is_steered_by_names(program: &str, are_paths: bool) -> bool {
     among(name, "sed awk gawk mawk sh bash dash ash zsh ksh") || !are_paths && among(name, READ)
 }
 
-/// The places of those words of a command that are texts, whatever file they seem to name.
-pub(super) fn texts(line: &[&str]) -> Range<usize> {
-    match line {
-        ["echo", ..] => 1..line.len(),
-        ["grep" | "jq", rest @ ..] => {
-            let is_plain = |word: &&&str| {
-                word.strip_prefix('-').is_some_and(|letters| {
-                    !letters.is_empty() && letters.chars().all(|c| "nirlcqvwE".contains(c))
-                })
-            };
-            let options = rest.iter().take_while(is_plain).count();
-            let has_more = rest.iter().skip(options).any(|word| word.starts_with('-'));
-            if has_more { 0..0 } else { options + 1..options + 2 }
-        }
-        _ => 0..0,
-    }
+/// The place of the word that a command searches for, whatever file it seems to name.
+pub(super) fn searched(line: &[&str]) -> Option<usize> {
+    let ["grep" | "jq", rest @ ..] = line else {
+        return None;
+    };
+    let is_plain = |letters: &str| !letters.is_empty() && letters.chars().all(|c| "nirlcqvwE".contains(c));
+    let options = rest
+        .iter()
+        .take_while(|word| word.strip_prefix('-').is_some_and(is_plain))
+        .count();
+    let has_more = rest.iter().skip(options).any(|word| word.starts_with('-'));
+    (!has_more).then_some(options + 1)
 }
 
 pub(super) fn deletes(name: &str) -> bool {
