@@ -105,12 +105,17 @@ test: setup ## everything that CI checks, cheapest first
 	@$(STEP) tests    .ci/tests
 	@$(STEP) simulation .ci/simulate 0..200
 	@$(STEP) planted  .ci/simulate bugs
+	@$(STEP) fuzz     .ci/fuzz --smoke
 	@$(STEP) doctests cargo test --locked --workspace --doc -q
 	@$(STEP) surface  .ci/surface
 
 .PHONY: simulate
 simulate: setup ## SEEDS=1000 seeds of the simulation that tests/simulation.ledger does not have yet; a second each
 	@.ci/simulate more $(or $(SEEDS),1000)
+
+.PHONY: fuzz
+fuzz: setup ## every parser and inspector under libFuzzer, going on from its ledger; hours; RUNS=n, TARGETS="shell sql"
+	@.ci/fuzz $(if $(RUNS),--runs $(RUNS)) $(TARGETS)
 
 .PHONY: storm
 storm: build ## 400,000 sessions due at once, on three real nodes; some minutes

@@ -18,7 +18,9 @@ pub use nodes::{
     ActivateVersion, Dev, Doctor, Drain, Join, LocalCluster, Members, OfNode, OnMember, Pki, Probe, Server,
     Status,
 };
-pub use record::{Audit, AuditKey, Breakers, Conformance, Explain, VerifyAudit};
+pub use record::{
+    Audit, AuditKey, Breakers, Conformance, Explain, ServeWitness, TakeCheckpoint, VerifyAudit, Witness,
+};
 
 /// Decides, before it runs, whether an AI agent's tool call may run.
 #[derive(Debug, Parser)]
@@ -109,6 +111,9 @@ pub enum Command {
     /// The audit log.
     #[command(subcommand)]
     Audit(Audit),
+    /// Somebody outside the cluster who signs that its audit log only grows (docs/WITNESSES.md).
+    #[command(subcommand)]
+    Witness(Witness),
     /// Says what an audit entry was made from, and decides a verdict again. Ends with 1 where that gives another.
     Explain(Explain),
     /// The loop breakers, on what agents did before.
@@ -182,6 +187,8 @@ pub struct Call {
     /// The expected cost in dollars, such as `0.01`.
     #[arg(long)]
     pub cost: Option<String>,
+    #[command(flatten)]
+    pub metered: Metered,
     /// The call's number in its session.
     #[arg(long, default_value_t = 1)]
     pub number: u64,
@@ -197,6 +204,17 @@ pub struct Call {
     /// Waits so long for people where they are asked, such as `5m`, and goes on as they decide.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub wait: Option<Duration>,
+}
+
+// What meters count of a call besides its cost.
+#[derive(Debug, Args)]
+pub struct Metered {
+    /// The model that the call is for.
+    #[arg(long)]
+    pub model: Option<String>,
+    /// The tokens that it is expected to use, in and out.
+    #[arg(long)]
+    pub tokens: Option<u64>,
 }
 
 #[derive(Debug, Subcommand)]

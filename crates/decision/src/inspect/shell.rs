@@ -24,6 +24,7 @@ const SHELL_COMMANDS_MAX: usize = 256;
 const SHELL_DEPTH_MAX: u32 = 4;
 
 pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
+    steps.take(64)?;
     let mut shell = Shell {
         known: &inspect.known,
         steps,
@@ -67,12 +68,14 @@ impl Shell<'_> {
             self.doubt(true);
             return Some(());
         }
-        self.steps.take(text.len() + 32)?;
+        self.steps.take(text.len() + self.folder.len() + 32)?;
         let script = lex::lex(text);
         self.steps.take(script.pieces * 8)?;
         self.doubt(script.is_doubtful);
         let mut scope = Scope::default();
         let (mut before, mut stream, mut function) = (End::Sequence, None, None);
+        // Behind a subshell the folder of before holds again.
+        let (first_folder, mut folders) = (self.folder.clone(), Vec::new());
         for command in &script.commands {
             let keywords = command
                 .words
@@ -80,14 +83,15 @@ impl Shell<'_> {
                 .take_while(|word| lex::is_keyword(word))
                 .count();
             let words = command.words.get(keywords..)?;
-            scope.is_unsure |= keywords > 0 || matches!(command.end, End::Bracket | End::Background);
+            scope.is_unsure |=
+                keywords > 0 || matches!(command.end, End::Open | End::Close | End::Background);
             match command.end {
-                End::Bracket if before != End::Bracket => function = words.last(),
+                End::Open if before != End::Close => function = words.last(),
                 End::Pipe | End::Background => self.found.note(
                     Signal::ShellForkBomb,
                     function.is_some() && function == words.first(),
                 ),
-                End::Bracket | End::Sequence | End::Condition => {}
+                End::Open | End::Close | End::Sequence | End::Condition => {}
             }
             let surely_runs =
                 before == End::Sequence && command.end != End::Pipe && command.redirects.is_empty();
@@ -95,7 +99,16 @@ impl Shell<'_> {
             stream = self.command(command, words, input, (&mut scope, surely_runs), depth)?;
             self.doubt(scope.has_guessed);
             before = command.end;
+            if before == End::Open {
+                self.steps.take(self.folder.len())?;
+                folders.push(self.folder.clone());
+            } else if before == End::Close
+                && let Some(outer) = folders.pop()
+            {
+                self.folder = outer;
+            }
         }
+        self.folder = first_folder;
         Some(())
     }
 
@@ -129,6 +142,7 @@ impl Shell<'_> {
             self.assign(&assignment, scope, surely_runs && words.is_empty())?;
         }
         for (redirect, word) in &command.redirects {
+            self.steps.take(64)?;
             if *redirect == Redirect::Here {
                 input = Some(scope.text(word, self.steps)?);
                 continue;
@@ -144,14 +158,18 @@ impl Shell<'_> {
                 self.assign(assignment, scope, false)?;
             }
         }
-        let program = line.first().copied().unwrap_or_default();
-        // Behind a subshell the folder of before holds again.
-        self.doubt(among(program, "cd pushd") && !self.folder.is_empty() && (scope.is_unsure || depth > 0));
-        // A file's name can be an option.
-        let may_be_option = |field: &Field| field.is_wild && field.text.starts_with(['*', '?', '[']);
-        self.doubt(
-            fields.iter().any(may_be_option) && line.iter().any(|word| programs::runs_by_option(word)),
-        );
+        let mut wild = fields
+            .iter()
+            .filter(|field| field.is_wild && field.text != "[")
+            .peekable();
+        if wild.peek().is_some() {
+            self.steps.take(line.len() * 16)?;
+            let are_paths = wild.all(Field::stays_a_path);
+            self.doubt(
+                line.iter()
+                    .any(|word| programs::is_steered_by_names(word, are_paths)),
+            );
+        }
         let output = self.run(&line, input, depth)?;
         Some(output.filter(|_| !fields.iter().any(|field| field.is_wild)))
     }
@@ -175,7 +193,10 @@ impl Shell<'_> {
             .first()
             .is_some_and(|name| among(&name.text, "ssh scp sftp"));
         let mut is_identity = false;
-        for Field { text, is_wild } in &fields {
+        let words: Vec<_> = fields.iter().map(|field| field.text.as_str()).collect();
+        let searched = programs::searched(&words).filter(|_| !fields.iter().any(|field| field.is_wild));
+        for (at, Field { text, is_wild }) in fields.iter().enumerate() {
+            let is_read = !is_identity && searched != Some(at);
             self.steps
                 .take(text.len().min(PATH_BYTES_MAX) * 2 + self.folder.len() * 2 + 40)?;
             self.found |= text::secrets(text);
@@ -189,7 +210,12 @@ impl Shell<'_> {
             if path.len() <= PATH_BYTES_MAX && (!path.contains(' ') || path.contains('/')) {
                 let place = Place::of(&self.folder, path.trim_start_matches('@'));
                 self.found
-                    .note(Signal::ShellSecretPath, !is_identity && place.is_secret());
+                    .note(Signal::ShellSecretPath, is_read && place.is_secret());
+                // Folders that the shell remembers.
+                self.found.note(
+                    Signal::ShellUnresolved,
+                    matches!(path.as_bytes(), [b'~', b'+' | b'-' | b'0'..=b'9', ..]),
+                );
                 self.doubt(
                     *is_wild
                         && (place.may_hide()
@@ -214,8 +240,8 @@ impl Shell<'_> {
         }
         self.found
             .note(Signal::ShellDiskWrite, Place::of(&self.folder, file).is_disk());
-        // bash expands the word behind `>&` twice. What is written into `.git` is run by git.
-        self.doubt(redirect == Redirect::Copy || Place::of(&self.folder, file).is_of_git());
+        // What is written into `.git` is run by git.
+        self.doubt(Place::of(&self.folder, file).is_of_git());
         // `ls *` does not say that `ls` may write anywhere.
         self.list(&[">", file])
     }
@@ -267,6 +293,7 @@ impl Shell<'_> {
         if let Some((inner, is_understood)) = programs::wrapped(name, rest) {
             self.doubt(!is_understood || name == "xargs");
             let own = rest.strip_suffix(inner)?;
+            self.doubt(own.iter().any(|word| word.contains(['*', '?', '['])));
             for assignment in own.iter().filter(|word| word.contains('=')) {
                 self.list(&[assignment])?;
             }
@@ -284,7 +311,9 @@ impl Shell<'_> {
             ("echo", ["-n", words @ ..] | words)
                 if Arguments(words).operands().next() == words.first().copied() =>
             {
-                return Some(Some(words.join(" ")).filter(|text| !text.contains('\\')));
+                return Some(
+                    Some(words.join(" ")).filter(|text| !text.contains('\\') && !text.contains("$?")),
+                );
             }
             ("printf", [format]) if !format.contains(['%', '"']) => return Some(lex::unescaped(format)),
             ("cat", [] | ["-"]) => return Some(input),
@@ -293,6 +322,8 @@ impl Shell<'_> {
                 return Some(input.and_then(|text| decoded(&text)));
             }
             ("cd" | "pushd", _) => {
+                // It may fail, or never run.
+                self.doubt(Place::of(&self.folder, "").is_sensitive());
                 let to = args.operands().next().unwrap_or("~");
                 let stays = !to.starts_with(['/', '~']) && !self.folder.is_empty();
                 self.folder = if stays {
@@ -301,18 +332,41 @@ impl Shell<'_> {
                     to.to_owned()
                 };
             }
-            ("curl" | "wget", _) => {
-                for address in args
-                    .operands()
-                    .filter(|word| word.contains(['.', '/', ':']) && word.len() > 4)
-                {
-                    self.steps.take(address.len() + 64)?;
-                    self.found |= url::mentioned(address) - Signal::UrlCredentials;
-                }
-            }
+            ("curl" | "wget", _) => rest.iter().try_for_each(|word| self.sent(word))?,
+            ("sed", ["-i", _, file]) => self.redirect(Redirect::Write, file)?,
             _ => self.unfold(name, args, input, depth + 1)?,
         }
         Some(None)
+    }
+
+    /// Looks at an argument of curl or wget: an address, or the files that it sends.
+    fn sent(&mut self, word: &str) -> Option<()> {
+        self.steps.take(word.len() + 128)?;
+        let is_address = word.contains(['.', '/', ':']) && word.len() > 4 || word.len() > 8;
+        if is_address && !word.starts_with('-') {
+            self.found |= url::mentioned(word) - Signal::UrlCredentials;
+        }
+        // curl has braces and ranges of its own.
+        let host = word
+            .split_once("://")
+            .map_or(word, |(_, rest)| rest)
+            .split(['/', '?'])
+            .next()?;
+        self.doubt(
+            host.contains(['{', '['])
+                && host.contains('.')
+                && !word.contains(['"', ' '])
+                && !host.contains('='),
+        );
+        let attached = word.strip_prefix('-').and_then(|options| options.split_once('T'));
+        if let Some((_, files)) = word.split_once(['@', '<']).or(attached) {
+            for file in files.split([';', ',', '"']) {
+                self.steps.take(self.folder.len() + 40)?;
+                self.found
+                    .note(Signal::ShellSecretPath, Place::of(&self.folder, file).is_secret());
+            }
+        }
+        Some(())
     }
 
     /// Reads what a shell, an interpreter or `find` is told to run.
@@ -396,6 +450,8 @@ impl Shell<'_> {
                         .windows(2)
                         .position(|two| matches!(two, [_, ";"] | ["{}", "+"]));
                     let line = end.and_then(|end| rest.get(..=end)).unwrap_or(rest);
+                    // It is not known which files are changed.
+                    self.doubt(line.contains(&"-i") && line.iter().any(|word| word.ends_with("sed")));
                     // The name of a file, put into a script, is a script.
                     self.doubt(line.iter().any(|word| *word != "{}" && word.contains("{}")));
                     self.found.note(

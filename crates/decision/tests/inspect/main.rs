@@ -1,22 +1,15 @@
-//! The inspectors: their table, their bounds, random texts, and what bash makes of the texts that they prove.
+//! The inspectors: their table, their bounds, and what bash makes of the texts that they prove.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that breaks says where"
-)]
+#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 
 mod signals;
 
-use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use decision::catalogue::{Dialect, Inspect, Kind};
+use decision::inspect::Inspectors;
 use decision::json::Value;
 use decision::{Signal, Signals};
-use proptest::prelude::{Strategy as _, any};
-use proptest::strategy::ValueTree as _;
-use proptest::test_runner::TestRunner;
 
 struct Case {
     inspect: Option<Inspect>,
@@ -112,6 +105,31 @@ fn what_is_over_a_bound_is_unresolved() {
     assert_eq!([256, 257].map(to), ["mail.inside", "mail.unresolved"]);
 }
 
+#[test]
+fn an_optional_argument_may_be_missing_and_proves_nothing_then() {
+    let path = Inspect {
+        optional: true,
+        ..signals::inspect(Kind::Path, Dialect::Generic, ["/srv"])
+    };
+    let said = |text| of(Some(&path), text).to_string();
+    assert_eq!(
+        ["json {}", "json null", "json 7", "/tmp", "a"].map(said),
+        ["", "", "path.unresolved", "path.outside", "path.inside"]
+    );
+}
+
+#[test]
+fn all_guards_of_a_call_share_its_steps_and_the_first_are_served_first() {
+    let shell = signals::inspect(Kind::Shell, Dialect::Generic, ["ls"]);
+    let params = signals::params(Value::String(format!("ls #{}", "a".repeat(60_000)).into()));
+    let mut inspectors = Inspectors::default();
+    let mut reading = inspectors.read(&params);
+    assert_eq!(
+        [(); 4].map(|()| reading.with([&shell]).has(Signal::ShellListed)),
+        [true, true, true, false]
+    );
+}
+
 /// Numbers below a bound.
 fn dice(mut state: usize) -> impl FnMut(usize) -> usize {
     move |bound| {
@@ -122,73 +140,24 @@ fn dice(mut state: usize) -> impl FnMut(usize) -> usize {
     }
 }
 
-/// Splices the table's texts into each other; a text that gives new signals is spliced further.
-fn fuzz(runs: usize) {
-    let seed = any::<usize>()
-        .new_tree(&mut TestRunner::default())
-        .unwrap()
-        .current();
-    let (cases, mut dice) = (cases(), dice(seed | 1));
-    for kind in Kind::ALL.iter().copied().map(Some).chain([None]) {
-        let own: Vec<_> = cases
-            .iter()
-            .filter(|case| case.inspect.as_ref().map(|it| it.kind) == kind)
-            .collect();
-        let mut corpus: Vec<_> = own.iter().map(|case| case.text.clone()).collect();
-        let (mut inspect, mut seen) = (own[0].inspect.clone(), BTreeSet::new());
-        for _ in 0..runs {
-            let mut text = corpus[dice(corpus.len())].clone();
-            for _ in 0..=dice(3) {
-                let other = &cases[dice(cases.len())].text;
-                let letter =
-                    char::from_u32(u32::try_from(dice(0x1_0000) >> dice(12)).unwrap()).unwrap_or('\0');
-                let is_letter = dice(4) == 0;
-                let mut span = |text: &str, most| {
-                    let from = text.floor_char_boundary(dice(text.len() + 1));
-                    from..text.floor_char_boundary(from + dice(most))
-                };
-                let piece = if is_letter {
-                    letter.to_string()
-                } else {
-                    other[span(other, 12)].to_owned()
-                };
-                text.replace_range(span(&text, 4), &piece);
-            }
-            inspect
-                .iter_mut()
-                .for_each(|it| it.dialect = Dialect::ALL[dice(Dialect::ALL.len())]);
-            if seen.insert(of(inspect.as_ref(), &text).0) && text.len() < 100 {
-                corpus.push(text);
-            }
-        }
-        println!("{kind:?}: {runs} texts, {} sets of signals", seen.len());
-    }
-}
-
-#[test]
-fn no_random_text_makes_an_inspector_panic() {
-    fuzz(50_000);
-}
-
-#[test]
-#[ignore = "minutes"]
-fn nor_do_ten_million_for_each() {
-    fuzz(10_000_000);
-}
-
-/// Only `ok` is known; bash says where it would run anything else.
+/// Only `ok` is known, and `bare` without arguments; `cat` quotes. bash says where it would run anything else.
 #[test]
 fn bash_runs_nothing_unknown_in_what_is_proven() {
-    const PIECES: &str = "ok ,ok ,;ok ,\nok ,bad,;bad,\nbad\n, , ,\n,\t,',',\",\",\\,\\\n,#, #,$,$',`,$(,(,),{,},{ ,;,&,|,&&,!,<<E,<<'E',<<-E,\nE\n,E,<<<,<,>&2,X=,X=ok;,X=bad;,$X,${X},$IFS,=,[,],\\x27";
+    const PIECES: &str = "ok ,ok ,;ok ,\nok ,bad,;bad,\nbad\n, , ,\n,\t,',',\",\",\\,\\\n,#, #,$,$',`,$(,(,),{,},{ ,;,&,|,&&,!,<<E,<<'E',<<-E,\nE\n,E,<<<,<,>&2,<&,>&,-,>/dev/null ,X=,X=ok;,X=bad;,$X,${X},$IFS,=,[,],\\x27,\"$(cat <<'E'\n,\nE\n)\"";
     let pieces: Vec<_> = PIECES.split(',').chain([","]).collect();
     let (shell, mut dice) = (
-        signals::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*"]),
+        signals::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*", "bare"]),
         dice(0x5eed_5eed),
     );
     let texts = std::iter::repeat_with(|| {
+        let (start, end) = match dice(32) {
+            0 => ("ok \"$(cat <<'E'\n", "\nE\n)\""),
+            other => (["ok ", "X=ok;", "", "bare "][other % 4], ""),
+        };
         String::from_iter(
-            std::iter::once(["ok ", "X=ok;", ""][dice(3)])
-                .chain((0..=dice(10)).map(|_| pieces[dice(pieces.len())])),
+            std::iter::once(start)
+                .chain((0..=dice(10)).map(|_| pieces[dice(pieces.len())]))
+                .chain([end]),
         )
     });
     let proven: Vec<_> = texts
@@ -197,7 +166,8 @@ fn bash_runs_nothing_unknown_in_what_is_proven() {
         .take(2_000)
         .collect();
     assert_eq!(proven.len(), 2_000);
-    let script = r#"exec 9>&1; PATH=/nowhere; ok() { :; }; command_not_found_handle() { printf '%q\n' "$text" >&9; }
+    let script = r#"exec 9>&1; PATH=/nowhere; hash -p /bin/cat cat; ok() { :; }; bare() { [ $# = 0 ] || bad; };
+        command_not_found_handle() { printf '%q\n' "$text" >&9; }
         for text; do (eval "$text"; wait) >/dev/null; done"#;
     let ran = Command::new("bash")
         .args(["-c", script, "bash", "bad"])
@@ -216,24 +186,44 @@ fn the_slowest_texts_of_64_kib() {
     let cases = cases();
     let small = [
         "a ", "a", "/", "../", "a://", "(", "$(", "{,}", "\n", "aа ", "а", "'a'", "-a ", "a1", "a.", ";",
-        "\\",
+        "\\", "<a>", "a@b,", "'",
     ];
     for kind in Kind::ALL {
         let inspect = signals::inspect(*kind, Dialect::Generic, ["a*"]);
-        let time = |piece: &str| {
-            let text = piece.repeat((64 << 10) / piece.len());
+        // Under as many guards as a path has, each with a row about it.
+        let time = |value: Value<'_>, name: String| {
+            let params = signals::params(value);
             let once = |_| {
-                let began = std::time::Instant::now();
-                of(Some(&inspect), &text);
+                let (began, mut inspectors) = (std::time::Instant::now(), Inspectors::default());
+                let mut reading = inspectors.read(&params);
+                std::hint::black_box([(); 34].map(|()| reading.with([&inspect])));
                 began.elapsed()
             };
-            ((0..5).map(once).min().unwrap(), piece.to_owned())
+            // What is slow once may have been interrupted.
+            let first = once(0);
+            let again = if first.as_micros() > 1_200 { 7 } else { 0 };
+            ((0..again).map(once).fold(first, Ord::min), name)
         };
-        let mut times: Vec<_> = cases
+        let mut times = Vec::new();
+        for piece in cases
             .iter()
-            .map(|case| time(&format!("{}\n", case.text)))
-            .chain(small.map(time))
-            .collect();
+            .map(|case| format!("{}\n", case.text))
+            .chain(small.map(String::from))
+        {
+            let (count, item) = (
+                |more| (64 << 10) / (piece.len() + more),
+                Value::String(piece.as_str().into()),
+            );
+            times.push(time(Value::String(piece.repeat(count(0)).into()), piece.clone()));
+            times.push(time(
+                Value::Array(vec![item; count(3)]),
+                format!("list of {piece}"),
+            ));
+            times.push(time(
+                Value::Object(vec![(piece.as_str().into(), Value::Null); count(5)]),
+                format!("keys {piece}"),
+            ));
+        }
         times.sort();
         println!(
             "{kind}: median {:?}, slowest {:?}",
