@@ -6,7 +6,6 @@
     reason = "what goes wrong in a test's helper fails the test"
 )]
 
-use std::net::TcpStream;
 
 use chaos::cluster::{Cluster, haltgate};
 use chaos::people::{put_guard, search};
@@ -37,17 +36,19 @@ async fn floods_of_connections_keep_no_operator_out() {
         let _turned_away = client.get_session_state(probe).await;
         held.push((pool, client));
     }
-    // And connections that never say anything, on every port.
+    // And connections that never say anything, on every port. From the operator's own address they would keep it out until
+    // their handshakes' time is over (docs/THREATS.md).
     let mut silent = Vec::new();
     for node in 0..3 {
         for address in [cluster.http(node), cluster.endpoint(node)] {
             for _ in 0..150 {
-                if let Ok(stream) = TcpStream::connect(&address) {
-                    silent.push(stream);
-                }
+                let socket = TcpSocket::new_v4().unwrap();
+                socket.bind("127.0.1.2:0".parse().unwrap()).unwrap();
+                silent.extend(socket.connect(address.parse().unwrap()).await);
             }
         }
     }
+    assert!(silent.len() > 600, "{} connections", silent.len());
     for node in 0..3 {
         let engaged = cluster.cli_of(
             node,
