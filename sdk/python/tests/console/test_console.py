@@ -35,7 +35,7 @@ def looked_again(page: Page) -> None:
     """The page has followed the cluster once more."""
     page.evaluate("document.getElementById('live-region').dataset.old = 'yes'")
     page.evaluate("last = ''; look()")
-    page.wait_for_function("!document.getElementById('live-region').dataset.old")
+    page.wait_for_function("() => !document.getElementById('live-region').dataset.old")
 
 
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
