@@ -35,7 +35,7 @@ def looked_again(page: Page) -> None:
     """The page has followed the cluster once more."""
     page.evaluate("document.getElementById('live-region').dataset.old = 'yes'")
     page.evaluate("last = ''; look()")
-    page.wait_for_function("() => !document.getElementById('live-region').dataset.old")
+    expect(page.locator("#live-region[data-old]")).to_have_count(0, timeout=30_000)
 
 
 @pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
