@@ -6,7 +6,6 @@
     reason = "what goes wrong in a test's helper fails the test"
 )]
 
-
 use chaos::cluster::{Cluster, haltgate};
 use chaos::people::{put_guard, search};
 use client::Credentials;
