@@ -8,7 +8,7 @@ use crate::scope::GuardScope;
 
 /// The newest version that this binary has. Raised by every change that changes an answer or an entry; the change
 /// asks `Feature::is_in` whether it holds.
-pub const VERSION: u32 = if cfg!(feature = "made-up-version") { 11 } else { 10 };
+pub const VERSION: u32 = if cfg!(feature = "made-up-version") { 12 } else { 11 };
 /// The oldest version that this binary still behaves as: that of the release before.
 pub const OLDEST: u32 = 3;
 
@@ -115,7 +115,7 @@ impl Feature {
             Self::ApprovalsAreFollowed => 8,
             Self::SilentOnesMakeRoom | Self::CeilingsCharge => 9,
             Self::CallsNameModels | Self::FactsAreRecorded | Self::Meters => 10,
-            Self::MadeUp => 11,
+            Self::MadeUp => 12,
         }
     }
 

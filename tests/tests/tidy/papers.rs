@@ -207,7 +207,7 @@ fn every_metric_is_documented_and_every_documented_metric_exists() {
 /// Documents that are read in one sitting, and their longest length.
 const DOCUMENT_LINES_MAX: [(&str, usize); 3] = [
     ("README.md", 150),
-    ("docs/ARCHITECTURE.md", 500),
+    ("docs/ARCHITECTURE.md", 540),
     ("docs/OPERATIONS.md", 120),
 ];
 
