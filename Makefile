@@ -123,7 +123,7 @@ storm: build ## 400,000 sessions due at once, on three real nodes; some minutes
 
 .PHONY: room
 room: build ## what others feel of a hostile identity at each door; minutes, quiet machine; ATTACK=watches for one
-	@cargo nextest run --locked --workspace --run-ignored only --no-capture -E 'test(others_go_on_beside_each_attack)'
+	@cargo nextest run --locked --workspace --run-ignored only --no-capture -E 'binary(proc) & test(/^room::$(ATTACK)/)'
 
 .PHONY: operate
 operate: setup build ## all that people touch, for real: alerts, runbooks, dashboards, console, chart, packages; an hour, as root

@@ -417,6 +417,11 @@ impl Cluster {
             .to_owned()
     }
 
+    pub fn https(&self, node: usize) -> String {
+        let address = self.layout["nodes"][node]["https"].as_str();
+        address.expect("an address").to_owned()
+    }
+
     /// The sum of a metric of a node; none while it does not answer.
     pub fn metric(&self, node: usize, name: &str) -> Option<f64> {
         let mut stream = std::net::TcpStream::connect(self.http(node)).ok()?;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use decision::DurationNs;
 use machine::{Command, Reply};
 
 /// One attempt: a command sent once, and what came back, if anything.
@@ -30,6 +31,8 @@ pub struct Reading {
     pub invoked: Duration,
     /// The log index that it saw the state of.
     pub applied: u64,
+    /// How long before it was asked the time was that it saw.
+    pub behind: DurationNs,
 }
 
 impl History {

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster::{Force, Node, Urgency};
+use cluster::{Force, Node, Options, Urgency};
+use decision::{Digest, RequestId};
 use futures::future::join_all;
-use machine::Command;
-use machine::command::{Principal, RefusedAtEdge};
+use machine::command::{Principal, RefusedAtEdge, Release, Request};
+use machine::{Command, Scope};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use store::MemoryNode;
@@ -20,7 +21,7 @@ type Fault = fn(&mut Nemesis, &mut Sim, String) -> Option<()>;
 type Mend = Box<dyn FnOnce(&mut Sim)>;
 
 /// Every kind there is.
-pub const FAULTS: [(&str, Fault); 17] = [
+pub const FAULTS: [(&str, Fault); 19] = [
     ("crash", Nemesis::crash),
     ("ambush", Nemesis::ambush),
     ("power-loss", Nemesis::power_loss),
@@ -32,12 +33,14 @@ pub const FAULTS: [(&str, Fault); 17] = [
     ("slow-disk", Nemesis::slow_disk),
     ("failing-disk", Nemesis::failing_disk),
     ("clock", Nemesis::clock),
+    ("leap", Nemesis::leap),
     ("handover", Nemesis::handover),
     ("add", Nemesis::add),
     ("remove", Nemesis::remove),
     ("wipe", Nemesis::wipe),
     ("upgrade", Nemesis::upgrade),
     ("flood", Nemesis::flood),
+    ("largest", Nemesis::largest),
 ];
 
 /// How long an operator waits for an order.
@@ -229,6 +232,12 @@ impl Nemesis {
         self.later(sim, |sim| sim.set_clock("n2", 0))
     }
 
+    /// Two hours pass on every clock: what has a lease ends, and what has ended is removed.
+    fn leap(&mut self, sim: &mut Sim, _: String) -> Option<()> {
+        sim.leap(Duration::from_secs(2 * 3_600));
+        Some(())
+    }
+
     fn handover(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         let to = sim.status(&node).filter(|it| !it.leads()).map(|it| it.raft_id);
         order(sim, async move |leader| {
@@ -295,6 +304,29 @@ impl Nemesis {
         });
         sim.on(&node, async move |node| {
             join_all((0..64).map(|_| node.propose(command.clone(), Urgency::Call, PATIENCE))).await;
+        });
+        Some(())
+    }
+
+    /// Once: more of the largest commands than a peer takes in one message, each from another sender. They are refused.
+    fn largest(&mut self, sim: &mut Sim, node: String) -> Option<()> {
+        (sim.status(&node).is_some() && !self.struck.contains_key("largest")).then_some(())?;
+        let request = Request {
+            id: RequestId::parse("largest").ok()?,
+            payload: Digest::of(&[]),
+        };
+        let scope: Scope = "org/nobody".parse().ok()?;
+        let command = move |sender| {
+            Command::Release(Release {
+                by: Principal::of_cluster(format!("cluster/admin/mallory-{sender}")),
+                scope: scope.clone(),
+                justification: "x".repeat(Options::default().command_bytes - 256),
+                request: request.clone(),
+                ticket: String::new(),
+            })
+        };
+        sim.on(&node, async move |node| {
+            join_all((0..10).map(|sender| node.propose(command(sender), Urgency::Call, PATIENCE))).await;
         });
         Some(())
     }

@@ -188,7 +188,12 @@ impl Sim {
 
     /// The true time.
     pub fn true_time(&self) -> Timestamp {
-        timestamp(self.turmoil.since_epoch())
+        timestamp(self.turmoil.since_epoch() + *lock(&self.shared.leapt))
+    }
+
+    /// Lets time pass at once, as for machines that were suspended together.
+    pub fn leap(&mut self, by: Duration) {
+        *lock(&self.shared.leapt) += by;
     }
 
     /// Gives a running node work to do, in its world.

@@ -163,6 +163,7 @@ fn by(name: &str) -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
+        signature: None,
     }
 }
 

@@ -220,6 +220,7 @@ async fn agent(mut asker: Asker) -> SimResult {
         organization: Some(organization.clone()),
         agents: vec![AgentPattern::Exact(agent.clone())],
         credential: None,
+        signature: None,
     };
     let fund = Command::SetBudget(SetBudget {
         by: Principal {
@@ -227,6 +228,7 @@ async fn agent(mut asker: Asker) -> SimResult {
             organization: None,
             agents: Vec::new(),
             credential: None,
+            signature: None,
         },
         account: AccountId::Organization(organization.clone()),
         limit: Limit::Amount(NanoUsd::new(3_000_000_000)),

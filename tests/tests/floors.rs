@@ -34,6 +34,8 @@ const FLOORS: &[&str] = &[
     "row",
     "command",
     "feature",
+    "order::recorded",
+    "order",
     "working",
     "guard_path",
     "above",

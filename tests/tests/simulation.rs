@@ -18,6 +18,8 @@ mod found;
 mod names;
 #[path = "simulation/run.rs"]
 mod run;
+#[path = "simulation/seldom.rs"]
+mod seldom;
 #[path = "../../crates/machine/tests/properties/step.rs"]
 mod step;
 #[path = "simulation/tenant.rs"]

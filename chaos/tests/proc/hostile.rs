@@ -9,7 +9,7 @@
 use chaos::cluster::{Cluster, haltgate};
 use chaos::people::{put_guard, search};
 use client::Credentials;
-use tokio::net::TcpSocket;
+use tokio::net::{TcpSocket, TcpStream};
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use wire::invalid::is_visible;
@@ -35,15 +35,12 @@ async fn floods_of_connections_keep_no_operator_out() {
         let _turned_away = client.get_session_state(probe).await;
         held.push((pool, client));
     }
-    // And connections that never say anything, on every port. From the operator's own address they would keep it out until
-    // their handshakes' time is over (docs/THREATS.md).
+    // And connections that never say anything, on every port, and from the operator's own address.
     let mut silent = Vec::new();
     for node in 0..3 {
         for address in [cluster.http(node), cluster.endpoint(node)] {
             for _ in 0..150 {
-                let socket = TcpSocket::new_v4().unwrap();
-                socket.bind("127.0.1.2:0".parse().unwrap()).unwrap();
-                silent.extend(socket.connect(address.parse().unwrap()).await);
+                silent.extend(TcpStream::connect(&address).await);
             }
         }
     }
@@ -58,8 +55,9 @@ async fn floods_of_connections_keep_no_operator_out() {
                 "org/acme",
                 "--reason",
                 "flood",
+                // Sooner than their handshakes' time is over.
                 "--timeout",
-                "5s",
+                "2s",
             ],
         );
         assert!(
@@ -218,6 +216,7 @@ async fn a_node_certificate_that_is_no_members_forwards_nothing() {
             organization: None,
             agents: Vec::new(),
             credential: None,
+            signature: None,
         },
         scope: "org/acme".parse().unwrap(),
         justification: "forged".to_owned(),
@@ -428,7 +427,7 @@ fn refused(cluster: &Cluster, node: usize, why: &str) {
     assert!(!ran.status.success() && said.contains(why), "{said}");
 }
 
-fn channel(address: &str, credentials: &Credentials) -> Channel {
+pub fn channel(address: &str, credentials: &Credentials) -> Channel {
     let read = |path: &std::path::Path| std::fs::read(path).unwrap();
     let tls = ClientTlsConfig::new()
         .ca_certificate(Certificate::from_pem(read(&credentials.ca)))

@@ -12,6 +12,7 @@ mod due;
 mod emergency;
 mod failover;
 mod fatal;
+mod forged;
 mod fsync;
 mod history;
 mod hostile;

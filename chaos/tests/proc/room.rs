@@ -2,7 +2,7 @@
 //! cluster, and against another one on the same processors, which tells what the attacker's own work costs everybody.
 //!
 //! `make room` prints the table. Nobody may be refused, nor an operator wait for a second, nor others twice as long as beside
-//! the other cluster, nor may memory grow beyond what the nodes' caches and tables in memory have.
+//! the other cluster, nor may memory go on growing.
 
 #![expect(
     clippy::expect_used,
@@ -10,63 +10,50 @@
     reason = "what goes wrong in a test's helper fails the test"
 )]
 
-use std::net::TcpStream;
+mod attacks;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attacks::{WINDOW, of};
 use chaos::cluster::Cluster;
 use chaos::people::search;
-use client::{Registration, request_id};
+use client::request_id;
 use futures::future::join_all;
 use tokio::runtime::Runtime;
-use tokio::task::JoinSet;
-use tonic::Request;
-use tonic::metadata::{AsciiMetadataKey, AsciiMetadataValue};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
-use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 const HONEST: usize = 10;
-const WINDOW: Duration = Duration::from_secs(4);
 /// How often each side is measured; the middle one counts.
 const ROUNDS: usize = 3;
 /// What is no slowness that anybody would notice.
 const QUICK: Duration = Duration::from_millis(50);
-/// Of all three nodes, after all attacks.
-const MEMORY_MIB: u64 = 1_536;
+/// Of all three nodes, from the first round to the last: each one's newest log entries alone may come to 64.
+const GROWTH_MIB: u64 = 3 * 64;
 /// How nice the attacker is to the clusters: in life it is another machine.
 const NICE: i32 = 10;
 
 /// What the attacker does at one node, over and over until it is dropped.
 type Attack = fn(Arc<Cluster>, usize) -> futures::future::BoxFuture<'static, ()>;
 
-const ATTACKS: [(&str, Attack); 7] = [
-    ("256 connections", |cluster, node| {
-        Box::pin(connections(cluster, node))
-    }),
-    ("2,700 headers a request", |cluster, node| {
-        Box::pin(headers(cluster, node))
-    }),
-    ("2,000 silent handshakes", |cluster, node| {
-        Box::pin(handshakes(cluster, node))
-    }),
-    ("1,000 unread streams", |cluster, node| {
-        Box::pin(unread(cluster, node))
-    }),
-    ("50,000 made-up sessions", |cluster, node| {
-        Box::pin(made_up(cluster, node))
-    }),
-    ("2,000 watches of 100 ids", |cluster, node| {
-        Box::pin(watches(cluster, node))
-    }),
-    ("refusals by the thousand", |cluster, node| {
-        Box::pin(refusals(cluster, node))
-    }),
-];
+/// A test for each function of `attacks`.
+macro_rules! rows {
+    ($($attack:ident)*) => {$(
+        #[test]
+        #[ignore = "half a minute each, and the figures need a quiet machine: `make room`"]
+        fn $attack() {
+            others_go_on_beside(stringify!($attack), |cluster, node| Box::pin(attacks::$attack(cluster, node)));
+        }
+    )*};
+}
 
-#[test]
-#[ignore = "minutes, and its figures need a quiet machine: `make room`"]
-fn others_go_on_beside_each_attack() {
+rows! {
+    connections headers handshakes greetings half_messages unread watches made_up refusals registrations big_guards http
+    console channels
+}
+
+fn others_go_on_beside(name: &str, attack: Attack) {
     let be_nice = || rustix::process::setpriority_process(None, NICE).expect("a nicer thread");
     let attacker = tokio::runtime::Builder::new_multi_thread()
         .on_thread_start(be_nice)
@@ -74,45 +61,30 @@ fn others_go_on_beside_each_attack() {
         .build()
         .expect("a runtime");
     let honest = Runtime::new().expect("a runtime");
-    let (theirs, other) = (Arc::new(form()), Arc::new(form()));
-    println!(
-        "{:26} {:>22} {:>22} {:>10} {:>12} {:>12}",
-        "", "p99 beside / apart", "engage beside / apart", "refused", "memory", "of"
-    );
-    let mut failed = Vec::new();
-    let wanted = std::env::var("ATTACK").unwrap_or_default();
-    for (name, attack) in ATTACKS.into_iter().filter(|(name, _)| name.contains(&wanted)) {
-        let before = memory(&theirs);
-        let (mut beside, mut apart) = (Vec::new(), Vec::new());
-        for _ in 0..ROUNDS {
-            beside.push(measure(&honest, &attacker, &theirs, &theirs, attack));
-            apart.push(measure(&honest, &attacker, &theirs, &other, attack));
-        }
-        let (beside, apart) = (middle(&beside), middle(&apart));
-        let taken = memory(&theirs);
-        println!(
-            "{name:26} {:>8.1?} / {:>8.1?} {:>8.1?} / {:>8.1?} {:>10} {:>+8} MiB {:>8} MiB",
-            beside.p99,
-            apart.p99,
-            beside.engage,
-            apart.engage,
-            beside.refused,
-            taken.cast_signed() - before.cast_signed(),
-            taken,
-        );
-        let is_slow = beside.p99 > QUICK.max(apart.p99 * 2) || beside.engage > Duration::from_secs(1);
-        if beside.refused > 0 || is_slow || taken > MEMORY_MIB {
-            failed.push(name);
-        }
+    let (theirs, other) = (form(), form());
+    let (mut beside, mut apart, mut taken) = (Vec::new(), Vec::new(), vec![memory(&theirs)]);
+    for _ in 0..ROUNDS {
+        beside.push(measure(&honest, &attacker, &theirs, &theirs, attack));
+        taken.push(memory(&theirs));
+        apart.push(measure(&honest, &attacker, &theirs, &other, attack));
     }
-    assert!(failed.is_empty(), "others felt these: {failed:?}");
+    let (beside, apart) = (middle(&beside), middle(&apart));
+    println!(
+        "| {name} | p99 {:.0?} / {:.0?} | engage {:.0?} / {:.0?} | {} refused | MiB {taken:?} |",
+        beside.p99, apart.p99, beside.engage, apart.engage, beside.refused,
+    );
+    assert_eq!(beside.refused, 0);
+    assert!(beside.p99 <= QUICK.max(apart.p99 * 2) && beside.engage <= Duration::from_secs(1));
+    assert!(taken[ROUNDS] <= taken[1] + GROWTH_MIB);
 }
 
-fn form() -> Cluster {
-    let cluster = Cluster::form(3, "");
+fn form() -> Arc<Cluster> {
+    let hangs = "[[channel]]\nname = \"on-call\"\nto.command = [\"/bin/sleep\", \"3\"]\n";
+    let mut cluster = Cluster::form(3, hangs);
     cluster.fund("org/acme", "1000.00");
     cluster.fund("org/globex", "1000.00");
-    cluster
+    cluster.issue("hostile", "org/acme/admin/eve");
+    Arc::new(cluster)
 }
 
 /// What others had to bear.
@@ -233,152 +205,4 @@ pub fn memory(cluster: &Cluster) -> u64 {
             .expect("a number")
     };
     (0..3).map(of).sum::<u64>() >> 10
-}
-
-fn of(organization: &str) -> Registration {
-    Registration {
-        organization: organization.to_owned(),
-        agent: "bot-1".to_owned(),
-        ..Registration::default()
-    }
-}
-
-fn hostile(cluster: &Cluster, node: usize) -> ShackleDaemonClient<tonic::transport::Channel> {
-    ShackleDaemonClient::new(cluster.pool_of(node, "agent").channel())
-}
-
-fn look(session: &str) -> sp::GetSessionStateRequest {
-    sp::GetSessionStateRequest {
-        session_id: session.to_owned(),
-        allow_stale: true,
-    }
-}
-
-/// Each is used without a pause, and opened again when it is closed.
-async fn connections(cluster: Arc<Cluster>, node: usize) {
-    let mut held = JoinSet::new();
-    for _ in 0..256 / 3 {
-        let cluster = Arc::clone(&cluster);
-        held.spawn(async move {
-            loop {
-                let mut client = hostile(&cluster, node);
-                while client
-                    .get_session_state(look("ses_none"))
-                    .await
-                    .is_err_and(|status| status.code() == tonic::Code::NotFound)
-                {}
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        });
-    }
-    held.join_all().await;
-}
-
-async fn headers(cluster: Arc<Cluster>, node: usize) {
-    let mut sending = JoinSet::new();
-    for _ in 0..8 {
-        let mut client = hostile(&cluster, node);
-        sending.spawn(async move {
-            loop {
-                let mut request = Request::new(look("ses_none"));
-                for number in 0..2_700 {
-                    let key = AsciiMetadataKey::from_bytes(format!("x-{number}").as_bytes()).expect("a key");
-                    request
-                        .metadata_mut()
-                        .insert(key, AsciiMetadataValue::from_static("v"));
-                }
-                let _refused = client.get_session_state(request).await;
-            }
-        });
-    }
-    sending.join_all().await;
-}
-
-async fn handshakes(cluster: Arc<Cluster>, node: usize) {
-    let addresses = [cluster.endpoint(node), cluster.peer(node), cluster.http(node)];
-    let mut held: Vec<TcpStream> = Vec::new();
-    loop {
-        held.extend(
-            addresses
-                .iter()
-                .filter_map(|address| TcpStream::connect(address).ok()),
-        );
-        let over = held.len().saturating_sub(2_000 / 3);
-        held.drain(..over);
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-}
-
-/// A session of whoever attacks: beside other attackers it may take a while.
-async fn opened(cluster: &Cluster, node: usize, who: &str, organization: &str) -> String {
-    let client = cluster.client_of(node, who);
-    loop {
-        if let Ok(opened) = client.register(&of(organization)).await {
-            return opened.session_id;
-        }
-    }
-}
-
-/// Questions are sent as long as there is room for them, and no answer is taken.
-async fn unread(cluster: Arc<Cluster>, node: usize) {
-    let session = opened(&cluster, node, "agent", "acme").await;
-    let mut streams = JoinSet::new();
-    for _ in 0..1_000 / 3 {
-        let (mut client, session) = (hostile(&cluster, node), session.clone());
-        streams.spawn(async move {
-            loop {
-                let session = session.clone();
-                let questions = futures::stream::iter((1..).map(move |number| search(&session, number)));
-                let opened = client.pre_exec_stream(questions).await;
-                if let Ok(answers) = opened {
-                    tokio::time::sleep(WINDOW * 2).await;
-                    drop(answers);
-                }
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        });
-    }
-    streams.join_all().await;
-}
-
-async fn made_up(cluster: Arc<Cluster>, node: usize) {
-    ask_for(cluster, node, |number| format!("ses_{:032x}", number % 50_000)).await;
-}
-
-/// A session of another organization, that of its own that is not there, and its own in turn.
-async fn refusals(cluster: Arc<Cluster>, node: usize) {
-    let foreign = opened(&cluster, node, "other", "globex").await;
-    ask_for(cluster, node, move |_| foreign.clone()).await;
-}
-
-async fn ask_for(cluster: Arc<Cluster>, node: usize, session: impl Fn(u64) -> String) {
-    let client = hostile(&cluster, node);
-    let asking = (0..64).map(async |first: u64| {
-        let mut client = client.clone();
-        for number in (first..).step_by(64) {
-            let _refused = client.pre_exec(search(&session(number), 1)).await;
-        }
-    });
-    join_all(asking).await;
-}
-
-async fn watches(cluster: Arc<Cluster>, node: usize) {
-    let session = opened(&cluster, node, "agent", "acme").await;
-    let mut held = JoinSet::new();
-    for _ in 0..2_000 / 3 {
-        let (mut client, session) = (hostile(&cluster, node), session.clone());
-        held.spawn(async move {
-            loop {
-                let request = sp::WatchControlRequest {
-                    session_ids: vec![session.clone(); 100],
-                };
-                if let Ok(told) = client.watch_control(request).await {
-                    let mut told = told.into_inner();
-                    while told.message().await.is_ok_and(|told| told.is_some()) {}
-                }
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        });
-    }
-    held.join_all().await;
 }

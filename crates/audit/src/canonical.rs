@@ -19,7 +19,7 @@ pub fn hash(entry: &Entry) -> [u8; 32] {
 /// A field is its tag (1 byte), the length of its value (4 bytes, big-endian) and the value. Tags:
 /// 1–13 and 15 as in SP/1.0 · 100 sequence · 101 kind · 102 reason · 103 all_reasons (once a reason, in order)
 /// · 104 log_term · 105 log_index · 106 policy_digest · 107 approval_id · 108 info_digest · 110 chain_id
-/// · 114 nonce (empty where there is none) · 115 request_id · 116 detail · 117 facts · 120 vouched_by · 121 credential_id. Fields after 116 are there
+/// · 114 nonce (empty where there is none) · 115 request_id · 116 detail · 117 facts · 120 vouched_by · 121 credential_id · 122 order. Fields after 116 are there
 /// only where they are set. Signatures and key id are not covered.
 pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
     // Taken apart by name, so that a new field does not compile until it is encoded.
@@ -54,6 +54,7 @@ pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
         vouched_by,
         credential_id,
         facts,
+        order,
     } = entry;
     let mut fields = Fields::starting_with(ENTRY_LABEL);
     fields.one_to_thirteen(entry);
@@ -84,6 +85,9 @@ pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
     }
     if !credential_id.is_empty() {
         fields.bytes(121, credential_id.as_bytes());
+    }
+    if let Some(order) = order {
+        fields.bytes(122, order.as_bytes());
     }
     fields.0
 }

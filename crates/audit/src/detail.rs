@@ -177,6 +177,7 @@ impl Detail {
             | Kind::CredentialIssued
             | Kind::CredentialRevoked
             | Kind::ConsoleSignedIn
+            | Kind::AuthoritiesSet
             | Kind::LabelsCleared
             | Kind::ConsoleEnded => Self::Words(words.rest()),
             Kind::BudgetAlert | Kind::PeriodClosed | Kind::Carved => Self::Words(words.rest()),

@@ -70,6 +70,8 @@ decision::stored! {
         28 credential_id: String,
         /// What the entry was made from ([`facts`](crate::facts)), or the body of its guard.
         29 facts: Option<ByteVec>,
+        /// What its person signed ([`Proof`](crate::order::Proof)); of the first entry, the authorities that it begins with.
+        30 order: Option<String>,
     }
 }
 
@@ -107,6 +109,7 @@ impl Entry {
             vouched_by: String::new(),
             credential_id: String::new(),
             facts: None,
+            order: None,
         }
     }
 
@@ -136,11 +139,12 @@ impl Entry {
     }
 }
 
-/// Ends a run of entries with the one whose facts fill so many bytes: those with a guard's body are far larger than others.
+/// Ends a run of entries with the one whose facts and order fill so many bytes: those with a guard's body are far larger than others.
 pub fn up_to_bytes(mut entries: Vec<Entry>, mut left: usize) -> Vec<Entry> {
     entries.retain(|entry| {
         let fits = left > 0;
-        left = left.saturating_sub(entry.facts().len());
+        let order = entry.order.as_ref().map_or(0, String::len);
+        left = left.saturating_sub(entry.facts().len()).saturating_sub(order);
         fits
     });
     entries
@@ -208,6 +212,8 @@ decision::words! {
         57 ConsoleSignedIn "console_signed_in",
         /// Browser sessions of a person ended; `detail` is whose, and how many.
         58 ConsoleEnded "console_ended",
+        /// Other authorities say whose orders count; `order` has them.
+        59 AuthoritiesSet "authorities_set",
         /// An operator took labels off a session and its agent; `detail` is which, with their counts.
         66 LabelsCleared "labels_cleared",
         /// A meter's use reached one of its thresholds; `reason` is the percentage, `detail` the meter and its figures.

@@ -24,6 +24,7 @@ pub mod key;
 pub mod keyring;
 pub mod merkle;
 pub mod note;
+pub mod order;
 pub mod replay;
 pub mod seal;
 pub mod ticket;

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
+mod authorities;
 mod budget;
 mod console;
 mod guards;
 pub mod nodes;
 mod record;
 
+pub use authorities::{Authorities, SetAuthorities};
 pub use budget::{Budget, Meter, SetMeter};
 pub use console::{Console, EndConsole};
 pub use guards::{Bundle, Check, CheckPolicy, Guard, Policy, Preset, Tools};
@@ -83,6 +85,9 @@ pub enum Command {
     /// Certificates that no longer count.
     #[command(subcommand)]
     Identity(Identity),
+    /// Whose certificates sign orders, and who has to sign.
+    #[command(subcommand)]
+    Authorities(Authorities),
     /// Keys of agents that have no certificate.
     #[command(subcommand)]
     Key(Key),

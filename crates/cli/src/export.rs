@@ -92,6 +92,8 @@ entry_line! {
     vouched_by: String = vouched_by;
     #[serde(default, skip_serializing_if = "String::is_empty")]
     credential_id: String = credential_id;
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    order: Option<String> = order;
 }
 
 /// What a field of an entry is in a line: most are the same there.

@@ -4,6 +4,7 @@ mod args;
 mod command {
     pub mod approvals;
     pub mod audit;
+    pub mod authorities;
     pub mod bench;
     pub mod breakers;
     pub mod budget;
@@ -106,6 +107,7 @@ async fn run(cli: Cli) -> Result<(), Failed> {
         Command::Console(args) => command::console::run(args, output).await,
         Command::Key(command) => command::key::run(command, output).await,
         Command::Identity(command) => command::identity::run(command, output).await,
+        Command::Authorities(command) => command::authorities::run(command, output).await,
         Command::Budget(command) => command::budget::run(command, output).await,
         Command::Guard(command) => command::guard::run(command, output).await,
         Command::Policy(command) => command::policy::run(command, output).await,

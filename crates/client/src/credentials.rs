@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use audit::order::Statement;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
@@ -63,15 +64,8 @@ impl Credentials {
         for authority in certificates(&self.ca)? {
             roots.add(authority).map_err(|error| malformed(&self.ca, error))?;
         }
-        let chain = certificates(&self.cert)?;
-        let domain = chain.first().and_then(|own| domain(own)).ok_or_else(|| {
-            malformed(
-                &self.cert,
-                "the certificate has no name like spiffe://DOMAIN/org/ORG/agent/AGENT",
-            )
-        })?;
-        let key =
-            PrivateKeyDer::from_pem_slice(&read(&self.key)?).map_err(|error| malformed(&self.key, error))?;
+        let (chain, key) = (certificates(&self.cert)?, self.private_key()?);
+        let (domain, _) = self.name()?;
         let verifier = NodeVerifier {
             roots,
             provider: ring::default_provider(),
@@ -87,6 +81,45 @@ impl Credentials {
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.resumption = Resumption::disabled();
         Ok(config)
+    }
+
+    /// The trust domain of the certificate, and whom it names there. The cluster's nodes are of the same domain.
+    ///
+    /// # Errors
+    /// The file cannot be read, or names nobody.
+    pub fn name(&self) -> Result<(String, String), OpenError> {
+        let named = certificates(&self.cert)?.first().and_then(|own| name(own));
+        named.ok_or_else(|| {
+            malformed(
+                &self.cert,
+                "the certificate has no name like spiffe://DOMAIN/org/ORG/agent/AGENT",
+            )
+        })
+    }
+
+    /// Signs with the certificate's key. TLS signs nothing that begins as an order does.
+    ///
+    /// # Errors
+    /// The key cannot be read.
+    pub fn sign(&self, statement: &Statement) -> Result<Vec<u8>, OpenError> {
+        use SignatureScheme::{ECDSA_NISTP256_SHA256, ECDSA_NISTP384_SHA384, ED25519, RSA_PSS_SHA256};
+        let key = ring::sign::any_supported_type(&self.private_key()?)
+            .map_err(|error| malformed(&self.key, error))?;
+        let signer = key.choose_scheme(&[
+            ECDSA_NISTP256_SHA256,
+            ECDSA_NISTP384_SHA384,
+            ED25519,
+            RSA_PSS_SHA256,
+        ]);
+        let signer =
+            signer.ok_or_else(|| malformed(&self.key, "no order is signed with a key of this kind"))?;
+        signer
+            .sign(statement.to_string().as_bytes())
+            .map_err(|error| malformed(&self.key, error))
+    }
+
+    fn private_key(&self) -> Result<PrivateKeyDer<'static>, OpenError> {
+        PrivateKeyDer::from_pem_slice(&read(&self.key)?).map_err(|error| malformed(&self.key, error))
     }
 
     /// Connects to `host:port`, with the files as they are now: a connection made later shows the newest certificate.
@@ -183,11 +216,10 @@ fn names(der: &[u8]) -> Vec<String> {
         .collect()
 }
 
-/// The trust domain that a client's own certificate is of: its cluster's nodes are of the same.
-fn domain(own: &[u8]) -> Option<String> {
+fn name(own: &[u8]) -> Option<(String, String)> {
     let names = names(own);
-    let (domain, _) = names.first()?.strip_prefix("spiffe://")?.split_once('/')?;
-    Some(domain.to_owned())
+    let (domain, path) = names.first()?.strip_prefix("spiffe://")?.split_once('/')?;
+    Some((domain.to_owned(), path.to_owned()))
 }
 
 /// Tells `spiffe://DOMAIN/node/ID`, a number from 1 in its one form.
@@ -235,7 +267,7 @@ mod tests {
     use rustls::{CertificateError, RootCertStore};
     use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-    use super::{NodeVerifier, domain};
+    use super::{NodeVerifier, name};
 
     /// An authority, and what it signs.
     struct Authority(Issuer<'static, KeyPair>, CertificateDer<'static>);
@@ -271,7 +303,7 @@ mod tests {
         let verifier = NodeVerifier {
             roots,
             provider: ring::default_provider(),
-            domain: domain(&own).unwrap(),
+            domain: name(&own).unwrap().0,
         };
         let verify = |shown: &CertificateDer<'_>| {
             let host = ServerName::try_from("127.0.0.1").unwrap();

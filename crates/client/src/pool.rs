@@ -4,8 +4,10 @@
 use std::error::Error as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use audit::order::{Order, Statement, person};
+use decision::Timestamp;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
@@ -17,6 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
+use wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest;
 use wire::proto::haltgate::error::v1::Error;
 use wire::rpc::{Followed, Rpc, Unary};
 
@@ -36,6 +39,9 @@ const COMPANY: Duration = Duration::from_millis(250);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How long a connection may take, handshake included.
 const CONNECT: Duration = Duration::from_secs(2);
+
+/// When an order was signed, and the signature.
+type Signed = (Timestamp, Vec<u8>);
 
 /// Connections to all nodes, opened when first used and again when they broke, or when the certificate was renewed.
 #[derive(Debug)]
@@ -145,12 +151,52 @@ impl Pool {
 
     /// Asks, again and elsewhere while nodes are unavailable, until the time is up.
     ///
-    /// The request must be one that may be repeated: its request id is the same every time.
+    /// The request must be one that may be repeated: its request id is the same every time. A person's order is signed.
     ///
     /// # Errors
     /// The status of the last attempt.
     pub async fn call<M: Unary>(&self, message: &M, within: Duration) -> Result<M::Reply, Status> {
-        let ask = |mut grpc: Grpc<Channel>, request| async move {
+        let began = Instant::now();
+        let signed = match wire::order::of(message) {
+            Some(order) => Box::pin(self.sign(order, within)).await?,
+            None => None,
+        };
+        self.send(message, signed.as_ref(), within.saturating_sub(began.elapsed()))
+            .await
+    }
+
+    /// None for who is no person, and for a node of a release that knows no signatures: the cluster says what it makes of that.
+    async fn sign(&self, order: Order, within: Duration) -> Result<Option<Signed>, Status> {
+        let unusable = |error: OpenError| Status::unauthenticated(error.to_string());
+        let (_, by) = self.credentials.name().map_err(unusable)?;
+        if person(&by).is_none() {
+            return Ok(None);
+        }
+        let cluster = match self.send(&IdentitiesGetAuthoritiesRequest {}, None, within).await {
+            Err(status) if status.code() == Code::Unimplemented => return Ok(None),
+            answer => answer?.cluster_id,
+        };
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let at = Timestamp::from_nanos(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
+        let statement = Statement {
+            cluster,
+            by,
+            at,
+            order,
+        };
+        Ok(Some((at, self.credentials.sign(&statement).map_err(unusable)?)))
+    }
+
+    async fn send<M: Unary>(
+        &self,
+        message: &M,
+        signed: Option<&Signed>,
+        within: Duration,
+    ) -> Result<M::Reply, Status> {
+        let ask = |mut grpc: Grpc<Channel>, mut request: Request<M>| async move {
+            if let Some((at, signature)) = signed {
+                wire::order::attach(request.metadata_mut(), *at, signature);
+            }
             let codec = ProstCodec::<M, M::Reply>::default();
             grpc.unary(request, path(M::RPC), codec).await
         };

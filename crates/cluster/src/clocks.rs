@@ -82,13 +82,13 @@ impl Clocks {
         self.own.reread();
     }
 
-    /// The log time that a leader may stamp now, after what was applied; none while a majority of the voters has not
-    /// told its clock.
-    pub fn log_time(&self, voters: &Voters, applied: Timestamp) -> Option<Timestamp> {
+    /// The log time that a leader may stamp now, after what was applied, and the time that the clocks bear out; none while a
+    /// majority of the voters has not told its clock.
+    pub fn log_time(&self, voters: &Voters, applied: Timestamp) -> Option<(Timestamp, Timestamp)> {
         let own = self.own();
         let borne_out = self.median(voters, own)?.stamp(own);
         let mut slew = self.slew.lock().unwrap_or_else(PoisonError::into_inner);
-        Some(slew.stamp(borne_out, applied, Instant::now()))
+        Some((slew.stamp(borne_out, applied, Instant::now()), borne_out))
     }
 
     pub fn median(&self, Voters { own: id, all: voters }: &Voters, own: Timestamp) -> Option<Median> {

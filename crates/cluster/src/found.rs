@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use audit::order::Authorities;
 use machine::command::{Init, Principal};
 use machine::row::cluster::AlwaysFalse;
 use machine::{Command, Guard, Reply};
@@ -29,6 +30,7 @@ pub struct Founding {
     pub members: Vec<Member>,
     pub default_guard: Guard,
     pub unfunded_organizations: bool,
+    pub authorities: Option<Authorities>,
 }
 
 /// How a node came back to its cluster.
@@ -100,6 +102,7 @@ impl Node {
             default_guard: founding.default_guard,
             unfunded_organizations: founding.unfunded_organizations,
             was_fixtures: AlwaysFalse,
+            authorities: founding.authorities,
         });
         match self.propose_until(&init, Instant::now() + FOUNDING).await? {
             Reply::Refused(machine::Refusal::AlreadyInitialized) | Reply::Done(_) => Ok(()),
@@ -252,12 +255,7 @@ impl Node {
                 )));
             }
         }
-        let by = Principal {
-            name: format!("node/{}", member.name),
-            organization: None,
-            agents: Vec::new(),
-            credential: None,
-        };
+        let by = Principal::of_cluster(format!("node/{}", member.name));
         self.learn(&by, raft_id, member).await?;
         let words = format!("replace {old:?} by {raft_id}");
         let mut voters = self.voters();

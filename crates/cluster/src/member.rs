@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use machine::command::{ActivateVersion, Members, Principal};
-use machine::{Command, Reply};
+use machine::{Command, Refusal, Reply};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -60,8 +60,7 @@ impl Node {
             )));
         }
         self.may_join(raft_id, &member, hello.applied_index, hello.machine_version)?;
-        self.record(by, format!("add learner {name} as {raft_id}"))
-            .await?;
+        self.record(by, Members::adding(name, raft_id)).await?;
         self.once_committed(|| self.raft().add_learner(raft_id, member.clone(), false))
             .await?;
         self.caught_up(raft_id).await
@@ -135,7 +134,7 @@ impl Node {
         voters.insert(raft_id);
         self.would_decide(&voters).await?;
         let change = ChangeMembers::AddVoterIds(BTreeSet::from([raft_id]));
-        self.change(by, change, &format!("promote {raft_id}")).await
+        self.change(by, change, &Members::promoting(raft_id)).await
     }
 
     /// Removes a member, voter or not. Refused where those that would be left could not decide anything now or are one
@@ -167,8 +166,7 @@ impl Node {
         } else {
             ChangeMembers::RemoveNodes(one)
         };
-        let forced = if force == Force::Yes { ", forced" } else { "" };
-        self.change(by, change, &format!("remove {raft_id}{forced}: {why}"))
+        self.change(by, change, &Members::removing(raft_id, force == Force::Yes, why))
             .await
     }
 
@@ -243,12 +241,7 @@ impl Node {
                 [] | [_] => return Ok(()),
             }
         };
-        let by = Principal {
-            name: format!("node/{}", self.member().name),
-            organization: None,
-            agents: Vec::new(),
-            credential: None,
-        };
+        let by = Principal::of_cluster(format!("node/{}", self.member().name));
         let words = format!("finish change to {wanted:?}");
         tracing::warn!(?wanted, "finishing a change of members that was left half-way");
         self.change(&by, ChangeMembers::ReplaceAllVoters(wanted), &words)
@@ -427,8 +420,13 @@ impl Node {
             by: by.clone(),
             change,
         });
-        self.propose_until(&command, Instant::now() + FOUNDING).await?;
-        Ok(())
+        match self.propose_until(&command, Instant::now() + FOUNDING).await? {
+            // What is not recorded is not done. A cluster that is being founded has no chain yet.
+            Reply::Refused(refusal) if refusal != Refusal::NotInitialized => {
+                Err(MemberError::Refused(refusal.to_string()))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Proposes again where there was no leader or no quorum: right after a change of membership, a leader has not

@@ -287,6 +287,7 @@ impl Node {
     pub(crate) fn log_time(&self) -> Option<Timestamp> {
         self.clocks()
             .log_time(&Voters::of(self.raft()), self.progress().log_time)
+            .map(|(stamp, _)| stamp)
     }
 
     /// How far log time is ahead of what the voters' clocks bear out: no time where it is not, or where they are not

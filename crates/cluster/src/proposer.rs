@@ -12,7 +12,7 @@ use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use machine::{Batch, Command, Reply};
 use openraft::errors::{ClientWriteError, RaftError};
-use store::{Payload, Progress};
+use store::{Bug, Payload, Progress};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -132,7 +132,12 @@ impl Proposer {
         progress: watch::Receiver<Progress>,
         options: &Options,
     ) -> (Queues, Self) {
-        let room = |entries: usize| entries.saturating_mul(options.entry_bytes);
+        let entry_bytes = if Bug::BatchBoundOff.is_planted() {
+            usize::MAX
+        } else {
+            options.entry_bytes
+        };
+        let room = |entries: usize| entries.saturating_mul(entry_bytes);
         let (calls, waiting_calls) = queue(room(CALLS_ENTRIES_MAX), CALLS_MAX);
         let (urgent, waiting_urgent) = queue(room(URGENT_ENTRIES_MAX), URGENT_MAX);
         let proposer = Self {
@@ -142,7 +147,7 @@ impl Proposer {
             progress,
             calls: waiting_calls,
             urgent: waiting_urgent,
-            entry_bytes: options.entry_bytes,
+            entry_bytes,
             first_version: Arc::new(AtomicU32::new(machine::VERSION)),
         };
         let queues = Queues {
@@ -234,7 +239,7 @@ impl Proposer {
     /// None while nobody can say what time it is: nothing is stamped then.
     fn stamp(&self, commands: Vec<Command>, vouched_by: Vec<Option<String>>) -> Option<Batch> {
         let progress = *self.progress.borrow();
-        let proposed = self.clocks.log_time(&Voters::of(&self.raft), progress.log_time)?;
+        let (proposed, borne_out) = self.clocks.log_time(&Voters::of(&self.raft), progress.log_time)?;
         let mut seed = [0; 16];
         self.entropy.fill(&mut seed);
         Some(Batch {
@@ -246,6 +251,7 @@ impl Proposer {
             },
             vouched_by,
             commands,
+            clock: (borne_out < proposed).then_some(borne_out),
         })
     }
 }

@@ -187,6 +187,7 @@ mod tests {
                 organization: OrganizationId::parse(organization).ok(),
                 agents: Vec::new(),
                 credential: None,
+                signature: None,
             },
             session: session(agent),
         })

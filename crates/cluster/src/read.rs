@@ -44,8 +44,13 @@ impl Node {
                 .wait_for(|progress| progress.applied_index >= point.index || Bug::StaleRead.is_planted())
                 .await
                 .map_err(|_closed| Unavailable::Stopped("the state machine ended".to_owned()))?;
+            let now = if Bug::OldNow.is_planted() {
+                Timestamp::ZERO
+            } else {
+                point.now
+            };
             self.reader()
-                .at_time(point.now, read)
+                .at_time(now, read)
                 .map_err(|error| Unavailable::Storage(error.to_string()))
         };
         tokio::time::timeout_at(deadline, reading)

@@ -110,10 +110,6 @@ impl Room {
         }
     }
 
-    pub fn is_full(&self) -> bool {
-        self.taken() >= self.most
-    }
-
     /// Whether somebody has a part of it.
     pub fn has(&self, who: &Who) -> bool {
         self.lock().shares.contains_key(&who.identity)

@@ -55,7 +55,10 @@ pub async fn enter(
         ];
         return lone(StatusCode::OK, "Sign in", words);
     }
-    match cluster.ask(&asked, admin::CredentialsOpenConsoleRequest {}).await {
+    match cluster
+        .ask(&asked, admin::CredentialsOpenConsoleRequest::default())
+        .await
+    {
         Ok(opened) => {
             let mut response = Redirect::to("/console/approvals").into_response();
             sign_in(&mut response, &opened.secret);
@@ -144,7 +147,7 @@ fn how() -> Html {
     all![
         tag("p").holds("On a machine that has your certificate, run this, and open the link that it prints within a minute:"),
         tag("pre").holds("haltgate console"),
-        tag("p").holds("A browser that has your client certificate needs no link: choose it when the browser asks, and reload."),
+        tag("p").holds("A browser that has your client certificate needs no link to look and to stop: choose it when the browser asks, and reload."),
     ]
 }
 

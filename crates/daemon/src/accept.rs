@@ -1,6 +1,5 @@
 //! From a listening socket to verified connections.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -8,15 +7,16 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use cluster::{Place, Room};
+use rustls::server::Acceptor;
 use rustls_pki_types::CertificateDer;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::caller::{Caller, Shown};
-use crate::identity::{Identity, NoIdentity, marks};
+use crate::handshakes::{Handshakes, Shaking};
+use crate::identity::{Identity, NoIdentity};
 use crate::limit::Known;
 use crate::metrics::{Metrics, Port};
 use crate::shares;
@@ -27,9 +27,6 @@ use crate::trust::Trust;
 const HANDSHAKE: Duration = Duration::from_secs(5);
 /// Connections that wait to be served.
 pub const WAITING: usize = 1_024;
-/// Handshakes under way. Those of one network may be as many as are left for all others, and where all places are taken the
-/// oldest makes room: who only begins them keeps few out. No more than a port has connections.
-pub const HANDSHAKES: usize = 512;
 /// Of a port's places, in sixteenths, those that agents never take, and those of them that no tenant's people take:
 /// whoever has to stop everything comes in when all the others are full.
 const PEOPLE_SIXTEENTHS: usize = 2;
@@ -81,7 +78,7 @@ pub fn incoming(
         trust,
         metrics,
     });
-    tokio::spawn(door.accept(listener, sender));
+    tokio::spawn(door.accept(listener, Handshakes::new(most), sender));
     receiver
 }
 
@@ -97,8 +94,12 @@ struct Entrance {
 }
 
 impl Entrance {
-    async fn accept(self: Arc<Self>, listener: TcpListener, sender: mpsc::Sender<Connection>) {
-        let mut under_way = VecDeque::new();
+    async fn accept(
+        self: Arc<Self>,
+        listener: TcpListener,
+        mut handshakes: Handshakes,
+        sender: mpsc::Sender<Connection>,
+    ) {
         loop {
             let accepted = tokio::select! {
                 () = sender.closed() => return,
@@ -112,12 +113,8 @@ impl Entrance {
                     continue;
                 }
             };
-            let Some(shaking) = self.room_to_shake(&mut under_way, address.ip()).await else {
-                self.failed("full");
-                continue;
-            };
             let (door, sender) = (Arc::clone(&self), sender.clone());
-            under_way.push_back(tokio::spawn(async move {
+            let shake = |shaking| async move {
                 match door.let_in(tcp, address, shaking).await {
                     // Where the server is that far behind, the client connects again.
                     Ok(connection) => {
@@ -127,23 +124,11 @@ impl Entrance {
                     }
                     Err(why) => door.failed(why),
                 }
-            }));
+            };
+            if handshakes.begin(address.ip(), shake).await {
+                self.failed("full");
+            }
         }
-    }
-
-    /// Room for one handshake more. Who began first has had the longest time to say something.
-    async fn room_to_shake(&self, under_way: &mut VecDeque<JoinHandle<()>>, from: IpAddr) -> Option<Place> {
-        under_way.retain(|shaking| !shaking.is_finished());
-        let (who, handshakes) = (shares::at(from), &self.places.handshakes);
-        let place = handshakes.take(&who, 1);
-        if place.is_some() || !handshakes.is_full() || handshakes.has(&who) {
-            return place;
-        }
-        let oldest = under_way.pop_front()?;
-        oldest.abort();
-        let _ended = oldest.await;
-        self.failed("full");
-        handshakes.take(&who, 1)
     }
 
     /// A verified connection in its place; or why there is none, in the metric's word.
@@ -151,9 +136,10 @@ impl Entrance {
         &self,
         tcp: TcpStream,
         from: SocketAddr,
-        shaking: Place,
+        shaking: Shaking,
     ) -> Result<Connection, &'static str> {
-        let shaken = tokio::time::timeout(HANDSHAKE, shake(tcp, from.ip(), &self.tls, self.port)).await;
+        let shaken =
+            tokio::time::timeout(HANDSHAKE, shake(tcp, from.ip(), &self.tls, self.port, &shaking)).await;
         drop(shaking);
         let (stream, caller) = shaken.map_err(|_elapsed| "timeout")?.map_err(|error| {
             tracing::debug!(%error, peer = %from, "no handshake");
@@ -202,8 +188,6 @@ impl Entrance {
 
 /// The places of a port.
 struct Places {
-    /// Of handshakes under way, by network.
-    handshakes: Arc<Room>,
     agents: Arc<Room>,
     people: Arc<Room>,
     /// Cluster-wide roles, and nodes.
@@ -219,7 +203,6 @@ impl Places {
             Port::Peers => (1, most),
         };
         Self {
-            handshakes: Room::new(most.min(HANDSHAKES)),
             agents: Room::new(most.saturating_sub(people.saturating_add(cluster)).max(1)),
             people: Room::new(people),
             cluster: Room::new(cluster),
@@ -270,10 +253,13 @@ async fn shake(
     address: IpAddr,
     tls: &Tls,
     port: Port,
+    shaking: &Shaking,
 ) -> io::Result<(TlsStream<TcpStream>, Arc<Caller>)> {
     tcp.set_nodelay(true)?;
+    let greeted = Box::pin(LazyConfigAcceptor::new(Acceptor::default(), tcp)).await?;
+    shaking.greeted();
     let generation = tls.generation();
-    let stream = TlsAcceptor::from(tls.server(port)).accept(tcp).await?;
+    let stream = greeted.into_stream(tls.server(port)).await?;
     let chain: Vec<CertificateDer<'static>> = stream
         .get_ref()
         .1
@@ -296,7 +282,7 @@ async fn shake(
         None => Shown::Nothing,
     };
     let mut marks = certificate
-        .map(|certificate| marks(certificate))
+        .map(|certificate| audit::order::marks(certificate))
         .unwrap_or_default();
     marks.extend(identity.as_ref().ok().map(ToString::to_string));
     let caller = Arc::new(Caller {
@@ -332,11 +318,8 @@ impl Drop for Counted {
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
-
-    use super::{HANDSHAKES, Places, Port};
+    use super::{Places, Port};
     use crate::identity::Identity;
-    use crate::shares;
 
     fn somebody(path: &str) -> Identity {
         Identity::of_uris("haltgate", [&*format!("spiffe://haltgate/{path}")].into_iter()).unwrap()
@@ -364,21 +347,5 @@ mod tests {
         ] {
             assert!(door.place(&somebody(next)).is_some(), "{next}");
         }
-    }
-
-    #[test]
-    fn handshakes_of_one_network_leave_room_for_others() {
-        let door = Places::new(Port::Clients, 4_096);
-        let shakes = |address: String| {
-            let address: IpAddr = address.parse().unwrap();
-            door.handshakes.take(&shares::at(address), 1)
-        };
-        // All addresses of one IPv6 network are one.
-        let taken: Vec<_> = (0..HANDSHAKES)
-            .map_while(|host| shakes(format!("2001:db8::{host:x}")))
-            .collect();
-        assert_eq!(taken.len(), HANDSHAKES / 2);
-        assert!(shakes("2001:db8:0:1::1".to_owned()).is_some());
-        assert!(shakes("::ffff:192.0.2.1".to_owned()).is_some());
     }
 }

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use audit::order::{CHAIN_BYTES_MAX, Signature};
 use cluster::{Node, Place, Room};
 use decision::SessionId;
 use machine::Refusal;
 use machine::command::Principal;
 use machine::row::Session;
+use tonic::metadata::MetadataMap;
 use wire::rpc::Rpc;
 use wire::{Code, Failure};
 
@@ -29,6 +31,8 @@ pub struct Ask {
     deadline: Instant,
     /// Of an agent's call: its place among those under way.
     pub place: Option<Arc<Place>>,
+    /// Of a person's order.
+    signature: Option<Box<Signature>>,
 }
 
 impl Ask {
@@ -54,13 +58,41 @@ impl Ask {
         }
     }
 
+    /// The same with the signature that came along, which is by the certificate of its connection. `apply` judges it.
+    pub fn signed(self, metadata: &MetadataMap) -> Result<Self, Failure> {
+        let (Identity::Person { .. }, Shown::Certificate { chain, .. }) =
+            (&self.identity, &self.caller.shown)
+        else {
+            return Ok(self);
+        };
+        let Some((at, bytes)) = wire::order::attached(metadata)? else {
+            return Ok(self);
+        };
+        // What lies beyond proves nothing, and would only fill the log.
+        let mut left = CHAIN_BYTES_MAX;
+        let certificates = chain.iter().map_while(|der| {
+            left = left.checked_sub(der.len())?;
+            Some(der.to_vec().into())
+        });
+        let signature = Signature {
+            at,
+            bytes,
+            certificates: certificates.collect(),
+        };
+        Ok(Self {
+            signature: Some(Box::new(signature)),
+            ..self
+        })
+    }
+
     pub fn principal(&self) -> Principal {
         let credential = match &self.caller.shown {
-            Shown::Key(id) | Shown::Console(id) => Some(id.clone()),
+            Shown::Key(id) | Shown::Console(id, _) => Some(id.clone()),
             Shown::Certificate { .. } | Shown::Provider | Shown::Nothing => None,
         };
         Principal {
             credential,
+            signature: self.signature.clone(),
             ..self.identity.principal()
         }
     }
@@ -99,6 +131,7 @@ impl Admission {
         let arrived = Instant::now();
         let ask = Ask {
             place: None,
+            signature: None,
             identity: identity.clone(),
             caller: Arc::clone(caller),
             rpc,
@@ -114,7 +147,7 @@ impl Admission {
         let identity = caller.identity.as_ref();
         let shown = match caller.shown {
             Shown::Key(_) => "key",
-            Shown::Console(_) | Shown::Provider => "console",
+            Shown::Console(..) | Shown::Provider => "console",
             Shown::Certificate { .. } | Shown::Nothing => "certificate",
         };
         let identity = identity.map_err(|why| self.nobody(shown, why.to_string()))?;

@@ -68,6 +68,14 @@ pub struct Pass {
     secret: String,
 }
 
+impl fmt::Debug for Pass {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pass")
+            .field("id", &self.id)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Pass {
     pub fn draw() -> Self {
         loop {

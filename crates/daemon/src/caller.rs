@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::atomic::AtomicU64;
 
+use audit::Signer;
 use cluster::Who;
 use decision::CredentialId;
 use rustls_pki_types::CertificateDer;
@@ -37,8 +38,8 @@ pub enum Shown {
     },
     /// Asked for each order, too, at its place in the log.
     Key(CredentialId),
-    /// The same of a person's session in a browser, or of the link that opens one.
-    Console(CredentialId),
+    /// The same of a person's session in a browser, or of the link that opens one; and the key that follows from what it showed.
+    Console(CredentialId, Box<Signer>),
 }
 
 impl Caller {

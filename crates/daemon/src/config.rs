@@ -101,7 +101,7 @@ macro_rules! from_variable {
 }
 
 from_variable! { true: String, PathBuf, SocketAddr, LogFormat, Option<String>, Option<PathBuf>, Option<SocketAddr> }
-from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<MemberEntry> }
+from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<String>, Vec<MemberEntry> }
 from_variable! { false: Option<OidcSection>, ClaimNames, Vec<PersonEntry> }
 
 section! { "node" NodeSection
@@ -161,6 +161,11 @@ section! { "cluster" ClusterSection
     /// Whether an organization without an account may spend without limit; read when the cluster is formed.
     /// Off: forgetting a budget shows at the first call instead of on the bill.
     unfunded_organizations: bool = false;
+    /// Whether what lets something go on needs its person's signature; read when the cluster is formed. On: a node's key is not
+    /// everybody's.
+    require_signed_orders: bool = true;
+    /// People who cannot sign, and for whom a node's word is enough; read when the cluster is formed.
+    unsigned: Vec<String> = Vec::new();
 }
 
 section! { "limits" LimitsSection

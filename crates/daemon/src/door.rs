@@ -5,11 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use audit::order::{Signature, Statement};
 use channels::Channel;
-use cluster::{MemberError, Node, Room, Unavailable, Urgency};
+use cluster::{Clock as _, MemberError, Node, Room, SystemClock, Unavailable, Urgency};
 use decision::SessionId;
 use machine::row::{Fault, Read as _, Session};
-use machine::{Refusal, Reply};
+use machine::{Command, Refusal, Reply};
 use store::StateView;
 use tokio::sync::watch;
 use tonic::Status;
@@ -17,7 +18,7 @@ use wire::rpc::Rpc;
 use wire::{Code, Failure, Leader};
 
 use crate::admit::{Admission, Ask};
-use crate::caller::Caller;
+use crate::caller::{Caller, Shown};
 use crate::config::Config;
 use crate::emergency::Emergency;
 use crate::incoming::AHEAD_BYTES_MAX;
@@ -198,7 +199,9 @@ impl Door {
             Rpc::PreExecStream => Urgency::Patient,
             rpc => urgency(rpc),
         };
-        let proposed = self.node.propose(order.command(), urgency, ask.within());
+        let proposed = self
+            .node
+            .propose(self.signed(ask, order.command()), urgency, ask.within());
         let reply = proposed.await.map_err(|why| self.unavailable(&why))?;
         if let Reply::Refused(Refusal::NotYours(_)) = reply {
             // The machine has recorded this one.
@@ -206,6 +209,23 @@ impl Door {
             refused.with_label_values(&["session"]).inc();
         }
         answer_to::<O>(Some(reply))
+    }
+
+    /// A browser has no script to sign with: it shows its secret, and the node that it has shown it to signs.
+    fn signed(&self, ask: &Ask, mut command: Command) -> Command {
+        if let Shown::Console(_, key) = &ask.caller.shown
+            && let Some(order) = machine::order::of(&command)
+            && let Some(by) = command.by_mut()
+        {
+            let statement = Statement {
+                cluster: self.node.cluster_id(),
+                by: by.name.clone(),
+                at: SystemClock::default().now(),
+                order,
+            };
+            by.signature = Some(Box::new(Signature::of_browser(key, &statement)));
+        }
+        command
     }
 
     /// Reads what was answered by anyone before this call.

@@ -313,12 +313,14 @@ mod tests {
             seed: [1; 16],
             version: machine::VERSION,
             vouched_by: Vec::new(),
+            clock: None,
             commands: vec![Command::Init(Init {
                 chain_id: "c".to_owned(),
                 by: Principal::of_cluster("cluster/admin/root"),
                 default_guard,
                 unfunded_organizations: false,
                 was_fixtures: Default::default(),
+                authorities: None,
             })],
         };
         let mut working = Working::over(&rows);

@@ -28,7 +28,8 @@ impl Entry {
         let limits = &self.0.config.limits;
         let within = deadline(request.metadata(), limits.deadline_ms, limits.deadline_max_ms);
         let caller = request.extensions().get::<Arc<Caller>>();
-        match self.0.admit(caller, rpc, within) {
+        let ask = self.0.admit(caller, rpc, within);
+        match ask.and_then(|ask| ask.signed(request.metadata())) {
             Ok(ask) => Ok((ask, request.into_inner())),
             Err(failure) => Err(self.0.status(failure)),
         }

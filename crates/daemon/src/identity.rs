@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use decision::{AgentId, Digest, OrganizationId, hex};
+use decision::{AgentId, OrganizationId};
 use machine::command::{AgentPattern, Principal};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -81,20 +81,6 @@ pub enum Name {
     Sidecar(OrganizationId, AgentId),
     Person(Option<OrganizationId>, Role, AgentId),
     Node(u32),
-}
-
-/// What a certificate can be revoked by besides its name: its serial number, and its public key (docs/SPEC.md 3).
-pub fn marks(der: &[u8]) -> Vec<String> {
-    let Ok((_, certificate)) = X509Certificate::from_der(der) else {
-        return Vec::new();
-    };
-    let key = Digest::of(certificate.public_key().raw);
-    vec![serial_mark(certificate.raw_serial()), format!("spki/{key}")]
-}
-
-/// A serial number as it is revoked by.
-pub fn serial_mark(raw: &[u8]) -> String {
-    format!("serial/{}", hex(raw).trim_start_matches('0'))
 }
 
 /// Reads one URI name: exactly the grammar of docs/SPEC.md 3, nothing escaped, nothing left over.
@@ -273,6 +259,7 @@ impl Identity {
                 Self::Person { .. } | Self::Node(_) => Vec::new(),
             },
             credential: None,
+            signature: None,
         }
     }
 }

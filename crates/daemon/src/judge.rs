@@ -111,6 +111,7 @@ pub fn suppose<R: Rows, O: Order>(
         seed,
         version: cluster.version,
         vouched_by: Vec::new(),
+        clock: None,
         commands: vec![command],
     };
     // Under the leader at work: another one would begin with a period of grace.

@@ -30,6 +30,7 @@ mod entry;
 mod environment;
 mod follow;
 mod guard_section;
+mod handshakes;
 mod http;
 mod https;
 mod id_token;
@@ -61,6 +62,7 @@ mod traces;
 mod trust;
 mod visitor;
 
+pub use api_key::Pass;
 pub use config::{Config, ConfigError};
 pub use guard_section::GuardSection;
 pub use http::Few;

@@ -43,12 +43,14 @@ impl Offline {
             },
             unfunded_organizations: true,
             was_fixtures: Default::default(),
+            authorities: None,
         };
         let batch = Batch {
             proposed: Default::default(),
             seed: [0; 16],
             version: VERSION,
             vouched_by: Vec::new(),
+            clock: None,
             commands: vec![Command::Init(init)],
         };
         let mut rows = Working::over(&NO_ROWS);

@@ -265,7 +265,7 @@ impl Provider {
             identity: Ok(identity),
         });
         let ask = door.admit(Some(&caller), Rpc::CredentialsOpenConsole, LINK)?;
-        let link = open_console(door, &ask, CredentialsOpenConsoleRequest {}).await?;
+        let link = open_console(door, &ask, CredentialsOpenConsoleRequest::default()).await?;
         let mut response = console::go_on(&link.secret);
         console::keep_sign_in(&mut response, None);
         Ok(response)
@@ -351,12 +351,7 @@ impl Provider {
 
     /// Has the audit log say who came back in vain.
     fn record(&self, why: &str) {
-        let by = Principal {
-            name: format!("oidc/{}", self.section.host()),
-            organization: None,
-            agents: Vec::new(),
-            credential: None,
-        };
+        let by = Principal::of_cluster(format!("oidc/{}", self.section.host()));
         let admission = &self.entrance.door.admission;
         let rpc = Rpc::CredentialsOpenConsole;
         admission

@@ -4,7 +4,7 @@
 use machine::command::{
     Carve, ClearLabels, Correct, Decide, EndConsole, EndSession, Engage, GrantBudget, Identities,
     IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release,
-    ResetLatch, RetireKey, ReturnSlice, RevokeCredential, SessionAct, SetBudget, SetMeter,
+    ResetLatch, RetireKey, ReturnSlice, RevokeCredential, SessionAct, SetAuthorities, SetBudget, SetMeter,
 };
 use machine::reply::{ApprovalReply, HaltReply, Issued, Place, Redeemed, Registered, Settled, VerdictReply};
 use machine::row::{Account, SessionStatus};
@@ -90,6 +90,7 @@ orders! {
     ClearLabels => ClearLabels { Reply::Done(it) => it } -> Place,             about |_| Target::InState;
     PutBundle   => PutBundle   { Reply::Bundle(it, at) => (it, at) } -> (Vec<u64>, Place), about |_| Target::InState;
     RetireKey   => RetireKey   { Reply::Done(it) => it } -> Place,             about |_| Target::Cluster;
+    SetAuthorities => SetAuthorities { Reply::Done(it) => it } -> Place,       about |_| Target::Cluster;
     Identities  => Identities  { Reply::Done(it) => (it, false), Reply::NeedsSecond(it) => (it, true) } -> (Place, bool),
                                                                                about |_| Target::InState;
     IssueCredential  => IssueCredential  { Reply::Issued(it) => it } -> Issued, about |it| of_holder(&it.holder);

@@ -201,6 +201,7 @@ fn within(organization: Option<&OrganizationId>) -> Target<'_> {
 mod tests {
     use super::{Target, permits};
     use crate::identity::{Identity, Role};
+    use audit::order::Verb;
     use decision::OrganizationId;
     use wire::rpc::Rpc;
 
@@ -290,6 +291,42 @@ mod tests {
                     permitted(Target::Cluster),
                 ];
                 assert_eq!(answers, [may[0], may[0], may[1], may[1]], "{caller} {rpc:?}");
+            }
+        }
+    }
+
+    /// `apply` believes no node, and asks for the role again.
+    #[test]
+    fn who_may_sign_an_order_is_who_may_call_its_rpc() {
+        for verb in Verb::ALL {
+            let rpc = match verb {
+                Verb::Release => Rpc::HaltsRelease,
+                Verb::SetBudget | Verb::SetMeter | Verb::RemoveMeter => Rpc::BudgetsSet,
+                Verb::Grant => Rpc::BudgetsGrant,
+                Verb::Correct => Rpc::BudgetsCorrect,
+                Verb::Carve => Rpc::BudgetsCarve,
+                Verb::Return => Rpc::BudgetsReturn,
+                Verb::PutGuards => Rpc::GuardsPut,
+                Verb::Decide => Rpc::ApprovalsDecide,
+                Verb::ResetCircuit | Verb::ResetLatch => Rpc::SessionsResetCircuit,
+                Verb::Resume => Rpc::SessionsResume,
+                Verb::ClearLabels => Rpc::SessionsClearLabels,
+                Verb::IssueKey => Rpc::CredentialsIssue,
+                Verb::RestoreIdentity => Rpc::IdentitiesRestore,
+                Verb::RetireKey => Rpc::ClusterRetireKey,
+                Verb::ActivateVersion => Rpc::ClusterActivateVersion,
+                Verb::ChangeMembers => Rpc::ClusterRemove,
+                Verb::SetAuthorities => Rpc::IdentitiesSetAuthorities,
+                Verb::OpenConsole => Rpc::CredentialsOpenConsole,
+            };
+            for caller in CALLERS {
+                let identity =
+                    Identity::of_uris("x", [&*format!("spiffe://x/{caller}")].into_iter()).unwrap();
+                assert_eq!(
+                    verb.is_for(caller),
+                    permits(&identity, rpc, Target::InState),
+                    "{caller} {verb}"
+                );
             }
         }
     }

@@ -524,7 +524,9 @@ fn connections(wanted: usize, files: Option<u64>) -> usize {
         return wanted;
     };
     let each = files / 2 / PORTS;
-    let possible = (each / 2).max(each.saturating_sub(accept::HANDSHAKES)).max(16);
+    let possible = (each / 2)
+        .max(each.saturating_sub(crate::handshakes::HANDSHAKES))
+        .max(16);
     if possible < wanted {
         tracing::warn!(
             files,

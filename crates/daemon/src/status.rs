@@ -1,7 +1,9 @@
 //! Whether this node can decide, and why not; and what will keep it from deciding.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use audit::order::Authorities;
 use tokio::sync::watch;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -76,6 +78,14 @@ pub fn warnings(door: &Door) -> Vec<String> {
         found.push(format!(
             "its certificate ends in {number} {unit}: put another in place of tls.cert and tls.key, which are read again"
         ));
+    }
+    if let Ok(Some(of_orders)) = door.node.reader().row::<Authorities>(&()) {
+        let of_orders = BTreeSet::from_iter(of_orders.certificates.into_iter().map(Vec::from));
+        if of_orders != BTreeSet::from_iter(door.admission.trust.authorities()) {
+            found.push(
+                "its tls.ca has other authorities than those whose people sign orders: `haltgate authorities set --from FILE`".to_owned(),
+            );
+        }
     }
     let disk = door.node.disk_space();
     if disk.free_bytes < disk.wanted_bytes.saturating_add(disk.wanted_bytes / 2) {

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use audit::order::{marks, serial_mark};
 use cluster::{Connecting, Connector, Io};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
@@ -27,7 +28,7 @@ use tokio::sync::watch;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
 
 use crate::config::TlsSection;
-use crate::identity::{Identity, marks, serial_mark};
+use crate::identity::Identity;
 use crate::metrics::{Metrics, Port};
 
 /// How often the files are looked at: a fifth of the 10 s within which new handshakes use a new pair.
@@ -60,6 +61,8 @@ struct Material {
     https: Arc<ServerConfig>,
     callers: Arc<dyn ClientCertVerifier>,
     roots: Arc<RootCertStore>,
+    /// The same as the file has them.
+    authorities: Vec<CertificateDer<'static>>,
     /// The serial numbers on the authorities' lists: of certificates that are not shown again, as a browser's is not.
     listed: BTreeSet<String>,
     chain: Vec<CertificateDer<'static>>,
@@ -102,6 +105,16 @@ impl Tls {
 
     pub fn trust_domain(&self) -> &str {
         &self.section.trust_domain
+    }
+
+    /// Those of `tls.ca`, DER.
+    pub fn authorities(&self) -> Vec<Vec<u8>> {
+        self.current
+            .borrow()
+            .authorities
+            .iter()
+            .map(|der| der.to_vec())
+            .collect()
     }
 
     /// What a new handshake at a port uses.
@@ -244,8 +257,11 @@ impl Material {
             trust_domain,
         } = section;
         let mut roots = RootCertStore::empty();
-        for authority in certificates(ca)? {
-            roots.add(authority).map_err(|error| malformed(ca)(&error))?;
+        let authorities = certificates(ca)?;
+        for authority in &authorities {
+            roots
+                .add(authority.clone())
+                .map_err(|error| malformed(ca)(&error))?;
         }
         let roots = Arc::new(roots);
         let chain = certificates(cert)?;
@@ -300,6 +316,7 @@ impl Material {
         };
         let not_after = not_after(own).ok_or_else(|| malformed(cert)(&"has no end of validity"))?;
         Ok(Self {
+            authorities,
             server: serving(&verifier, ALPN)?,
             https: serving(&optional, HTTP1)?,
             callers: verifier,

@@ -58,7 +58,7 @@ impl Trust {
                 let why = "this key was revoked, or its time is over: `haltgate key issue` makes another";
                 self.holds(id, why)?;
             }
-            Shown::Console(id) => {
+            Shown::Console(id, _) => {
                 self.holds(id, "this browser session has ended: sign in again")?;
                 if self.tls.lists(&caller.marks) {
                     return Err("the certificate that opened this browser session was revoked".to_owned());
@@ -103,6 +103,11 @@ impl Trust {
     /// When this node's own certificate ends, seconds since the epoch.
     pub fn own_end(&self) -> i64 {
         self.tls.not_after()
+    }
+
+    /// Whose certificates this node takes, DER.
+    pub fn authorities(&self) -> Vec<Vec<u8>> {
+        self.tls.authorities()
     }
 
     /// By what a node can be revoked, as far as this one has seen its certificate.

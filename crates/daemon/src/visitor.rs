@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use audit::order::browser_key;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
@@ -127,7 +128,7 @@ impl Entrance {
         Ok(Some(Arc::new(Caller {
             address: connection.address,
             who: shares::of(&identity),
-            shown: Shown::Console(pass.id().clone()),
+            shown: Shown::Console(pass.id().clone(), Box::new(browser_key(pass.secret()))),
             marks: console.marks.into_iter().chain([holder.name]).collect(),
             identity: Ok(identity),
         })))
@@ -135,7 +136,7 @@ impl Entrance {
 
     /// By this node's clock: the log's time stands while nothing is written.
     fn signed_in_ago(&self, caller: &Caller) -> Duration {
-        let Shown::Console(id) = &caller.shown else {
+        let Shown::Console(id, _) = &caller.shown else {
             return Duration::ZERO;
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -147,7 +148,7 @@ impl Entrance {
 
     /// A session lasts as long as somebody uses it. That is written down when a minute of it has gone.
     fn note_use(&self, caller: &Caller) {
-        let Shown::Console(id) = &caller.shown else {
+        let Shown::Console(id, _) = &caller.shown else {
             return;
         };
         let row = self.door.node.reader().row::<Credential>(id).ok().flatten();

@@ -6,7 +6,7 @@ use crate::command::{Batch, Command};
 use crate::event::Event;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Credential, Fault, Read as _, Revoked, Rows};
-use crate::step::credential;
+use crate::step::{credential, signature};
 use crate::turn::{Context, Done, Stop, Turn};
 use crate::working::Working;
 use crate::{feature, op};
@@ -49,6 +49,7 @@ pub fn apply<'c, R: Rows>(
         turn.begin(batch, ordinal);
         let known = feature::is_known(command, active).map_err(Stop::from);
         let counts = known.and_then(|()| counts_still(&mut turn, command));
+        let counts = counts.and_then(|()| signature::admit(&mut turn, command));
         replies.push(match counts.and_then(|()| carry_out(&mut turn, command)) {
             Ok(reply) => reply,
             Err(Stop::Refused(refusal)) => Reply::Refused(refusal),
@@ -121,6 +122,7 @@ fn carry_out(turn: &mut Turn<'_>, command: &Command) -> Done {
         Command::ResetLatch(reset) => op::reset_latch::apply(turn, reset),
         Command::RetireKey(retire) => op::retire_key::apply(turn, retire),
         Command::Identities(order) => op::identities::apply(turn, order),
+        Command::SetAuthorities(set) => op::set_authorities::apply(turn, set),
         Command::IssueCredential(order) => op::issue_credential::apply(turn, order),
         Command::RevokeCredential(order) => op::revoke_credential::apply(turn, order),
         Command::OpenConsole(order) => op::open_console::apply(turn, order),

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use audit::Seal;
 use audit::bundle::Bundle;
 use audit::facts::Software;
+use audit::order::Authorities;
 use decision::policy::{Hits, Matched};
 use decision::{
     AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number,
@@ -38,6 +39,8 @@ decision::stored! {
         /// The node that vouches for each command, in their order: the leader takes the name from the certificate of
         /// the peer that sent it. Shorter where the rest have none.
         4 vouched_by: Vec<Option<String>>,
+        /// What the voters' clocks say, while log time is ahead of them: people sign by clocks.
+        5 clock: Option<Timestamp>,
     }
 
     /// One write. The numbers rest on disk: a number once given is never reused.
@@ -114,52 +117,39 @@ decision::stored! {
         37 Carve(Carve),
         /// Ends a slice.
         38 ReturnSlice(ReturnSlice),
+        /// Replaces the authorities whose people sign orders.
+        42 SetAuthorities(SetAuthorities),
     }
 }
 
-impl Command {
-    /// Whoever orders it; nobody of what nodes see to, and of what records a refusal.
-    pub fn by(&self) -> Option<&Principal> {
-        Some(match self {
-            Self::Register(it) => &it.by,
-            Self::PreExec(it) => &it.by,
-            Self::PostExec(it) => &it.by,
-            Self::EndSession(it) => &it.by,
-            Self::SetBudget(it) => &it.by,
-            Self::GrantBudget(it) => &it.by,
-            Self::SetMeter(it) => &it.by,
-            Self::Carve(it) => &it.by,
-            Self::ReturnSlice(it) => &it.by,
-            Self::Correct(it) => &it.by,
-            Self::PutGuard(it) => &it.by,
-            Self::PutBundle(it) => &it.by,
-            Self::ClearLabels(it) => &it.by,
-            Self::Engage(it) => &it.by,
-            Self::Release(it) => &it.by,
-            Self::Session(it) => &it.by,
-            Self::Decide(it) => &it.by,
-            Self::Redeem(it) => &it.by,
-            Self::Members(it) => &it.by,
-            Self::ActivateVersion(it) => &it.by,
-            Self::ResetLatch(it) => &it.by,
-            Self::RetireKey(it) => &it.by,
-            Self::Identities(it) => &it.by,
-            Self::IssueCredential(it) => &it.by,
-            Self::RevokeCredential(it) => &it.by,
-            Self::OpenConsole(it) => &it.by,
-            Self::EndConsole(it) => &it.by,
-            Self::Init(_)
-            | Self::Seen(_)
-            | Self::ConsoleUsed(_)
-            | Self::ChannelTold(_)
-            | Self::Due
-            | Self::RegisterKey(_)
-            | Self::Seal(_)
-            | Self::Refused(_) => {
-                return None;
+/// Says whose commands are: the first ones have a `by`, the rest are nobody's.
+macro_rules! whose {
+    ($($ordered:ident)*; $nobodys:pat) => {
+        impl Command {
+            /// Whoever orders it; nobody of what nodes see to, and of what records a refusal.
+            pub fn by(&self) -> Option<&Principal> {
+                match self {
+                    $(Self::$ordered(it) => Some(&it.by),)*
+                    $nobodys => None,
+                }
             }
-        })
-    }
+
+            pub fn by_mut(&mut self) -> Option<&mut Principal> {
+                match self {
+                    $(Self::$ordered(it) => Some(&mut it.by),)*
+                    $nobodys => None,
+                }
+            }
+        }
+    };
+}
+
+whose! {
+    Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter Carve ReturnSlice Correct PutGuard
+    PutBundle ClearLabels Engage Release Session Decide Redeem Members ActivateVersion ResetLatch
+    RetireKey Identities IssueCredential RevokeCredential OpenConsole EndConsole SetAuthorities;
+    Self::Init(_) | Self::Seen(_) | Self::ConsoleUsed(_) | Self::ChannelTold(_) | Self::Due | Self::RegisterKey(_)
+        | Self::Seal(_) | Self::Refused(_)
 }
 
 decision::stored! {
@@ -171,6 +161,7 @@ decision::stored! {
         /// Whether an organization without an account may spend without limit.
         3 unfunded_organizations: bool,
         4 was_fixtures: AlwaysFalse,
+        5 authorities: Option<Authorities>,
     }
 
     pub struct Register {
@@ -509,6 +500,21 @@ impl PutBundle {
     }
 }
 
+/// The changes that people order, in the words that they sign.
+impl Members {
+    pub fn adding(node: impl std::fmt::Display, raft_id: u64) -> String {
+        format!("add learner {node} as {raft_id}")
+    }
+
+    pub fn promoting(raft_id: u64) -> String {
+        format!("promote {raft_id}")
+    }
+
+    pub fn removing(raft_id: u64, forced: bool, why: &str) -> String {
+        format!("remove {raft_id}{}: {why}", if forced { ", forced" } else { "" })
+    }
+}
+
 impl Ruling {
     pub const fn word(&self) -> &'static str {
         match self {
@@ -574,6 +580,13 @@ decision::stored! {
         7 judged_at: Option<u64>,
     }
 
+    pub struct SetAuthorities {
+        0 by: Principal,
+        1 authorities: Authorities,
+        2 justification: String,
+        3 request: Request,
+    }
+
     pub struct IssueCredential {
         0 by: Principal,
         1 id: CredentialId,
@@ -602,6 +615,9 @@ decision::stored! {
         3 marks: Vec<String>,
         /// When the certificate ends.
         4 until: Option<Timestamp>,
+        /// The public key that follows from what opens it: it signs orders, where this one is signed.
+        #[cbor(with = "minicbor::bytes")]
+        5 key: Option<[u8; 32]>,
     }
 
     pub struct ConsoleUsed {

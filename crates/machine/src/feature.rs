@@ -1,7 +1,9 @@
 //! The versions of the rules, and what each brought. `apply` behaves as the version that the cluster's row says is
 //! active at its place in the log, never as the newest that the binary has.
 
-use crate::command::{Command, Identities, Init, PostExec, PreExec, PutBundle, PutGuard, Register};
+use crate::command::{
+    Command, Identities, Init, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Register,
+};
 use crate::row::reply::Refusal;
 use crate::row::{Fault, Guard};
 use crate::scope::GuardScope;
@@ -82,6 +84,8 @@ pub(crate) enum Feature {
     FactsAreRecorded,
     /// Accounts have meters and slices, and know what of their spending is estimated.
     Meters,
+    /// People sign what lets something go on, and a cluster may take no node's word for it (docs/SPEC.md 23).
+    OrdersAreSigned,
     /// Exists in builds for tests of mixed versions alone: a session's end is recorded in other words.
     MadeUp,
 }
@@ -115,6 +119,7 @@ impl Feature {
             Self::ApprovalsAreFollowed => 8,
             Self::SilentOnesMakeRoom | Self::CeilingsCharge => 9,
             Self::CallsNameModels | Self::FactsAreRecorded | Self::Meters => 10,
+            Self::OrdersAreSigned => 11,
             Self::MadeUp => 12,
         }
     }
@@ -149,6 +154,9 @@ pub fn is_known(command: &Command, active: u32) -> Result<(), Refusal> {
             Err(too_new("meters and slices", active))
         }
         Command::ChannelTold(_) if active < 9 => Err(too_new("approval channels", active)),
+        Command::SetAuthorities(_) if !Feature::OrdersAreSigned.is_in(active) => {
+            Err(too_new("signed orders", active))
+        }
         _ => Ok(()),
     }
 }
@@ -157,7 +165,11 @@ pub fn is_known(command: &Command, active: u32) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// It came with a newer version; what to do about it.
-pub fn suited(command: Command, active: u32) -> Result<Command, Refusal> {
+pub fn suited(mut command: Command, active: u32) -> Result<Command, Refusal> {
+    let signs = Feature::OrdersAreSigned.is_in(active);
+    if let Some(by) = command.by_mut().filter(|_| !signs) {
+        by.signature = None;
+    }
     let has_loops = Feature::LoopsAreFound.is_in(active);
     let has_facts = Feature::FactsAreRecorded.is_in(active);
     let guard = |guard: Guard| match guard.newer_than(active) {
@@ -198,8 +210,10 @@ pub fn suited(command: Command, active: u32) -> Result<Command, Refusal> {
         }
         Command::Init(init) => Ok(Command::Init(Init {
             default_guard: guard(init.default_guard)?,
+            authorities: init.authorities.filter(|_| signs),
             ..init
         })),
+        Command::OpenConsole(it) if !signs => Ok(Command::OpenConsole(OpenConsole { key: None, ..it })),
         Command::Identities(Identities {
             two_person: Some(true),
             ..

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! In floors, each using only those below it: `apply`, `op/`, `step/`, `turn`, what is read of several tables
-//! (`guard_path`, `above`, `content`, `stops`, `ticket`), `command`, `working`, `row/`, names. `query` and `check` only read.
+//! (`guard_path`, `above`, `content`, `stops`, `ticket`), `order`, `command`, `working`, `row/`, names. `query` and `check` only read.
 //! `tests/tests/floors.rs` holds that.
 //!
 //! Pure: no clock, no randomness, no I/O. The same log gives the same bytes on every replica.
@@ -26,6 +26,7 @@ mod event;
 pub mod feature;
 pub mod guard_path;
 mod op;
+pub mod order;
 mod principal;
 pub mod query;
 mod replay;

@@ -32,5 +32,6 @@ pub(crate) mod revoke_credential;
 pub(crate) mod seal;
 pub(crate) mod seen;
 pub(crate) mod session_act;
+pub(crate) mod set_authorities;
 pub(crate) mod set_budget;
 pub(crate) mod set_meter;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use audit::order::Signature;
 use decision::{AgentId, CredentialId, OrganizationId};
 
 decision::stored! {
@@ -15,6 +16,8 @@ decision::stored! {
         2 agents: Vec<AgentPattern>,
         /// The key that was shown, where no certificate was.
         3 credential: Option<CredentialId>,
+        /// A person's own, over the command that this is part of. It rests in no row.
+        4 signature: Option<Box<Signature>>,
     }
 
     /// Agents of the principal's organization: one name, or all that start with a prefix.
@@ -52,6 +55,7 @@ impl Principal {
             organization: None,
             agents: Vec::new(),
             credential: None,
+            signature: None,
         }
     }
 
@@ -62,6 +66,7 @@ impl Principal {
             organization: Some(organization.clone()),
             agents: vec![AgentPattern::Exact(agent.clone())],
             credential: None,
+            signature: None,
         }
     }
 

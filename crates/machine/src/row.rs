@@ -26,6 +26,7 @@ pub mod ticket;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
+use audit::order::Authorities;
 use audit::{KeyRing, Seal};
 use decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey};
 
@@ -81,6 +82,7 @@ decision::stored! {
         16 Run(Run),
         17 Credential(Credential),
         18 Channel(Channel),
+        20 Authorities(Authorities),
     }
 }
 
@@ -220,6 +222,7 @@ tables! {
     Run() by (OrganizationId, AgentId, SessionKey): |(of, agent, key)| Key::Run(of.clone(), agent.clone(), key.clone());
     Credential() by CredentialId: |id| Key::Credential(id.clone());
     Channel() by String: |name| Key::Channel(name.clone());
+    Authorities() by (): |()| Key::Authorities;
 }
 
 /// Rows read as what they are: a row of another table under a key is a fault, not a guess.

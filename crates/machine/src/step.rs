@@ -16,6 +16,7 @@ pub(crate) mod labels;
 
 pub(crate) mod facts;
 
+pub(crate) mod signature;
 pub(crate) mod verdict;
 
 pub(crate) mod again;

@@ -9,6 +9,7 @@ use decision::{CredentialId, DenyReason, Digest, OrganizationId, RequestId, Sess
 use crate::command::{Batch, Command, Principal, Request};
 use crate::event::Event;
 use crate::feature::Feature;
+use crate::order;
 use crate::row::reply::{Place, Refusal, Reply};
 use crate::row::{
     Answer, Chain, Cluster, DueWork, Fault, Key, Led, REQUEST_KEPT, Read, Record, Recorded, Requester, Row,
@@ -113,6 +114,9 @@ pub(crate) struct Turn<'t> {
     seed: Digest,
     vouched_by: Option<&'t String>,
     credential: Option<&'t CredentialId>,
+    /// That a person signed it.
+    pub proof: Option<String>,
+    clock: Option<Timestamp>,
     minted: u32,
     entries: Vec<Entry>,
     /// Entries of what the command brought about; they follow its own.
@@ -139,6 +143,8 @@ impl<'t> Turn<'t> {
             seed: Digest::of(&[]),
             vouched_by: None,
             credential: None,
+            proof: None,
+            clock: None,
             minted: 0,
             entries: Vec::new(),
             consequences: Vec::new(),
@@ -157,6 +163,7 @@ impl<'t> Turn<'t> {
         }
         self.seed = Digest::of(&[batch.seed.as_slice(), &ordinal.to_be_bytes()].concat());
         self.minted = 0;
+        (self.proof, self.clock) = (None, batch.clock);
         let place = usize::try_from(ordinal).unwrap_or(usize::MAX);
         self.vouched_by = batch.vouched_by.get(place).and_then(Option::as_ref);
         let by = batch.commands.get(place).and_then(Command::by);
@@ -186,6 +193,11 @@ impl<'t> Turn<'t> {
     /// Log time at this command.
     pub fn now(&self) -> Timestamp {
         self.cluster.now
+    }
+
+    /// The same, but while that is ahead of the voters' clocks: then what they say.
+    pub fn clock(&self) -> Timestamp {
+        self.clock.map_or(self.now(), |clock| clock.min(self.now()))
     }
 
     /// The version of the rules that is active.
@@ -412,6 +424,9 @@ impl<'t> Turn<'t> {
             .clone_into(&mut entry.vouched_by);
         if let Some(credential) = self.credential {
             credential.as_str().clone_into(&mut entry.credential_id);
+        }
+        if self.proof.is_some() && order::told(&entry).is_some() {
+            entry.order.clone_from(&self.proof);
         }
         let Linked { entry, head } = link(&self.chain.head, entry);
         self.chain.frontier.push(&head.hash);

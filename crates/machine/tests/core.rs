@@ -457,6 +457,7 @@ fn run(rows: &Rows, command: Command) -> (Reply, Vec<Change>) {
         seed: [0; 16],
         version: VERSION,
         vouched_by: Vec::new(),
+        clock: None,
         commands: vec![command],
     };
     let mut working = Working::over(rows);
@@ -472,6 +473,7 @@ fn cluster() -> Rows {
         default_guard: Guard::unlimited(),
         unfunded_organizations: true,
         was_fixtures: Default::default(),
+        authorities: None,
     });
     let (_, changes) = run(&Rows::new(), init);
     let put = |change| match change {
@@ -487,6 +489,7 @@ fn bot() -> Principal {
         organization: Some(organization()),
         agents: vec![AgentPattern::Exact(agent())],
         credential: None,
+        signature: None,
     }
 }
 

@@ -53,6 +53,7 @@ impl Counted {
             seed: u128::from(self.index).to_be_bytes(),
             version: self.version.unwrap_or(VERSION),
             vouched_by: Vec::new(),
+            clock: None,
             commands,
         };
         (at, batch)
@@ -121,6 +122,7 @@ fn bot() -> Principal {
         organization: Some(OrganizationId::parse("acme").unwrap()),
         agents: vec![AgentPattern::Exact(AgentId::parse("bot").unwrap())],
         credential: None,
+        signature: None,
     }
 }
 
@@ -130,6 +132,7 @@ fn root() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
+        signature: None,
     }
 }
 
@@ -184,6 +187,7 @@ fn ready_under(version: Option<u32>) -> Counted {
         default_guard: Guard::default(),
         unfunded_organizations: false,
         was_fixtures: Default::default(),
+        authorities: None,
     })]);
     rows.apply(vec![
         fund(AccountId::Organization(acme())),

@@ -41,6 +41,7 @@ fn of(organization: Option<&str>) -> Principal {
         organization: organization.map(org),
         agents: Vec::new(),
         credential: None,
+        signature: None,
     }
 }
 

@@ -131,6 +131,7 @@ impl Script {
                 by: root(),
                 unfunded_organizations: flag(args, "unfunded")?,
                 was_fixtures: Default::default(),
+                authorities: None,
                 default_guard: guard(args)?,
             }),
             "register" => {
@@ -416,6 +417,7 @@ impl Script {
             organization: Some(organization),
             agents: vec![AgentPattern::Exact(agent)],
             credential: None,
+            signature: None,
         })
     }
 }
@@ -451,6 +453,7 @@ impl Script {
             seed: u128::from(self.index).to_be_bytes(),
             version: self.version,
             vouched_by: Vec::new(),
+            clock: None,
             commands,
         };
         let at = Position {

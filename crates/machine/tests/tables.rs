@@ -38,6 +38,7 @@ impl World {
             default_guard: guard,
             unfunded_organizations: true,
             was_fixtures: Default::default(),
+            authorities: None,
         }));
         let registered = world.apply(register());
         let Reply::Registered(registered) = registered else {
@@ -145,6 +146,7 @@ fn root() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
+        signature: None,
     }
 }
 
@@ -154,6 +156,7 @@ fn bot() -> Principal {
         organization: Some(acme()),
         agents: vec![AgentPattern::Exact(AgentId::parse("bot-1").unwrap())],
         credential: None,
+        signature: None,
     }
 }
 
@@ -524,6 +527,7 @@ fn a_principal_speaks_for_the_agents_that_it_lists_in_its_own_organization() {
             organization: own.map(|own| OrganizationId::parse(own).unwrap()),
             agents,
             credential: None,
+            signature: None,
         };
         let (organization, agent) = (
             OrganizationId::parse(organization).unwrap(),

@@ -77,6 +77,7 @@ fn by(name: &str, agents: &[&str]) -> Principal {
             .then(|| OrganizationId::parse("acme").unwrap()),
         agents: agents.collect(),
         credential: None,
+        signature: None,
     }
 }
 
@@ -107,6 +108,7 @@ fn begin() -> (World, SessionId) {
         },
         unfunded_organizations: true,
         was_fixtures: Default::default(),
+        authorities: None,
     }));
     let registered = world.apply(Command::Register(Register {
         by: by("org/acme/agent/bot-1", &["bot-1"]),

@@ -57,6 +57,7 @@ impl World {
             version,
             commands,
             vouched_by,
+            clock: None,
         };
         let mut working = Working::over(&self.rows);
         let applied = apply(&mut working, context, &batch)?;
@@ -81,6 +82,7 @@ fn root() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
+        signature: None,
     }
 }
 
@@ -91,6 +93,7 @@ fn init() -> Command {
         default_guard: Guard::default(),
         unfunded_organizations: false,
         was_fixtures: Default::default(),
+        authorities: None,
     })
 }
 
@@ -274,6 +277,7 @@ fn the_digest_of_changes_is_of_batches_however_they_are_run() {
                     version: OLDEST,
                     commands: vec![members(change), register(index)],
                     vouched_by: Vec::new(),
+                    clock: None,
                 };
                 apply(&mut working, Position { term: 1, index }, &batch).unwrap();
             }

@@ -11,6 +11,7 @@ use crate::due::NextDue;
 use crate::few::Few;
 use crate::guarded::Guarded;
 use crate::keys;
+use crate::planted::{Bug, without_latch};
 use crate::rows::{DiskRows, decode, fault, read_row, scan_rows};
 
 /// Rows as apply reads them: decoded ones are kept, also that there is none. Due work is kept apart.
@@ -102,6 +103,9 @@ impl Rows for StateDisk {
         let disk = self.disk.as_ref();
         if let Key::Due(..) = key {
             return read_row(disk, &keys::encode(key));
+        }
+        if matches!(key, Key::Tally(_)) && Bug::LatchDropped.is_planted() {
+            return Ok(read_row(disk, &keys::encode(key))?.map(without_latch));
         }
         if Few::counts(key) && self.few.lock().lacks(disk, key)? {
             return Ok(None);

@@ -35,6 +35,7 @@ pub(crate) mod table {
     pub const CREDENTIAL_OF: u8 = 21;
     pub const CONSOLE_OF: u8 = 22;
     pub const CHANNEL: u8 = 23;
+    pub const AUTHORITIES: u8 = 24;
 }
 
 /// `Space::LogMeta`. Never reuse a number.
@@ -128,6 +129,7 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
             .text(id.as_str()),
         Key::ConsoleOf(name, id) => to.byte(table::CONSOLE_OF).text(name).text(id.as_str()),
         Key::Channel(name) => to.byte(table::CHANNEL).text(name),
+        Key::Authorities => to.byte(table::AUTHORITIES),
     };
     to.0
 }
@@ -163,6 +165,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::CREDENTIAL_OF => Key::CredentialOf(from.organization()?, from.credential()?),
         table::CONSOLE_OF => Key::ConsoleOf(from.text()?, from.credential()?),
         table::CHANNEL => Key::Channel(from.text()?),
+        table::AUTHORITIES => Key::Authorities,
         _ => return Err(KeyError::Malformed),
     };
     if from.0.is_empty() {

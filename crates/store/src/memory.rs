@@ -73,6 +73,15 @@ impl MemoryDisk {
         };
     }
 
+    /// The bytes of the largest log entry that it has.
+    pub fn largest_entry(&self) -> usize {
+        let platter = self.0.lock();
+        let entries = Spaces::get(&platter.live, &Space::LogEntries)
+            .into_iter()
+            .flatten();
+        entries.map(|(_, entry)| entry.len()).max().unwrap_or(0)
+    }
+
     /// What is on the disk now, as a backup copies it.
     fn copy(&self) -> Self {
         let live = Arc::clone(&self.0.lock().live);

@@ -1,6 +1,8 @@
 //! Bugs that a build with the feature `planted-bugs` has on demand: a harness that misses them proves nothing
 //! (docs/TESTING.md). Every other build has none of their code.
 
+use machine::row::Row;
+
 use crate::disk::{Disk, DiskError, Durability, Op, Space};
 use crate::keys::table;
 
@@ -17,6 +19,9 @@ pub enum Bug {
     DecidedTwice,
     JointStepLost,
     VersionGateOff,
+    BatchBoundOff,
+    LatchDropped,
+    OldNow,
 }
 
 impl Bug {
@@ -39,4 +44,12 @@ pub(crate) fn lose_a_table(disk: &dyn Disk) -> Result<(), DiskError> {
         }
     }
     Ok(())
+}
+
+/// A count of sessions that has forgotten what those latched that are gone.
+pub(crate) fn without_latch(mut row: Row) -> Row {
+    if let Row::Tally(tally) = &mut row {
+        tally.latch = None;
+    }
+    row
 }

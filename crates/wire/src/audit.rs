@@ -85,6 +85,7 @@ pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry 
         facts: entry.facts().to_vec(),
         vouched_by: entry.vouched_by.clone(),
         credential_id: entry.credential_id.clone(),
+        order: entry.order.clone().unwrap_or_default(),
     }
 }
 
@@ -130,6 +131,7 @@ pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, Invalid> {
         facts: (!message.facts.is_empty()).then(|| message.facts.clone().into()),
         vouched_by: message.vouched_by.clone(),
         credential_id: message.credential_id.clone(),
+        order: (!message.order.is_empty()).then(|| message.order.clone()),
     })
 }
 

@@ -27,6 +27,7 @@ pub mod invalid;
 pub mod labels;
 pub mod meter;
 pub mod money;
+pub mod order;
 pub mod page;
 mod payload;
 pub mod proto;

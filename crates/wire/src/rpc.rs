@@ -84,6 +84,8 @@ macro_rules! rpcs {
                 IdentitiesRevoke      Revoke              revoke(IdentitiesRevokeRequest)                  IdentitiesRevokeResponse      RELEASE         one
                 IdentitiesRestore     Restore             restore(IdentitiesRestoreRequest)                IdentitiesRestoreResponse     RELEASE         one
                 IdentitiesList        List                list(IdentitiesListRequest)                      IdentitiesListResponse        LOOK            one
+                IdentitiesGetAuthorities GetAuthorities   get_authorities(IdentitiesGetAuthoritiesRequest) IdentitiesGetAuthoritiesResponse LOOK         one
+                IdentitiesSetAuthorities SetAuthorities   set_authorities(IdentitiesSetAuthoritiesRequest) IdentitiesSetAuthoritiesResponse CLUSTER_ADMIN one
             }
             "haltgate.admin.v1.Credentials" = admin_v1::credentials_server::{Credentials, CredentialsServer}, credentials, Urgent {
                 CredentialsIssue      Issue               issue(CredentialsIssueRequest)                   CredentialsIssueResponse      OPERATE         one

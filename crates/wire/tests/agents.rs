@@ -29,6 +29,7 @@ fn bot() -> Principal {
             .into_iter()
             .collect(),
         credential: None,
+        signature: None,
     }
 }
 

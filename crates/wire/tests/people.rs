@@ -17,6 +17,7 @@ fn root() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
+        signature: None,
     }
 }
 

@@ -46,6 +46,7 @@ fn by() -> Principal {
         organization: OrganizationId::parse("acme").ok(),
         agents: Vec::new(),
         credential: None,
+        signature: None,
     }
 }
 
@@ -545,6 +546,26 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         ],
     );
     assert_ne!(revoke(&first).payload, request(&back).payload);
+
+    let known = audit::order::Order::parse(include_str!("../../audit/src/order/golden/authorities.txt"));
+    let first = admin::IdentitiesSetAuthoritiesRequest {
+        request_id: text("r"),
+        authorities: audit::order::Authorities::of(&known.unwrap()).map(wire::order::authorities),
+        justification: text("so"),
+    };
+    let request = |message: &_| wire::order::set_authorities(message, by()).unwrap().request;
+    look(
+        left,
+        "IdentitiesSetAuthoritiesRequest",
+        &first,
+        request,
+        &[
+            ("authorities", Other, |it| {
+                it.authorities.as_mut().unwrap().require_signed_orders = false
+            }),
+            ("justification", Other, |it| it.justification = text("other")),
+        ],
+    );
 
     let first = admin::ClusterRetireKeyRequest {
         request_id: text("r"),

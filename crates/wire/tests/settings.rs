@@ -283,6 +283,7 @@ fn nothing_about_content_is_proposed_before_version_ten() {
             organization: None,
             agents: Vec::new(),
             credential: None,
+            signature: None,
         };
         let put = Command::PutGuard(wire::admin::put_guard(&put, by).unwrap());
         assert!(

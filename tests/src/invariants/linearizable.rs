@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
+use decision::DurationNs;
 use machine::Reply;
 
 use crate::history::History;
+
+/// Of the simulation: so far two clocks that are right may differ.
+const STEP: DurationNs = DurationNs::from_millis(2);
 
 /// A verdict or a read comes after every verdict and halt that was answered before it was asked. Gives the number of reads.
 pub fn nothing_is_stale(history: &History) -> Result<usize, String> {
@@ -34,5 +38,13 @@ pub fn nothing_is_stale(history: &History) -> Result<usize, String> {
     {
         Some(read) => Err(format!("a stale read: {read:?}")),
         None => Ok(history.reads.len()),
+    }
+}
+
+/// A read is at the time at which it was asked, however long nothing was written. Only where all clocks are right.
+pub fn reads_are_of_now(history: &History) -> Result<(), String> {
+    match history.reads.iter().find(|read| read.behind > STEP) {
+        Some(read) => Err(format!("a read at an old time: {read:?}")),
+        None => Ok(()),
     }
 }

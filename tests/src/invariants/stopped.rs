@@ -41,3 +41,14 @@ pub fn no_allow_while_tripped(chain: &[Entry]) -> Result<(), String> {
     }
     Ok(())
 }
+
+/// I4, where a trip latches its agent and nobody resets it: no ALLOW ever after, in whatever session. Gives the number of denials.
+pub fn no_allow_once_latched(chain: &[Entry], organization: &str) -> Result<usize, String> {
+    let own = chain.iter().filter(|entry| entry.organization_id == organization);
+    let after = own.skip_while(|entry| entry.kind != Kind::CircuitTripped);
+    let mut verdicts = after.filter(|entry| entry.kind == Kind::Verdict);
+    verdicts.try_fold(0, |denials, entry| match entry.verdict {
+        Some(Verdict::Allow) => Err(format!("{}: ALLOW while latched", entry.sequence)),
+        _ => Ok(denials + 1),
+    })
+}

@@ -136,6 +136,7 @@ async fn found(node: Node, names: Vec<String>) {
         members: names.iter().map(|name| member(name)).collect(),
         default_guard: Guard::default(),
         unfunded_organizations: false,
+        authorities: None,
     };
     loop {
         match node.found(founding.clone(), Duration::from_secs(10)).await {
@@ -239,7 +240,7 @@ struct SimClock {
 impl Clock for SimClock {
     fn now(&self) -> Timestamp {
         let ahead = lock(&self.shared.clocks).get(&self.name).copied().unwrap_or(0);
-        let now = timestamp(turmoil::since_epoch().unwrap_or_default());
+        let now = timestamp(turmoil::since_epoch().unwrap_or_default() + *lock(&self.shared.leapt));
         Timestamp::from_nanos(now.nanos().saturating_add_signed(ahead))
     }
 }

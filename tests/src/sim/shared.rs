@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use cluster::Node;
 use store::{MemoryNode, StateReader};
@@ -23,6 +24,8 @@ pub struct Shared {
     pub(super) jobs: Mutex<BTreeMap<String, Vec<Job>>>,
     /// How many nanoseconds a node's clock is ahead of the true time.
     pub(super) clocks: Mutex<BTreeMap<String, i64>>,
+    /// How far the true time has leapt, and every clock with it.
+    pub(super) leapt: Mutex<Duration>,
     pub(super) disks: Mutex<BTreeMap<String, MemoryNode>>,
     pub(super) starts: Mutex<BTreeMap<String, u64>>,
     pub(super) failing: Mutex<BTreeSet<String>>,

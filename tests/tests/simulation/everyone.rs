@@ -12,6 +12,7 @@ use tests::sim::{Asker, SimResult};
 
 use crate::cast::{Cast, Rows};
 use crate::names::GUARDS;
+use crate::seldom::seldom;
 use crate::step::{Step, step};
 use crate::tenant::TROUBLE;
 
@@ -30,6 +31,10 @@ pub async fn everyone(mut asker: Asker) -> SimResult {
     while turmoil::sim_elapsed().unwrap_or_default() < TROUBLE {
         let pause = asker.rng.random_range(50..400);
         tokio::time::sleep(Duration::from_millis(pause)).await;
+        if asker.rng.random_bool(0.15) {
+            let command = seldom(&mut asker.rng);
+            asker.attempt(&command).await;
+        }
         let next = steps
             .new_tree(&mut runner)
             .map_err(|why| why.to_string())?

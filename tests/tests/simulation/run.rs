@@ -8,16 +8,19 @@ use std::time::Duration;
 
 use audit::Kind;
 use cluster::{Node, Options, Urgency};
+use decision::DurationNs;
 use machine::Command;
+use machine::row::Read as _;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use store::StateView;
 use tests::history::Reading;
 use tests::invariants::{self, OneChain, OneState};
 use tests::nemesis::Nemesis;
 use tests::sim::{Sim, SimResult};
 
 use crate::everyone::everyone;
-use crate::tenant::{HASTY, LIMIT, ORGANIZATION, PRICE, TROUBLE, agent, hasty, operator};
+use crate::tenant::{HASTY, LATCHED, LIMIT, ORGANIZATION, PRICE, TROUBLE, agent, hasty, latched, operator};
 
 const AGENTS: usize = 3;
 /// After the last fault has ended: a leader within the first, all else within the second.
@@ -58,6 +61,7 @@ impl Run {
         (1..AGENTS).for_each(|number| sim.client(seed, number, agent));
         sim.client(seed, AGENTS, operator);
         sim.client(seed, AGENTS + 1, everyone);
+        sim.client(seed, AGENTS + 2, latched);
         Self {
             nemesis: Nemesis::new(seed, &mut sim),
             sim,
@@ -74,6 +78,9 @@ impl Run {
             self.nemesis.act(&mut self.sim);
             if self.rng.random_bool(0.01) {
                 self.read();
+                if let Some(leader) = self.sim.leader() {
+                    invariants::every_entry_can_travel(&leader, &self.sim.disk(&leader))?;
+                }
             }
         }
         self.nemesis.heal(&mut self.sim);
@@ -106,17 +113,21 @@ impl Run {
 
     fn read(&mut self) {
         let name = self.sim.names[self.rng.random_range(0..self.sim.names.len())].clone();
-        let shared = self.sim.shared.clone();
+        let (shared, began) = (self.sim.shared.clone(), self.sim.true_time());
+        let since = self.sim.now();
         self.sim.on(&name.clone(), async move |node| {
             let invoked = turmoil::sim_elapsed().unwrap_or_default();
-            if let Ok(applied) = node
-                .read(PATIENCE, |view| view.applied().map_or(0, |id| id.index))
-                .await
-            {
+            let asked = began.plus(DurationNs::from_millis(
+                invoked.saturating_sub(since).as_millis().try_into().unwrap(),
+            ));
+            let look =
+                |view: &StateView<'_>| (view.applied().map_or(0, |id| id.index), view.cluster().unwrap());
+            if let Ok((applied, cluster)) = node.read(PATIENCE, look).await {
                 shared.history().reads.push(Reading {
                     node: name,
                     invoked,
                     applied,
+                    behind: asked.since(cluster.map_or(asked, |cluster| cluster.now)),
                 });
             }
         });
@@ -188,7 +199,11 @@ impl Run {
                 invariants::no_allow_after_engage_returned(history, ORGANIZATION)?,
             ),
             ("reads", invariants::nothing_is_stale(history)?),
+            ("latched", invariants::no_allow_once_latched(chain, LATCHED)?),
         ]);
+        if !met.contains_key("clock") && !met.contains_key("leap") {
+            invariants::reads_are_of_now(history)?;
+        }
         invariants::nobody_overspent(members[0].reader(), LIMIT, ORGANIZATION)?;
         invariants::no_nonce_is_allowed_twice(chain)?;
         invariants::no_plain_call_repeats_itself(history, ORGANIZATION)?;
@@ -210,7 +225,7 @@ async fn serves(node: &Node) -> bool {
 
 /// The members, once nothing is left to do for any of them.
 fn at_rest(sim: &Sim) -> Result<Vec<Node>, String> {
-    if *sim.shared.finished.lock().unwrap() < AGENTS + 2 {
+    if *sim.shared.finished.lock().unwrap() < AGENTS + 3 {
         return Err("clients wait".to_owned());
     }
     let leader = sim.leader().ok_or("nobody leads")?;

@@ -8,15 +8,17 @@ use decision::{
     AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, SessionKey, ToolName, Verdict,
 };
 use machine::command::{
-    Engage, Limit, Params, PostExec, PreExec, Principal, Register, Release, Request, SetBudget,
+    EndSession, Engage, Limit, Params, PostExec, PreExec, Principal, PutGuard, Register, Release, Request,
+    SetBudget,
 };
 use machine::row::HaltMode;
-use machine::{AccountId, Command, Reply, Scope};
+use machine::{AccountId, Command, Guard, GuardScope, LatchScope, Reply, Scope};
 use rand::{Rng as _, RngExt as _};
 use tests::sim::{Asker, SimResult};
 
 pub const ORGANIZATION: &str = "initech";
 pub const HASTY: &str = "hooli";
+pub const LATCHED: &str = "umbrella";
 pub const LIMIT: NanoUsd = NanoUsd::new(1_500_000_000);
 pub const PRICE: NanoUsd = NanoUsd::new(50_000_000);
 /// Clients ask and faults strike until then: 10,000 steps.
@@ -123,6 +125,42 @@ pub async fn hasty(mut asker: Asker) -> SimResult {
                 .attempt(&Command::PreExec(plain_call(&by, &registered.session, number)?))
                 .await;
         }
+    }
+}
+
+/// An agent that trips, under a guard that latches it for that, and tries to get away by one new session after another.
+pub async fn latched(mut asker: Asker) -> SimResult {
+    let (organization, agent) = (OrganizationId::parse(LATCHED)?, AgentId::parse("bot")?);
+    let by = Principal::agent(&organization, &agent);
+    fund(&mut asker, &organization, Limit::Unlimited).await?;
+    let put = Command::PutGuard(PutGuard {
+        by: Principal::of_cluster("cluster/admin/op"),
+        scope: GuardScope::Organization(organization.clone()),
+        guard: Guard {
+            latch_scope: LatchScope::Agent,
+            max_total_calls: Some(1),
+            ..Guard::default()
+        },
+        request: request(&mut asker)?,
+        justification: String::new(),
+    });
+    asker.ask(&put, TROUBLE).await;
+    loop {
+        let register = Command::Register(registration(&mut asker, &organization, &agent)?);
+        let Some(Reply::Registered(registered)) = asker.ask(&register, TROUBLE).await else {
+            return Ok(());
+        };
+        let session = registered.session;
+        for number in 1..=2 {
+            asker
+                .attempt(&Command::PreExec(plain_call(&by, &session, number)?))
+                .await;
+        }
+        let by = by.clone();
+        asker
+            .attempt(&Command::EndSession(EndSession { by, session }))
+            .await;
+        tokio::time::sleep(Duration::from_millis(asker.rng.random_range(500..3_000))).await;
     }
 }
 

@@ -102,11 +102,15 @@ fn a_field_after_116_leaves_bytes_only_where_it_is_set() {
         vouched_by: "n2".into(),
         credential_id: "k1".into(),
         facts: None,
+        order: Some("o".into()),
         ..golden()
     };
     assert_eq!(
         hex(&canonical_bytes(&vouched)),
-        format!("{}78000000026e3279000000026b31", hex(&canonical_bytes(&golden())))
+        format!(
+            "{}78000000026e3279000000026b317a000000016f",
+            hex(&canonical_bytes(&golden()))
+        )
     );
 }
 

@@ -78,5 +78,6 @@ pub(crate) const FIELDS: &[(&str, Signed, Flip)] = &[
     ("detail", Signed::No, |e| e.detail.push('x')),
     ("vouched_by", Signed::No, |e| e.vouched_by.push('x')),
     ("credential_id", Signed::No, |e| e.credential_id.push('x')),
+    ("order", Signed::No, |e| e.order.get_or_insert_default().push('x')),
     ("facts", Signed::No, |e| e.facts = Some(vec![1].into())),
 ];

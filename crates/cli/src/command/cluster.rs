@@ -447,11 +447,22 @@ pub async fn drain(args: Drain, output: Output) -> Result<(), Failed> {
 }
 
 pub async fn activate_version(args: ActivateVersion, output: Output) -> Result<(), Failed> {
+    let remote = Remote::open(&args.remote)?;
+    // What is signed names the version.
+    let version = match args.version {
+        Some(version) => version,
+        None => {
+            remote
+                .call(admin::ClusterStatusRequest::default())
+                .await?
+                .newest_version
+        }
+    };
     let request = admin::ClusterActivateVersionRequest {
         request_id: request_id(),
-        version: args.version.unwrap_or(0),
+        version,
     };
-    let answer = Remote::open(&args.remote)?.call(request).await?;
+    let answer = remote.call(request).await?;
     let words = format!(
         "version {} of the rules is active since log entry {}",
         answer.version, answer.log_index

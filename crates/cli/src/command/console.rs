@@ -19,7 +19,15 @@ pub async fn run(console: Console, output: Output) -> Result<(), Failed> {
 }
 
 async fn open(remote: &Remote, output: Output) -> Result<(), Failed> {
-    let opened = remote.call(admin::CredentialsOpenConsoleRequest {}).await?;
+    let secret = daemon::Pass::draw().secret().to_owned();
+    let opened = remote
+        .call(admin::CredentialsOpenConsoleRequest { secret })
+        .await?;
+    if opened.cannot_sign {
+        print::note(
+            "this browser will look and stop, and no more: the cluster does not take your signature. See to your clock, and `haltgate authorities show`",
+        );
+    }
     let expires_at = print::utc(opened.expires_at_ns.into());
     match output {
         Output::Json => print::outln!("{}", json!({ "url": opened.url, "expires_at": expires_at })),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use audit::order::Authorities;
 use cluster::{Force, Founding, MemberStatus, Role, Unavailable};
 use machine::command::Principal;
 use store::Member;
@@ -182,7 +183,7 @@ pub async fn promote(
     wire::request_id(&message.request_id)?;
     leads(door)?;
     is_member(door, raft_id)?;
-    let log_index = within(door, ask, door.node.promote(&ask.principal(), raft_id)).await?;
+    let log_index = within(door, ask, Box::pin(door.node.promote(&ask.principal(), raft_id))).await?;
     Ok(proto::ClusterPromoteResponse { log_index })
 }
 
@@ -326,7 +327,26 @@ pub fn founding(door: &Door, by: Principal, members: Vec<Member>) -> Result<Foun
         .config
         .default_guard()
         .map_err(|error| Failure::new(Code::FailedPrecondition, error.to_string()))?;
+    let authorities = Authorities {
+        trust_domain: door.config.tls.trust_domain.clone(),
+        certificates: door
+            .admission
+            .trust
+            .authorities()
+            .into_iter()
+            .map(Into::into)
+            .collect(),
+        required: door.config.cluster.require_signed_orders,
+        unsigned: door.config.cluster.unsigned.clone(),
+    };
+    authorities.check_form().map_err(|why| {
+        Failure::new(
+            Code::FailedPrecondition,
+            format!("tls.ca, cluster.unsigned: {why}"),
+        )
+    })?;
     Ok(Founding {
+        authorities: Some(authorities),
         by,
         members,
         default_guard,

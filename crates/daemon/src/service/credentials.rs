@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use audit::order::{Authorities, Verb, browser_key};
 use decision::Timestamp;
 use machine::command::{EndConsole, OpenConsole};
 use machine::query;
+use machine::row::{Credential, Read as _};
 use wire::admin;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, Failure, Invalid};
@@ -77,7 +79,7 @@ pub async fn revoke(
 pub async fn open_console(
     door: &Arc<Door>,
     ask: &Ask,
-    _: proto::CredentialsOpenConsoleRequest,
+    message: proto::CredentialsOpenConsoleRequest,
 ) -> Result<proto::CredentialsOpenConsoleResponse, Failure> {
     let url = door.config.console_url().ok_or_else(|| {
         let why = "this node serves no console: set listen.https and console.enabled, or ask another node";
@@ -85,20 +87,32 @@ pub async fn open_console(
     })?;
     let until = match &ask.caller.shown {
         Shown::Certificate { not_after, .. } => u64::try_from(*not_after).ok(),
-        Shown::Nothing | Shown::Provider | Shown::Key(_) | Shown::Console(_) => None,
+        Shown::Nothing | Shown::Provider | Shown::Key(_) | Shown::Console(..) => None,
     };
-    let pass = Pass::draw();
+    let pass = match message.secret.as_str() {
+        "" => Pass::draw(),
+        drawn => Pass::parse(drawn).ok_or_else(|| Invalid::new("secret", "must be 43 letters and digits"))?,
+    };
     let order = OpenConsole {
         by: ask.principal(),
         id: pass.id().clone(),
         secret: pass.digest(),
+        key: Some(browser_key(pass.secret()).public()),
         marks: ask.caller.marks.clone(),
         until: until.map(|seconds| Timestamp::from_nanos(seconds.saturating_mul(1_000_000_000))),
     };
     let opened = door.propose(ask, order).await?;
     // The next request finds it here.
     door.applied_here(ask, opened.place.log_index).await;
+    let cannot_sign = door.local(|view| {
+        let proof = view
+            .get::<Credential>(pass.id())?
+            .and_then(|opened| opened.console?.proof);
+        let has_to = |known: Authorities| known.demand(Verb::Release, &ask.identity.to_string());
+        Ok(proof.is_none() && view.get(&())?.is_some_and(has_to))
+    })?;
     Ok(proto::CredentialsOpenConsoleResponse {
+        cannot_sign,
         url: format!("{url}{}?link={}", console::ENTER, pass.secret()),
         secret: pass.secret().to_owned(),
         expires_at_ns: wire::guard::nanoseconds(opened.expires_at),

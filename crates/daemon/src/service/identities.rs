@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use audit::order::Authorities;
 use machine::command::Identities;
 use machine::query;
 use machine::reply::Place;
 use machine::row::Read as _;
 use store::StateView;
-use wire::admin;
 use wire::page::page;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, Failure, Invalid};
+use wire::{admin, order};
 
 use crate::admit::Ask;
 use crate::door::Door;
@@ -147,4 +148,36 @@ pub async fn list(
         next_page_token: listed.next.unwrap_or_default(),
         log_index,
     })
+}
+
+pub async fn get_authorities(
+    door: &Arc<Door>,
+    ask: &Ask,
+    _: proto::IdentitiesGetAuthoritiesRequest,
+) -> Result<proto::IdentitiesGetAuthoritiesResponse, Failure> {
+    let (found, log_index) = door.read_at(ask, |view, _| view.get::<Authorities>(&())).await?;
+    // Nobody learns the names of another organization's people.
+    let own = ask
+        .identity
+        .organization()
+        .map_or(String::new(), |own| format!("org/{own}/"));
+    let shown = found.map(|mut found| {
+        found.unsigned.retain(|name| name.starts_with(&own));
+        order::authorities(found)
+    });
+    Ok(proto::IdentitiesGetAuthoritiesResponse {
+        cluster_id: door.node.cluster_id(),
+        authorities: shown,
+        log_index,
+    })
+}
+
+pub async fn set_authorities(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::IdentitiesSetAuthoritiesRequest,
+) -> Result<proto::IdentitiesSetAuthoritiesResponse, Failure> {
+    let set = order::set_authorities(&message, ask.principal())?;
+    let log_index = door.propose(ask, set).await?.log_index;
+    Ok(proto::IdentitiesSetAuthoritiesResponse { log_index })
 }

@@ -83,7 +83,9 @@ pub async fn post(site: &Site, by: Browser<'_>, path: &str, headers: &str, field
 /// A link for whoever calls, as the path that a browser asks for.
 async fn link(person: &Channel) -> String {
     let mut person = CredentialsClient::new(person.clone());
-    let opened = person.open_console(admin::CredentialsOpenConsoleRequest {}).await;
+    let opened = person
+        .open_console(admin::CredentialsOpenConsoleRequest::default())
+        .await;
     let url = opened.unwrap().into_inner().url;
     url[url.find("/console").unwrap()..].to_owned()
 }

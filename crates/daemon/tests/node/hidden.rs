@@ -127,7 +127,7 @@ const LOOKUPS: [&str; 40] = [
 
 /// RPCs that name nothing of a tenant's, or are for cluster-wide roles alone; tickets, which are for whoever holds them; and
 /// lists, which have a test of their own.
-const OTHERS: [&str; 26] = [
+const OTHERS: [&str; 28] = [
     "PreExecStream",
     "Redeem",
     "VerifyAuthorization",
@@ -147,6 +147,8 @@ const OTHERS: [&str; 26] = [
     "Cluster.ActivateVersion",
     "Cluster.RetireKey",
     "Identities.List",
+    "Identities.GetAuthorities",
+    "Identities.SetAuthorities",
     "Credentials.Issue",
     "Credentials.List",
     "Credentials.OpenConsole",

@@ -7,6 +7,7 @@ mod hidden;
 mod json;
 mod mappers;
 mod oidc;
+mod orders;
 mod planted;
 mod room;
 mod site;

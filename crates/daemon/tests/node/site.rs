@@ -134,7 +134,7 @@ static SERIALS: AtomicU64 = AtomicU64::new(1_000);
 static SITES: AtomicU32 = AtomicU32::new(0);
 
 impl Site {
-    /// Starts a node with further settings, and waits until it decides.
+    /// Starts a node with further settings, and waits until it decides. The clients here are generated ones, which sign nothing.
     pub async fn start(settings: &str) -> Result<Self, Anything> {
         let number = SITES.fetch_add(1, Ordering::Relaxed);
         let dir = std::env::temp_dir().join(format!("haltgate-node-{}-{number}", std::process::id()));
@@ -148,7 +148,7 @@ impl Site {
         let text = format!(
             "[node]\nid = 1\ndata_dir = \"data\"\n[listen]\ngrpc = \"{any}\"\npeer = \"{any}\"\nhttp = \"{any}\"\nhttps = \"{any}\"\n\
              [tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \"node.key\"\ncrl = \"revoked.pem\"\n\
-             [cluster]\nbootstrap = true\nmembers = [{{ id = 1, peer = \"{any}\", grpc = \"{any}\" }}]\n\
+             [cluster]\nrequire_signed_orders = false\nbootstrap = true\nmembers = [{{ id = 1, peer = \"{any}\", grpc = \"{any}\" }}]\n\
              [timing]\nheartbeat_ms = 50\nelection_min_ms = 200\nelection_max_ms = 250\n\
              [log]\nlevel = \"off\"\n{settings}"
         );

@@ -3,6 +3,7 @@
 use audit::{Entry, Kind};
 
 use crate::command::Init;
+use crate::feature::Feature;
 use crate::row::cluster::AlwaysFalse;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Chain, Cluster, Record, SharedGuard};
@@ -17,6 +18,14 @@ pub(crate) fn apply(turn: &mut Turn<'_>, init: &Init) -> Done {
     if init.default_guard.parent.is_some() {
         let none = "the default guard is of no organization: it has no parent";
         return Err(Refusal::Invalid(none.to_owned()).into());
+    }
+    let authorities = init
+        .authorities
+        .as_ref()
+        .filter(|_| turn.has(Feature::OrdersAreSigned));
+    if let Some(first) = authorities {
+        first.check_form().map_err(Refusal::Invalid)?;
+        turn.save(Record::new((), first.clone()));
     }
     turn.begun = true;
     turn.cluster = Cluster {
@@ -38,6 +47,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, init: &Init) -> Done {
         operator_id: init.by.name.clone(),
         policy_digest: guard.digest().as_bytes().to_vec(),
         facts: turn.facts(|| guard.body().into()),
+        order: authorities.map(|first| first.order().to_string()),
         ..turn.entry(Kind::Genesis)
     });
     turn.save(Record::new(GuardScope::Default, SharedGuard::from(guard)));

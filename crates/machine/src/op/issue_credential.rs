@@ -3,7 +3,7 @@
 use audit::{Entry, Kind};
 use decision::{CredentialId, OrganizationId};
 
-use crate::command::IssueCredential;
+use crate::command::{IssueCredential, Principal};
 use crate::row::reply::{Issued, Refusal, Reply};
 use crate::row::{
     CREDENTIAL_LEAST, CREDENTIAL_MOST, CREDENTIALS_MAX, Credential, DueWork, Key, Record, Requester,
@@ -40,7 +40,10 @@ fn issue(turn: &mut Turn<'_>, order: &IssueCredential, organization: Organizatio
     }
     let expires_at = turn.now().plus(order.valid_for);
     let credential = Credential {
-        holder: order.holder.clone(),
+        holder: Principal {
+            signature: None,
+            ..order.holder.clone()
+        },
         secret: order.secret,
         issued_by: order.by.name.clone(),
         issued_at: turn.now(),

@@ -4,6 +4,7 @@ use audit::{Entry, Kind};
 use decision::{CredentialId, Timestamp};
 
 use crate::command::{OpenConsole, Principal};
+use crate::feature::Feature;
 use crate::row::reply::{Issued, Refusal, Reply};
 use crate::row::{
     CONSOLE_IDLE, CONSOLE_LINK, CONSOLE_MOST, CONSOLE_SESSIONS_MAX, ConsoleSession, Credential, DueWork, Key,
@@ -13,8 +14,14 @@ use crate::step::credential::{console_of, named, remove};
 use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, order: &OpenConsole) -> Done {
-    if turn.find::<Credential>(&order.id)?.is_some() {
-        return Err(Refusal::Conflict("this was drawn before: ask again".to_owned()).into());
+    if let Some(there) = turn.find::<Credential>(&order.id)? {
+        // Whoever draws a link sends the same one again where the answer was lost.
+        let is_same =
+            there.holder.name == order.by.name && there.console.as_ref().is_some_and(|it| it.is_link);
+        if !(is_same && order.by.credential.is_none() && turn.has(Feature::OrdersAreSigned)) {
+            return Err(Refusal::Conflict("this was drawn before: ask again".to_owned()).into());
+        }
+        return Ok(issued(turn, order, there.expires_at, 0));
     }
     let (console, lasts) = match &order.by.credential {
         Some(link) => (open(turn, link)?, CONSOLE_IDLE),
@@ -28,6 +35,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, order: &OpenConsole) -> Done {
     let credential = Credential {
         holder: Principal {
             credential: None,
+            signature: None,
             ..order.by.clone()
         },
         secret: order.secret,
@@ -39,11 +47,15 @@ pub(crate) fn apply(turn: &mut Turn<'_>, order: &OpenConsole) -> Done {
     turn.arm(expires_at, DueWork::CredentialExpiry(order.id.clone()));
     turn.mark(Key::ConsoleOf(order.by.name.clone(), order.id.clone()));
     turn.save(Record::new(order.id.clone(), credential));
-    Ok(Reply::Issued(Issued {
+    Ok(issued(turn, order, expires_at, sequence))
+}
+
+fn issued(turn: &Turn<'_>, order: &OpenConsole, expires_at: Timestamp, sequence: u64) -> Reply {
+    Reply::Issued(Issued {
         id: order.id.clone(),
         expires_at,
         place: turn.place(sequence),
-    }))
+    })
 }
 
 fn link(turn: &Turn<'_>, order: &OpenConsole) -> Done<ConsoleSession> {
@@ -59,6 +71,7 @@ fn link(turn: &Turn<'_>, order: &OpenConsole) -> Done<ConsoleSession> {
         marks: order.marks.clone(),
         until: order.until.map_or(longest, |until| until.min(longest)),
         is_link: true,
+        proof: turn.proof.clone(),
     })
 }
 
@@ -70,6 +83,7 @@ fn open(turn: &mut Turn<'_>, link: &CredentialId) -> Done<ConsoleSession> {
     remove(turn, link);
     Ok(ConsoleSession {
         is_link: false,
+        proof: turn.proof.clone(),
         ..console
     })
 }

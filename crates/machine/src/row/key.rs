@@ -43,6 +43,7 @@ decision::stored! {
         21 ConsoleOf(String, CredentialId),
         /// Of the nodes' settings, by its name.
         22 Channel(String),
+        23 Authorities,
     }
 }
 

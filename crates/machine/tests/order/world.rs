@@ -37,6 +37,7 @@ impl World {
             default_guard,
             unfunded_organizations: false,
             was_fixtures: Default::default(),
+            authorities: None,
         }));
         world.fund("org/acme", Limit::Amount(NanoUsd::new(1_000)));
         world.fund("org/acme/agent/bot-1", Limit::Amount(NanoUsd::new(1_000)));
@@ -228,6 +229,7 @@ impl World {
                 organization: Some(acme()),
                 agents: Vec::new(),
                 credential: None,
+                signature: None,
             },
             approval: id.clone(),
             ruling: Ruling::Approve,
@@ -274,6 +276,7 @@ pub fn root() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
+        signature: None,
     }
 }
 
@@ -283,6 +286,7 @@ pub fn bot() -> Principal {
         organization: Some(acme()),
         agents: vec![AgentPattern::Exact(AgentId::parse("bot-1").unwrap())],
         credential: None,
+        signature: None,
     }
 }
 

@@ -78,6 +78,7 @@ impl Cast {
                 default_guard: guards(guard),
                 unfunded_organizations: false,
                 was_fixtures: Default::default(),
+                authorities: None,
             }),
             fund("org/acme", Limit::Amount(NanoUsd::new(400))),
             fund("org/globex", Limit::Unlimited),

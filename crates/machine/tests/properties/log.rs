@@ -14,6 +14,7 @@ pub fn batch(place: usize, now: u64, commands: Vec<Command>) -> Batch {
         seed: u128::try_from(place).unwrap().to_be_bytes(),
         version: VERSION,
         vouched_by: Vec::new(),
+        clock: None,
         commands,
     }
 }

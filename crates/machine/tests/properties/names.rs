@@ -58,6 +58,7 @@ fn principal(name: &str, organization: Option<&str>) -> Principal {
         organization: organization.map(|id| OrganizationId::parse(id).unwrap()),
         agents: Vec::new(),
         credential: None,
+        signature: None,
     }
 }
 

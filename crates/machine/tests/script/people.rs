@@ -68,6 +68,7 @@ impl Script {
                 organization: Some(OrganizationId::parse(organization.unwrap_or("acme"))?),
                 agents: Vec::new(),
                 credential: None,
+                signature: None,
             },
         };
         let ruling = match name {
@@ -119,6 +120,7 @@ pub fn person_at_console(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<
             organization: Some(OrganizationId::parse(organization)?),
             agents: Vec::new(),
             credential: None,
+            signature: None,
         })
     };
     let of = args.take_key("of").unwrap_or("acme");
@@ -143,6 +145,7 @@ pub fn person_at_console(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<
             secret: Digest::of(b"secret"),
             marks: vec!["serial/1".to_owned()],
             until: None,
+            key: None,
         }),
     })
 }

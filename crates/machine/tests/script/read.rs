@@ -75,6 +75,7 @@ pub fn root() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
+        signature: None,
     }
 }
 
@@ -87,6 +88,7 @@ pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, Failed> {
             organization: Some(OrganizationId::parse(organization)?),
             agents: Vec::new(),
             credential: None,
+            signature: None,
         },
     })
 }

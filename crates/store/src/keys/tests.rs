@@ -158,6 +158,7 @@ fn bytes_are_as_they_were_given() {
             "167000006b0000",
         ),
         (Key::Channel("c".to_owned()), "17630000"),
+        (Key::Authorities, "18"),
     ];
     for (key, hex) in rows {
         let bytes: String = encode(&key).iter().map(|byte| format!("{byte:02x}")).collect();

@@ -130,6 +130,7 @@ fn batch(index: u64) -> Batch {
         seed,
         version: machine::VERSION,
         vouched_by: Vec::new(),
+        clock: None,
         commands,
     }
 }
@@ -181,6 +182,7 @@ fn crowd_identity() -> Principal {
         organization: Some(organization()),
         agents: vec![AgentPattern::Prefix(String::new())],
         credential: None,
+        signature: None,
     }
 }
 
@@ -212,6 +214,7 @@ fn init() -> Command {
         },
         unfunded_organizations: true,
         was_fixtures: Default::default(),
+        authorities: None,
     })
 }
 
@@ -322,6 +325,7 @@ fn operator_identity() -> Principal {
         organization: None,
         agents: Vec::new(),
         credential: None,
+        signature: None,
     }
 }
 
@@ -331,6 +335,7 @@ fn agent_identity() -> Principal {
         organization: Some(organization()),
         agents: vec![AgentPattern::Exact(agent())],
         credential: None,
+        signature: None,
     }
 }
 

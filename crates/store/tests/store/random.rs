@@ -273,5 +273,6 @@ fn kind(command: &Command) -> &'static str {
         Command::ConsoleUsed(_) => "ConsoleUsed",
         Command::EndConsole(_) => "EndConsole",
         Command::ChannelTold(_) => "ChannelTold",
+        Command::SetAuthorities(_) => "SetAuthorities",
     }
 }

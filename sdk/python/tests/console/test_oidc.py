@@ -64,6 +64,7 @@ def asking() -> Iterator[Cluster]:
     with pytest.MonkeyPatch.context() as environment:
         for name, value in settings.items():
             environment.setenv(f"HALTGATE_CONSOLE_OIDC_{name}", value)
+        environment.setenv("HALTGATE_CLUSTER_UNSIGNED", '["org/acme/approver/*", "org/acme/operator/*"]')
         # Nobody asks the provider before somebody comes.
         cluster = Cluster()
     callbacks = [f"https://{address}/console/oidc/callback" for address in cluster.https]

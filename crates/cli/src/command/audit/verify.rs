@@ -5,6 +5,7 @@ use std::path::Path;
 
 use audit::replay::{Replayed, Replayer};
 use audit::{Checkpoint, KeyRing, Start, Unsealed, Verified, Verifier, Voucher};
+use machine::order::Orders;
 use serde_json::{Value, json};
 
 use crate::args::{Output, VerifyAudit};
@@ -38,14 +39,18 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), Failed> {
     } else {
         Unsealed::Refuse
     };
-    let (verified, replayed) =
+    let (verified, orders, replayed) =
         verify_file(&args.file, Reading::new(&known)?.replaying(args.replay), unsealed)?;
     let alone = not_vouched(&verified);
     match output {
-        Output::Json => print::outln!("{}", statement(&verified, replayed, &known, alone.as_deref())),
+        Output::Json => print::outln!(
+            "{}",
+            statement(&verified, &orders, replayed, &known, alone.as_deref())
+        ),
         Output::Table => {
             for line in in_words(&verified, &known)
                 .into_iter()
+                .chain([orders_in_words(&orders)])
                 .chain(replayed.map(replay_in_words))
             {
                 print::outln!("{line}");
@@ -138,7 +143,7 @@ pub fn verify(path: &Path, known: &Known, unsealed: Unsealed) -> Result<Verified
     Ok(verify_file(path, Reading::new(known)?, unsealed)?.0)
 }
 
-type Checked = Result<(Verified, Option<Replayed>), Failed>;
+type Checked = Result<(Verified, Orders, Option<Replayed>), Failed>;
 
 fn verify_file(path: &Path, reading: Reading, unsealed: Unsealed) -> Checked {
     let lines = BufReader::new(std::fs::File::open(path).map_err(file(path))?);
@@ -158,7 +163,10 @@ fn verify_lines(mut lines: impl BufRead, mut reading: Reading, unsealed: Unseale
         match read {
             Ok(0) => {
                 let replayed = reading.replayer.take().map(Replayer::finish);
-                return Ok((reading.finish(unsealed)?, replayed.transpose().map_err(broken)?));
+                let orders =
+                    std::mem::replace(&mut reading.orders, Ok(Orders::default())).map_err(Failed::refused);
+                let verified = reading.finish(unsealed)?;
+                return Ok((verified, orders?, replayed.transpose().map_err(broken)?));
             }
             Ok(_) => reading.line(&line)?,
             Err(error) => return Err(Failed::refused(error.to_string())),
@@ -171,6 +179,8 @@ fn verify_lines(mut lines: impl BufRead, mut reading: Reading, unsealed: Unseale
 struct Reading {
     verifier: Verifier,
     replayer: Option<Replayer>,
+    /// Or the first that is wrong. It is told last: an entry that was altered has more wrong with it.
+    orders: Result<Orders, String>,
     /// Lines so far, and the entry that came last.
     number: u64,
     last: u64,
@@ -187,6 +197,7 @@ impl Reading {
         Ok(Self {
             verifier: known.verifier()?,
             replayer: None,
+            orders: Ok(Orders::default()),
             number: 0,
             last: 0,
             apart: None,
@@ -224,6 +235,9 @@ impl Reading {
                     .try_into()
                     .map_err(|error| Failed::refused(format!("{of}: {error}")))?;
                 self.verifier.push_entry(&entry).map_err(broken)?;
+                if let Ok(Err(why)) = self.orders.as_mut().map(|orders| orders.push(&entry)) {
+                    self.orders = Err(format!("{of}: {why}"));
+                }
                 if let Some(replayer) = &mut self.replayer {
                     replayer.push(&entry).map_err(broken)?;
                 }
@@ -341,6 +355,10 @@ fn in_words(verified: &Verified, known: &Known) -> Vec<String> {
     lines
 }
 
+fn orders_in_words(Orders { signed, vouched, .. }: &Orders) -> String {
+    format!("orders that do more than stop: {signed} signed by who gave them, {vouched} on a node's word")
+}
+
 fn replay_in_words(
     Replayed {
         verdicts,
@@ -354,7 +372,13 @@ fn replay_in_words(
     }
 }
 
-fn statement(verified: &Verified, replayed: Option<Replayed>, known: &Known, alone: Option<&str>) -> Value {
+fn statement(
+    verified: &Verified,
+    orders: &Orders,
+    replayed: Option<Replayed>,
+    known: &Known,
+    alone: Option<&str>,
+) -> Value {
     let [keys, checkpoint] = &known.sources;
     let by = verified.vouched.by.iter().map(|(voucher, to)| match voucher {
         Voucher::Checkpoint(_) => json!({ "what": "checkpoint", "from": checkpoint, "to": to }),
@@ -376,6 +400,7 @@ fn statement(verified: &Verified, replayed: Option<Replayed>, known: &Known, alo
         "not_vouched": alone,
         "witnesses": known.witnesses,
         "not_witnessed": not_witnessed(verified, known),
+        "orders": { "signed": orders.signed, "on_a_nodes_word": orders.vouched },
         "replayed": replayed.map(|it| json!({ "verdicts": it.verdicts, "without_facts": it.without_facts })),
     })
 }

@@ -69,7 +69,7 @@ fn verified(entries: &[Entry], replay: bool) -> Result<Option<Replayed>, String>
     let reading = Reading::new(&Known::default()).unwrap().replaying(replay);
     let checked = verify_lines(file.as_bytes(), reading, Unsealed::Refuse);
     checked
-        .map(|(_, replayed)| replayed)
+        .map(|(_, _, replayed)| replayed)
         .map_err(|failed| failed.to_string())
 }
 

@@ -194,7 +194,7 @@ fn a_forgery_is_found_or_named_as_not_vouched_for() {
     let (_, checkpoint) = export(&keys);
     let forged = text(&export(&[signer(4), signer(5), signer(6)]).0).join("\n");
     let read = |known: &Known| {
-        verify_lines(forged.as_bytes(), Reading::new(known)?, Unsealed::Refuse).map(|(verified, _)| verified)
+        verify_lines(forged.as_bytes(), Reading::new(known)?, Unsealed::Refuse).map(|(verified, ..)| verified)
     };
     let alone = not_vouched(&read(&Known::default()).unwrap()).unwrap();
     assert!(

@@ -1,0 +1,268 @@
+//! A follower's own key and certificate in a script (faults H4): what the leader takes from it, and in whose name.
+
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "what goes wrong in a test's helper fails the test"
+)]
+
+use audit::order::{Proof, Signature, Statement};
+use chaos::cluster::{Cluster, haltgate};
+use chaos::people::{put_guard, register, search};
+use client::{Credentials, request_id};
+use decision::{Digest, Limit, OrganizationId, RequestId};
+use machine::command::{
+    Decide, Engage, HaltMode, Members, Principal, PutGuard, Release, Request, Ruling, SetAuthorities,
+    SetBudget,
+};
+use machine::{Command, Guard, Reply};
+use serde_json::Value;
+use tonic::transport::Channel;
+use wire::proto::haltgate::peer::v1 as peer;
+use wire::proto::haltgate::peer::v1::peer_client::PeerClient;
+use wire::proto::shackle::v1 as sp;
+
+use crate::hostile::channel;
+
+const ROOT: &str = "cluster/admin/root";
+
+struct Thief {
+    leader: PeerClient<Channel>,
+    sender: peer::Sender,
+    stolen: Credentials,
+}
+
+impl Thief {
+    fn of_a_follower(cluster: &Cluster) -> Self {
+        let leader = cluster.leader();
+        let node = (leader + 1) % 3;
+        let file = |end| cluster.dir().join(format!("node-{}.{end}", node + 1));
+        let stolen = Credentials {
+            cert: file("crt"),
+            key: file("key"),
+            ..cluster.credentials("agent")
+        };
+        let status = cluster.status(node, false).unwrap();
+        let raft_id = &status["raft_id"];
+        let sender = peer::Sender {
+            cluster_id: status["cluster_id"].as_str().unwrap().to_owned(),
+            raft_id: raft_id
+                .as_u64()
+                .unwrap_or_else(|| raft_id.as_str().unwrap().parse().unwrap()),
+            node: (node + 1).to_string(),
+            to_raft_id: 0,
+        };
+        Self {
+            leader: PeerClient::new(channel(&cluster.peer(leader), &stolen)),
+            sender,
+            stolen,
+        }
+    }
+
+    async fn sends(&mut self, command: &Command) -> Reply {
+        let request = peer::ForwardRequest {
+            sender: Some(self.sender.clone()),
+            command: machine::row::bytes(command).into(),
+            deadline_ms: 10_000,
+            urgent: true,
+            traceparent: String::new(),
+        };
+        let outcome = self.leader.forward(request).await.unwrap().into_inner().outcome;
+        let reply = outcome.and_then(|outcome| match outcome {
+            peer::forward_response::Outcome::Reply(reply) => minicbor::decode(&reply).ok(),
+            _ => None,
+        });
+        reply.unwrap()
+    }
+}
+
+fn request() -> Request {
+    Request {
+        id: RequestId::parse(&request_id()).unwrap(),
+        payload: Digest::of(b"forged"),
+    }
+}
+
+fn last<'c>(chain: &'c [Value], kind: &str) -> &'c Value {
+    chain.iter().rfind(|entry| entry["kind"] == kind).unwrap()
+}
+
+/// Release, budget, approval, guard, members, authorities.
+fn forgeries(held: &Value, authorities: audit::order::Authorities) -> [Command; 6] {
+    let (root, why) = (|| Principal::of_cluster(ROOT), || "forged".to_owned());
+    let ada = Principal {
+        organization: OrganizationId::parse("acme").ok(),
+        ..Principal::of_cluster("org/acme/approver/ada")
+    };
+    let shown = decision::unhex(held["info_digest"].as_str().unwrap()).unwrap();
+    [
+        Command::Release(Release {
+            by: root(),
+            scope: "org/globex".parse().unwrap(),
+            justification: why(),
+            request: request(),
+            ticket: String::new(),
+        }),
+        Command::SetBudget(SetBudget {
+            by: root(),
+            account: "org/acme".parse().unwrap(),
+            limit: Limit::Unlimited,
+            request: request(),
+            justification: why(),
+        }),
+        Command::Decide(Decide {
+            by: ada,
+            approval: decision::ApprovalId::parse(held["approval_id"].as_str().unwrap()).unwrap(),
+            ruling: Ruling::Approve,
+            info_digest: Digest::from_slice(&shown).unwrap(),
+            note: why(),
+            request: request(),
+        }),
+        Command::PutGuard(PutGuard {
+            by: root(),
+            scope: "org/acme".parse().unwrap(),
+            guard: Guard::unlimited(),
+            request: request(),
+            justification: why(),
+        }),
+        Command::Members(Members {
+            by: root(),
+            change: Members::promoting(7),
+        }),
+        Command::SetAuthorities(SetAuthorities {
+            by: root(),
+            authorities,
+            justification: why(),
+            request: request(),
+        }),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
+    let cluster = Cluster::form(3, "");
+    cluster.fund("org/acme", "5.00");
+    let asks = sp::GuardConfig {
+        hitl_mode: sp::HitlMode::HitlAlways.into(),
+        ..Default::default()
+    };
+    put_guard(&cluster, "org/acme", asks).await;
+    let session = register(&cluster, 0, "agent", "bot-1", None).await;
+    cluster
+        .client("agent")
+        .pre_exec(search(&session, 1))
+        .await
+        .unwrap();
+    cluster.json("admin", &["kill", "engage", "org/globex", "--reason", "test"]);
+    let held = cluster.json("approver", &["approvals", "list"])[0]["approval_id"].clone();
+    let held = cluster.json("approver", &["approvals", "show", held.as_str().unwrap()]);
+    cluster.wait_quiet();
+    let before = cluster.chain(0);
+
+    // It reads the log: it has the admin's certificate, and a signature of a moment ago.
+    let seen = Proof::parse(last(&before, "budget_set")["order"].as_str().unwrap()).unwrap();
+    let first = audit::order::Order::parse(before[0]["order"].as_str().unwrap()).unwrap();
+    let off = audit::order::Authorities {
+        required: false,
+        ..audit::order::Authorities::of(&first).unwrap()
+    };
+    let (statement, signature) = seen.signed[0].clone();
+    let mut thief = Thief::of_a_follower(&cluster);
+    let orders = forgeries(&held, off);
+    for mut command in orders.clone() {
+        let by = command.by().unwrap().name.clone();
+        let own = Statement {
+            by,
+            order: machine::order::of(&command).unwrap(),
+            ..statement.clone()
+        };
+        let signed = |bytes| {
+            Some(Box::new(Signature {
+                at: own.at,
+                bytes,
+                certificates: seen.certificates.clone(),
+            }))
+        };
+        for signature in [
+            None,
+            signed(signature.clone()),
+            signed(thief.stolen.sign(&own).unwrap()),
+        ] {
+            command.by_mut().unwrap().signature = signature;
+            let reply = thief.sends(&command).await;
+            assert!(
+                matches!(reply, Reply::Refused(machine::Refusal::NotYours(_))),
+                "{command:?}: {reply:?}"
+            );
+        }
+    }
+    // It may stop anything, in anybody's name.
+    let stop = Engage {
+        by: Principal::of_cluster(ROOT),
+        scope: "global".parse().unwrap(),
+        reason: "forged".to_owned(),
+        ticket: String::new(),
+        request: request(),
+        mode: HaltMode::Halt,
+        ttl: None,
+        two_person: false,
+    };
+    assert!(matches!(
+        thief.sends(&Command::Engage(stop)).await,
+        Reply::Halt(_)
+    ));
+    let next = u64::try_from(before.len()).unwrap() + 1;
+    let key_id = last(&before, "key_registered")["detail"]
+        .as_str()
+        .unwrap()
+        .split(' ')
+        .find(|word| word.len() == 16);
+    let seal = audit::Seal {
+        from: next,
+        to: next,
+        key_id: key_id.unwrap().to_owned(),
+        signatures: vec![[0; 64]],
+        chain_signature: [0; 64],
+    };
+    let reply = thief.sends(&Command::Seal(seal)).await;
+    assert!(matches!(reply, Reply::Refused(_)), "{reply:?}");
+
+    cluster.wait_quiet();
+    let after = cluster.chain(0).split_off(before.len());
+    let kinds = Vec::from_iter(after.iter().map(|entry| entry["kind"].as_str().unwrap()));
+    assert_eq!(kinds, [&["refused"; 18][..], &["halt_engaged"]].concat());
+    assert!(
+        after
+            .iter()
+            .all(|entry| entry["vouched_by"] == *thief.sender.node)
+    );
+
+    // Nothing else was wrong with them.
+    cluster.json(
+        "admin",
+        &[
+            "authorities",
+            "set",
+            "--require-signed-orders",
+            "false",
+            "--reason",
+            "test",
+        ],
+    );
+    for command in &orders[..5] {
+        let reply = thief.sends(command).await;
+        assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
+    }
+    cluster.wait_quiet();
+    cluster.chain(0);
+    let export = cluster.dir().join("export-1.jsonl");
+    let verified = haltgate()
+        .args(["audit", "verify", "--self-signed-ok", "--output", "json"])
+        .arg(export)
+        .output();
+    let verified: Value = serde_json::from_slice(&verified.unwrap().stdout).unwrap();
+    assert_eq!(
+        verified["orders"],
+        serde_json::json!({ "signed": 3, "on_a_nodes_word": 5 })
+    );
+}

@@ -1,0 +1,93 @@
+//! `haltgate authorities`: whose certificates sign orders, and who has to sign.
+
+use client::request_id;
+use decision::Digest;
+use serde_json::json;
+use wire::proto::haltgate::admin::v1 as admin;
+use x509_parser::prelude::{FromDer as _, Pem, X509Certificate};
+
+use crate::args::{Authorities, Output, SetAuthorities};
+use crate::failed::{Failed, file};
+use crate::print;
+use crate::remote::{Remote, credentials};
+
+pub async fn run(command: Authorities, output: Output) -> Result<(), Failed> {
+    let now = match command {
+        Authorities::Show { remote } => get(&Remote::open(&remote)?).await?,
+        Authorities::Set(args) => set(args).await?,
+    };
+    show(now, output);
+    Ok(())
+}
+
+async fn get(remote: &Remote) -> Result<Option<admin::Authorities>, Failed> {
+    Ok(remote
+        .call(admin::IdentitiesGetAuthoritiesRequest {})
+        .await?
+        .authorities)
+}
+
+/// What is not said stays as it is.
+async fn set(args: SetAuthorities) -> Result<Option<admin::Authorities>, Failed> {
+    let remote = Remote::open(&args.remote)?;
+    let before = get(&remote).await?;
+    let from = args.from.as_ref().or(before.is_none().then_some(&args.remote.ca));
+    let mut new = before.unwrap_or_else(|| admin::Authorities {
+        require_signed_orders: true,
+        ..Default::default()
+    });
+    if let Some(path) = from {
+        let text = std::fs::read(path).map_err(file(path))?;
+        let blocks = Pem::iter_from_buffer(&text).collect::<Result<Vec<_>, _>>();
+        let blocks = blocks.map_err(|error| Failed::usage(format!("{}: {error}", path.display())))?;
+        // A key that lies in the same file stays there.
+        let certificates = blocks.into_iter().filter(|block| block.label == "CERTIFICATE");
+        new.certificates = certificates.map(|block| block.contents).collect();
+    }
+    new.trust_domain = credentials(&args.remote).name()?.0;
+    new.require_signed_orders = args.require_signed_orders.unwrap_or(new.require_signed_orders);
+    if args.everybody_signs || !args.unsigned.is_empty() {
+        new.unsigned = args.unsigned;
+    }
+    let request = admin::IdentitiesSetAuthoritiesRequest {
+        request_id: request_id(),
+        authorities: Some(new.clone()),
+        justification: args.justification,
+    };
+    remote.call(request).await?;
+    Ok(Some(new))
+}
+
+fn show(authorities: Option<admin::Authorities>, output: Output) {
+    let known = authorities.unwrap_or_default();
+    let rows = Vec::from_iter(known.certificates.iter().map(|der| {
+        let read = X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate);
+        json!({
+            "subject": read.as_ref().map(|it| it.subject().to_string()),
+            "not_after": read.map(|it| print::utc(i128::from(it.validity().not_after.timestamp()) * 1_000_000_000)),
+            "sha256": Digest::of(der).to_string(),
+        })
+    }));
+    let (required, unsigned) = (known.require_signed_orders, known.unsigned);
+    if output == Output::Json {
+        let all = json!({
+            "trust_domain": known.trust_domain, "require_signed_orders": required, "unsigned": unsigned, "authorities": rows,
+        });
+        return print::outln!("{all}");
+    }
+    let words = match unsigned.as_slice() {
+        _ if rows.is_empty() => {
+            "no order is signed, and a node's word is enough: `haltgate authorities set` ends that".to_owned()
+        }
+        _ if !required => "signatures are recorded, but a node's word is enough without one".to_owned(),
+        [] => "everybody signs: no node's word is enough to let anything go on".to_owned(),
+        some => format!(
+            "everybody signs, but a node's word is enough for {}",
+            some.join(", ")
+        ),
+    };
+    print::outln!("{}", print::one_line(&words));
+    if !rows.is_empty() {
+        print::list(output, &rows, "subject not_after sha256");
+    }
+}

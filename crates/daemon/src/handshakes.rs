@@ -1,0 +1,161 @@
+//! TLS handshakes under way at a port. Nobody has a name yet, so all who come from one network, or through one proxy, share
+//! their room: whoever has stalled makes way for who comes next, who may be an operator.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use cluster::{Place, Room, Who};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use crate::shares;
+
+/// Those of one network may be as many as are left for all others. No more than a port has connections.
+pub const HANDSHAKES: usize = 512;
+/// How long one keeps its place, whoever comes, before its ClientHello: that follows the connection at once.
+const SILENT_KEPT: Duration = Duration::from_millis(10);
+/// And after it: a round trip over an ocean. Else a fleet that connects all at once would finish no handshake.
+const GREETED_KEPT: Duration = Duration::from_millis(250);
+
+pub struct Handshakes {
+    room: Arc<Room>,
+    /// The oldest first.
+    under_way: VecDeque<UnderWay>,
+}
+
+struct UnderWay {
+    network: Who,
+    began: Instant,
+    has_greeted: Arc<AtomicBool>,
+    task: JoinHandle<()>,
+}
+
+/// A handshake's place, until it is dropped.
+pub struct Shaking {
+    _place: Place,
+    has_greeted: Arc<AtomicBool>,
+}
+
+impl Shaking {
+    /// A whole ClientHello has come.
+    pub fn greeted(&self) {
+        self.has_greeted.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Handshakes {
+    pub fn new(connections: usize) -> Self {
+        Self {
+            room: Room::new(connections.min(HANDSHAKES)),
+            under_way: VecDeque::new(),
+        }
+    }
+
+    /// Runs a handshake where there is room for it, or can be made. Says whether that cost one its place: this or another.
+    pub async fn begin<F>(&mut self, from: IpAddr, shake: impl FnOnce(Shaking) -> F) -> bool
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.under_way.retain(|other| !other.task.is_finished());
+        let network = shares::at(from);
+        let mut place = self.room.take(&network, 1);
+        let is_full = place.is_none();
+        if is_full && let Some(stalled) = self.stalled(&network) {
+            stalled.task.abort();
+            let _ended = stalled.task.await;
+            place = self.room.take(&network, 1);
+        }
+        if let Some(place) = place {
+            let has_greeted = Arc::<AtomicBool>::default();
+            let task = tokio::spawn(shake(Shaking {
+                _place: place,
+                has_greeted: Arc::clone(&has_greeted),
+            }));
+            self.under_way.push_back(UnderWay {
+                network,
+                began: Instant::now(),
+                has_greeted,
+                task,
+            });
+        }
+        is_full
+    }
+
+    /// Who makes way: for a network that has no place, the oldest of all; else one of its own, a silent one first.
+    fn stalled(&mut self, network: &Who) -> Option<UnderWay> {
+        if !self.room.has(network) {
+            return self.under_way.pop_front();
+        }
+        let now = Instant::now();
+        let oldest = |has_greeted, kept| {
+            let mut old = self
+                .under_way
+                .iter()
+                .take_while(|other| other.began + kept <= now);
+            old.position(|other| {
+                other.network == *network && other.has_greeted.load(Ordering::Relaxed) == has_greeted
+            })
+        };
+        let place = oldest(false, SILENT_KEPT).or_else(|| oldest(true, GREETED_KEPT))?;
+        self.under_way.remove(place)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot::{self, error::TryRecvError};
+
+    use super::{Duration, HANDSHAKES, Handshakes};
+
+    /// Begins one that never ends; gives whether it is still under way.
+    async fn stall(all: &mut Handshakes, from: &str, greets: bool) -> impl FnMut() -> bool + use<> {
+        let (alive, mut watch) = oneshot::channel::<()>();
+        let shake = |shaking: super::Shaking| {
+            if greets {
+                shaking.greeted();
+            }
+            async move {
+                let _held = (shaking, alive);
+                std::future::pending().await
+            }
+        };
+        all.begin(from.parse().unwrap(), shake).await;
+        move || watch.try_recv() == Err(TryRecvError::Empty)
+    }
+
+    async fn holds(all: &mut Handshakes, from: &str, greets: bool) -> bool {
+        let mut is_under_way = stall(all, from, greets).await;
+        is_under_way()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_has_stalled_makes_way_for_the_next_of_its_network() {
+        let mut all = Handshakes::new(4_096);
+        // All addresses of one IPv6 network are one.
+        let mut far = stall(&mut all, "2001:db8::1", true).await;
+        let mut silent = stall(&mut all, "2001:db8::2", false).await;
+        for host in 2..HANDSHAKES / 2 {
+            assert!(holds(&mut all, &format!("2001:db8::{host:x}"), true).await);
+        }
+        assert!(
+            !holds(&mut all, "2001:db8::3", true).await,
+            "nobody has stalled yet"
+        );
+        tokio::time::advance(Duration::from_millis(10)).await;
+        assert!(holds(&mut all, "2001:db8::3", true).await);
+        assert!(!silent() && far());
+        assert!(
+            !holds(&mut all, "2001:db8::3", true).await,
+            "who has greeted has a round trip"
+        );
+        tokio::time::advance(Duration::from_millis(240)).await;
+        assert!(holds(&mut all, "2001:db8::3", true).await);
+        assert!(!far());
+        for other in ["2001:db8:0:1::1", "::ffff:192.0.2.1"] {
+            assert!(holds(&mut all, other, false).await, "{other}");
+        }
+    }
+}

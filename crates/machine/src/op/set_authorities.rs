@@ -1,0 +1,28 @@
+//! Replaces the authorities whose people sign orders. That its own order is signed, under those before and these, was seen to.
+
+use audit::{Entry, Kind};
+
+use crate::command::SetAuthorities;
+use crate::row::reply::{Refusal, Reply};
+use crate::row::{Record, Requester};
+use crate::turn::{Done, Turn};
+
+pub(crate) fn apply(turn: &mut Turn<'_>, set: &SetAuthorities) -> Done {
+    let new = &set.authorities;
+    new.check_form().map_err(Refusal::Invalid)?;
+    if turn.proof.is_none() {
+        return Err(turn.not_yours(&set.by, "the authorities: the order is not signed".to_owned()));
+    }
+    turn.once(Requester::identity(&set.by), &set.request, |turn| {
+        let (count, required) = (new.certificates.len(), new.required);
+        let sequence = turn.record(Entry {
+            detail: format!(
+                "authorities {count} require_signed_orders {required} unsigned {}",
+                new.unsigned.len()
+            ),
+            ..turn.order(Kind::AuthoritiesSet, &set.by, &set.request, &set.justification)
+        });
+        turn.save(Record::new((), new.clone()));
+        Ok(Reply::Done(turn.place(sequence)))
+    })
+}
