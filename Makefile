@@ -105,6 +105,7 @@ test: setup ## everything that CI checks, cheapest first
 	@$(STEP) tests    .ci/tests
 	@$(STEP) simulation .ci/simulate 0..200
 	@$(STEP) planted  .ci/simulate bugs
+	@$(STEP) chaos    .ci/chaos
 	@$(STEP) fuzz     .ci/fuzz --smoke
 	@$(STEP) doctests cargo test --locked --workspace --doc -q
 	@$(STEP) surface  .ci/surface
@@ -112,6 +113,10 @@ test: setup ## everything that CI checks, cheapest first
 .PHONY: simulate
 simulate: setup ## SEEDS=1000 seeds of the simulation that tests/simulation.ledger does not have yet; a second each
 	@.ci/simulate more $(or $(SEEDS),1000)
+
+.PHONY: chaos
+chaos: setup build ## real nodes under faults, going on from chaos/ledger; an hour, as root; RUN="--all" or other arguments
+	@.ci/chaos more $(or $(RUN),--seeds 12 --minutes 5)
 
 .PHONY: fuzz
 fuzz: setup ## every parser and inspector under libFuzzer, going on from its ledger; hours; RUNS=n, TARGETS="shell sql"

@@ -45,10 +45,15 @@ pub fn answers_stand(asked: &[Asked], chain: &[Line]) -> usize {
 pub fn retries_agree(asked: &[Asked]) -> usize {
     let mut repeated = 0;
     for call in asked {
-        let Some((first, rest)) = call.answers.split_first() else {
+        // What was denied for the time being is decided anew.
+        let mut answers = call
+            .answers
+            .iter()
+            .skip_while(|answered| may_pass(&answered.answer));
+        let Some(first) = answers.next() else {
             continue;
         };
-        for later in rest {
+        for later in answers {
             repeated += 1;
             let (first, later) = (&first.answer, &later.answer);
             let same = later.verdict() == first.verdict() && later.audit_sequence == first.audit_sequence;
@@ -59,6 +64,11 @@ pub fn retries_agree(asked: &[Asked]) -> usize {
         }
     }
     repeated
+}
+
+fn may_pass(answer: &sp::PreExecResponse) -> bool {
+    let passing = ["run_halted", "session_stale", "organization_quota_exceeded"];
+    passing.iter().any(|reason| answer.reason.starts_with(reason))
 }
 
 /// I3: no nonce of a session is allowed twice.
@@ -79,11 +89,15 @@ pub fn nothing_tripped(chain: &[Line]) {
     }
 }
 
-/// I2: what was held and charged never went beyond the limit of the one organization that calls.
-pub fn nobody_overspent(chain: &[Line], limit_nanos: i64, cost_nanos: i64) {
+/// I2: what was held and charged never went beyond what `acme` had: its funds, and as much again with each grant.
+pub fn nobody_overspent(chain: &[Line], funds_nanos: i64, cost_nanos: i64) {
+    let mut limit_nanos = funds_nanos;
     let mut drawn: BTreeMap<(String, u64), i64> = BTreeMap::new();
     let mut used = 0;
-    for entry in chain {
+    for entry in chain.iter().filter(|entry| entry["organization_id"] == "acme") {
+        if entry["kind"] == "budget_granted" {
+            limit_nanos += funds_nanos;
+        }
         let amount = match (entry["kind"].as_str(), entry["verdict"].as_str()) {
             (Some("verdict"), Some("ALLOW")) => cost_nanos,
             (Some("settlement" | "hold_expired"), _) => charged(entry),

@@ -37,6 +37,11 @@ impl Cluster {
         for node in 0..self.len() {
             self.start(node);
         }
+        self.init();
+    }
+
+    /// Forms the cluster of nodes that run.
+    pub fn init(&self) {
         let formed = haltgate()
             .args(["init", "--config"])
             .arg(self.config(0))
@@ -92,6 +97,25 @@ impl Cluster {
             std::fs::write(&path, format!("{text}\n{settings}")).expect("a configuration");
         }
         cluster
+    }
+
+    /// Before anything is started: a node listens at another address than loopback, and has its data elsewhere.
+    pub fn house(&mut self, node: usize, host: &str, data: &Path) {
+        let own = format!("\"data-{}\"", node + 1);
+        let mut changes = vec![(own, format!("\"{}\"", data.display()))];
+        for door in ["grpc", "peer", "http", "https"] {
+            let address = &mut self.layout["nodes"][node][door];
+            let before = address.to_string();
+            *address = json!(address.as_str().expect("an address").replace("127.0.0.1", host));
+            changes.push((before, address.to_string()));
+        }
+        for path in (0..self.len()).map(|node| self.config(node)) {
+            let text = std::fs::read_to_string(&path).expect("a configuration");
+            let text = changes
+                .iter()
+                .fold(text, |text, (from, to)| text.replace(from, to));
+            std::fs::write(&path, text).expect("a configuration");
+        }
     }
 
     pub fn len(&self) -> usize {
@@ -151,15 +175,7 @@ impl Cluster {
 
     /// Whether a node that was started has ended by itself.
     pub fn ended(&self, node: usize) -> bool {
-        let Some(child) = self.nodes.process(node) else {
-            return true;
-        };
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).unwrap_or_default();
-        stat.is_empty()
-            || stat
-                .rsplit(')')
-                .next()
-                .is_some_and(|rest| rest.trim_start().starts_with('Z'))
+        self.nodes.process(node).is_none_or(|child| has_ended(child.id()))
     }
 
     /// How a node that has ended by itself did so.
@@ -465,6 +481,21 @@ impl Drop for Cluster {
     }
 }
 
+/// Whether a process of ours has ended, though nobody has waited for it yet.
+pub fn has_ended(pid: u32) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.rsplit_once(") ")
+        .is_none_or(|(_, rest)| rest.starts_with('Z'))
+}
+
+/// MiB that a process has in memory.
+pub fn memory_mib(pid: u32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a status");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let kib = line.expect("its memory").trim().trim_end_matches(" kB");
+    kib.parse::<u64>().expect("a number") >> 10
+}
+
 /// Sends a signal to a process of ours.
 pub fn signal(pid: u32, name: &str) {
     let sent = Command::new("kill")
@@ -489,8 +520,10 @@ pub fn next_binary() -> PathBuf {
 }
 
 fn built(name: &str, how: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("this test's path");
-    let path = test.ancestors().nth(2).expect("the target folder").join(name);
+    let own = std::env::current_exe().expect("this program's path");
+    // Tests are one folder further down than programs.
+    let folder = own.ancestors().skip(1).find(|folder| !folder.ends_with("deps"));
+    let path = folder.expect("the target folder").join(name);
     assert!(path.exists(), "{} is not built: run `{how}`", path.display());
     path
 }

@@ -8,9 +8,10 @@
 //!      └─► chain(node)      what one node's audit log says
 //!   people ─ guards put, sessions opened, calls
 //!   Load ─ agents that call until told to stop; every answer is kept, to be found in the chains
+//!   run ─ the program `chaos`: all that on a `rig` of hosts, under `faults` that a seed draws (chaos/README.md)
 //! ```
 //!
-//! Everything talks to loopback only, is bounded in time, and ends the processes that it started.
+//! Everything talks to loopback or to namespaces of its own only, is bounded in time, and ends the processes that it started.
 
 #![expect(
     clippy::expect_used,
@@ -21,6 +22,9 @@
 
 pub mod checks;
 pub mod cluster;
+pub mod faults;
 pub mod load;
 pub mod people;
 pub mod record;
+pub mod rig;
+pub mod run;

@@ -1,8 +1,9 @@
 //! Agents that call until they are told to stop, and remember every answer.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use client::{Client, Registration, nonce, request_id};
 use tokio::task::JoinHandle;
@@ -15,14 +16,42 @@ use crate::cluster::Cluster;
 pub struct Asked {
     pub request: sp::PreExecRequest,
     pub answers: Vec<Answered>,
-    /// How often no answer came, with all that the client had tried.
-    pub failed: usize,
+    /// When no answer came, with all that the client had tried.
+    pub failed: Vec<Range<Instant>>,
+}
+
+impl Asked {
+    pub fn new(request: sp::PreExecRequest) -> Self {
+        Self {
+            request,
+            answers: Vec::new(),
+            failed: Vec::new(),
+        }
+    }
+
+    /// Sends it, for the first time or again; gives the answer, if one came.
+    pub async fn ask(&mut self, client: &Client) -> Option<&sp::PreExecResponse> {
+        let invoked = Instant::now();
+        let Ok(answer) = client.pre_exec(self.request.clone()).await else {
+            self.failed.push(invoked..Instant::now());
+            return None;
+        };
+        self.answers.push(Answered {
+            invoked,
+            returned: Instant::now(),
+            by_the_clock: SystemTime::now(),
+            answer,
+        });
+        self.answers.last().map(|last| &last.answer)
+    }
 }
 
 #[derive(Debug, Clone)]
 pub struct Answered {
     pub invoked: Instant,
     pub returned: Instant,
+    /// When it returned.
+    pub by_the_clock: SystemTime,
     pub answer: sp::PreExecResponse,
 }
 
@@ -49,6 +78,11 @@ pub struct Pace {
 impl Load {
     /// Starts agents of `acme` (`bot-1`), each in a session of its own, each beginning at another node.
     pub fn start(cluster: &Cluster, pace: Pace) -> Self {
+        Self::start_within(cluster, pace, Duration::from_secs(2))
+    }
+
+    /// The same, of agents that wait so long for a verdict.
+    pub fn start_within(cluster: &Cluster, pace: Pace, deadline: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let mut agents = Vec::new();
         for number in 0..pace.agents {
@@ -57,7 +91,7 @@ impl Load {
             endpoints.rotate_left(turn);
             let client = Client::open(&endpoints, &cluster.credentials("agent"))
                 .expect("a client")
-                .deadline(Duration::from_secs(2));
+                .deadline(deadline);
             agents.push(tokio::spawn(agent(client, pace, stop.clone())));
         }
         Self { stop, agents }
@@ -113,17 +147,13 @@ async fn agent(client: Client, pace: Pace, stop: Arc<AtomicBool>) -> Vec<Asked> 
             request_id: request_id(),
             ..sp::PreExecRequest::default()
         };
-        let mut asked = Asked {
-            request,
-            answers: Vec::new(),
-            failed: 0,
-        };
+        let mut asked = Asked::new(request);
         // An answer that does not come is asked for again, with the same request: until it comes, or the end.
-        while asked.answers.is_empty() && !stop.load(Ordering::Relaxed) {
-            ask(&client, &mut asked).await;
+        while asked.ask(&client).await.is_none() && !stop.load(Ordering::Relaxed) {
+            tokio::time::sleep(pace.pause).await;
         }
         if pace.repeat && number % 3 == 0 {
-            ask(&client, &mut asked).await;
+            asked.ask(&client).await;
         }
         let allowed = asked
             .answers
@@ -140,7 +170,7 @@ async fn agent(client: Client, pace: Pace, stop: Arc<AtomicBool>) -> Vec<Asked> 
             // What is lost here expires, and is charged.
             let _lost = client.post_exec(&report).await;
             if pace.repeat {
-                ask(&client, &mut asked).await;
+                asked.ask(&client).await;
             }
         }
         // A tripped or ended session goes no further; another one may.
@@ -155,16 +185,4 @@ async fn agent(client: Client, pace: Pace, stop: Arc<AtomicBool>) -> Vec<Asked> 
         tokio::time::sleep(pace.pause).await;
     }
     all
-}
-
-async fn ask(client: &Client, asked: &mut Asked) {
-    let invoked = Instant::now();
-    match client.pre_exec(asked.request.clone()).await {
-        Ok(answer) => asked.answers.push(Answered {
-            invoked,
-            returned: Instant::now(),
-            answer,
-        }),
-        Err(_) => asked.failed += 1,
-    }
 }

@@ -75,3 +75,29 @@ pub fn search(session: &str, number: u64) -> sp::PreExecRequest {
         ..sp::PreExecRequest::default()
     }
 }
+
+/// A guard of `acme` that is nearly as large as a message.
+pub fn large_guard(number: usize) -> admin::GuardsPutRequest {
+    const RULES: usize = 54;
+    const CHOICES: usize = 64;
+    let rule = |rule: usize| sp::Rule {
+        id: format!("r-{rule}"),
+        when: vec![sp::Predicate {
+            path: vec!["to".to_owned()],
+            op: sp::PredicateOp::OneOf.into(),
+            values: (0..CHOICES).map(|choice| format!("\"{choice:0>240}\"")).collect(),
+        }],
+        effect: sp::RuleEffect::Ask.into(),
+        ..sp::Rule::default()
+    };
+    admin::GuardsPutRequest {
+        request_id: request_id(),
+        scope: format!("org/acme/guard/large-{number}"),
+        config: Some(sp::GuardConfig {
+            rules: (0..RULES).map(rule).collect(),
+            ..sp::GuardConfig::default()
+        }),
+        justification: "large".to_owned(),
+        signature: Vec::new(),
+    }
+}

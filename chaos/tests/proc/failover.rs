@@ -97,7 +97,7 @@ async fn leadership_is_handed_on_and_no_call_fails() {
         silences[2]
     );
     all_holds(&cluster, &asked);
-    assert_eq!(asked.iter().map(|call| call.failed).sum::<usize>(), 0);
+    assert_eq!(asked.iter().map(|call| call.failed.len()).sum::<usize>(), 0);
     // In a quiet hour it is a tenth of that.
     assert!(silences[2] < ELECTION_MIN / 2, "{silences:?}");
 }

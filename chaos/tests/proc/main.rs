@@ -1,6 +1,7 @@
 //! Real nodes in processes of their own, with real disks and faults. One program, so that it is linked once.
 
 mod approvals;
+mod bounds;
 mod budget;
 mod certificates;
 mod channels;

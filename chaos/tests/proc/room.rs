@@ -14,7 +14,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use chaos::cluster::Cluster;
+use chaos::cluster::{Cluster, memory_mib};
 use chaos::people::search;
 use client::{Registration, request_id};
 use futures::future::join_all;
@@ -220,19 +220,7 @@ async fn operate(cluster: &Cluster) -> Duration {
 
 /// MiB that the nodes have in memory.
 pub fn memory(cluster: &Cluster) -> u64 {
-    let of = |node| {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(node))).expect("a status");
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmRSS:"))
-            .expect("its memory");
-        line.trim()
-            .trim_end_matches(" kB")
-            .parse::<u64>()
-            .expect("a number")
-    };
-    (0..3).map(of).sum::<u64>() >> 10
+    (0..3).map(|node| memory_mib(cluster.pid(node))).sum()
 }
 
 fn of(organization: &str) -> Registration {

@@ -9,10 +9,9 @@
 use std::time::{Duration, Instant};
 
 use chaos::cluster::{Cluster, signal};
-use chaos::people::{engage, register, search};
+use chaos::people::{engage, large_guard, register, search};
 use client::{Client, nonce, request_id};
 use tokio::task::JoinSet;
-use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use wire::proto::shackle::v1 as sp;
 
@@ -21,8 +20,6 @@ const HELD: usize = 400;
 const PAD: usize = 60_000;
 /// Guards of one organization, each nearly as large as a message.
 const GUARDS: usize = 40;
-const RULES: usize = 54;
-const CHOICES: usize = 64;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_largest_calls_and_guards_at_once_stop_nobody() {
@@ -97,29 +94,6 @@ fn opaque(session: &str) -> sp::PreExecRequest {
         nonce: nonce(),
         request_id: request_id(),
         ..sp::PreExecRequest::default()
-    }
-}
-
-fn large_guard(number: usize) -> admin::GuardsPutRequest {
-    let rule = |rule: usize| sp::Rule {
-        id: format!("r-{rule}"),
-        when: vec![sp::Predicate {
-            path: vec!["to".to_owned()],
-            op: sp::PredicateOp::OneOf.into(),
-            values: (0..CHOICES).map(|choice| format!("\"{choice:0>240}\"")).collect(),
-        }],
-        effect: sp::RuleEffect::Ask.into(),
-        ..sp::Rule::default()
-    };
-    admin::GuardsPutRequest {
-        request_id: request_id(),
-        scope: format!("org/acme/guard/large-{number}"),
-        config: Some(sp::GuardConfig {
-            rules: (0..RULES).map(rule).collect(),
-            ..sp::GuardConfig::default()
-        }),
-        justification: "large".to_owned(),
-        signature: Vec::new(),
     }
 }
 

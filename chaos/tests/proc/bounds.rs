@@ -1,0 +1,118 @@
+//! What does not grow, however much an agent sends; and readers that stop hold up nobody.
+
+#![expect(
+    clippy::expect_used,
+    reason = "what goes wrong in a test's helper fails the test"
+)]
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::ops::RangeInclusive;
+
+use chaos::cluster::{Cluster, PATIENCE, memory_mib};
+use chaos::people::register;
+use chaos::rig::call;
+use wire::proto::haltgate::audit::v1 as audit;
+use wire::proto::shackle::v1 as sp;
+use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+
+/// One node without rates, and a session there.
+async fn begin() -> (Cluster, String) {
+    let limits = "[limits]\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\ndeadline_ms = 30000\n";
+    let cluster = Cluster::form(1, limits);
+    cluster.fund("org/acme", "1000.00");
+    let session = register(&cluster, 0, "agent", "bot-1", None).await;
+    (cluster, session)
+}
+
+/// Calls of these numbers, each with a tool's name and a nonce of its own. All are allowed.
+async fn flood(cluster: &Cluster, session: &str, numbers: RangeInclusive<u64>) {
+    let session = session.to_owned();
+    let questions = futures::stream::iter(numbers.clone().map(move |number| call(&session, number)));
+    let mut agent = ShackleDaemonClient::new(cluster.pool_of(0, "agent").channel());
+    let mut answers = agent
+        .pre_exec_stream(questions)
+        .await
+        .expect("a stream")
+        .into_inner();
+    for _ in numbers {
+        let answer = answers.message().await.expect("an answer").expect("not the end");
+        assert_eq!(answer.verdict(), sp::Verdict::Allow, "{answer:?}");
+    }
+}
+
+fn get(cluster: &Cluster, path: &str) -> String {
+    let mut stream = TcpStream::connect(cluster.http(0)).expect("a connection");
+    let request = format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).expect("a request");
+    let mut text = String::new();
+    stream.read_to_string(&mut text).expect("an answer");
+    text
+}
+
+/// That their rows leave memory is `what_is_kept_is_bounded_in_bytes`: beside RocksDB's buffers no process shows it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hundred_thousand_fresh_nonces_push_out_no_old_one() {
+    let (cluster, session) = begin().await;
+    let (agent, first) = (cluster.client("agent").within(PATIENCE), call(&session, 1));
+    let answer = agent.pre_exec(first.clone()).await.expect("a verdict");
+    assert_eq!(answer.verdict(), sp::Verdict::Allow);
+    for part in 0..4 {
+        flood(&cluster, &session, part * 25_000 + 2..=part * 25_000 + 25_001).await;
+        println!(
+            "{} nonces: {} MiB",
+            (part + 1) * 25_000,
+            memory_mib(cluster.pid(0))
+        );
+    }
+    let again = sp::PreExecRequest {
+        nonce: first.nonce,
+        ..call(&session, 100_002)
+    };
+    let answer = agent.pre_exec(again).await.expect("a verdict");
+    assert_eq!(answer.reason, "policy_violation:duplicate_nonce");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ten_thousand_hostile_names_add_no_series() {
+    let (cluster, session) = begin().await;
+    let agent = cluster.client("agent").within(PATIENCE);
+    let series_after = async |numbers: RangeInclusive<u64>| {
+        flood(&cluster, &session, numbers.clone()).await;
+        // Errors have a rate.
+        for number in numbers.step_by(100) {
+            let made_up = agent.pre_exec(call(&format!("ses_{number}"), 1)).await;
+            made_up.expect_err("no such session");
+            assert!(get(&cluster, &format!("/path-{number}")).starts_with("HTTP/1.1 404"));
+        }
+        cluster.wait_quiet();
+        let text = get(&cluster, "/metrics");
+        let series = text.lines().filter(|line| line.starts_with("haltgate_"));
+        let series = series.filter_map(|line| Some(line.rsplit_once(' ')?.0.to_owned()));
+        series.collect::<std::collections::BTreeSet<_>>()
+    };
+    let before = series_after(1..=300).await;
+    let after = series_after(301..=10_300).await;
+    assert!(before.len() > 50, "{before:?}");
+    assert_eq!(after.difference(&before).next(), None);
+}
+
+/// Both are sent more than any buffer on their way holds. Were anybody to wait for them, the calls would never end.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stalled_reader_of_the_chain_or_of_metrics_holds_up_nobody() {
+    let (cluster, session) = begin().await;
+    let everything = audit::AuditStreamRequest {
+        follow: true,
+        ..audit::AuditStreamRequest::default()
+    };
+    let auditor = cluster.pool_of(0, "cluster_auditor");
+    let _unread = auditor.follow(&everything, PATIENCE).await.expect("a stream");
+    let mut scraper = TcpStream::connect(cluster.http(0)).expect("a connection");
+    let requests = b"GET /metrics HTTP/1.1\r\nHost: node\r\n\r\n".repeat(1_000);
+    scraper.write_all(&requests).expect("requests");
+    let calls = flood(&cluster, &session, 1..=15_000);
+    tokio::time::timeout(PATIENCE * 3, calls)
+        .await
+        .expect("all calls are answered");
+    assert!(cluster.metric(0, "haltgate_verdicts_total") >= Some(15_000.0));
+}
