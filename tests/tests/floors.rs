@@ -59,6 +59,7 @@ const FLOORS: &[&str] = &[
     "op::",
     "op",
     "apply",
+    "restore",
     "query",
     "check::tree",
     "check::meters",

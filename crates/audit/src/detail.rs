@@ -3,8 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
-use decision::{HaltMode, Limit, NanoUsd};
+use decision::{Digest, HaltMode, Limit, NanoUsd};
 
+use crate::chain::ChainHead;
 use crate::entry::{Entry, Kind};
 use crate::error::Error;
 use crate::keyring::KeyChange;
@@ -68,6 +69,11 @@ pub enum Detail {
         version: u32,
         members: Vec<u64>,
     },
+    /// This chain begins with a backup of another, which had come so far.
+    Restored {
+        head: ChainHead,
+        backup: Digest,
+    },
     /// So many sessions of a benchmark were loaded.
     Loaded(usize),
     /// A person's or a node's own words.
@@ -127,6 +133,10 @@ impl fmt::Display for Detail {
                     let comma = if place == 0 { "" } else { "," };
                     write!(f, "{comma}{id}")
                 })
+            }
+            Self::Restored { head, backup } => {
+                let (chain, entry, hash) = (&head.chain_id, head.sequence, Digest::new(head.hash));
+                write!(f, "restored {chain} entry {entry} head {hash} backup {backup}")
             }
             Self::Loaded(sessions) => write!(f, "{sessions} sessions"),
             Self::Words(words) => f.write_str(words),
@@ -239,6 +249,14 @@ impl Detail {
             Kind::SessionRegistered if !text.is_empty() => Self::Opened {
                 guard: words.value_or("guard", String::new())?,
                 many_runs: words.after("many_runs").is_some(),
+            },
+            Kind::Genesis if !text.is_empty() => Self::Restored {
+                head: ChainHead {
+                    chain_id: words.value("restored")?,
+                    sequence: words.value("entry")?,
+                    hash: *Digest::from_hex(&words.value::<String>("head")?)?.as_bytes(),
+                },
+                backup: Digest::from_hex(&words.value::<String>("backup")?)?,
             },
             Kind::Fixture => {
                 let sessions = words.next()?.parse().ok()?;

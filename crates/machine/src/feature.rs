@@ -82,13 +82,15 @@ pub(crate) enum Feature {
     FactsAreRecorded,
     /// Accounts have meters and slices, and know what of their spending is estimated.
     Meters,
+    /// A cluster may come from a backup: its meters and slices take no id that one had before.
+    Restores,
     /// Exists in builds for tests of mixed versions alone: a session's end is recorded in other words.
     MadeUp,
 }
 
 impl Feature {
     /// The first version that has it.
-    const fn since(self) -> u32 {
+    pub const fn since(self) -> u32 {
         match self {
             Self::SilenceIsRead
             | Self::PassingDenials
@@ -115,6 +117,7 @@ impl Feature {
             Self::ApprovalsAreFollowed => 8,
             Self::SilentOnesMakeRoom | Self::CeilingsCharge => 9,
             Self::CallsNameModels | Self::FactsAreRecorded | Self::Meters => 10,
+            Self::Restores => 11,
             Self::MadeUp => 12,
         }
     }

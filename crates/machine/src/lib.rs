@@ -29,6 +29,7 @@ mod op;
 mod principal;
 pub mod query;
 mod replay;
+pub mod restore;
 pub mod row;
 mod scope;
 mod step;

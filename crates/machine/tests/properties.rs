@@ -16,6 +16,8 @@ mod log;
 mod names;
 #[path = "properties/promises.rs"]
 mod promises;
+#[path = "script/restore.rs"]
+mod restore;
 #[path = "properties/seed.rs"]
 mod seed;
 #[path = "properties/step.rs"]
@@ -23,6 +25,7 @@ mod step;
 #[path = "properties/world.rs"]
 mod world;
 
+use machine::row::{Read as _, Row, SessionStatus};
 use names::GUARDS;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -51,6 +54,36 @@ proptest! {
             world.take(batch).map_err(TestCaseError::fail)?;
         }
         world.wind_up().map_err(TestCaseError::fail)?;
+    }
+
+    #[test]
+    fn a_restore_leaves_nothing_under_way_and_gives_no_money_back(guard in 0..GUARDS, batches in vec(vec(step(), 1..12), 1..12)) {
+        let mut world = World::formed(guard);
+        for batch in &batches {
+            world.take(batch).map_err(TestCaseError::fail)?;
+        }
+        let mut rows = world.rows.clone();
+        restore::restore(&mut rows, decision::Timestamp::ZERO, 200).unwrap();
+        prop_assert_eq!(machine::check::broken(&rows), [""; 0]);
+        prop_assert!(rows.halt(&machine::Scope::Global).unwrap().is_some_and(|halt| halt.engaged && halt.until.is_none()));
+        for (key, before) in &world.rows {
+            match (before, rows.get(key)) {
+                (_, Some(Row::Session(session))) => prop_assert_eq!(session.status, SessionStatus::Terminated),
+                (_, Some(Row::Approval(approval))) => prop_assert!(approval.status.is_over()),
+                (_, Some(Row::Credential(credential))) => prop_assert!(credential.console.is_none()),
+                (Row::Seal(_) | Row::Channel(_), after) => prop_assert_eq!(after, None),
+                (Row::Account(before), Some(Row::Account(after))) => {
+                    prop_assert_eq!(after.held, after.carved.unwrap_or_default());
+                    prop_assert!(after.spent >= before.spent);
+                }
+                (Row::Hold(before), Some(Row::Hold(after))) => {
+                    prop_assert_eq!(after.charged, before.charged.saturating_add(before.open));
+                }
+                (Row::Halt(before), Some(Row::Halt(after))) => prop_assert!(after.engaged >= before.engaged),
+                (Row::SharedGuard(_) | Row::Revoked(_), after) => prop_assert_eq!(after, Some(before)),
+                _ => {}
+            }
+        }
     }
 
     #[test]

@@ -40,6 +40,8 @@ mod money;
 mod people;
 #[path = "script/read.rs"]
 mod read;
+#[path = "script/restore.rs"]
+mod restore;
 #[path = "script/told.rs"]
 mod told;
 
@@ -103,6 +105,7 @@ impl goldenscript::Runner for Script {
                 String::new()
             }
             "dump" => self.dump(args.next_pos().unwrap_or("accounts")),
+            "from-backup" => self.restored(args.take_key("key").ok_or("whose key?")?.parse()?)?,
             "fill" => self.fill(&mut args)?,
             "parts" => self.parts(&mut args)?,
             "seal" => self.seal(&mut args)?,
@@ -441,6 +444,24 @@ impl Script {
             }
         }
         Ok(output)
+    }
+
+    /// The rows as they are become those of a new cluster.
+    fn restored(&mut self, key: u8) -> Result<String, Failed> {
+        let chain = match restore::restore(&mut self.rows, self.now, key) {
+            Ok(chain) => chain,
+            Err(refusal) => return Ok(told(&Reply::Refused(refusal))),
+        };
+        let old = self.head.take().ok_or("of which chain?")?;
+        self.replayer = Default::default();
+        chain.iter().try_for_each(|entry| self.replayer.push(entry))?;
+        self.head = chain.last().map(ChainHead::at);
+        let told = chain.iter().map(|entry| format!("  {}\n", recorded(entry)));
+        let told = told
+            .collect::<String>()
+            .replace(&decision::hex(&old.hash), "HEAD");
+        self.entries = chain;
+        Ok(told)
     }
 
     /// Applies one batch; what changed of the accounts is told with its replies.

@@ -45,7 +45,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &Carve) -> Done {
         slice.limit = Limit::Amount(amount);
         slice.slice = Some(Box::new(Slice {
             of: source.id.clone(),
-            id: sequence,
+            id: turn.cluster.lasting(sequence),
             by_provider: it.by.organization.is_none(),
         }));
         turn.save(source.clone());

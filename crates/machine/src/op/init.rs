@@ -30,6 +30,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, init: &Init) -> Done {
         revoked: None,
         cut_off_at: None,
         unrecorded_from: None,
+        entries_before: None,
     };
     turn.chain = Chain::empty(&init.chain_id);
     let mut guard = init.default_guard.clone();

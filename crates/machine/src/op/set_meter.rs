@@ -45,7 +45,9 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {
         if let MeterChange::Put(meter) = &it.change {
             let mut state = MeterState {
                 meter: meter.clone(),
-                id: earlier.as_ref().map_or(sequence, |state| state.id),
+                id: earlier
+                    .as_ref()
+                    .map_or(turn.cluster.lasting(sequence), |state| state.id),
                 by_provider,
                 figures: earlier.map(|state| kept(&state, meter)).unwrap_or_default(),
             };

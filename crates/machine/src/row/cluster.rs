@@ -28,6 +28,8 @@ decision::stored! {
         8 cut_off_at: Option<u64>,
         /// For a moment after an upgrade: the bodies of guards from this one on may not be in the chain yet.
         9 unrecorded_from: Option<GuardScope>,
+        /// Entries of the chains that this one was restored from.
+        10 entries_before: Option<u64>,
     }
 
     /// One leader's time in office.
@@ -36,6 +38,13 @@ decision::stored! {
         0 term: u64,
         /// Log time at its first command.
         1 since: Timestamp,
+    }
+}
+
+impl Cluster {
+    /// Makes of an entry's sequence a number that no entry had before, whatever was restored: for rows that are told apart by it.
+    pub(crate) fn lasting(&self, sequence: u64) -> u64 {
+        sequence.saturating_add(self.entries_before.unwrap_or(0))
     }
 }
 

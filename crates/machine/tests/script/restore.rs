@@ -1,0 +1,41 @@
+//! A restore over rows in memory.
+
+use std::collections::BTreeMap;
+
+use audit::{Entry, Signer};
+use decision::{Digest, Timestamp};
+use machine::command::{Principal, RegisterKey};
+use machine::restore::Restore;
+use machine::row::{Key, Row};
+use machine::{Change, Position, Refusal, Working};
+
+/// Gives the new chain. Its founder's key is that of this seed.
+pub fn restore(rows: &mut BTreeMap<Key, Row>, now: Timestamp, seed: u8) -> Result<Vec<Entry>, Refusal> {
+    let order = Restore {
+        chain_id: format!("chain-{seed}"),
+        by: Principal::of_cluster("cluster/restore/node-1"),
+        justification: "fire".to_owned(),
+        founder: RegisterKey {
+            node: "1".to_owned(),
+            public: Signer::from_seed(&[seed; 32]).public(),
+        },
+        now,
+        backup: Digest::new([0; 32]),
+        revocations: Vec::new(),
+    };
+    let (mut chain, mut next) = (Vec::new(), Some(Restore::FIRST));
+    while let Some(from) = next {
+        let mut working = Working::over(rows);
+        let step = order.step(&mut working, Position { term: 1, index: 1 }, &from);
+        let step = step.map_err(|fault| Refusal::Invalid(fault.to_string()))??;
+        for change in working.into_changes() {
+            match change {
+                Change::Put(key, row, _) => rows.insert(key, row),
+                Change::Delete(key) => rows.remove(&key),
+            };
+        }
+        chain.extend(step.entries);
+        next = step.next;
+    }
+    Ok(chain)
+}
