@@ -10,6 +10,7 @@ use audit::{Entry, Seal, chain};
 use machine::row::{Fault, Key, Read as _, Row, Rows as _};
 
 use crate::chain::{ChainView, first};
+use crate::crash::Point;
 use crate::disk::{Disk, Durability, Op, Read, Space};
 use crate::error::StoreError;
 use crate::guarded::Guarded;
@@ -176,12 +177,14 @@ impl Archive {
         if copied.next == first {
             return Ok(false);
         }
+        Point::EntriesArchived.reached();
         // INVARIANT: an entry leaves the state only once the archive has it durably.
         let (from, until) = (keys::number(0), keys::number(copied.next));
         let seals = copied.seals.into_iter().map(|seal| Op::Delete(Space::Rows, seal));
         let entries = Op::DeleteRange(Space::Audit, from.to_vec(), until.to_vec());
         let ops: Vec<Op> = seals.chain([entries]).collect();
         state.disk.write(&ops, Durability::Unsynced)?;
+        Point::EntriesLeftState.reached();
         let has_more = copied.bytes >= STEP_BYTES;
         if has_more {
             // What was written long ago meets no new table that would take it out.
@@ -214,6 +217,7 @@ impl Archive {
                 seals.push(key);
             }
             self.write(&std::mem::take(&mut ops))?;
+            Point::EntriesHalfArchived.reached();
         }
         self.disk.flush()?;
         Ok(Copied { next, bytes, seals })

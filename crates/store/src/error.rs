@@ -34,6 +34,12 @@ pub enum StoreError {
     /// Ask the sender for this chunk, or for the snapshot, again.
     #[error("the snapshot is refused: {0}; ask for it again")]
     Snapshot(String),
+    /// Take another backup, or a newer binary.
+    #[error("{} is no backup that can be restored: {why}", .file.display())]
+    Backup { file: PathBuf, why: String },
+    /// Do what it says, and restore again.
+    #[error("nothing is restored: {0}")]
+    Restore(String),
     /// Ask another node, or this one later: it fetches what it lacks.
     #[error("audit entry {0} is not on this node yet: ask another")]
     Elsewhere(u64),

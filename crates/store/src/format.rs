@@ -4,6 +4,7 @@
 //!   LOCK        held while a process uses the directory; says which
 //!   IDENTITY    format version, cluster id, Raft id, when it was made; written last when it is made
 //!   CURRENT     which state directory is live
+//!   RESTORING   a restore has begun here, and has not ended
 //!   log/  state-1/  snapshot/
 //!   held/       arguments of calls that wait for people, a file each
 //!   reserve     keeps some room on the disk, for a start and for orders when it is full

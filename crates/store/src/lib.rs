@@ -20,9 +20,11 @@
 //! A `Disk` is RocksDB, or the twin in memory that keeps synced and unsynced writes apart (simulations).
 
 mod archive;
+mod backup;
 mod cache;
 mod chain;
 mod config;
+mod crash;
 mod disk;
 mod due;
 mod error;
@@ -49,6 +51,7 @@ mod work;
 mod writer;
 
 pub use archive::{Archive, Gap, RECENT_ENTRIES};
+pub use backup::{Backup, Restoring};
 pub use cache::Glance;
 pub use config::{
     Answers, Entry, LogId, Member, Membership, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership, Vote,

@@ -13,6 +13,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
 
 use crate::config::{Entry, LogId, Raft, Vote};
+use crate::crash::Point;
 use crate::disk::{self, Disk, DiskError, Durability, Op, Read, Space};
 use crate::error::StoreError;
 use crate::guarded::Guarded;
@@ -218,6 +219,7 @@ impl RaftLogStorage<Raft> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let put = Op::Put(Space::LogMeta, keys::VOTE.to_vec(), record::encode_vote(vote));
+        Point::VoteComes.reached();
         if Bug::VoteNotSynced.is_planted() {
             self.0
                 .writer
@@ -225,6 +227,7 @@ impl RaftLogStorage<Raft> for LogStore {
         } else {
             self.0.written(vec![put]).await?;
         }
+        Point::VoteSynced.reached();
         *self.0.vote.lock() = Some(*vote);
         Ok(())
     }
@@ -279,12 +282,14 @@ impl RaftLogStorage<Raft> for LogStore {
         let (tail, live) = (Arc::clone(&self.0.tail), Arc::clone(&self.0.live));
         let done = move |result: Result<(), DiskError>| {
             if result.is_ok() {
+                Point::EntriesSynced.reached();
                 let mut tail = tail.lock();
                 tail.written(until);
                 live.log_is_written(tail.unwritten());
             }
             callback.io_completed(result.map_err(io::Error::from));
         };
+        Point::EntriesReadable.reached();
         let durability = match Bug::AnswerBeforeSync.is_planted() {
             true => Durability::Unsynced,
             false => Durability::Synced,
@@ -297,7 +302,9 @@ impl RaftLogStorage<Raft> for LogStore {
         let from = last.map_or(0, |id| id.index.saturating_add(1));
         // Readers stop seeing them at once.
         self.0.change(|tail| tail.truncate_after(last));
+        Point::TruncationComes.reached();
         self.0.written(vec![delete_entries(from, u64::MAX)]).await?;
+        Point::TruncationSynced.reached();
         // INVARIANT: the writes of the removed entries are over, so that what follows is not taken for written.
         self.0.change(|tail| tail.truncate_after(last));
         Ok(())
@@ -312,6 +319,7 @@ impl RaftLogStorage<Raft> for LogStore {
             let live = Arc::clone(&self.0.live);
             self.0.work.run(move || live.flush()).await??;
         }
+        Point::PurgeComes.reached();
         self.0.change(|tail| tail.purge(upto));
         self.0
             .written(vec![
@@ -322,7 +330,9 @@ impl RaftLogStorage<Raft> for LogStore {
                 ),
                 delete_entries(0, upto.index.saturating_add(1)),
             ])
-            .await
+            .await?;
+        Point::PurgeSynced.reached();
+        Ok(())
     }
 }
 

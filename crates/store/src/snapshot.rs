@@ -31,13 +31,14 @@ use crate::record::{self, LogIdRecord, StoredMembershipRecord};
 pub use build::SnapshotBuilder;
 pub(crate) use build::build;
 pub use install::Stage;
-pub(crate) use install::install;
+pub(crate) use install::{install, load, records};
 pub use receive::{Receiving, Snapshots};
 
 /// The size of a chunk: what is in memory of a snapshot, and what one message to a peer carries.
 pub const CHUNK_BYTES: usize = 512 << 10;
 
-const MAGIC: &[u8; 8] = b"hgsnap1\n";
+/// Ends a file; its digit is that of the format.
+pub(crate) const MAGIC: &[u8; 8] = b"hgsnap1\n";
 
 /// A piece of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -221,6 +222,16 @@ impl SnapshotData {
             self.damaged.store(true, Ordering::Relaxed);
         }
         read
+    }
+
+    /// Its file, a chunk at a time and then its end.
+    pub fn file(self) -> impl Iterator<Item = Result<Vec<u8>, StoreError>> + Send {
+        let footer = self.info.footer();
+        let frames = (0..self.info.chunks).map(move |number| {
+            let Chunk { sha256, bytes, .. } = self.chunk(number)?;
+            Ok([sha256.as_slice(), &bytes].concat())
+        });
+        frames.chain([Ok(footer)])
     }
 
     fn read(&self, number: u64) -> Result<Chunk, StoreError> {

@@ -16,6 +16,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use crate::archive::Archive;
 use crate::cache::StateDisk;
 use crate::config::{Answers, Entry, LogId, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership};
+use crate::crash::Point;
 use crate::disk::{Durability, Op, Space};
 use crate::error::StoreError;
 use crate::home::Home;
@@ -151,15 +152,19 @@ impl StateMachine {
         if let Some(membership) = &membership {
             let bytes = record::encode_membership(membership);
             ops.push(Op::Put(Space::StateMeta, keys::MEMBERSHIP.to_vec(), bytes));
+            Point::MembershipComes.reached();
         }
+        Point::BatchComes.reached();
         // Unsynced: the synced log brings the state forward again, and is not purged beyond what is durable.
         self.rows.disk.write(&ops, Durability::Unsynced)?;
         if Bug::AuditOutsideBatch.is_planted() {
             self.rows.disk.write(&audited, Durability::Unsynced)?;
         }
+        Point::BatchWritten.reached();
         self.rows.take_in(changes, ops);
         self.applied = applied;
         if let Some(membership) = membership {
+            Point::MembershipWritten.reached();
             self.membership = membership;
         }
         // First the progress: whoever has one of these finds what it says applied here.

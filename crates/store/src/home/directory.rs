@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::crash::Point;
 use crate::disk::{Disk, Read, Space};
 use crate::error::StoreError;
 use crate::format::{self, Identity, Lock};
@@ -32,14 +33,61 @@ const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshot";
 const ARCHIVE: &str = "archive";
 const HELD: &str = "held";
+/// Is there until a restore is whole: half of one lacks what makes it safe.
+const RESTORING: &str = "RESTORING";
 /// Ends the name of a snapshot; whatever else is in their directory was not finished.
 const SNAPSHOT_SUFFIX: &str = ".snapshot";
 
 impl DirectoryHome {
     /// Opens the directory, or makes it: locks it, clears what a crash left, and finds the current snapshot.
     pub fn open(dir: &Path, cache_bytes: usize, room_wanted: Option<u64>) -> Result<Self, StoreError> {
-        fs::create_dir_all(dir).map_err(StoreError::file(format!("making {}", dir.display())))?;
-        let lock = Lock::take(dir)?;
+        let lock = lock(dir)?;
+        if dir.join(RESTORING).exists() {
+            let why = format!(
+                "`haltgate restore` did not finish in {}: run it again",
+                dir.display()
+            );
+            return Err(StoreError::Restore(why));
+        }
+        Self::locked(dir, lock, cache_bytes, room_wanted)
+    }
+
+    /// Makes the directory anew, for a restore; no node opens it before `restored`. It must be empty, or have what an earlier
+    /// try left.
+    pub fn to_restore(dir: &Path, cache_bytes: usize) -> Result<Self, StoreError> {
+        let lock = lock(dir)?;
+        let was_tried = dir.join(RESTORING).exists();
+        for name in names(dir)? {
+            let path = dir.join(&name);
+            match name.as_str() {
+                "LOCK" | RESTORING => {}
+                _ if !was_tried => {
+                    let why = format!(
+                        "{} is not empty: put it aside, it may have what no backup has",
+                        dir.display()
+                    );
+                    return Err(StoreError::Restore(why));
+                }
+                _ if path.is_dir() => remove_dir(&path)?,
+                _ => remove_file(&path)?,
+            }
+        }
+        File::create(dir.join(RESTORING)).map_err(StoreError::file("beginning a restore"))?;
+        format::sync_dir(dir)?;
+        Self::locked(dir, lock, cache_bytes, None)
+    }
+
+    pub fn restored(&self) -> Result<(), StoreError> {
+        remove_file(&self.dir.join(RESTORING))?;
+        format::sync_dir(&self.dir)
+    }
+
+    fn locked(
+        dir: &Path,
+        lock: Lock,
+        cache_bytes: usize,
+        room_wanted: Option<u64>,
+    ) -> Result<Self, StoreError> {
         // Before the databases: each writes a table when it is opened.
         let room = Room::of(dir, room_wanted);
         let identity = match Identity::read(dir)? {
@@ -137,6 +185,7 @@ impl Home for DirectoryHome {
         let joined = identity.joined(cluster_id)?;
         if joined != *identity {
             joined.write(&self.dir)?;
+            Point::ClusterIdTaken.reached();
             *identity = joined;
         }
         Ok(())
@@ -203,6 +252,7 @@ impl Home for DirectoryHome {
         let path = dir.join(format!("{}{SNAPSHOT_SUFFIX}", data.info().name()));
         fs::rename(part, &path).map_err(StoreError::file("keeping a snapshot"))?;
         format::sync_dir(&dir)?;
+        Point::SnapshotNamed.reached();
         let kept = SnapshotData::open(&path)?;
         let older = current.replace(kept.clone());
         // Gigabytes take a while to go, and Raft asks for the current one meanwhile.
@@ -259,6 +309,11 @@ impl Sink for FileSink {
     }
 }
 
+fn lock(dir: &Path) -> Result<Lock, StoreError> {
+    fs::create_dir_all(dir).map_err(StoreError::file(format!("making {}", dir.display())))?;
+    Lock::take(dir)
+}
+
 /// Makes the directory's content. IDENTITY comes last: without it, the directory was not finished.
 fn make(dir: &Path, cache_bytes: usize, room: &Room) -> Result<Identity, StoreError> {
     let known = [
@@ -270,6 +325,7 @@ fn make(dir: &Path, cache_bytes: usize, room: &Room) -> Result<Identity, StoreEr
         SNAPSHOTS,
         ARCHIVE,
         HELD,
+        RESTORING,
         "state-1",
     ];
     if let Some(other) = names(dir)?
@@ -300,6 +356,7 @@ fn make(dir: &Path, cache_bytes: usize, room: &Room) -> Result<Identity, StoreEr
     let snapshots = dir.join(SNAPSHOTS);
     fs::create_dir_all(&snapshots).map_err(StoreError::file("making the snapshot directory"))?;
     format::write_current(dir, 1)?;
+    Point::DirectoryHalfMade.reached();
     let identity = Identity::mint()?;
     identity.write(dir)?;
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {

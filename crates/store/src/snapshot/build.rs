@@ -4,6 +4,7 @@ use openraft::storage::RaftSnapshotBuilder;
 use sha2::{Digest as _, Sha256};
 
 use crate::config::{Raft, Snapshot};
+use crate::crash::Point;
 use crate::disk::{Read, Space};
 use crate::error::StoreError;
 use crate::home::{Home, Sink};
@@ -48,6 +49,7 @@ pub(crate) fn build(live: &Live, home: &dyn Home) -> Result<SnapshotData, StoreE
     for space in RECORDED {
         chunks.record_all(view.as_ref(), *space)?;
     }
+    Point::SnapshotHalfBuilt.reached();
     let data = chunks.finish(SnapshotInfo {
         cluster_id: home.identity().cluster_id,
         applied,
@@ -56,6 +58,7 @@ pub(crate) fn build(live: &Live, home: &dyn Home) -> Result<SnapshotData, StoreE
         bytes: 0,
         sha256: [0; 32],
     })?;
+    Point::SnapshotBuilt.reached();
     // A snapshot that is newer than the durable state would have to be installed after power loss.
     live.flush()?;
     home.keep_snapshot(&data)

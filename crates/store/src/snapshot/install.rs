@@ -3,6 +3,7 @@ use std::sync::Arc;
 use sha2::{Digest as _, Sha256};
 
 use crate::archive::Archive;
+use crate::crash::Point;
 use crate::disk::{Disk, Durability, Op, Space};
 use crate::error::StoreError;
 use crate::home::Home;
@@ -47,6 +48,7 @@ pub(crate) fn install(
     let disk = home.new_state()?;
     load(disk.as_ref(), data, &reached)?;
     disk.flush()?;
+    Point::StateLoaded.reached();
     reached(Stage::Loaded)?;
     // The old state may be the last that has its entries.
     if let Err(error) = archive.keep_before(disk.view().as_ref()) {
@@ -56,14 +58,16 @@ pub(crate) fn install(
         home.set_cluster_id(&joined.cluster_id)?;
     }
     home.keep_snapshot(data)?;
+    Point::SnapshotKept.reached();
     reached(Stage::Kept)?;
     home.use_new_state()?;
+    Point::StateSwitched.reached();
     reached(Stage::Switched)?;
     Ok(disk)
 }
 
 /// Writes the records of all chunks, each checked against its hash and the whole against the description.
-fn load(
+pub(crate) fn load(
     disk: &dyn Disk,
     data: &SnapshotData,
     reached: &impl Fn(Stage) -> Result<(), StoreError>,
@@ -78,6 +82,7 @@ fn load(
         let (ops, read) = records(&unread)?;
         unread.drain(..read.min(unread.len()));
         disk.write(&ops, Durability::Unsynced)?;
+        Point::StateHalfLoaded.reached();
         reached(Stage::Loading)?;
     }
     if !unread.is_empty() {
@@ -104,7 +109,7 @@ fn load(
 }
 
 /// Reads the whole records at the beginning of the bytes; gives also how many bytes they are.
-fn records(bytes: &[u8]) -> Result<(Vec<Op>, usize), StoreError> {
+pub(crate) fn records(bytes: &[u8]) -> Result<(Vec<Op>, usize), StoreError> {
     let mut ops = Vec::new();
     let mut rest = bytes;
     while let Some(Record {

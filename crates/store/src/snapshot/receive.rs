@@ -5,6 +5,7 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::crash::Point;
 use crate::error::StoreError;
 use crate::guarded::Guarded;
 use crate::home::{Home, Sink};
@@ -216,6 +217,7 @@ impl Transfer {
         self.sink
             .append(chunk)
             .map_err(StoreError::file("receiving a snapshot"))?;
+        Point::ChunkReceived.reached();
         self.whole.update(sha256);
         self.next = next.saturating_add(1);
         Ok(())
@@ -240,6 +242,7 @@ impl Transfer {
             .await
             .map_err(file())?
             .map_err(file())?;
+        Point::SnapshotReceived.reached();
         Ok(data.holding(permit))
     }
 }

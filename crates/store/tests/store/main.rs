@@ -7,11 +7,13 @@
 )]
 
 mod archive;
+mod backup;
 // One generator of commands for the machine's properties and for the stores.
 #[path = "../../../machine/tests/properties/cast.rs"]
 mod cast;
 mod contract;
 mod directory;
+mod earlier;
 mod fixture;
 #[path = "../../../machine/tests/properties/found.rs"]
 mod found;
