@@ -72,6 +72,10 @@ pub enum Command {
     Drain(Drain),
     /// Goes on with a newer version of the rules, after every node runs a release that has it. There is no way back.
     ActivateVersion(ActivateVersion),
+    /// Writes the cluster's state and its audit log into a folder.
+    Backup(nodes::Backup),
+    /// Begins a new cluster with a backup, on this machine and with everything halted (docs/runbooks/restore.md).
+    Restore(nodes::Restore),
     /// Makes and shows certificates, for development and small installations.
     #[command(subcommand)]
     Pki(Pki),

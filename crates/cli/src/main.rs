@@ -4,6 +4,7 @@ mod args;
 mod command {
     pub mod approvals;
     pub mod audit;
+    pub mod backup;
     pub mod bench;
     pub mod breakers;
     pub mod budget;
@@ -100,6 +101,8 @@ async fn run(cli: Cli) -> Result<(), Failed> {
         Command::Status(args) => command::cluster::status(args, output).await,
         Command::Drain(args) => command::cluster::drain(args, output).await,
         Command::ActivateVersion(args) => command::cluster::activate_version(args, output).await,
+        Command::Backup(args) => Box::pin(command::backup::take(args, output)).await,
+        Command::Restore(args) => command::backup::restore(args, output).await,
         Command::Pki(command) => command::pki::run(command, output),
         Command::Call(args) => command::call::run(args, output).await,
         Command::Session(command) => command::session::run(command, output).await,

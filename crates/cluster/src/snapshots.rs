@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use store::{SnapshotData, StoreError};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
@@ -33,6 +34,22 @@ impl Node {
             raft.purge_log(before).await.map_err(ended)?;
         }
         Ok(())
+    }
+
+    /// Builds a snapshot of what is applied, for a backup; after one that is being built, which may be older than wanted.
+    ///
+    /// # Errors
+    /// The disk is full or fails, or Raft has ended.
+    pub async fn backup(&self) -> Result<SnapshotData, Unavailable> {
+        let built = loop {
+            match self.snapshots().build().await {
+                Err(StoreError::Busy(_)) => tokio::time::sleep(LOOK_EVERY).await,
+                built => break built.map_err(|error| Unavailable::Storage(error.to_string()))?,
+            }
+        };
+        let told = self.raft().trigger().snapshot().await;
+        told.map_err(|fatal| Unavailable::Stopped(fatal.to_string()))?;
+        Ok(built)
     }
 
     fn is_snapshot_due(&self) -> bool {

@@ -62,6 +62,8 @@ pub struct Door {
     pub channels: Vec<Arc<Channel>>,
     /// When a drill passed last that this node ran.
     pub drilled: watch::Sender<Option<Instant>>,
+    /// When the last backup began that this node sent to its end.
+    pub backed_up: watch::Sender<Option<Instant>>,
     /// A call was sent back for its rules: from now on they are looked at before it is proposed.
     rules_used: AtomicBool,
 }
@@ -102,6 +104,7 @@ impl Door {
                 .collect(),
             config,
             drilled: watch::Sender::new(None),
+            backed_up: watch::Sender::new(None),
             rules_used: AtomicBool::new(false),
         }
     }

@@ -122,6 +122,8 @@ families! {
         "Messages that this node sent to approval channels, each try." ["channel", "outcome"];
     drill_age_seconds: Gauge "haltgate_drill_age_seconds"
         "Time since a drill of the kill switch passed that this node ran; NaN where none has since its start.";
+    backup_age_seconds: Gauge "haltgate_backup_age_seconds"
+        "Age of the last backup that this node sent to its end; NaN where it has sent none since its start.";
     halt_epoch: IntGauge "haltgate_halt_epoch" "Halt epoch that this node has applied.";
 
     audit_sequence: IntGauge "haltgate_audit_sequence" "Newest audit entry on this node.";

@@ -73,6 +73,8 @@ pub fn now(door: &Door) {
     }
     let drilled = door.drilled.borrow().map(|at| at.elapsed().as_secs_f64());
     metrics.drill_age_seconds.set(drilled.unwrap_or(f64::NAN));
+    let backed_up = door.backed_up.borrow().map(|at| at.elapsed().as_secs_f64());
+    metrics.backup_age_seconds.set(backed_up.unwrap_or(f64::NAN));
     metrics.halt_epoch.set(gauge(progress.halt_epoch));
     metrics.audit_sequence.set(gauge(progress.head_sequence));
     metrics

@@ -125,6 +125,11 @@ const AUDIT: Row = Row {
     cluster: &[Auditor, Admin],
     ..NOBODY
 };
+/// Who reads all that every organization did.
+const CLUSTER_AUDIT: Row = Row {
+    cluster: &[Auditor, Admin],
+    ..NOBODY
+};
 const CLUSTER_LOOK: Row = Row {
     cluster: &[Operator, Auditor, Admin],
     ..NOBODY

@@ -489,7 +489,7 @@ fn peers_only(door: Arc<Door>) -> impl Fn(Request<()>) -> Result<Request<()>, St
 }
 
 /// Makes the data directory, readable by its owner alone; one that was made wider is narrowed, where it is ours.
-fn keep_private(data_dir: &Path) {
+pub(crate) fn keep_private(data_dir: &Path) {
     const OWNER: u32 = 0o700;
     // Whatever is in the way the store meets next, and says.
     let _there = DirBuilder::new().recursive(true).mode(OWNER).create(data_dir);

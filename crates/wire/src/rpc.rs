@@ -77,6 +77,7 @@ macro_rules! rpcs {
                 ClusterRemove         Remove              remove(ClusterRemoveRequest)                     ClusterRemoveResponse         CLUSTER_OPERATE one
                 ClusterTransferLeader TransferLeader      transfer_leader(ClusterTransferLeaderRequest)    ClusterTransferLeaderResponse CLUSTER_OPERATE one
                 ClusterSnapshot       Snapshot            snapshot(ClusterSnapshotRequest)                 ClusterSnapshotResponse       CLUSTER_OPERATE one
+                ClusterBackup         Backup              backup(ClusterBackupRequest)                     ClusterBackupResponse         CLUSTER_AUDIT   many(BackupStream)
                 ClusterActivateVersion ActivateVersion    activate_version(ClusterActivateVersionRequest)  ClusterActivateVersionResponse CLUSTER_OPERATE one
                 ClusterRetireKey      RetireKey           retire_key(ClusterRetireKeyRequest)              ClusterRetireKeyResponse      CLUSTER_ADMIN   one
             }

@@ -147,6 +147,41 @@ pub struct ActivateVersion {
     pub version: Option<u32>,
 }
 
+#[derive(Debug, Args)]
+pub struct Backup {
+    #[command(flatten)]
+    pub remote: Remote,
+    /// Made when missing. A backup that is there is never replaced.
+    pub folder: PathBuf,
+    /// What the one node of `--endpoints` has, without asking others: where the quorum is lost.
+    #[arg(long)]
+    pub alone: bool,
+    /// Without the audit log, which only grows: for whoever keeps it otherwise. A restore does not need it.
+    #[arg(long)]
+    pub state_only: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct Restore {
+    /// What `haltgate backup` made.
+    pub folder: PathBuf,
+    /// Reads all of the backup, says what it is, and ends.
+    #[arg(long)]
+    pub check: bool,
+    /// The configuration of the node that the new cluster begins with. Its data directory must be empty.
+    #[arg(long, env = "HALTGATE_CONFIG", required_unless_present = "check")]
+    pub config: Option<PathBuf>,
+    /// Who does it, and why; it stands in the first entry of the new audit log.
+    #[arg(long, alias = "reason", required_unless_present = "check")]
+    pub justification: Option<String>,
+    /// An identity, `serial/HEX` or `spki/HEX` that was revoked after the backup; may be repeated.
+    #[arg(long, value_name = "IDENTITY")]
+    pub revoke: Vec<String>,
+    /// Takes no backup but the one of which `haltgate backup` printed this digest.
+    #[arg(long, value_name = "HEX")]
+    pub digest: Option<String>,
+}
+
 #[derive(Debug, Subcommand)]
 pub enum Pki {
     /// Makes a certificate authority: `ca.crt` and `ca.key`.

@@ -179,6 +179,9 @@ pub struct VerifyAudit {
     /// Also decides every verdict again from the facts in its entry, and looks that the guards it cites are in the file.
     #[arg(long)]
     pub replay: bool,
+    /// The export of a chain that was restored from this one: it must begin where it says. What came after that here is counted.
+    #[arg(long, value_name = "FILE")]
+    pub restored_as: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

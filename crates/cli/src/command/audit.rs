@@ -165,21 +165,10 @@ pub async fn export(remote: &Remote, to: &Path) -> Result<u64, Failed> {
         Ok(checkpoint) => checkpoint.size,
         Err(failed) => unsigned_size(remote).await.ok_or(failed)?,
     };
-    let mut new = NewFile::create(to).map_err(file(to))?;
-    let mut write = |line: &Line| writeln!(new.out, "{}", to_json(line)?).map_err(file(to));
-    let request = proto::AuditStreamRequest {
-        from_sequence: 1,
-        follow: true,
-        to_sequence: 0,
-    };
-    let mut items = remote.follow(request).await?;
-    let mut keys = KeyRing::default();
-    // Entries whose seal is still to come: what nothing signs does not go into the file.
-    let mut unsealed: VecDeque<Entry> = VecDeque::new();
-    let mut entries = 0_u64;
-    let mut sealed = 0_u64;
+    let mut export = Export::to(to)?;
+    let mut items = remote.follow(from_the_first(true)).await?;
     let mut signs_until = Instant::now() + remote.timeout;
-    while sealed < size {
+    while export.sealed < size {
         let Ok(item) = tokio::time::timeout_at(signs_until, items.message()).await else {
             break;
         };
@@ -188,38 +177,99 @@ pub async fn export(remote: &Remote, to: &Path) -> Result<u64, Failed> {
                 "the node ended the stream before all entries were signed",
             ));
         };
-        match item.item {
-            Some(Item::Entry(message)) => {
-                let entry = next_entry(&message, entries)?;
-                entries = entry.sequence;
-                unsealed.push_back(entry);
-            }
-            Some(Item::Seal(message)) => {
-                let seal = wire::audit::seal(&message).map_err(malformed)?;
-                while let Some(entry) = unsealed.pop_front_if(|entry| entry.sequence <= seal.to) {
-                    keys.learn(&entry)
-                        .map_err(|error| Failed::refused(error.to_string()))?;
-                    write(&Line::Entry(Box::new(EntryLine::from(&entry))))?;
-                }
-                sealed = sealed.max(seal.to);
-                signs_until = Instant::now() + remote.timeout;
-                write(&Line::Seal(SealLine::from(&seal)))?;
-            }
-            None => {}
+        if matches!(item.item, Some(Item::Seal(_))) {
+            signs_until = Instant::now() + remote.timeout;
         }
+        export.take(item)?;
     }
-    for key in keys.iter() {
-        write(&Line::Key(KeyLine::from(key)))?;
-    }
+    let sealed = export.sealed;
     if sealed == 0 {
         return Err(not_sealed(size, "nothing was written"));
     }
-    new.finish().map_err(file(to))?;
+    export.finish()?;
     if sealed < size {
         let written = format!("{} ends with entry {sealed}", to.display());
         return Err(not_sealed(size.saturating_sub(sealed), &written));
     }
     Ok(sealed)
+}
+
+/// Writes all that one node has, also what nobody has signed: without a quorum nobody will. Gives the number of entries.
+pub async fn export_alone(remote: &Remote, to: &Path) -> Result<u64, Failed> {
+    let mut export = Export::to(to)?;
+    let mut items = remote.follow(from_the_first(false)).await?;
+    while let Some(item) = items.message().await? {
+        export.take(item)?;
+    }
+    while let Some(entry) = export.unsealed.pop_front() {
+        export.write(&Line::Entry(Box::new(EntryLine::from(&entry))))?;
+    }
+    let entries = export.entries;
+    export.finish().map(|()| entries)
+}
+
+fn from_the_first(follow: bool) -> proto::AuditStreamRequest {
+    proto::AuditStreamRequest {
+        from_sequence: 1,
+        follow,
+        to_sequence: 0,
+    }
+}
+
+/// A file of the chain, as far as it has come.
+struct Export<'p> {
+    to: &'p Path,
+    new: NewFile,
+    keys: KeyRing,
+    /// Entries whose seal is still to come: they are written with it.
+    unsealed: VecDeque<Entry>,
+    entries: u64,
+    sealed: u64,
+}
+
+impl<'p> Export<'p> {
+    fn to(to: &'p Path) -> Result<Self, Failed> {
+        Ok(Self {
+            to,
+            new: NewFile::create(to).map_err(file(to))?,
+            keys: KeyRing::default(),
+            unsealed: VecDeque::new(),
+            entries: 0,
+            sealed: 0,
+        })
+    }
+
+    fn take(&mut self, item: proto::AuditStreamResponse) -> Result<(), Failed> {
+        match item.item {
+            Some(Item::Entry(message)) => {
+                let entry = next_entry(&message, self.entries)?;
+                self.entries = entry.sequence;
+                self.unsealed.push_back(entry);
+            }
+            Some(Item::Seal(message)) => {
+                let seal = wire::audit::seal(&message).map_err(malformed)?;
+                while let Some(entry) = self.unsealed.pop_front_if(|entry| entry.sequence <= seal.to) {
+                    self.keys.learn(&entry)?;
+                    self.write(&Line::Entry(Box::new(EntryLine::from(&entry))))?;
+                }
+                self.sealed = self.sealed.max(seal.to);
+                self.write(&Line::Seal(SealLine::from(&seal)))?;
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, line: &Line) -> Result<(), Failed> {
+        writeln!(self.new.out, "{}", to_json(line)?).map_err(file(self.to))
+    }
+
+    fn finish(mut self) -> Result<(), Failed> {
+        for key in std::mem::take(&mut self.keys).iter() {
+            self.write(&Line::Key(KeyLine::from(key)))?;
+        }
+        self.new.finish().map_err(file(self.to))
+    }
 }
 
 /// How long the chain is where there is a quorum, and no node that could sign a checkpoint.

@@ -2,17 +2,22 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cluster::{Force, Founding, MemberStatus, Role, Unavailable};
 use machine::command::Principal;
 use store::Member;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, Failure, Invalid, admin};
 
 use crate::admit::Ask;
+use crate::caller::Caller;
 use crate::door::{Door, node_id};
 use crate::identity::Identity;
+use crate::service::Streamed;
 use crate::status::warnings;
 
 /// How long the members may take to say that they are there.
@@ -263,6 +268,46 @@ pub async fn snapshot(
         Ok(_) => Err(door.unavailable(&Unavailable::Stopped("Raft ended".to_owned()))),
         Err(_elapsed) => Err(door.unavailable(&Unavailable::Deadline)),
     }
+}
+
+pub async fn backup(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::ClusterBackupRequest,
+) -> Result<Streamed<proto::ClusterBackupResponse>, Failure> {
+    let chain = match message.alone {
+        true => door.local(|view| machine::row::Read::chain(view))?,
+        false => door.read(ask, |view| machine::row::Read::chain(view)).await?,
+    };
+    chain.ok_or(machine::Refusal::NotInitialized)?;
+    tracing::info!(by = ask.principal().name, message.alone, "a backup is taken");
+    let (door, caller) = (Arc::clone(door), Arc::clone(&ask.caller));
+    let (sender, receiver) = mpsc::channel(1);
+    // A large state takes longer to write down than anybody waits for the beginning of an answer.
+    tokio::spawn(async move {
+        if let Err(failure) = send_backup(&door, &caller, &sender).await {
+            let _gone = sender.send(Err(door.status(failure))).await;
+        }
+    });
+    Ok(Box::pin(ReceiverStream::new(receiver)))
+}
+
+async fn send_backup(
+    door: &Door,
+    caller: &Arc<Caller>,
+    to: &mpsc::Sender<Result<proto::ClusterBackupResponse, Status>>,
+) -> Result<(), Failure> {
+    let began = Instant::now();
+    let built = door.node.backup().await;
+    for data in built.map_err(|error| door.unavailable(&error))?.file() {
+        door.admission.named(caller)?;
+        let data = data.map_err(|error| Failure::new(Code::DaemonUnavailable, error.to_string()))?;
+        if to.send(Ok(proto::ClusterBackupResponse { data })).await.is_err() {
+            return Ok(());
+        }
+    }
+    door.backed_up.send_replace(Some(began));
+    Ok(())
 }
 
 /// The members, and which of them answer.

@@ -127,7 +127,7 @@ const LOOKUPS: [&str; 40] = [
 
 /// RPCs that name nothing of a tenant's, or are for cluster-wide roles alone; tickets, which are for whoever holds them; and
 /// lists, which have a test of their own.
-const OTHERS: [&str; 26] = [
+const OTHERS: [&str; 27] = [
     "PreExecStream",
     "Redeem",
     "VerifyAuthorization",
@@ -144,6 +144,7 @@ const OTHERS: [&str; 26] = [
     "Cluster.Remove",
     "Cluster.TransferLeader",
     "Cluster.Snapshot",
+    "Cluster.Backup",
     "Cluster.ActivateVersion",
     "Cluster.RetireKey",
     "Identities.List",

@@ -13,6 +13,8 @@ use crate::failed::{End, Failed, file};
 use crate::kept::{self, Witnessed};
 use crate::print;
 
+mod restored;
+
 /// A line of an export is one seal of 4,096 signatures at the most.
 const LINE_MAX: u64 = 4 << 20;
 
@@ -41,12 +43,17 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), Failed> {
     let (verified, replayed) =
         verify_file(&args.file, Reading::new(&known)?.replaying(args.replay), unsealed)?;
     let alone = not_vouched(&verified);
+    let restores = restored::Restores::of(&args.file, args.restored_as.as_deref())?;
     match output {
-        Output::Json => print::outln!("{}", statement(&verified, replayed, &known, alone.as_deref())),
+        Output::Json => {
+            let statement = statement(&verified, replayed, &known, alone.as_deref());
+            print::outln!("{}", restores.added_to(statement));
+        }
         Output::Table => {
             for line in in_words(&verified, &known)
                 .into_iter()
                 .chain(replayed.map(replay_in_words))
+                .chain(restores.in_words())
             {
                 print::outln!("{line}");
             }
