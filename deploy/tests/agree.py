@@ -96,8 +96,11 @@ for name, alert in alerts.items():
     if not any(not ask["exp_samples"] or 'cluster="good"' in str(test) for test, ask in asked):
         wrong.append(f"{name}: no test in which it stays quiet")
 
+scenes, followed = ((ROOT / test).read_text() for test in ("deploy/tests/live.py", "chaos/tests/proc/restore.rs"))
 for page in RUNBOOKS.glob("*.md"):
     text = page.read_text()
+    if f'\n    "{page.stem}": (' not in scenes and f'"docs/runbooks/{page.name}"' not in followed:
+        wrong.append(f"{page.name}: no test runs its commands: give it a state in deploy/tests/live.py")
     wrong.extend(f"{page.name}: no alert {name}" for name in set(re.findall(r"`(Haltgate\w+)`", text)) - set(alerts))
     parts = re.findall(r"^\*\*(\w+)", text, re.M)
     if parts != ["Symptom", "Impact", "Check", "Act", "Verify"]:

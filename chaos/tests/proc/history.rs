@@ -29,7 +29,7 @@ async fn measure_ten_million_audit_entries() {
     called_session(&cluster).await;
     cluster.wait_quiet();
     (0..3).for_each(|node| cluster.kill(node));
-    lengthen(&cluster, entries / SEALED);
+    lengthen(&cluster, entries / SEALED, RECENT);
     hand_on(&cluster, "state-1");
     hand_on(&cluster, "archive");
     println!(
@@ -39,8 +39,9 @@ async fn measure_ten_million_audit_entries() {
     snapshots_and_a_join(&mut cluster).await;
 }
 
-/// Continues the first node's chain by so many seals over copies of its verdict, linked, signed and archived as it would.
-fn lengthen(cluster: &Cluster, seals: u64) {
+/// Continues the first node's chain by so many seals over copies of its verdict, linked, signed and archived as it would, but for
+/// the recent ones. Gives its length.
+pub fn lengthen(cluster: &Cluster, seals: u64, recent: u64) -> u64 {
     let seed = std::fs::read_to_string(cluster.dir().join("data-1/audit.key")).expect("its key");
     let signer = Signer::from_seed(Digest::from_hex(seed.trim()).expect("digits").as_bytes());
     let (state, archive) = (database(cluster, "state-1"), database(cluster, "archive"));
@@ -64,7 +65,7 @@ fn lengthen(cluster: &Cluster, seals: u64) {
     };
     assert_eq!(chain.sealed_to, chain.head.sequence);
     for left in (0..seals).rev() {
-        let db = if left < RECENT { &state } else { &archive };
+        let db = if left < recent { &state } else { &archive };
         let [entries, rows] = ["audit", "rows"].map(|name| db.cf_handle(name).expect("a family"));
         let (mut batch, mut made) = (WriteBatch::default(), Vec::new());
         for _ in 0..SEALED {
@@ -83,6 +84,7 @@ fn lengthen(cluster: &Cluster, seals: u64) {
         );
         db.write(batch).expect("it is written");
     }
+    let length = chain.head.sequence;
     state
         .put_cf(rows, CHAIN, bytes(&Row::Chain(chain)))
         .expect("it is written");
@@ -91,4 +93,5 @@ fn lengthen(cluster: &Cluster, seals: u64) {
             .flush_cf(archive.cf_handle(name).expect("a family"))
             .expect("tables");
     }
+    length
 }

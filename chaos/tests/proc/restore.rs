@@ -1,0 +1,290 @@
+//! A new cluster from a backup, and from the last node of one: by the commands of the runbooks, as they are written.
+
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "what goes wrong in a test's helper fails the test"
+)]
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use chaos::checks;
+use chaos::cluster::{Cluster, binary};
+use chaos::people::{put_guard, register, search};
+use chaos::record::{self, Line};
+use client::request_id;
+use serde_json::Value;
+use wire::proto::shackle::v1 as sp;
+
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// Runs a line as the admin, on a node's machine.
+fn shell(cluster: &Cluster, node: usize, line: &str) -> Output {
+    let here = |name: &str| cluster.dir().join(name).display().to_string();
+    let line = line
+        .replace("/etc/haltgate/node.toml", cluster.config(node).to_str().unwrap())
+        .replace("/var/lib/haltgate", &here(&format!("data-{}", node + 1)))
+        .replace("/backups", &here("backups"))
+        .replace("10.0.0.3:9000", &cluster.endpoint(cluster.len() - 1));
+    let script = format!(
+        ". ./env; PATH={}:$PATH; {line}",
+        binary().parent().unwrap().display()
+    );
+    let mut bash = Command::new("bash");
+    bash.args(["-euo", "pipefail", "-c", &script])
+        .current_dir(cluster.dir());
+    // 4 means that the cluster could not answer just now, and that one repeats it.
+    cluster.wait_for(&line, || {
+        Some(bash.output().unwrap()).filter(|ran| ran.status.code() != Some(4))
+    })
+}
+
+/// The line must end so; gives all that it said.
+#[track_caller]
+fn said(cluster: &Cluster, line: &str, code: i32) -> String {
+    let ran = shell(cluster, 0, line);
+    let said = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
+    assert_eq!(ran.status.code(), Some(code), "{line}\n{said}");
+    said
+}
+
+/// Runs the commands of a runbook in their order, and calls `before` ahead of each. Those after "Verify" may take a while to hold.
+fn follow(cluster: &mut Cluster, page: &str, mut before: impl FnMut(&Cluster, &str)) {
+    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).unwrap();
+    let (mut is_code, mut verifies) = (false, false);
+    for line in text.lines() {
+        verifies |= line.starts_with("**Verify");
+        is_code ^= line.starts_with("```");
+        if !is_code || line.starts_with("```") {
+            continue;
+        }
+        let (line, machines) = match line.split_once(" # on ") {
+            None => (line, 0..1),
+            Some((line, "the first")) => (line, 0..1),
+            Some((line, "the others")) => (line, 1..cluster.len()),
+            Some((line, "every machine")) => (line, 0..cluster.len()),
+            Some((_, other)) => unreachable!("{page}: which machines are {other}?"),
+        };
+        before(cluster, line);
+        for node in machines {
+            match line.trim_end() {
+                "systemctl stop haltgate" => cluster.kill(node),
+                "systemctl start haltgate" => cluster.start(node),
+                line if verifies => {
+                    cluster.wait_for(line, || shell(cluster, node, line).status.success().then_some(()));
+                }
+                line => {
+                    let ran = shell(cluster, node, line);
+                    assert!(ran.status.success(), "{line}: {ran:?}");
+                }
+            }
+        }
+    }
+}
+
+/// A cluster with money and tickets, whose keys an auditor has kept.
+async fn in_use() -> Cluster {
+    let mut cluster = Cluster::form(3, "");
+    cluster.issue("eve", "cluster/admin/eve");
+    cluster.fund("org/acme", "100.00");
+    let tickets = sp::GuardConfig {
+        ticket_ttl_seconds: 600,
+        ..sp::GuardConfig::default()
+    };
+    put_guard(&cluster, "org/acme", tickets).await;
+    cluster.wait_quiet();
+    said(
+        &cluster,
+        "haltgate audit key list --output json > old-keys.json",
+        0,
+    );
+    cluster
+}
+
+/// A call of one dollar in a new session.
+async fn call(cluster: &Cluster) -> (sp::PreExecRequest, sp::PreExecResponse) {
+    let request = sp::PreExecRequest {
+        estimated_cost_nanos: Some(1_000_000_000),
+        request_id: request_id(),
+        ..search(&register(cluster, 0, "agent", "bot-1", None).await, 1)
+    };
+    let agent = cluster.client("agent").deadline(PATIENCE).within(PATIENCE);
+    let answer = agent.pre_exec(request.clone()).await.unwrap();
+    (request, answer)
+}
+
+fn money(cluster: &Cluster) -> [Value; 2] {
+    let account = cluster.json("admin", &["budget", "show", "org/acme"]);
+    ["spent_nanos", "held_nanos"].map(|name| account[name].clone())
+}
+
+/// The new chain, which is one on all nodes and names the end of the old one.
+fn new_chain(cluster: &Cluster) -> Vec<Line> {
+    let chains = cluster.even_chains();
+    checks::one_chain(&chains);
+    let backup: Value = serde_json::from_str(&said(
+        cluster,
+        "haltgate restore /backups/last --check --output json",
+        0,
+    ))
+    .unwrap();
+    let text = |name: &str| backup[name].as_str().unwrap().to_owned();
+    let [old, head, digest] = ["chain_id", "head_hash", "digest"].map(text);
+    let first = &chains[0][0];
+    let sequence = &backup["head_sequence"];
+    assert_eq!(
+        first["detail"],
+        format!("restored {old} entry {sequence} head {head} backup {digest}")
+    );
+    assert_eq!(first["reason"], "Ada, INC-9: all disks lost");
+    assert_ne!(first["chain_id"], old);
+    chains[0].clone()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_becomes_a_halted_cluster_that_no_old_node_joins() {
+    let mut cluster = in_use().await;
+    let (request, allowed) = call(&cluster).await;
+    assert_eq!(allowed.verdict(), sp::Verdict::Allow);
+    let age = |node| cluster.metric(node, "haltgate_backup_age_seconds").unwrap();
+    assert!((0..3).map(age).all(f64::is_nan));
+    said(&cluster, "haltgate backup /backups/last", 0);
+    cluster.wait_for("a backup's age", || (0..3).map(age).find(|age| *age >= 0.0));
+    assert!(said(&cluster, "haltgate backup /backups/last", 2).contains("is there already"));
+    let restore = "haltgate restore /backups/last --config /etc/haltgate/node.toml --justification why";
+    assert!(said(&cluster, restore, 1).contains("stop every node"));
+    assert!(said(&cluster, &format!("{restore} --digest 00"), 1).contains("another backup"));
+
+    // What no backup knows.
+    call(&cluster).await;
+    said(
+        &cluster,
+        "haltgate identity revoke cluster/admin/eve --reason stolen",
+        0,
+    );
+    said(&cluster, "haltgate audit export --to later.jsonl", 0);
+
+    let mut was_halted = false;
+    follow(&mut cluster, "docs/runbooks/restore.md", |cluster, line| {
+        if line.starts_with("haltgate budget show") {
+            assert_eq!(money(cluster), [1_000_000_000, 0], "the hold is charged");
+            let (_, denied) =
+                tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(call(cluster)));
+            assert_eq!(denied.reason, "run_halted:global");
+            assert!(said(cluster, "haltgate identity list", 0).contains("cluster/admin/eve"));
+            let release = ["kill", "release", "global", "--reason", "mine", "--timeout", "2s"];
+            let thief = cluster.cli("eve", &release);
+            assert!(matches!(thief.status.code(), Some(1 | 4)), "{thief:?}");
+            was_halted = true;
+        }
+    });
+    assert!(was_halted);
+
+    // Released, it allows; but nothing of before.
+    assert_eq!(call(&cluster).await.1.verdict(), sp::Verdict::Allow);
+    let agent = cluster.client("agent").deadline(PATIENCE).within(PATIENCE);
+    let redeem = sp::RedeemRequest {
+        authorization: allowed.authorization,
+        request_id: request_id(),
+    };
+    let refused = cluster
+        .pool_of(0, "agent")
+        .call(&redeem, PATIENCE)
+        .await
+        .unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused:?}");
+    for old in [search(&request.session_id, 2), request] {
+        let answer = agent.pre_exec(old).await.unwrap();
+        assert_eq!(answer.verdict(), sp::Verdict::Deny, "{answer:?}");
+    }
+    new_chain(&cluster);
+
+    let verify = "haltgate audit verify later.jsonl --keys old-keys.json --restored-as";
+    let unknown = said(&cluster, &format!("{verify} new.jsonl"), 0);
+    assert!(
+        unknown.contains("after: 1 identity_revoked, 1 session_registered, 1 verdict"),
+        "{unknown}"
+    );
+    assert!(said(&cluster, &format!("{verify} later.jsonl"), 1).contains("restored from nothing"));
+    let other = "haltgate audit verify new.jsonl --keys keys.json --restored-as new.jsonl";
+    assert!(said(&cluster, other, 1).contains("does not have"));
+
+    // An old disk comes back.
+    cluster.wipe(2);
+    fs::rename(cluster.dir().join("data-3.aside"), cluster.dir().join("data-3")).unwrap();
+    cluster.start(2);
+    let status = cluster.wait_for("the old node knows that it is", || {
+        let status = cluster.status(2, false)?;
+        status["not_ready"]
+            .to_string()
+            .contains("other_cluster")
+            .then_some(status)
+    });
+    let old = record::read(&cluster.dir().join("later.jsonl"));
+    assert_eq!(status["cluster_id"], old[0]["chain_id"]);
+    let join = shell(
+        &cluster,
+        2,
+        "haltgate join --config /etc/haltgate/node.toml --wait 1s --timeout 1s || exit 1",
+    );
+    assert!(!join.status.success());
+    let members = cluster.json_of(0, "admin", &["members"]);
+    assert!(
+        members
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|member| member["raft_id"] != status["raft_id"])
+    );
+    assert_eq!(call(&cluster).await.1.verdict(), sp::Verdict::Allow);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_node_of_a_cluster_becomes_a_new_one() {
+    let mut cluster = in_use().await;
+    for _ in 0..3 {
+        call(&cluster).await;
+    }
+    said(
+        &cluster,
+        "haltgate kill engage org/acme/agent/bot-2 --reason loop || [ $? = 6 ]",
+        0,
+    );
+    let head = cluster.wait_even()["head_sequence"].clone();
+    (0..3).for_each(|node| cluster.kill(node));
+    for node in [0, 1] {
+        cluster.wipe(node);
+        fs::create_dir(cluster.dir().join(format!("data-{}", node + 1))).unwrap();
+    }
+    cluster.start(2);
+    let with_others = cluster.cli(
+        "admin",
+        &[
+            "backup",
+            cluster.dir().join("no").to_str().unwrap(),
+            "--timeout",
+            "1s",
+        ],
+    );
+    assert_eq!(with_others.status.code(), Some(4), "{with_others:?}");
+
+    follow(&mut cluster, "docs/runbooks/quorum-lost.md", |_, _| ());
+    follow(&mut cluster, "docs/runbooks/restore.md", |_, _| ());
+    let chain = new_chain(&cluster);
+    assert!(
+        chain[0]["detail"]
+            .as_str()
+            .unwrap()
+            .contains(&format!(" entry {head} "))
+    );
+    assert_eq!(
+        money(&cluster),
+        [15_500_000_000_i64, 0],
+        "three holds, and the runbook's correction"
+    );
+    assert!(said(&cluster, "haltgate kill list", 0).contains("org/acme/agent/bot-2"));
+    assert_eq!(call(&cluster).await.1.verdict(), sp::Verdict::Allow);
+}
