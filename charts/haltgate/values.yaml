@@ -33,6 +33,12 @@ storage:
   # The cluster's default class where this is empty. Each verdict waits for this disk: take a fast one.
   class: ""
 
+# A CronJob that runs `haltgate backup`, each time into a new folder. It removes none: that is yours to do.
+backup:
+  # The name of a PersistentVolumeClaim of yours, on other disks than the nodes'. Empty: no backups.
+  claim: ""
+  schedule: "17 2 * * *"
+
 resources:
   requests:
     cpu: "1"
