@@ -61,6 +61,7 @@ const FLOORS: &[&str] = &[
     "op::",
     "op",
     "apply",
+    "restore",
     "query",
     "check::tree",
     "check::meters",

@@ -13,6 +13,8 @@ use std::time::Duration;
 use chaos::cluster::{Cluster, haltgate};
 use chaos::load::{Load, Pace};
 
+use crate::runbook::{follow, said};
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_pair_is_used_within_ten_seconds_and_a_bad_one_never() {
     let cluster = Cluster::form(3, "");
@@ -51,6 +53,35 @@ async fn a_new_pair_is_used_within_ten_seconds_and_a_bad_one_never() {
     assert!(
         asked.iter().rev().skip(4).all(|call| call.answers.len() == 1),
         "no call failed"
+    );
+}
+
+#[test]
+fn the_authority_is_replaced_as_its_runbook_says() {
+    let mut cluster = Cluster::form(3, "");
+    follow(&mut cluster, "docs/runbooks/authority.md", |cluster, line| {
+        if !line.contains("the old one is over") {
+            return;
+        }
+        for node in 1..=3 {
+            let issue =
+                format!("haltgate pki issue node/{node} --dir new --name node-{node} --host 127.0.0.1");
+            said(cluster, &format!("{issue} && mv new/node-{node}.* ."), 0);
+        }
+        for node in 0..3 {
+            let renewed =
+                std::fs::read_to_string(cluster.dir().join(format!("node-{}.crt", node + 1))).unwrap();
+            cluster.wait_for("the new pair", || {
+                renewed.starts_with(&shown(cluster, node)).then_some(())
+            });
+        }
+        let early = "haltgate authorities set --from new/ca.crt --reason 'with the old pair'";
+        assert!(said(cluster, early, 1).contains("none of the cluster's authorities"));
+    });
+    said(
+        &cluster,
+        "haltgate budget set org/acme 5 --cert new/ada.crt --key new/ada.key",
+        0,
     );
 }
 

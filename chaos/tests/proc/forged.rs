@@ -59,7 +59,7 @@ impl Thief {
         }
     }
 
-    async fn sends(&mut self, command: &Command) -> Reply {
+    async fn forwards(&mut self, command: &Command) -> Result<peer::ForwardResponse, tonic::Status> {
         let request = peer::ForwardRequest {
             sender: Some(self.sender.clone()),
             command: machine::row::bytes(command).into(),
@@ -67,7 +67,11 @@ impl Thief {
             urgent: true,
             traceparent: String::new(),
         };
-        let outcome = self.leader.forward(request).await.unwrap().into_inner().outcome;
+        Ok(self.leader.forward(request).await?.into_inner())
+    }
+
+    async fn sends(&mut self, command: &Command) -> Reply {
+        let outcome = self.forwards(command).await.unwrap().outcome;
         let reply = outcome.and_then(|outcome| match outcome {
             peer::forward_response::Outcome::Reply(reply) => minicbor::decode(&reply).ok(),
             _ => None,
@@ -190,10 +194,7 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
         ] {
             command.by_mut().unwrap().signature = signature;
             let reply = thief.sends(&command).await;
-            assert!(
-                matches!(reply, Reply::Refused(machine::Refusal::NotYours(_))),
-                "{command:?}: {reply:?}"
-            );
+            assert!(matches!(reply, Reply::Refused(_)), "{command:?}: {reply:?}");
         }
     }
     // It may stop anything, in anybody's name.
@@ -207,6 +208,19 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
         ttl: None,
         two_person: false,
     };
+    // But not under a name that is none: its row's key would end every node that reads it again.
+    let no_name = Request {
+        id: RequestId::above_all(),
+        ..request()
+    };
+    let poisoned = Command::Engage(Engage {
+        request: no_name,
+        ..stop.clone()
+    });
+    assert_eq!(
+        thief.forwards(&poisoned).await.unwrap_err().code(),
+        tonic::Code::InvalidArgument
+    );
     assert!(matches!(
         thief.sends(&Command::Engage(stop)).await,
         Reply::Halt(_)
@@ -230,7 +244,7 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
     cluster.wait_quiet();
     let after = cluster.chain(0).split_off(before.len());
     let kinds = Vec::from_iter(after.iter().map(|entry| entry["kind"].as_str().unwrap()));
-    assert_eq!(kinds, [&["refused"; 18][..], &["halt_engaged"]].concat());
+    assert_eq!(kinds, [&["refused"; 15][..], &["halt_engaged"]].concat());
     assert!(
         after
             .iter()

@@ -10,7 +10,7 @@ use decision::{ApprovalId, OrganizationId};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
-use machine::{Command, Refusal, Reply};
+use machine::{Command, Reply};
 use openraft::raft::{AppendEntriesRequest, VoteResponse};
 use prost::Message as _;
 use prost::bytes::Bytes;
@@ -25,6 +25,7 @@ use crate::error::{Lost, Unavailable};
 use crate::network::{CHUNK, SnapshotHeader, decode, encode};
 use crate::node::Node;
 use crate::probe::is_probe;
+use crate::propose::may_be_forwarded;
 use crate::proposer::Urgency;
 use crate::room;
 use crate::span;
@@ -213,12 +214,9 @@ impl PeerDoor {
     ) -> Result<peer::ForwardResponse, minicbor::decode::Error> {
         let bytes = command.len();
         let command = minicbor::decode(command)?;
-        let decided = match &command {
-            // The ring holds so many keys for good: each node fills its own part.
-            Command::RegisterKey(key) if key.node != vouched_by => Ok(Reply::Refused(Refusal::Invalid(
-                format!("node {vouched_by} registers no key of node {}", key.node),
-            ))),
-            _ => {
+        let decided = match may_be_forwarded(&command, &vouched_by, self.node.progress().version) {
+            Err(refusal) => Ok(Reply::Refused(refusal)),
+            Ok(()) => {
                 let within = Duration::from_millis(u64::from(deadline_ms));
                 let deciding = self.node.propose_for(vouched_by, command, bytes, urgency);
                 let decided = tokio::time::timeout(within, deciding).await;

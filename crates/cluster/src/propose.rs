@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
-use machine::{Command, Reply};
+use machine::{Command, Refusal, Reply};
 use prost::bytes::Bytes;
 use store::{Bug, Member};
 use tokio::sync::mpsc;
@@ -387,4 +387,20 @@ fn may_be_repeated(command: &Command) -> bool {
         Command::Register(register) => register.request.is_some() || register.session_key.is_some(),
         _ => true,
     }
+}
+
+/// Refuses what no honest node sends to a leader that has applied this version of the rules, or none yet.
+pub(crate) fn may_be_forwarded(command: &Command, from: &str, active: u32) -> Result<(), Refusal> {
+    let why = match command {
+        // The ring holds so many keys for good: each node fills its own part.
+        Command::RegisterKey(key) if key.node != from => {
+            format!("node {from} registers no key of node {}", key.node)
+        }
+        // The first ones are judged by nothing but themselves: the leader has to have seen the certificate.
+        Command::SetAuthorities(_) => "the authorities are set at the leader".to_owned(),
+        // Members of the release before could not read it.
+        _ if active > 0 => return machine::feature::is_known(command, active),
+        _ => return Ok(()),
+    };
+    Err(Refusal::Invalid(why))
 }

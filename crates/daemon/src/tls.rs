@@ -61,8 +61,6 @@ struct Material {
     https: Arc<ServerConfig>,
     callers: Arc<dyn ClientCertVerifier>,
     roots: Arc<RootCertStore>,
-    /// The same as the file has them.
-    authorities: Vec<CertificateDer<'static>>,
     /// The serial numbers on the authorities' lists: of certificates that are not shown again, as a browser's is not.
     listed: BTreeSet<String>,
     chain: Vec<CertificateDer<'static>>,
@@ -105,16 +103,6 @@ impl Tls {
 
     pub fn trust_domain(&self) -> &str {
         &self.section.trust_domain
-    }
-
-    /// Those of `tls.ca`, DER.
-    pub fn authorities(&self) -> Vec<Vec<u8>> {
-        self.current
-            .borrow()
-            .authorities
-            .iter()
-            .map(|der| der.to_vec())
-            .collect()
     }
 
     /// What a new handshake at a port uses.
@@ -257,11 +245,8 @@ impl Material {
             trust_domain,
         } = section;
         let mut roots = RootCertStore::empty();
-        let authorities = certificates(ca)?;
-        for authority in &authorities {
-            roots
-                .add(authority.clone())
-                .map_err(|error| malformed(ca)(&error))?;
+        for authority in certificates(ca)? {
+            roots.add(authority).map_err(|error| malformed(ca)(&error))?;
         }
         let roots = Arc::new(roots);
         let chain = certificates(cert)?;
@@ -316,7 +301,6 @@ impl Material {
         };
         let not_after = not_after(own).ok_or_else(|| malformed(cert)(&"has no end of validity"))?;
         Ok(Self {
-            authorities,
             server: serving(&verifier, ALPN)?,
             https: serving(&optional, HTTP1)?,
             callers: verifier,
@@ -413,7 +397,7 @@ pub(crate) fn own_alone(key: &Path) -> Result<(), TlsError> {
     })
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let malformed = |message: String| TlsError::Malformed {
         path: path.to_owned(),
         message,

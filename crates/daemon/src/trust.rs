@@ -105,11 +105,6 @@ impl Trust {
         self.tls.not_after()
     }
 
-    /// Whose certificates this node takes, DER.
-    pub fn authorities(&self) -> Vec<Vec<u8>> {
-        self.tls.authorities()
-    }
-
     /// By what a node can be revoked, as far as this one has seen its certificate.
     pub fn marks_of(&self, node: &str) -> Vec<String> {
         self.tls.marks_of(node)

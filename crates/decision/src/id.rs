@@ -26,9 +26,10 @@ macro_rules! id {
             }
         }
 
+        /// A peer's command is a way in, too: a name that is none would make a key that no node can read again.
         impl<'b, C> Decode<'b, C> for $name {
             fn decode(d: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
-                Ok($name(d.str()?.into()))
+                Self::parse(d.str()?).map_err(decode::Error::message)
             }
         }
 

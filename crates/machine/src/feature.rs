@@ -86,13 +86,17 @@ pub(crate) enum Feature {
     Meters,
     /// People sign what lets something go on, and a cluster may take no node's word for it (docs/SPEC.md 23).
     OrdersAreSigned,
+    /// A cluster may come from a backup: its meters and slices take no id that one had before.
+    Restores,
+    /// Whoever revokes again can ask for two people to take it back, and cannot do away with that.
+    TwoPeopleStay,
     /// Exists in builds for tests of mixed versions alone: a session's end is recorded in other words.
     MadeUp,
 }
 
 impl Feature {
     /// The first version that has it.
-    const fn since(self) -> u32 {
+    pub const fn since(self) -> u32 {
         match self {
             Self::SilenceIsRead
             | Self::PassingDenials
@@ -119,7 +123,7 @@ impl Feature {
             Self::ApprovalsAreFollowed => 8,
             Self::SilentOnesMakeRoom | Self::CeilingsCharge => 9,
             Self::CallsNameModels | Self::FactsAreRecorded | Self::Meters => 10,
-            Self::OrdersAreSigned => 11,
+            Self::OrdersAreSigned | Self::TwoPeopleStay | Self::Restores => 11,
             Self::MadeUp => 12,
         }
     }

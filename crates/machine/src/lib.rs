@@ -30,6 +30,7 @@ pub mod order;
 mod principal;
 pub mod query;
 mod replay;
+pub mod restore;
 pub mod row;
 mod scope;
 mod step;

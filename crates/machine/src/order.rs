@@ -108,7 +108,7 @@ pub fn of(command: &Command) -> Option<Order> {
             order.fields.extend(it.authorities.order().fields);
             order
         }
-        Command::OpenConsole(it) => open_console(it.key.as_ref()?),
+        Command::OpenConsole(it) => open_console(it.key),
         Command::Init(_)
         | Command::Register(_)
         | Command::PreExec(_)
@@ -153,8 +153,8 @@ pub fn change_members(change: &str) -> Order {
     Order::new(Verb::ChangeMembers).with("change", change)
 }
 
-pub fn open_console(key: &[u8; 32]) -> Order {
-    Order::new(Verb::OpenConsole).with("key", hex(key))
+pub fn open_console(key: Option<[u8; 32]>) -> Order {
+    Order::new(Verb::OpenConsole).with_each("key", key.map(|key| hex(&key)))
 }
 
 fn asked(verb: Verb, request: &Request, reason: &str) -> Order {

@@ -401,3 +401,48 @@ fn a_browser_signs_with_the_key_that_its_person_signed_for_while_it_is_signed_in
     world.refuses(with("b", grant(shows("b"), "h")), "revoked, or has expired");
     assert_eq!(checked(&world.chain), Ok((6, 1)));
 }
+
+/// What needs no signature is anybody's who has a node's key.
+#[test]
+fn no_unsigned_command_spoils_the_export_or_takes_a_second_person_away() {
+    let authority = Authority::new();
+    let mut world = World::under(&authority, Some(authority.alone()));
+    let open = OpenConsole {
+        by: Principal::of_cluster("org/acme/admin/ann"),
+        id: CredentialId::parse("a").unwrap(),
+        secret: Digest::of(&[]),
+        marks: Vec::new(),
+        until: None,
+        key: None,
+    };
+    world.refuses(Command::OpenConsole(open), "not for its role");
+
+    let order = |by: Principal, mark: &str, revoke, two_person, id: &str| {
+        Command::Identities(Identities {
+            by,
+            mark: format!("org/acme/operator/{mark}"),
+            revoke,
+            reason: "lost".into(),
+            request: request(&format!("{mark}-{id}"), ""),
+            own: Vec::new(),
+            two_person,
+            judged_at: None,
+        })
+    };
+    let (ann, thief) = (
+        || named("org/acme/admin/ann"),
+        || Principal::of_cluster("org/acme/admin/x"),
+    );
+    let twice = [
+        ("olga", [(ann(), Some(true)), (thief(), None)]),
+        ("omar", [(thief(), None), (ann(), Some(true))]),
+    ];
+    for (mark, revocations) in twice {
+        for (by, two_person) in revocations {
+            assert_eq!(world.refusal(order(by, mark, true, two_person, "revoke")), None);
+        }
+        let restore = world.signed(&authority, order(ann(), mark, false, None, "restore"));
+        assert!(matches!(world.send(restore), Reply::NeedsSecond(_)), "{mark}");
+    }
+    assert!(checked(&world.chain).is_ok());
+}

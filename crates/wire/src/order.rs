@@ -66,7 +66,8 @@ pub fn of(message: &dyn Any) -> Option<Order> {
             let valid_for = DurationNs::from_secs(it.ttl_seconds.into());
             Some(order::issue_key(&it.request_id, &it.identity, &it.agents, valid_for))
         };
-        CredentialsOpenConsoleRequest: |it| Some(order::open_console(&browser_key(&it.secret).public()));
+        // Of no secret everybody knows the key.
+        CredentialsOpenConsoleRequest: |it| (!it.secret.is_empty()).then(|| order::open_console(Some(browser_key(&it.secret).public())));
         ClusterRetireKeyRequest: |it| read(admin::retire_key(it, by()).map(Command::RetireKey));
         ClusterActivateVersionRequest: |it| Some(order::activate_version(it.version));
         ClusterAddLearnerRequest: |it| {

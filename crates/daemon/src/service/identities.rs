@@ -16,7 +16,7 @@ use wire::{admin, order};
 use crate::admit::Ask;
 use crate::door::Door;
 use crate::identity::parse_uri;
-use crate::service::cluster::listed;
+use crate::service::cluster::{leads, listed};
 use crate::service::halts::{confirm, told};
 
 /// How often the revocation of a node is judged anew because something else was stopped meanwhile.
@@ -178,6 +178,7 @@ pub async fn set_authorities(
     message: proto::IdentitiesSetAuthoritiesRequest,
 ) -> Result<proto::IdentitiesSetAuthoritiesResponse, Failure> {
     let set = order::set_authorities(&message, ask.principal())?;
+    leads(door)?;
     let log_index = door.propose(ask, set).await?.log_index;
     Ok(proto::IdentitiesSetAuthoritiesResponse { log_index })
 }

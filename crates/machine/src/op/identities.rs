@@ -37,9 +37,16 @@ fn carry_out(turn: &mut Turn<'_>, order: &Identities) -> Done {
     let by_provider = there
         .as_ref()
         .is_some_and(|revoked| revoked.by.starts_with("cluster/"));
+    // INVARIANT: a revocation needs no signature, so none takes away that two people have to undo it.
+    let stays = turn.has(Feature::TwoPeopleStay);
+    let was_for_two = stays
+        && there
+            .as_ref()
+            .is_some_and(|revoked| revoked.two_person == Some(true));
+    let asks_for_two = stays && order.two_person == Some(true) && !was_for_two && !(is_tenant && by_provider);
     let kind = match (order.revoke, there.is_some()) {
         // What a tenant has cut off, the provider may take over: then it is the provider's to restore.
-        (true, true) if is_tenant || by_provider => return Ok(Reply::Done(turn.place(0))),
+        (true, true) if (is_tenant || by_provider) && !asks_for_two => return Ok(Reply::Done(turn.place(0))),
         (false, true) if is_tenant && by_provider => {
             let what = format!("identity {}: the cluster's operators revoked it", order.mark);
             return Err(turn.not_yours(&order.by, what));
@@ -56,10 +63,18 @@ fn carry_out(turn: &mut Turn<'_>, order: &Identities) -> Done {
         (true, _) => {
             has_room(turn, order)?;
             let revoked = Revoked {
-                by: order.by.name.clone(),
+                // What is the provider's to restore stays so.
+                by: there
+                    .as_ref()
+                    .filter(|_| by_provider)
+                    .map_or(&order.by.name, |first| &first.by)
+                    .clone(),
                 at: turn.now(),
                 reason: order.reason.clone(),
-                two_person: order.two_person.filter(|_| turn.has(Feature::TwoRestore)),
+                two_person: was_for_two
+                    .then_some(true)
+                    .or(order.two_person)
+                    .filter(|_| turn.has(Feature::TwoRestore)),
                 restore_asked: None,
             };
             turn.save(Record::new(order.mark.clone(), revoked));

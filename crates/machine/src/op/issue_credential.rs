@@ -4,6 +4,7 @@ use audit::{Entry, Kind};
 use decision::{CredentialId, OrganizationId};
 
 use crate::command::{IssueCredential, Principal};
+use crate::feature::Feature;
 use crate::row::reply::{Issued, Refusal, Reply};
 use crate::row::{
     CREDENTIAL_LEAST, CREDENTIAL_MOST, CREDENTIALS_MAX, Credential, DueWork, Key, Record, Requester,
@@ -15,7 +16,15 @@ pub(crate) fn apply(turn: &mut Turn<'_>, order: &IssueCredential) -> Done {
     turn.reaches(&order.by, holder.organization.as_ref(), || {
         format!("keys of {}", holder.name)
     })?;
-    let Some(organization) = holder.organization.clone().filter(|_| !holder.agents.is_empty()) else {
+    // What is signed is the name: the key is listed, and revoked, in the organization that this says.
+    let is_named = |own: &OrganizationId| {
+        !turn.has(Feature::OrdersAreSigned) || holder.name.starts_with(&format!("org/{own}/"))
+    };
+    let Some(organization) = holder
+        .organization
+        .clone()
+        .filter(|own| is_named(own) && !holder.agents.is_empty())
+    else {
         let why = "a key speaks for one agent, or for one sidecar and its agents";
         return Err(Refusal::Invalid(why.to_owned()).into());
     };
