@@ -40,8 +40,9 @@ pub fn change_authority(blow: &mut Blow<'_>) {
         std::fs::rename(new.join("trusted"), &trusted).expect("the authorities");
     };
     let wait = |what: &str, client: &Credentials, is_so: bool| {
-        let all_agree = || rig.nodes().all(|node| is_heard(rig, node, client) == is_so);
-        until_true(what, all_agree);
+        for node in rig.nodes() {
+            until_true(what, || is_heard(rig, node, client) == is_so);
+        }
     };
     let newcomer = Credentials {
         ca: trusted.clone(),
@@ -143,7 +144,7 @@ pub fn is_heard(rig: &Rig, node: usize, credentials: &Credentials) -> bool {
     let client = Client::open(&[rig.cluster.endpoint(node)], credentials).expect("a client");
     let answer = rig
         .runtime
-        .block_on(client.within(ASK / 4).session_state("ses_none"));
+        .block_on(client.within(ASK / 2).session_state("ses_none"));
     answer.is_err_and(|status| {
         client::error_detail(&status).is_some() && status.code() != Code::Unauthenticated
     })

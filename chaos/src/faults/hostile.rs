@@ -26,6 +26,9 @@ use crate::load::Asked;
 use crate::people::large_guard;
 use crate::rig::{ASK, call, net, until, until_true};
 
+/// The deadline of what is sent by the hundred, or by the megabyte: on a busy machine all of it would miss a short one.
+const BULK: Duration = Duration::from_secs(30);
+
 /// Calls that are cut short, or have noise in them, under a header that is right.
 pub fn malformed(blow: &mut Blow<'_>) {
     let sound = call("ses_none", 1).encode_to_vec();
@@ -59,7 +62,7 @@ pub fn largest(blow: &mut Blow<'_>) {
     let operator = blow.rig.cluster.pool_of(blow.node, "operator");
     let guards: Vec<_> = (0..40).map(large_guard).collect();
     until_true("a guard that is refused", || {
-        let putting = guards.iter().map(|guard| operator.call(guard, ASK * 2));
+        let putting = guards.iter().map(|guard| operator.call(guard, BULK));
         let answers = blow.rig.runtime.block_on(join_all(putting));
         let mut refusals = answers.into_iter().filter_map(Result::err);
         refusals.any(|status| status.code() == Code::InvalidArgument)
@@ -109,7 +112,7 @@ pub fn nonce_flood(blow: &mut Blow<'_>) {
         blow.is_allowed(Asked::new(first.clone())),
         "the first call of a session"
     );
-    let (client, mut number, mut answered) = (rig.guest(blow.node), 1, 0);
+    let (client, mut number, mut answered) = (rig.guest(blow.node).within(BULK), 1, 0);
     until_true("a flood", || {
         let mut flood: Vec<Asked> = (1..=200)
             .map(|more| Asked::new(call(&session, number + more)))
@@ -163,13 +166,12 @@ pub fn idle(blow: &mut Blow<'_>) {
 /// told.
 pub fn cancel(blow: &mut Blow<'_>) {
     let (rig, session) = (blow.rig, blow.rig.session());
-    let client = rig.guest(blow.node);
+    let client = rig.guest(blow.node).within(BULK);
     let mut calls: Vec<Asked> = (1..=250)
         .map(|number| Asked::new(call(&session, number)))
         .collect();
-    let mut waits: Vec<Duration> = (0..250).map(Duration::from_millis).collect();
     // All at once they wait for each other, so that each is given up at another step of its way.
-    waits.reverse();
+    let waits = (0..250).rev().map(Duration::from_millis);
     let asking = calls.iter_mut().zip(waits);
     let asking =
         asking.map(async |(asked, wait)| tokio::time::timeout(wait, asked.ask(&client)).await.is_err());
@@ -177,10 +179,12 @@ pub fn cancel(blow: &mut Blow<'_>) {
         rig.runtime.block_on(join_all(asking)).contains(&true),
         "no call was given up"
     );
-    for mut asked in calls {
-        until_true("a verdict", || rig.runtime.block_on(asked.ask(&client)).is_some());
-        blow.notes.asked.push(asked);
-    }
+    until_true("a verdict for each", || {
+        let unanswered = calls.iter_mut().filter(|asked| asked.answers.is_empty());
+        let asking = join_all(unanswered.map(|asked| asked.ask(&client)));
+        rig.runtime.block_on(asking).iter().all(Option::is_some)
+    });
+    blow.notes.asked.append(&mut calls);
 }
 
 /// Readers of the whole audit log that stop after one message.

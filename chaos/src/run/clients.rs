@@ -123,7 +123,9 @@ async fn insist<M: Unary + std::fmt::Debug>(pool: &Pool, order: &M) {
 
 async fn halt(pool: Pool, stop: Stop) -> Vec<Range<Instant>> {
     let mut halted = Vec::new();
-    while stop.goes_on_after(1_700).await {
+    // Of many lengths, or they would fall in step with the rounds.
+    let mut pauses = [300, 2_300, 900, 3_100, 1_700].into_iter().cycle();
+    while stop.goes_on_after(pauses.next().expect("a pause")).await {
         let engage = admin::HaltsEngageRequest {
             request_id: request_id(),
             scope: ACME.to_owned(),
