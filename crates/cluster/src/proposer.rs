@@ -12,7 +12,7 @@ use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use machine::{Batch, Command, Reply};
 use openraft::errors::{ClientWriteError, RaftError};
-use store::{Payload, Progress};
+use store::{Bug, Payload, Progress};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -132,7 +132,11 @@ impl Proposer {
         progress: watch::Receiver<Progress>,
         options: &Options,
     ) -> (Queues, Self) {
-        let room = |entries: usize| entries.saturating_mul(options.entry_bytes);
+        let entry_bytes = match Bug::BatchBoundOff.is_planted() {
+            true => usize::MAX >> 16,
+            false => options.entry_bytes,
+        };
+        let room = |entries: usize| entries.saturating_mul(entry_bytes);
         let (calls, waiting_calls) = queue(room(CALLS_ENTRIES_MAX), CALLS_MAX);
         let (urgent, waiting_urgent) = queue(room(URGENT_ENTRIES_MAX), URGENT_MAX);
         let proposer = Self {
@@ -142,7 +146,7 @@ impl Proposer {
             progress,
             calls: waiting_calls,
             urgent: waiting_urgent,
-            entry_bytes: options.entry_bytes,
+            entry_bytes,
             first_version: Arc::new(AtomicU32::new(machine::VERSION)),
         };
         let queues = Queues {

@@ -44,8 +44,12 @@ impl Node {
                 .wait_for(|progress| progress.applied_index >= point.index || Bug::StaleRead.is_planted())
                 .await
                 .map_err(|_closed| Unavailable::Stopped("the state machine ended".to_owned()))?;
+            let now = match Bug::ReadAtOldTime.is_planted() {
+                true => self.progress().log_time,
+                false => point.now,
+            };
             self.reader()
-                .at_time(point.now, read)
+                .at_time(now, read)
                 .map_err(|error| Unavailable::Storage(error.to_string()))
         };
         tokio::time::timeout_at(deadline, reading)

@@ -9,6 +9,7 @@ use cluster::Node;
 use decision::CredentialId;
 use machine::query;
 use rustls_pki_types::CertificateDer;
+use store::Bug;
 
 use crate::caller::{Caller, Shown};
 use crate::tls::{Tls, wall_seconds};
@@ -78,7 +79,7 @@ impl Trust {
         chain: &[CertificateDer<'static>],
         verified_at: &AtomicU64,
     ) -> Result<(), String> {
-        if not_after < wall_seconds() {
+        if not_after < wall_seconds() && !Bug::StreamNotAskedAgain.is_planted() {
             return Err("the certificate of this connection has expired: connect again".to_owned());
         }
         let generation = self.tls.generation();

@@ -10,6 +10,7 @@ use rocksdb::{
 };
 
 use crate::disk::{Backlog, Disk, DiskError, Durability, Op, Read, Record, Space, Visitor, size};
+use crate::planted::Bug;
 use crate::room::Room;
 
 /// A disk in RocksDB, one database a disk: the log's syncs do not wait for the state's writes.
@@ -185,7 +186,7 @@ impl Disk for RocksDisk {
     fn write(&self, batch: &[Op], durability: Durability) -> Result<(), DiskError> {
         let mut options = WriteOptions::default();
         // RocksDB does not sync unless it is told to.
-        options.set_sync(durability == Durability::Synced);
+        options.set_sync(durability == Durability::Synced && !Bug::RocksNotSynced.is_planted());
         self.with_room(|| Ok(self.db.write_opt(self.encode(batch)?, &options)))
     }
 
