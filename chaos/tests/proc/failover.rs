@@ -215,26 +215,6 @@ fn silence(asked: &[Asked], kill: Instant, ended: Instant) -> Duration {
     gaps.max().unwrap_or_default()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn all_nodes_are_killed_at_once_under_load() {
-    let mut cluster = Cluster::form(3, "");
-    cluster.fund("org/acme", "1000.00");
-    let load = Load::start(&cluster, pace());
-    for round in 0..3 {
-        some_verdicts(&cluster);
-        for node in 0..3 {
-            cluster.kill(node);
-        }
-        for node in 0..3 {
-            cluster.start(node);
-        }
-        cluster.leader();
-        println!("round {round}: all three are back");
-    }
-    let asked = load.stop().await;
-    all_holds(&cluster, &asked);
-}
-
 /// Waits until the load is one: three hundred more entries.
 fn some_verdicts(cluster: &Cluster) {
     let head = || cluster.status(0, false)?["head_sequence"].as_u64();

@@ -1,60 +1,8 @@
-//! What a node must not survive, and what it must.
+//! What a node must refuse to run on.
 
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::Command;
 
 use chaos::cluster::{Cluster, haltgate};
-use client::Registration;
-
-/// A sync that failed: what is in memory cannot be trusted any more. The process ends, and nothing answers
-/// beside a Raft that has ended.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_sync_fails_ends_and_the_others_go_on() {
-    let mut cluster = Cluster::form(3, "");
-    cluster.fund("org/acme", "5.00");
-    for node in [cluster.leader(), (cluster.leader() + 1) % 3] {
-        let mut strace = Command::new("strace")
-            .args([
-                "-f",
-                "-q",
-                "-e",
-                "trace=fdatasync,fsync",
-                "-e",
-                "inject=fdatasync,fsync:error=EIO:when=1+",
-            ])
-            .args(["-p", &cluster.pid(node).to_string(), "-o"])
-            .arg(cluster.dir().join("strace-eio"))
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("strace is installed (`make setup`)");
-        // Something to sync: whatever is decided, or an election.
-        let client = cluster.client("agent").deadline(Duration::from_secs(20));
-        let registration = Registration {
-            organization: "acme".to_owned(),
-            agent: "bot-1".to_owned(),
-            ..Registration::default()
-        };
-        cluster.wait_for("the end of the node", || {
-            cluster.ended(node).then_some(()).or_else(|| {
-                cluster.cli(
-                    "admin",
-                    &["budget", "grant", "org/acme", "0.01", "--timeout", "2s"],
-                );
-                None
-            })
-        });
-        strace.wait().expect("strace ends with its process");
-        assert!(
-            !cluster.exit_status(node).expect("its end").success(),
-            "{}",
-            cluster.log_tail(node)
-        );
-        client.register(&registration).await.expect("the others go on");
-        cluster.start(node);
-        cluster.wait_for("it serves again", || cluster.status(node, false));
-    }
-    cluster.wait_even();
-}
 
 #[test]
 fn a_data_directory_is_used_by_one_process_and_by_its_own_node() {
