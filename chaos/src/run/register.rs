@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn histories_are_told_apart() {
-        let rows: [(&[(u64, u64, super::Access)], bool); 7] = [
+        let rows: [(&[_], bool); 7] = [
             (&[(0, 1, Read(0)), (2, 3, Write(1)), (4, 5, Read(1))], true),
             (&[(0, 1, Write(1)), (2, 3, Read(0))], false),
             (&[(0, 1, Read(1)), (2, 3, Write(1))], false),
