@@ -132,10 +132,9 @@ impl Proposer {
         progress: watch::Receiver<Progress>,
         options: &Options,
     ) -> (Queues, Self) {
-        let entry_bytes = if Bug::BatchBoundOff.is_planted() {
-            usize::MAX
-        } else {
-            options.entry_bytes
+        let entry_bytes = match Bug::BatchBoundOff.is_planted() {
+            true => usize::MAX >> 16,
+            false => options.entry_bytes,
         };
         let room = |entries: usize| entries.saturating_mul(entry_bytes);
         let (calls, waiting_calls) = queue(room(CALLS_ENTRIES_MAX), CALLS_MAX);

@@ -44,10 +44,9 @@ impl Node {
                 .wait_for(|progress| progress.applied_index >= point.index || Bug::StaleRead.is_planted())
                 .await
                 .map_err(|_closed| Unavailable::Stopped("the state machine ended".to_owned()))?;
-            let now = if Bug::OldNow.is_planted() {
-                Timestamp::ZERO
-            } else {
-                point.now
+            let now = match Bug::ReadAtOldTime.is_planted() {
+                true => self.progress().log_time,
+                false => point.now,
             };
             self.reader()
                 .at_time(now, read)

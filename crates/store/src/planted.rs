@@ -21,7 +21,10 @@ pub enum Bug {
     VersionGateOff,
     BatchBoundOff,
     LatchDropped,
-    OldNow,
+    ReadAtOldTime,
+    // What only real processes show. `.ci/chaos` reads the scenario that has to fail, and words of its failure.
+    StreamNotAskedAgain, // chaos expired-stream: a certificate that has ended
+    RocksNotSynced,      // chaos power-loss: did not start|I1|I7|I9
 }
 
 impl Bug {
