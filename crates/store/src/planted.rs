@@ -20,7 +20,7 @@ pub enum Bug {
     // What only real processes show. `.ci/chaos` reads the scenario that has to fail, and words of its failure.
     StreamNotAskedAgain, // chaos expired-stream: a certificate that has ended
     ReadAtOldTime,       // chaos follower-kill: a read at an old time
-    RocksNotSynced,      // chaos power-loss: did not start|I1|I7|I9
+    RocksNotSynced,      // chaos power-loss: did not start|not within|ended by itself|I[0-9]
     BatchBoundOff,       // chaos largest-orders: not within
 }
 
