@@ -24,7 +24,7 @@ pub enum Bug {
     ReadAtOldTime,
     // What only real processes show. `.ci/chaos` reads the scenario that has to fail, and words of its failure.
     StreamNotAskedAgain, // chaos expired-stream: a certificate that has ended
-    RocksNotSynced,      // chaos power-loss: did not start|I1|I7|I9
+    RocksNotSynced,      // chaos power-loss: did not start|not within|ended by itself|I[0-9]
 }
 
 impl Bug {
