@@ -18,7 +18,7 @@ mod found;
 mod names;
 #[path = "simulation/run.rs"]
 mod run;
-#[path = "simulation/seldom.rs"]
+#[path = "../../crates/machine/tests/properties/seldom.rs"]
 mod seldom;
 #[path = "../../crates/machine/tests/properties/step.rs"]
 mod step;

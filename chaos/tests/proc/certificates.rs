@@ -64,8 +64,9 @@ fn the_authority_is_replaced_as_its_runbook_says() {
             return;
         }
         for node in 1..=3 {
-            let issue =
-                format!("haltgate pki issue node/{node} --dir new --name node-{node} --host 127.0.0.1");
+            let issue = format!(
+                "haltgate pki issue node/{node} --dir new --force --name node-{node} --host 127.0.0.1"
+            );
             said(cluster, &format!("{issue} && mv new/node-{node}.* ."), 0);
         }
         for node in 0..3 {

@@ -31,8 +31,10 @@ fn restart(cluster: &mut Cluster, program: &[&str]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_go_on_ending_after_a_run_with_wrong_clocks() {
     let mut cluster = Cluster::form(3, "");
-    restart(&mut cluster, &AHEAD);
     cluster.fund("org/acme", "5.00");
+    restart(&mut cluster, &AHEAD);
+    // What stops needs no clock. The guard below is signed by one that is right, an hour behind log time.
+    cluster.json("admin", &["kill", "engage", "org/globex", "--reason", "test"]);
     restart(&mut cluster, &[]);
     let leader = cluster.leader();
     cluster.wait_for("log time an hour ahead", || {

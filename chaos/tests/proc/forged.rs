@@ -7,7 +7,7 @@
 )]
 
 use audit::order::{Proof, Signature, Statement};
-use chaos::cluster::{Cluster, haltgate};
+use chaos::cluster::{Cluster, PATIENCE, haltgate};
 use chaos::people::{put_guard, register, search};
 use client::{Credentials, request_id};
 use decision::{Digest, Limit, OrganizationId, RequestId};
@@ -92,13 +92,13 @@ fn last<'c>(chain: &'c [Value], kind: &str) -> &'c Value {
 }
 
 /// Release, budget, approval, guard, members, authorities.
-fn forgeries(held: &Value, authorities: audit::order::Authorities) -> [Command; 6] {
+fn forgeries(held: &str, shown: &str, authorities: audit::order::Authorities) -> [Command; 6] {
     let (root, why) = (|| Principal::of_cluster(ROOT), || "forged".to_owned());
     let ada = Principal {
         organization: OrganizationId::parse("acme").ok(),
         ..Principal::of_cluster("org/acme/approver/ada")
     };
-    let shown = decision::unhex(held["info_digest"].as_str().unwrap()).unwrap();
+    let shown = decision::unhex(shown).unwrap();
     [
         Command::Release(Release {
             by: root(),
@@ -116,7 +116,7 @@ fn forgeries(held: &Value, authorities: audit::order::Authorities) -> [Command; 
         }),
         Command::Decide(Decide {
             by: ada,
-            approval: decision::ApprovalId::parse(held["approval_id"].as_str().unwrap()).unwrap(),
+            approval: decision::ApprovalId::parse(held).unwrap(),
             ruling: Ruling::Approve,
             info_digest: Digest::from_slice(&shown).unwrap(),
             note: why(),
@@ -152,14 +152,15 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
     };
     put_guard(&cluster, "org/acme", asks).await;
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    cluster
+    let held = cluster
         .client("agent")
+        .within(PATIENCE)
         .pre_exec(search(&session, 1))
         .await
         .unwrap();
     cluster.json("admin", &["kill", "engage", "org/globex", "--reason", "test"]);
-    let held = cluster.json("approver", &["approvals", "list"])[0]["approval_id"].clone();
-    let held = cluster.json("approver", &["approvals", "show", held.as_str().unwrap()]);
+    let shown = cluster.json("approver", &["approvals", "show", &held.approval_id]);
+    let (held, shown) = (held.approval_id, shown["info_digest"].as_str().unwrap());
     cluster.wait_quiet();
     let before = cluster.chain(0);
 
@@ -172,7 +173,7 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
     };
     let (statement, signature) = seen.signed[0].clone();
     let mut thief = Thief::of_a_follower(&cluster);
-    let orders = forgeries(&held, off);
+    let orders = forgeries(&held, shown, off);
     for mut command in orders.clone() {
         let by = command.by().unwrap().name.clone();
         let own = Statement {
@@ -226,11 +227,8 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
         Reply::Halt(_)
     ));
     let next = u64::try_from(before.len()).unwrap() + 1;
-    let key_id = last(&before, "key_registered")["detail"]
-        .as_str()
-        .unwrap()
-        .split(' ')
-        .find(|word| word.len() == 16);
+    let keys = cluster.json("admin", &["audit", "key", "list"]);
+    let key_id = keys[0]["key_id"].as_str();
     let seal = audit::Seal {
         from: next,
         to: next,

@@ -165,15 +165,15 @@ fn voters(cluster: &Cluster, node: usize) -> Option<usize> {
 
 async fn remove(cluster: &Cluster, leader: usize, raft_id: u64) {
     use wire::proto::haltgate::admin::v1 as admin;
-    let channel = cluster.pool_of(leader, "admin").channel();
     let request = admin::ClusterRemoveRequest {
         request_id: client::request_id(),
         raft_id,
         justification: "it leaves".to_owned(),
         force: false,
     };
-    admin::cluster_client::ClusterClient::new(channel)
-        .remove(request)
+    cluster
+        .pool_of(leader, "admin")
+        .call(&request, chaos::cluster::PATIENCE)
         .await
         .expect("removed");
 }
@@ -220,7 +220,8 @@ fn a_second_node_of_the_same_name_does_not_push_the_first_out() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_was_cut_short_is_finished_by_whoever_leads() {
     for leader_dies in [false, true] {
-        let mut cluster = Cluster::form(3, "");
+        // It is asked once, by a generated client.
+        let mut cluster = Cluster::form(3, "[cluster]\nrequire_signed_orders = false\n");
         cluster.fund("org/acme", "5.00");
         let leader = cluster.leader();
         let (dead, removed) = ((leader + 1) % 3, (leader + 2) % 3);

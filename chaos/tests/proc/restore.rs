@@ -208,6 +208,7 @@ async fn the_last_node_of_a_cluster_becomes_a_new_one() {
     assert_eq!(with_others.status.code(), Some(4), "{with_others:?}");
 
     follow(&mut cluster, "docs/runbooks/quorum-lost.md", |_, _| ());
+    said(&cluster, "mv /backups/alone /backups/last", 0);
     follow(&mut cluster, "docs/runbooks/restore.md", |_, _| ());
     let chain = new_chain(&cluster);
     assert!(

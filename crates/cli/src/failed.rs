@@ -76,6 +76,10 @@ impl From<Status> for Failed {
             _ => End::Refused,
         };
         let message = match error_detail(&status) {
+            _ if status.code() == Code::Unimplemented => {
+                "the node that was asked runs a release that does not know this command: upgrade it first"
+                    .to_owned()
+            }
             // Many messages begin with the name of the field already.
             Some(error) if error.message.starts_with(&error.field) => {
                 format!("{}: {}", error.code, error.message)

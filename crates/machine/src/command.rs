@@ -14,6 +14,7 @@ use decision::{
     AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number,
     OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName, Word,
 };
+use minicbor::bytes::ByteArray;
 
 use crate::row::Guard;
 use crate::row::cluster::AlwaysFalse;
@@ -616,8 +617,7 @@ decision::stored! {
         /// When the certificate ends.
         4 until: Option<Timestamp>,
         /// The public key that follows from what opens it: it signs orders, where this one is signed.
-        #[cbor(with = "minicbor::bytes")]
-        5 key: Option<[u8; 32]>,
+        5 key: Option<ByteArray<32>>,
     }
 
     pub struct ConsoleUsed {

@@ -108,7 +108,7 @@ pub fn of(command: &Command) -> Option<Order> {
             order.fields.extend(it.authorities.order().fields);
             order
         }
-        Command::OpenConsole(it) => open_console(it.key),
+        Command::OpenConsole(it) => open_console(it.key.map(Into::into)),
         Command::Init(_)
         | Command::Register(_)
         | Command::PreExec(_)

@@ -366,7 +366,7 @@ fn a_browser_signs_with_the_key_that_its_person_signed_for_while_it_is_signed_in
             secret: Digest::of(secret.as_bytes()),
             marks: Vec::new(),
             until: None,
-            key: Some(browser_key(secret).public()),
+            key: Some(browser_key(secret).public().into()),
         })
     };
     let now = world.now;

@@ -19,6 +19,8 @@ mod found;
 mod log;
 #[path = "properties/names.rs"]
 mod names;
+#[path = "properties/seldom.rs"]
+mod seldom;
 #[path = "properties/step.rs"]
 mod step;
 
@@ -59,6 +61,15 @@ fn logs_of_earlier_releases_give_the_state_that_they_gave() {
     assert!(read > 0, "no log of an earlier release");
 }
 
+/// The logs before version 11 have none.
+#[test]
+fn a_link_to_the_console_is_read_as_version_10_wrote_it() {
+    let marks: [&str; 0] = [];
+    let written = minicbor::to_vec((names::root(), "a", decision::Digest::of(&[]), marks)).unwrap();
+    let read: machine::command::OpenConsole = minicbor::decode(&written).unwrap();
+    assert_eq!(machine::row::bytes(&read), written);
+}
+
 #[test]
 #[ignore = "writes a file of the repository"]
 fn writes_a_log() {
@@ -78,6 +89,8 @@ fn writes_a_log() {
         log.push(batch);
         let next = steps.new_tree(&mut runner).unwrap().current();
         commands = cast.commands(&rows, &chain, &mut now, &next);
+        // The next release has to read every command of this one.
+        commands.extend((log.len() % 4 == 0).then(|| seldom::seldom(log.len().try_into().unwrap())));
     }
     let came_to = rows.chain().unwrap().unwrap().fingerprint().to_vec();
     std::fs::create_dir_all(folder()).unwrap();

@@ -32,7 +32,7 @@ pub async fn everyone(mut asker: Asker) -> SimResult {
         let pause = asker.rng.random_range(50..400);
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if asker.rng.random_bool(0.15) {
-            let command = seldom(&mut asker.rng);
+            let command = seldom(asker.rng.random());
             asker.attempt(&command).await;
         }
         let next = steps

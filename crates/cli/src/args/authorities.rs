@@ -13,7 +13,7 @@ pub enum Authorities {
         #[command(flatten)]
         remote: Remote,
     },
-    /// Changes that; what is not said stays. Your own certificate has to count before and after.
+    /// Changes the authorities, or who has to sign; an option that is not given stays as it is. Your own certificate has to count before and after.
     Set(SetAuthorities),
 }
 
@@ -27,13 +27,13 @@ pub struct SetAuthorities {
     /// Whether an order that is not signed is refused. The first time, true by default.
     #[arg(long, value_name = "BOOL")]
     pub require_signed_orders: Option<bool>,
-    /// All who cannot sign, such as `org/acme/approver/*` in Slack: whoever has a node's key can order in their names.
+    /// Replaces the list of all who cannot sign (several with commas), such as `org/acme/approver/*` in Slack: whoever has a node's key can order in their names.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub unsigned: Vec<String>,
     /// Empties that list.
     #[arg(long, conflicts_with = "unsigned")]
     pub everybody_signs: bool,
     /// Why; it stands in the audit log.
-    #[arg(long, alias = "reason")]
+    #[arg(long, visible_alias = "reason")]
     pub justification: String,
 }

@@ -47,6 +47,9 @@ async fn set(args: SetAuthorities) -> Result<Option<admin::Authorities>, Failed>
     new.trust_domain = credentials(&args.remote).name()?.0;
     new.require_signed_orders = args.require_signed_orders.unwrap_or(new.require_signed_orders);
     if args.everybody_signs || !args.unsigned.is_empty() {
+        for gone in new.unsigned.iter().filter(|name| !args.unsigned.contains(name)) {
+            print::note(&format!("the list is replaced, and has {gone} no more"));
+        }
         new.unsigned = args.unsigned;
     }
     let request = admin::IdentitiesSetAuthoritiesRequest {
@@ -54,7 +57,8 @@ async fn set(args: SetAuthorities) -> Result<Option<admin::Authorities>, Failed>
         authorities: Some(new.clone()),
         justification: args.justification,
     };
-    remote.call(request).await?;
+    let hint = "your own certificate has to count under the present authorities and under the new ones (--cert, --key)";
+    remote.call(request).await.inspect_err(|_| print::note(hint))?;
     Ok(Some(new))
 }
 

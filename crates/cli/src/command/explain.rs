@@ -5,6 +5,7 @@ use std::io::BufReader;
 use std::path::Path;
 
 use audit::facts::{About, Grounds};
+use audit::order::{Proof, marks};
 use audit::replay::decide_again;
 use audit::{Entry, Kind};
 use decision::labels::Noticed;
@@ -21,7 +22,7 @@ use crate::failed::{Failed, file};
 use crate::print::{self, Look};
 use crate::remote::Remote;
 
-const FIELDS: &str = "sequence kind time by organization agent session tool verdict reason rule why noticed matched \
+const FIELDS: &str = "sequence kind time by signed organization agent session tool verdict reason rule why noticed matched \
      all_reasons detail policy_digest";
 
 type Guards = BTreeMap<Digest, Guard>;
@@ -59,12 +60,27 @@ pub async fn run(args: Explain, output: Output) -> Result<(), Failed> {
         }
         _ => it.reason.text(),
     });
+    // As the entry has it: `audit verify` checks it.
+    let proof = entry.order.as_deref().and_then(Proof::parse);
+    let signed = proof.and_then(|proof| {
+        let how = if proof.signed.len() > 1 {
+            "in a browser, for"
+        } else {
+            "with"
+        };
+        let serial = marks(proof.certificates.first()?).into_iter().next()?;
+        Some(format!(
+            "{} {how} the certificate {serial}",
+            proof.signed.last()?.0.order.verb
+        ))
+    });
     let shown = json!({
         "sequence": sequence, "kind": entry.kind.word(), "time_ns": entry.timestamp.nanos(),
         "by": entry.operator_id, "organization": entry.organization_id, "agent": entry.agent_id,
         "session": entry.session_id, "tool": entry.tool_name, "verdict": entry.verdict.map(|it| it.word()),
         "reason": entry.reason, "all_reasons": entry.all_reasons, "detail": entry.detail,
         "rule": decision.map(|it| format!("{:?}", it.rule)), "why": why,
+        "signed": signed,
         "noticed": noticed.to_string(), "matched": rules,
         "policy_digest": hex(&entry.policy_digest), "facts": facts, "guard": guard,
     });

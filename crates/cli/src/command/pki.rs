@@ -99,9 +99,13 @@ impl Authority {
         let files = Files::named(&dir.join(AUTHORITY));
         let key = KeyPair::generate().map_err(failed)?;
         let mut params = CertificateParams::default();
-        params
-            .distinguished_name
-            .push(DnType::CommonName, "Haltgate development authority");
+        // Two that count side by side are told apart by their names.
+        let own = decision::Digest::of(key.public_key_raw()).to_string();
+        let name = format!(
+            "Haltgate development authority {}",
+            own.get(..8).unwrap_or_default()
+        );
+        params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         valid(&mut params, Duration::days(AUTHORITY_DAYS));

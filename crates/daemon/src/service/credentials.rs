@@ -97,7 +97,7 @@ pub async fn open_console(
         by: ask.principal(),
         id: pass.id().clone(),
         secret: pass.digest(),
-        key: Some(browser_key(pass.secret()).public()),
+        key: Some(browser_key(pass.secret()).public().into()),
         marks: ask.caller.marks.clone(),
         until: until.map(|seconds| Timestamp::from_nanos(seconds.saturating_mul(1_000_000_000))),
     };

@@ -145,7 +145,8 @@ def test_an_order_without_an_answer_is_not_said_to_be_undone(signed_in: Opens) -
 
 
 def test_an_old_sign_in_stops_agents_and_lets_none_go_on(signed_in: Opens) -> None:
-    with Cluster() as own:
+    # The clock of whoever signs stays behind.
+    with Cluster("[cluster]\nrequire_signed_orders = false") as own:
         approver, admin = (signed_in(who, script=False, at=own) for who in ["approver", "admin"])
         own.kill(0, 1, 2)
         own.start(0, 1, 2, **FAKETIME, FAKETIME="+16m")

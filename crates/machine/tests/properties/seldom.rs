@@ -1,4 +1,4 @@
-//! The commands that the machine's own properties do not draw: keys, identities, browsers, bundles.
+//! The commands that no step is: keys, identities, browsers, bundles.
 
 use decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId};
 use machine::Command;
@@ -6,17 +6,17 @@ use machine::command::{
     ChannelTold, ConsoleUsed, EndConsole, Identities, IssueCredential, OpenConsole, Principal, PutBundle,
     RetireKey, RevokeCredential,
 };
-use rand::RngExt as _;
-use rand::rngs::StdRng;
 
-use crate::names::{GUARDS, guards, person, request, root};
+use super::names::{GUARDS, guards, person, request, root};
 
 /// About few things, so that they meet each other.
-pub fn seldom(rng: &mut StdRng) -> Command {
-    let mut named = || CredentialId::parse(&rng.random_range(0..3).to_string().repeat(32)).unwrap();
-    let (id, other, secret, why) = (named(), named(), Digest::of(&[]), "so".to_owned());
-    let (by, request) = (root(), request(&format!("seldom-{}", rng.random::<u32>()), ""));
-    match rng.random_range(0..9) {
+pub fn seldom(number: u32) -> Command {
+    let drawn = Digest::of(&number.to_be_bytes());
+    let dice = |which: usize, sides: usize| usize::from(drawn.as_bytes()[which]) % sides;
+    let named = |which| CredentialId::parse(&dice(which, 3).to_string().repeat(32)).unwrap();
+    let (id, other, secret, why) = (named(0), named(1), Digest::of(&[]), "so".to_owned());
+    let (by, request) = (root(), request(&format!("seldom-{number}"), ""));
+    match dice(2, 9) {
         0 => Command::IssueCredential(IssueCredential {
             by,
             id,
@@ -37,7 +37,7 @@ pub fn seldom(rng: &mut StdRng) -> Command {
         2 => Command::Identities(Identities {
             by,
             mark: person(1).name,
-            revoke: rng.random(),
+            revoke: dice(3, 2) == 0,
             reason: why,
             request,
             own: Vec::new(),
@@ -46,14 +46,14 @@ pub fn seldom(rng: &mut StdRng) -> Command {
         }),
         3 => Command::OpenConsole(OpenConsole {
             by: Principal {
-                credential: rng.random::<bool>().then_some(other),
+                credential: (dice(3, 2) == 0).then_some(other),
                 ..person(1)
             },
             id,
             secret,
             marks: Vec::new(),
             until: None,
-            key: Some([7; 32]),
+            key: Some([7; 32].into()),
         }),
         4 => Command::ConsoleUsed(ConsoleUsed { id }),
         5 => Command::EndConsole(EndConsole {
@@ -64,7 +64,7 @@ pub fn seldom(rng: &mut StdRng) -> Command {
         }),
         6 => Command::ChannelTold(ChannelTold {
             channel: why,
-            to: rng.random_range(0..100),
+            to: u64::from(number % 100),
         }),
         7 => Command::RetireKey(RetireKey {
             by,
@@ -74,7 +74,7 @@ pub fn seldom(rng: &mut StdRng) -> Command {
         }),
         _ => Command::PutBundle(PutBundle {
             by,
-            guards: vec![("org/globex".parse().unwrap(), guards(rng.random_range(0..GUARDS)))],
+            guards: vec![("org/globex".parse().unwrap(), guards(dice(3, GUARDS)))],
             request,
             justification: why,
             signature: Vec::new(),
