@@ -12,8 +12,7 @@ use crate::connect::Lane;
 use crate::node::Node;
 use crate::proposer::Urgency;
 
-/// The organization of drills. No certificate is of it.
-pub const PROBE_ORGANIZATION: &str = "haltgate.probe";
+pub use machine::command::PROBE_ORGANIZATION;
 
 /// What one node answered.
 #[derive(Debug)]

@@ -50,14 +50,19 @@ async fn run(door: &Arc<Door>, ask: &Ask) -> Result<proto::HaltsDrillResponse, F
     let probe = probe()?;
     let session = door.propose(ask, register(&probe)?).await?.session;
     let begun = Instant::now();
+    // As one of the drill's organization: what a cluster-wide role engages, only its signature releases.
+    let by = Principal {
+        organization: probe.organization.clone(),
+        ..ask.principal()
+    };
     let (engaged, nodes) = tokio::join!(
-        door.propose(ask, engage(ask.principal(), &session)?),
+        door.propose(ask, engage(by, &session)?),
         ask_nodes(door, &probe, &session, begun),
     );
     let engaged = engaged.map(|halt| (halt, begun.elapsed()));
     // Whatever came out, and however late it is, nothing of it stays.
     let ask = &ask.clone().once_more(PATIENCE);
-    let released = door.propose(ask, release(ask.principal(), &session)?).await;
+    let released = door.propose(ask, release(probe.clone(), &session)?).await;
     let ended = EndSession {
         by: probe.clone(),
         session: session.clone(),

@@ -21,7 +21,7 @@ use crate::row::cluster::AlwaysFalse;
 use crate::row::meter::Meter;
 use crate::scope::{AccountId, GuardScope, Scope};
 
-pub use crate::principal::{AgentPattern, Principal};
+pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
 pub use crate::row::Successor;
 pub use decision::{HaltMode, Limit};
 

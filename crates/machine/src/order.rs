@@ -16,6 +16,11 @@ pub use recorded::{Orders, Unordered};
 /// None for what agents ask, what nodes see to, and what only stops something.
 pub fn of(command: &Command) -> Option<Order> {
     Some(match command {
+        Command::Release(it)
+            if recorded::is_drill(&it.by.name, it.by.organization.as_ref().map_or("", AsRef::as_ref)) =>
+        {
+            return None;
+        }
         Command::Release(it) => asked(Verb::Release, &it.request, &it.justification)
             .with("scope", &it.scope)
             .with("ticket", &it.ticket),

@@ -5,6 +5,9 @@ use std::fmt;
 use audit::order::Signature;
 use decision::{AgentId, CredentialId, OrganizationId};
 
+/// The organization of drills. No certificate is of it.
+pub const PROBE_ORGANIZATION: &str = "haltgate.probe";
+
 decision::stored! {
     /// Who speaks: the identity that the ingress node read from the client's certificate, or found by its key.
     pub struct Principal {

@@ -6,6 +6,7 @@ use audit::order::{Authorities, Order, Proof, Statement, Unproven, Verb, person}
 use audit::{Detail, Entry, Kind};
 use decision::{Digest, Limit, hex};
 
+use crate::principal::PROBE_ORGANIZATION;
 use crate::row::Guard;
 
 /// What an entry says of the order that made it: some of the order's fields. None where no signed order makes such an entry.
@@ -20,6 +21,9 @@ pub(crate) fn told(entry: &Entry) -> Option<Order> {
     let of_session = |verb| asked(verb).with("session", &entry.session_id);
     let (before, after) = (entry.budget_before, entry.budget_after);
     Some(match entry.kind {
+        Kind::HaltReleased | Kind::ReleaseAsked if is_drill(&entry.operator_id, &entry.organization_id) => {
+            return None;
+        }
         Kind::HaltReleased | Kind::ReleaseAsked => asked(Verb::Release).with("scope", word(0)),
         Kind::BudgetSet => match entry.detail.split_once('#') {
             None => of_account(Verb::SetBudget).with("limit", word(1)),
@@ -75,6 +79,11 @@ pub(crate) fn told(entry: &Entry) -> Option<Order> {
         Kind::ConsoleSignedIn => Order::new(Verb::OpenConsole),
         _ => return None,
     })
+}
+
+/// A drill takes back its own halt, in an organization that nobody is of and under a name of that.
+pub(super) fn is_drill(name: &str, organization: &str) -> bool {
+    organization == PROBE_ORGANIZATION && name.starts_with(&format!("org/{organization}/"))
 }
 
 /// The same in the order and in the entry, whose guard has the version that it got.
