@@ -58,12 +58,12 @@ impl Cluster {
     pub fn lay_out(nodes: usize, settings: &str) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        // Process ids come again, and a failed test leaves its folder.
+        // Process ids come again, each run of `chaos` has 1, and a failed test leaves its folder.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let name = format!(
             "haltgate-chaos-{}-{number}-{}",
             std::process::id(),
-            now.as_millis()
+            now.as_nanos()
         );
         let dir = std::env::temp_dir().join(name);
         let laid_out = haltgate()

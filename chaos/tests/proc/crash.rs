@@ -176,11 +176,12 @@ async fn a_former_leader_loses_only_what_nobody_was_told_wherever_it_dies() {
         let connected = pool.call(&admin::HaltsListRequest::default(), PATIENCE).await;
         connected.unwrap();
         others.into_iter().for_each(|node| cluster.kill(node));
-        let order = admin::BudgetsSetRequest {
+        // What is signed would not get that far: it asks a quorum for the cluster's id first.
+        let order = admin::HaltsEngageRequest {
             request_id: request_id(),
             scope: "org/acme".to_owned(),
-            limit: Some(admin::budgets_set_request::Limit::AmountNanos(7)),
-            justification: String::new(),
+            reason: "lost".to_owned(),
+            ..Default::default()
         };
         pool.call(&order, Duration::from_secs(1)).await.unwrap_err();
         let has_more = figure(&cluster, leader, "last_log_index") > before;
@@ -205,6 +206,7 @@ async fn a_former_leader_loses_only_what_nobody_was_told_wherever_it_dies() {
     let set = chain.iter().filter(|entry| entry["kind"] == "budget_set");
     let set = Vec::from_iter(set.map(|entry| entry["detail"].as_str().unwrap()));
     assert_eq!(set, ["org/acme 1000.00", "org/acme 2000.00"]);
+    assert!(chain.iter().all(|entry| entry["kind"] != "halt_engaged"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -99,6 +99,10 @@ pub struct Asker {
 }
 
 impl Asker {
+    pub fn has_time_leapt(&self) -> bool {
+        !lock(&self.shared.leapt).is_zero()
+    }
+
     /// What the furthest node has applied: outside the simulated world, it costs no time.
     pub fn reader(&self) -> Option<StateReader> {
         lock(&self.shared.readers)

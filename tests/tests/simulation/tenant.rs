@@ -50,6 +50,8 @@ pub async fn agent(mut asker: Asker) -> SimResult {
             let again = asker.ask(&Command::Register(register), TROUBLE).await;
             if let Some(Reply::Registered(again)) = again
                 && again.session != registered.session
+                // A session that was silent for hours is over.
+                && !asker.has_time_leapt()
             {
                 return Err(format!("{key:?} is {} and {}", registered.session, again.session).into());
             }
