@@ -129,6 +129,8 @@ fn measure(
         let p99 = waits[(waits.len() - 1) * 99 / 100];
         Felt { p99, engage, refused }
     });
+    let has_ended = attacking.iter().any(tokio::task::JoinHandle::is_finished);
+    assert!(!has_ended, "the attacker gave up: nothing was measured");
     attacking.iter().for_each(tokio::task::JoinHandle::abort);
     felt
 }

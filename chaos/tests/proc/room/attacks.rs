@@ -290,7 +290,7 @@ pub async fn http(cluster: Arc<Cluster>, node: usize) {
     for_ever(16, ask).await;
 }
 
-/// The dearest page, by one browser's cookie.
+/// A list, by one browser's cookie.
 pub async fn console(cluster: Arc<Cluster>, node: usize) {
     let way = Outbound::new(Some(&cluster.credentials("agent").ca), true).expect("the authority");
     let get = |url: &str, cookie: &str| {
@@ -302,7 +302,7 @@ pub async fn console(cluster: Arc<Cluster>, node: usize) {
         .await
         .expect("it opens");
     let cookie = opened.headers()["set-cookie"].to_str().expect("a text");
-    let page = format!("https://{}/console/audit", cluster.https(node));
+    let page = format!("https://{}/console/sessions", cluster.https(node));
     assert_eq!(get(&page, cookie).await.expect("a page").status(), 200);
     for_ever(32, |_| get(&page, cookie)).await;
 }
