@@ -31,6 +31,10 @@ use std::process::Command;
 use tests::nemesis::FAULTS;
 use tracing_subscriber::fmt::format::Writer;
 
+/// As in the binary: a seed takes less time.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// The seed to run.
 const SEED: &str = "HALTGATE_SIMULATE";
 /// Prints all that happened, and the nodes' logs from this level on.
