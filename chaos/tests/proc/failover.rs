@@ -84,8 +84,17 @@ async fn leadership_is_handed_on_and_no_call_fails() {
             .pool_of(leader, "admin")
             .call(&order, ELECTION_MIN * 5)
             .await;
-        moved.expect("leadership is handed on");
-        assert_ne!(cluster.leader(), leader);
+        let (moved, next) = (moved.expect("leadership is handed on"), cluster.leader());
+        assert_ne!(next, leader);
+        let again = admin::ClusterTransferLeaderRequest {
+            to_raft_id: moved.leader_id,
+            ..order
+        };
+        let stayed = cluster
+            .pool_of(next, "admin")
+            .call(&again, ELECTION_MIN * 5)
+            .await;
+        assert_eq!(stayed.expect("it leads"), moved, "it has no election for that");
     }
     some_verdicts(&cluster);
     let ended = Instant::now();

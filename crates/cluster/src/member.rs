@@ -258,6 +258,8 @@ impl Node {
             return Err(Unavailable::NoLeader.into());
         }
         let to = match to {
+            // Also where the order comes again, to whom it has made the leader.
+            Some(to) if to == self.raft_id() => return Ok(to),
             Some(to) => to,
             None => self.await_successor().await?,
         };
@@ -279,7 +281,7 @@ impl Node {
         let moved = changed.wait_for(|now| now.term > status.term && now.leader.is_some());
         match tokio::time::timeout(within, moved).await {
             // The other lost, or handed back at once, as one does whose key nobody has vouched for yet: ask again.
-            Ok(Ok(now)) if now.leads() && to != now.raft_id => Err(Unavailable::NoLeader.into()),
+            Ok(Ok(now)) if now.leads() => Err(Unavailable::NoLeader.into()),
             Ok(Ok(now)) => Ok(now.leader.as_ref().map_or(0, |(leader, _)| *leader)),
             Ok(Err(_closed)) => Err(Unavailable::Stopped("the status watcher ended".to_owned()).into()),
             Err(_elapsed) => Err(Unavailable::Deadline.into()),
