@@ -59,7 +59,7 @@ pub fn oversized(blow: &mut Blow<'_>) {
 
 /// As many as would fill four messages between nodes, all at once. They travel through the log, and are refused there.
 pub fn largest(blow: &mut Blow<'_>) {
-    let operator = blow.rig.cluster.pool_of(blow.node, "operator");
+    let operator = blow.rig.cluster.pool_of(blow.node, "cluster_operator");
     let guards: Vec<_> = (0..40).map(large_guard).collect();
     until_true("a guard that is refused", || {
         let putting = guards.iter().map(|guard| operator.call(guard, BULK));

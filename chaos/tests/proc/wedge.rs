@@ -1,4 +1,4 @@
-//! What one agent, or one tenant's operator, sends at its largest and all at once: the cluster goes on deciding, and
+//! What one agent, or one operator, sends at its largest and all at once: the cluster goes on deciding, and
 //! the kill switch answers within a second.
 
 #![expect(
@@ -42,7 +42,7 @@ async fn the_largest_calls_and_guards_at_once_stop_nobody() {
         let client = cluster.client("agent").deadline(Duration::from_secs(20));
         flood.spawn(async move { drop(client.pre_exec(opaque(&session)).await) });
     }
-    let mut operator = GuardsClient::new(cluster.pool_of(0, "operator").channel());
+    let operator = GuardsClient::new(cluster.pool_of(0, "cluster_operator").channel());
     for number in 0..GUARDS {
         let mut operator = operator.clone();
         flood.spawn(async move { drop(operator.put(large_guard(number)).await) });
@@ -79,11 +79,16 @@ async fn the_largest_calls_and_guards_at_once_stop_nobody() {
         assert_eq!(status["ready"], true, "{status}");
     }
     // It travelled, and is refused where it would be read with every call.
-    let refused = operator
+    let began = Instant::now();
+    let refused = GuardsClient::new(cluster.pool_of(0, "operator").channel())
         .put(large_guard(GUARDS))
         .await
         .expect_err("a guard of 0.85 MB");
     assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused}");
+    assert!(
+        began.elapsed() > Duration::from_secs(2),
+        "a tenant is read at 256 KiB a second"
+    );
 }
 
 fn opaque(session: &str) -> sp::PreExecRequest {

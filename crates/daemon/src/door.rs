@@ -146,9 +146,9 @@ impl Door {
         within: Duration,
     ) -> Result<Ask, Failure> {
         let name = caller.who.name();
-        self.identities.wait(Arc::clone(&name)).await;
+        self.identities.wait(Arc::clone(&name), 1).await;
         if let Ok(session) = SessionId::parse(session) {
-            self.calls.wait((name, session)).await;
+            self.calls.wait((name, session), 1).await;
         }
         let place = self.admission.calls.wait(&caller.who, 1).await;
         let mut ask = self.admission.let_in(caller, Rpc::PreExecStream, within)?;

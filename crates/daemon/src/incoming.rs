@@ -1,5 +1,6 @@
 //! A message on its way in: in memory until it is whole, so its bytes are taken from a room that all callers share, and
 //! it has seconds to come. Of a stream that holds for each of its messages, however long it rests between them.
+//! What an organization's people send is read at a pace.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -7,12 +8,17 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use cluster::{Place, Room, Who};
+use decision::OrganizationId;
+use futures::StreamExt as _;
 use http_body::{Frame, SizeHint};
+use http_body_util::{BodyStream, StreamBody};
 use tokio::time::Sleep;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
 use wire::{Code, Failure};
+
+use crate::limit::Limit;
 
 /// Bytes of unfinished messages that a node keeps: 256 of the largest, or thousands of calls.
 pub const INCOMING_BYTES_MAX: usize = 256 << 20;
@@ -20,6 +26,28 @@ pub const INCOMING_BYTES_MAX: usize = 256 << 20;
 pub const AHEAD_BYTES_MAX: usize = 64 << 20;
 /// How long a message may take from its headers to its last byte.
 const MESSAGE: Duration = Duration::from_secs(5);
+/// Bytes a second that are read from the people of one organization: the largest bundle of guards. Every node decodes, checks
+/// and keeps what an order holds, so their number alone bounds nothing.
+pub const PACED_BYTES: u32 = 256 << 10;
+/// So much of each message never waits: whatever colleagues send, a halt or an approval passes.
+const UNPACED_BYTES: usize = 2 << 10;
+
+/// The same body, no faster than its organization's pace. HTTP/2's windows hold the sender back meanwhile.
+pub fn paced(body: Body, pace: Arc<Limit<OrganizationId>>, organization: OrganizationId) -> Body {
+    let mut unpaced = UNPACED_BYTES;
+    let frames = BodyStream::new(body).then(move |frame| {
+        let data = frame.as_ref().ok().and_then(Frame::data_ref);
+        let bytes = data.map_or(0, Bytes::len);
+        let counted = u32::try_from(bytes.saturating_sub(unpaced)).unwrap_or(u32::MAX);
+        unpaced = unpaced.saturating_sub(bytes);
+        let (pace, organization) = (Arc::clone(&pace), organization.clone());
+        async move {
+            pace.wait(organization, counted).await;
+            frame
+        }
+    });
+    Body::new(StreamBody::new(frames))
+}
 
 /// The body of a request, counted as it comes.
 pub struct Incoming {
@@ -190,6 +218,33 @@ mod tests {
         assert!(begins("b").is_some());
         drop(kept);
         assert_eq!(room.taken(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_organization_is_read_at_its_pace_and_short_messages_pass() {
+        use futures::future::join_all;
+        use http_body_util::{BodyExt as _, Full};
+
+        let (pace, began) = (Arc::new(Limit::new(PACED_BYTES)), tokio::time::Instant::now());
+        let seconds = async |(organization, bytes)| {
+            let body = Body::new(Full::new(Bytes::from(vec![7; bytes])));
+            let body = paced(
+                body,
+                Arc::clone(&pace),
+                OrganizationId::parse(organization).unwrap(),
+            );
+            assert_eq!(body.collect().await.unwrap().to_bytes().len(), bytes);
+            began.elapsed().as_secs()
+        };
+        let large = UNPACED_BYTES + usize::try_from(PACED_BYTES).unwrap();
+        let sent = [
+            ("acme", large),
+            ("acme", large),
+            ("acme", large),
+            ("acme", UNPACED_BYTES),
+            ("globex", large),
+        ];
+        assert_eq!(join_all(sent.map(seconds)).await, [0, 1, 2, 0, 0]);
     }
 
     #[test]

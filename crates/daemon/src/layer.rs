@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use cluster::{Place, Room, Who};
+use decision::OrganizationId;
 use futures::future::Either;
 use opentelemetry::trace::FutureExt as _;
 use tonic::body::Body;
@@ -21,7 +22,7 @@ use wire::{Code, Failure};
 
 use crate::caller::Caller;
 use crate::entry::granted;
-use crate::incoming::{INCOMING_BYTES_MAX, Incoming};
+use crate::incoming::{INCOMING_BYTES_MAX, Incoming, PACED_BYTES, paced};
 use crate::limit::Limit;
 use crate::metrics::Metrics;
 use crate::outgoing::{OUTGOING_BYTES_MAX, Outgoing};
@@ -47,7 +48,9 @@ pub struct OuterLayer {
     traces: Option<Arc<Limit<Who>>>,
     /// Room for the bytes of messages that have not come to their end.
     incoming: Arc<Room>,
-    /// And for those of answers that nobody has read.
+    /// The bytes that each organization's people send.
+    pace: Arc<Limit<OrganizationId>>,
+    /// Room for the bytes of answers that nobody has read.
     outgoing: Arc<Room>,
     errors: Arc<Limit<Who>>,
 }
@@ -58,6 +61,7 @@ impl OuterLayer {
             metrics,
             traces: traces.then(|| Arc::new(Limit::new(TRACED_MAX))),
             incoming: Room::new(INCOMING_BYTES_MAX),
+            pace: Arc::new(Limit::new(PACED_BYTES)),
             outgoing: Room::new(OUTGOING_BYTES_MAX),
             errors: Arc::new(Limit::new(ERRORS_MAX)),
         }
@@ -100,13 +104,16 @@ where
             metrics,
             traces,
             incoming,
+            pace,
             outgoing,
             errors,
         } = self.around.clone();
         let path = request.uri().path().to_owned();
         let caller = request.extensions().get::<Arc<Caller>>();
         let who = caller.map(|caller| caller.who.clone());
-        let request = match who.clone() {
+        let person = caller.filter(|caller| !caller.is_agent());
+        let tenant = person.and_then(|caller| caller.identity.as_ref().ok()?.organization().cloned());
+        let mut request = match who.clone() {
             Some(who) => {
                 // A stream of questions may pause as long as it likes between two of them.
                 let whole = Rpc::at(&path) != Some(Rpc::PreExecStream);
@@ -114,6 +121,9 @@ where
             }
             None => request,
         };
+        if let Some(tenant) = tenant {
+            request = request.map(|body| paced(body, pace, tenant));
+        }
         let granted = granted(request.headers()).map_or(CALL_MAX, |granted| granted.min(CALL_MAX));
         let begun = Instant::now();
         let may_be_traced = |traces: Arc<Limit<Who>>| traces.take(who.clone()?, begun).ok();

@@ -81,8 +81,14 @@ impl<K: Hash + Eq> Limit<K> {
 
     /// Takes one token, or says after how long there will be one.
     pub fn take(&self, key: K, now: Instant) -> Result<(), Duration> {
+        self.take_many(key, 1, now)
+    }
+
+    /// More than a bucket holds take all of a full one.
+    fn take_many(&self, key: K, tokens: u32, now: Instant) -> Result<(), Duration> {
         self.with_bucket(key, now, |bucket, rate| {
-            let left = bucket.tokens.saturating_sub(TOKEN);
+            let wanted = i64::from(tokens.min(rate)).saturating_mul(TOKEN);
+            let left = bucket.tokens.saturating_sub(wanted);
             if left < 0 {
                 return Err(until_there(left, rate));
             }
@@ -92,12 +98,12 @@ impl<K: Hash + Eq> Limit<K> {
         .unwrap_or(Ok(()))
     }
 
-    /// Takes one token as soon as there is one.
-    pub async fn wait(&self, key: K)
+    /// Takes so many tokens as soon as they are there.
+    pub async fn wait(&self, key: K, tokens: u32)
     where
         K: Clone,
     {
-        while let Err(wait) = self.take(key.clone(), Instant::now()) {
+        while let Err(wait) = self.take_many(key.clone(), tokens, tokio::time::Instant::now().into_std()) {
             tokio::time::sleep(wait).await;
         }
     }
