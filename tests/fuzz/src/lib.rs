@@ -48,4 +48,6 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("spiffe", node::spiffe),
     #[cfg(feature = "node")]
     ("checkpoint", node::checkpoint),
+    #[cfg(feature = "node")]
+    ("order", node::order),
 ];

@@ -2,7 +2,9 @@
 
 use std::fmt::Debug;
 use std::path::Path;
+use std::sync::LazyLock;
 
+use audit::order::{Authorities, Order, Proof};
 use audit::tlog::Inclusion;
 use audit::{Checkpoint, Detail, Entry, KeyRing, Start, Unsealed, Verifier, WitnessKey, merkle};
 use daemon::identity::Identity;
@@ -149,5 +151,24 @@ pub fn checkpoint(bytes: &[u8]) -> Option<()> {
     }
     let checkpoint = Checkpoint::parse(text).ok()?;
     assert_eq!(checkpoint.to_note().as_bytes(), bytes);
+    Some(())
+}
+
+/// What people sign, and their certificates. The keys under these authorities have signed one statement: no other holds.
+pub fn order(bytes: &[u8]) -> Option<()> {
+    static KNOWN: LazyLock<(Authorities, Proof)> = LazyLock::new(|| {
+        let authorities = include_str!("../../../crates/audit/src/order/golden/authorities.txt");
+        let proof = include_str!("../../../crates/audit/src/order/golden/ed25519.txt");
+        let authorities = Authorities::of(&Order::parse(authorities).unwrap());
+        (authorities.unwrap(), Proof::parse(proof).unwrap())
+    });
+    _ = audit::order::marks(bytes);
+    let (text, (authorities, signed)) = (str::from_utf8(bytes).ok()?, &*KNOWN);
+    if let Some(set) = Order::parse(text).as_ref().and_then(Authorities::of) {
+        _ = set.check_form();
+    }
+    let proof = Proof::parse(text)?;
+    authorities.check(&proof).ok()?;
+    assert!(proof.signed.iter().all(|(said, _)| *said == signed.signed[0].0));
     Some(())
 }
