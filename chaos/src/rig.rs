@@ -33,9 +33,9 @@ const STEP: Duration = Duration::from_millis(100);
 /// Of one question to one node.
 pub const ASK: Duration = Duration::from_secs(2);
 
-/// Logs are purged within a run, and all agents of a run have one address.
+/// Logs are purged and caches are full within a run, and all agents of a run have one address.
 const SETTINGS: &str = "[raft]\nsnapshot_every = 1000\nlog_kept = 100\n\
-                        [limits]\nregisters_per_second_per_address = 0\n";
+                        [limits]\ncache_mib = 16\nregisters_per_second_per_address = 0\n";
 
 /// A formed cluster, and the means to harm it.
 #[derive(Debug)]

@@ -12,13 +12,16 @@ use std::ops::RangeInclusive;
 use chaos::cluster::{Cluster, PATIENCE, memory_mib};
 use chaos::people::register;
 use chaos::rig::call;
+use client::request_id;
+use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-/// One node without rates, and a session there.
+/// One node without rates and with the least of caches, and a session there.
 async fn begin() -> (Cluster, String) {
-    let limits = "[limits]\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\ndeadline_ms = 30000\n";
+    let limits = "[limits]\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\n\
+                  registers_per_second_per_address = 0\ndeadline_ms = 30000\ncache_mib = 16\n";
     let cluster = Cluster::form(1, limits);
     cluster.fund("org/acme", "1000.00");
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
@@ -115,4 +118,39 @@ async fn a_stalled_reader_of_the_chain_or_of_metrics_holds_up_nobody() {
         .await
         .expect("all calls are answered");
     assert!(cluster.metric(0, "haltgate_verdicts_total") >= Some(15_000.0));
+}
+
+/// Each halt is 100 kB for both, and all are more than any buffer on their way holds.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stalled_watcher_keeps_no_halt_from_another() {
+    let (cluster, session) = begin().await;
+    let mut session_ids = vec![session];
+    for _ in 1..100 {
+        session_ids.push(register(&cluster, 0, "agent", "bot-1", None).await);
+    }
+    let watch = sp::WatchControlRequest { session_ids };
+    let watcher = async || cluster.pool_of(0, "agent").follow(&watch, PATIENCE).await;
+    let _unread = watcher().await.expect("a stream");
+    let mut told = watcher().await.expect("a stream");
+    let admin = cluster.pool_of(0, "admin");
+    for round in 0..100 {
+        let halt = admin::HaltsEngageRequest {
+            request_id: request_id(),
+            scope: "org/acme".to_owned(),
+            mode: admin::HaltMode::Halt.into(),
+            reason: format!("{round:01000}"),
+            ..admin::HaltsEngageRequest::default()
+        };
+        admin.call(&halt, PATIENCE).await.expect("engaged");
+        let heard =
+            async { while told.message().await.expect("news").expect("no end").note != halt.reason {} };
+        tokio::time::timeout(PATIENCE, heard).await.expect("it is told");
+        let release = admin::HaltsReleaseRequest {
+            request_id: request_id(),
+            scope: halt.scope,
+            justification: "next".to_owned(),
+            ..admin::HaltsReleaseRequest::default()
+        };
+        admin.call(&release, PATIENCE).await.expect("released");
+    }
 }

@@ -29,8 +29,8 @@ const HONEST: usize = 10;
 const ROUNDS: usize = 3;
 /// What is no slowness that anybody would notice.
 const QUICK: Duration = Duration::from_millis(50);
-/// Of all three nodes, from the first round to the last: each one's newest log entries alone may come to 64.
-const GROWTH_MIB: u64 = 3 * 64;
+/// Of all three nodes, from the first round to the last: what their caches may hold.
+const GROWTH_MIB: u64 = 3 * 16;
 /// How nice the attacker is to the clusters: in life it is another machine.
 const NICE: i32 = 10;
 
@@ -78,9 +78,11 @@ fn others_go_on_beside(name: &str, attack: Attack) {
     assert!(taken[ROUNDS] <= taken[1] + GROWTH_MIB);
 }
 
+/// Caches so small that the first round fills them, and a channel that hangs.
 fn form() -> Arc<Cluster> {
-    let hangs = "[[channel]]\nname = \"on-call\"\nto.command = [\"/bin/sleep\", \"3\"]\n";
-    let mut cluster = Cluster::form(3, hangs);
+    let settings =
+        "[limits]\ncache_mib = 16\n[[channel]]\nname = \"on-call\"\nto.command = [\"/bin/sleep\", \"3\"]\n";
+    let mut cluster = Cluster::form(3, settings);
     cluster.fund("org/acme", "1000.00");
     cluster.fund("org/globex", "1000.00");
     cluster.issue("hostile", "org/acme/admin/eve");

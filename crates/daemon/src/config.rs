@@ -191,6 +191,9 @@ section! { "limits" LimitsSection
     connections: usize = 4_096;
     /// Answers that are streams, under way on this node; a `PreExecStream` counts as 16.
     streams: usize = 4_096;
+    /// MiB of memory for what is on the disk as well: the newest log entries, rows, RocksDB's blocks and buffers. They fill
+    /// with use, and then stay.
+    cache_mib: usize = 1_024;
     /// Deadline of a call whose client names none, milliseconds. 2,000: longer than an election takes.
     deadline_ms: u64 = 2_000;
     /// Longest deadline that a client may name, milliseconds.
@@ -412,6 +415,7 @@ impl Config {
                 "raft" "snapshot_every must be above 0, log_kept at least 100";
             (raft.log_mib > 0 && raft.log_hours > 0), "raft" "log_mib and log_hours must be 1 or more";
             !rooms.contains(&0), "limits" "in_flight, stream_in_flight and connections must be 1 or more";
+            (16..=1 << 20).contains(&limits.cache_mib), "limits.cache_mib" "must be 16 to 1,048,576";
             (limits.streams >= QUESTIONS), "limits.streams" "must be 16 or more: a PreExecStream counts as so many";
             (1_024..=4 * 1024 * 1024).contains(&limits.message_bytes), "limits.message_bytes" "must be 1 KiB to 4 MiB";
             (1_024..=limits.message_bytes).contains(&limits.pre_exec_bytes),

@@ -156,7 +156,7 @@ impl Running {
         // The store first: it knows by what is in the directory whether it is new.
         let options = store::Options {
             room_wanted: config.node.free_disk_mib.map(|mib| u64::from(mib) << 20),
-            ..store::Options::default()
+            ..store::Options::with_cache(config.limits.cache_mib << 20)
         };
         let store = Store::open(&config.node.data_dir, options)?;
         let signer = signing_key::load_or_renew(&config.signing_key(), &store.reader.keys()?)?;

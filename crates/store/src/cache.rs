@@ -179,7 +179,7 @@ struct Kept {
 }
 
 /// The bytes that a row has on the disk, as a rule.
-const ROW_BYTES: usize = 1 << 10;
+pub(crate) const ROW_BYTES: usize = 1 << 10;
 
 impl Kept {
     fn of(row: Option<Row>, bytes: usize) -> Self {

@@ -30,6 +30,18 @@ pub(crate) enum Kind {
     Archive,
 }
 
+impl Kind {
+    /// The parts of a node's cache that it has for blocks that were read, and for each buffer of writes that are in no table
+    /// yet. A space that is written to has two buffers at times. The log's newest entries are in memory anyway.
+    const fn parts(self) -> (usize, usize) {
+        match self {
+            Self::Log => (64, 32),
+            Self::State => (8, 16),
+            Self::Archive => (128, 64),
+        }
+    }
+}
+
 /// Whether a database may be made where none is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Missing {
@@ -37,10 +49,6 @@ pub(crate) enum Missing {
     Refuse,
 }
 
-/// Memory for writes not yet in a table file; small for the log, whose newest entries are in memory anyway.
-const LOG_WRITE_BUFFER_BYTES: u64 = 32 << 20;
-const STATE_WRITE_BUFFER_BYTES: u64 = 64 << 20;
-const ARCHIVE_WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// Bounds what has to be read again when the database is opened.
 const WAL_BYTES_MAX: u64 = 256 << 20;
 /// On a small disk each of these is at most this part of it. RocksDB reserves a buffer's size for a file of its log
@@ -67,6 +75,10 @@ impl RocksDisk {
         cache_bytes: usize,
         room: &Room,
     ) -> Result<Self, DiskError> {
+        let (blocks_part, buffer_part) = kind.parts();
+        let buffer_bytes = u64::try_from(cache_bytes / buffer_part).unwrap_or(u64::MAX);
+        let buffer_bytes =
+            usize::try_from(room.scaled(buffer_bytes, WRITE_BUFFER_PART)).unwrap_or(usize::MAX);
         let mut options = Options::default();
         options.create_if_missing(missing == Missing::Create);
         options.create_missing_column_families(true);
@@ -91,19 +103,16 @@ impl RocksDisk {
                 // column families are flushed as one, so that a prefix is one for all of them.
                 options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
                 options.set_atomic_flush(true);
-                if kind == Kind::Archive {
-                    options.set_db_write_buffer_size(ARCHIVE_WRITE_BUFFER_BYTES);
-                }
                 Space::STATE
             }
         };
         let mut cache = LruCacheOptions::default();
-        cache.set_capacity(cache_bytes);
+        cache.set_capacity(cache_bytes / blocks_part);
         cache.set_num_shard_bits(CACHE_SHARD_BITS);
         let cache = Cache::new_lru_cache_opts(&cache);
         let families = spaces
             .iter()
-            .map(|space| ColumnFamilyDescriptor::new(name(*space), tables(*space, &cache, room)));
+            .map(|space| ColumnFamilyDescriptor::new(name(*space), tables(*space, &cache, buffer_bytes)));
         let mut unused = Options::default();
         unused.set_write_buffer_size(UNUSED_WRITE_BUFFER_BYTES);
         let families = families.chain([ColumnFamilyDescriptor::new(UNUSED, unused)]);
@@ -336,7 +345,7 @@ fn name(space: Space) -> &'static str {
     }
 }
 
-fn tables(space: Space, cache: &Cache, room: &Room) -> Options {
+fn tables(space: Space, cache: &Cache, buffer_bytes: usize) -> Options {
     let mut blocks = BlockBasedOptions::default();
     // Index and filter come in pieces: a state larger than the cache reads one for a row, not megabytes.
     blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
@@ -345,19 +354,14 @@ fn tables(space: Space, cache: &Cache, room: &Room) -> Options {
     blocks.set_block_cache(cache);
     blocks.set_cache_index_and_filter_blocks(true);
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    let buffer = |bytes: u64| usize::try_from(room.scaled(bytes, WRITE_BUFFER_PART)).unwrap_or(usize::MAX);
     let mut options = Options::default();
     options.set_compression_type(DBCompressionType::Lz4);
-    match space {
-        Space::LogMeta | Space::LogEntries => options.set_write_buffer_size(buffer(LOG_WRITE_BUFFER_BYTES)),
-        Space::StateMeta | Space::Audit => options.set_write_buffer_size(buffer(STATE_WRITE_BUFFER_BYTES)),
-        Space::Rows => {
-            // Most reads of rows are of rows that are not there: new nonces, new request ids.
-            blocks.set_bloom_filter(10.0, false);
-            options.set_memtable_whole_key_filtering(true);
-            options.set_memtable_prefix_bloom_ratio(0.02);
-            options.set_write_buffer_size(buffer(STATE_WRITE_BUFFER_BYTES));
-        }
+    options.set_write_buffer_size(buffer_bytes);
+    if space == Space::Rows {
+        // Most reads of rows are of rows that are not there: new nonces, new request ids.
+        blocks.set_bloom_filter(10.0, false);
+        options.set_memtable_whole_key_filtering(true);
+        options.set_memtable_prefix_bloom_ratio(0.02);
     }
     options.set_block_based_table_factory(&blocks);
     options

@@ -2,7 +2,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::archive::{Archive, RECENT_ENTRIES};
-use crate::cache::StateDisk;
+use crate::cache::{ROW_BYTES, StateDisk};
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::format::Identity;
@@ -41,7 +41,7 @@ pub struct Options {
     pub rows_max: usize,
     /// Audit entries that stay with the state, and go with a snapshot; older ones are archived.
     pub recent_entries: u64,
-    /// RocksDB's cache of blocks of the state.
+    /// RocksDB's caches of blocks, and its buffers of writes, are parts of this (`rocks`).
     pub cache_bytes: usize,
     /// Bytes that must be free for agents' calls; none: a part of the disk (`room`).
     pub room_wanted: Option<u64>,
@@ -49,17 +49,24 @@ pub struct Options {
     pub stop_install_at: Option<Stage>,
 }
 
-impl Default for Options {
-    fn default() -> Self {
+impl Options {
+    /// Shares so much memory out among all that is kept there and is on the disk as well.
+    pub const fn with_cache(bytes: usize) -> Self {
         Self {
-            // A second or two at full rate.
-            log_memory_bytes: 64 << 20,
-            rows_max: 1 << 17,
+            log_memory_bytes: bytes / 16,
+            rows_max: bytes / 8 / ROW_BYTES,
             recent_entries: RECENT_ENTRIES,
-            cache_bytes: 128 << 20,
+            cache_bytes: bytes,
             room_wanted: None,
             stop_install_at: None,
         }
+    }
+}
+
+impl Default for Options {
+    /// The newest log entries are then those of a second or two at full rate.
+    fn default() -> Self {
+        Self::with_cache(1 << 30)
     }
 }
 

@@ -117,7 +117,7 @@ impl DirectoryHome {
             &self.dir.join(LOG),
             Kind::Log,
             Missing::Refuse,
-            self.cache_bytes / 8,
+            self.cache_bytes,
             &self.room,
         )?))
     }
@@ -219,7 +219,7 @@ impl Home for DirectoryHome {
             &self.dir.join(ARCHIVE),
             Kind::Archive,
             Missing::Create,
-            self.cache_bytes / 16,
+            self.cache_bytes,
             &self.room,
         )?;
         format::sync_dir(&self.dir)?;
@@ -336,7 +336,7 @@ fn make(dir: &Path, cache_bytes: usize, room: &Room) -> Result<Identity, StoreEr
             "there is {other:?} in the data directory, but no IDENTITY"
         )));
     }
-    let log = RocksDisk::open(&dir.join(LOG), Kind::Log, Missing::Create, cache_bytes / 8, room)?;
+    let log = RocksDisk::open(&dir.join(LOG), Kind::Log, Missing::Create, cache_bytes, room)?;
     let state = RocksDisk::open(
         &dir.join(state_name(1)),
         Kind::State,
