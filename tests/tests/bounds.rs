@@ -94,6 +94,35 @@ fn a_call_goes_at_once_and_those_that_come_meanwhile_go_together() {
     assert_eq!(together.map(<[_]>::len).collect::<Vec<_>>(), [1, 7]);
 }
 
+/// Seed 1406: a seal over much was larger than its whole queue, and nothing was ever signed again.
+#[test]
+fn a_queue_has_room_for_one_command_however_small_entries_are() {
+    let options = Options {
+        entry_bytes: 1 << 10,
+        ..Options::default()
+    };
+    let mut sim = Sim::with_options(5, 3, 0, &options);
+    while sim.now() < BEGIN {
+        sim.step().unwrap();
+    }
+    let (told, answers) = std::sync::mpsc::channel();
+    sim.on(&sim.leader().expect("a leader"), |node| async move {
+        for (urgency, bytes) in [(Urgency::Urgent, 40 << 10), (Urgency::Call, 400 << 10)] {
+            let command = Command::Refused(RefusedAtEdge {
+                by: by("org/acme/agent/bot-1"),
+                rpc: "Halts.Engage".to_owned(),
+                why: "x".repeat(bytes),
+            });
+            told.send(node.propose(command, urgency, END).await.is_ok())
+                .unwrap();
+        }
+    });
+    while sim.now() < BEGIN + Duration::from_secs(2) {
+        sim.step().unwrap();
+    }
+    assert_eq!(Vec::from_iter(answers.try_iter()), [true, true]);
+}
+
 /// What makes an audit entry, and nothing else.
 fn refused() -> Command {
     Command::Refused(RefusedAtEdge {

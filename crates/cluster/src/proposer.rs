@@ -136,7 +136,8 @@ impl Proposer {
             true => usize::MAX >> 16,
             false => options.entry_bytes,
         };
-        let room = |entries: usize| entries.saturating_mul(entry_bytes);
+        // What no empty queue has room for would be refused for ever, as a seal is asked again and again.
+        let room = |entries: usize| entries.saturating_mul(entry_bytes).max(options.command_bytes);
         let (calls, waiting_calls) = queue(room(CALLS_ENTRIES_MAX), CALLS_MAX);
         let (urgent, waiting_urgent) = queue(room(URGENT_ENTRIES_MAX), URGENT_MAX);
         let proposer = Self {
