@@ -66,6 +66,8 @@ const CACHE_SHARD_BITS: i32 = 2;
 const TABLE_BYTES_A_SYNC: u64 = 1 << 20;
 /// Table files kept open; each costs a file handle and its index in memory.
 const OPEN_FILES_MAX: i32 = 512;
+/// The archive's are seldom read, and there are ever more of them.
+const ARCHIVE_OPEN_FILES_MAX: i32 = 32;
 
 impl RocksDisk {
     pub fn open(
@@ -103,6 +105,12 @@ impl RocksDisk {
                 // column families are flushed as one, so that a prefix is one for all of them.
                 options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
                 options.set_atomic_flush(true);
+                if kind == Kind::Archive {
+                    options.set_max_open_files(ARCHIVE_OPEN_FILES_MAX);
+                    // Each part of that cache keeps one at least.
+                    options.set_table_cache_num_shard_bits(CACHE_SHARD_BITS);
+                    options.set_db_write_buffer_size(buffer_bytes);
+                }
                 Space::STATE
             }
         };
