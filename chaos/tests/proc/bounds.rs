@@ -53,21 +53,20 @@ fn get(cluster: &Cluster, path: &str) -> String {
     text
 }
 
-/// That their rows leave memory is `what_is_kept_is_bounded_in_bytes`: beside RocksDB's buffers no process shows it.
+/// A process shows gross growth only. That their rows leave memory is `what_is_kept_is_bounded_in_bytes`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hundred_thousand_fresh_nonces_push_out_no_old_one() {
     let (cluster, session) = begin().await;
     let (agent, first) = (cluster.client("agent").within(PATIENCE), call(&session, 1));
     let answer = agent.pre_exec(first.clone()).await.expect("a verdict");
     assert_eq!(answer.verdict(), sp::Verdict::Allow);
+    let mut mib = Vec::new();
     for part in 0..4 {
         flood(&cluster, &session, part * 25_000 + 2..=part * 25_000 + 25_001).await;
-        println!(
-            "{} nonces: {} MiB",
-            (part + 1) * 25_000,
-            memory_mib(cluster.pid(0))
-        );
+        mib.push(memory_mib(cluster.pid(0)));
     }
+    println!("MiB after each 25,000: {mib:?}");
+    assert!(matches!(mib[..], [first, .., last] if last <= first + 64));
     let again = sp::PreExecRequest {
         nonce: first.nonce,
         ..call(&session, 100_002)

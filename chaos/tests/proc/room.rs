@@ -49,7 +49,7 @@ macro_rules! rows {
 }
 
 rows! {
-    connections headers handshakes greetings half_messages unread watches made_up refusals registrations big_guards http
+    connections headers handshakes greetings half_messages unread watches made_up refusals registrations big_guards halts http
     console channels
 }
 

@@ -79,16 +79,19 @@ async fn the_largest_calls_and_guards_at_once_stop_nobody() {
         assert_eq!(status["ready"], true, "{status}");
     }
     // It travelled, and is refused where it would be read with every call.
-    let began = Instant::now();
-    let refused = GuardsClient::new(cluster.pool_of(0, "operator").channel())
-        .put(large_guard(GUARDS))
-        .await
-        .expect_err("a guard of 0.85 MB");
-    assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused}");
-    assert!(
-        began.elapsed() > Duration::from_secs(2),
-        "a tenant is read at 256 KiB a second"
-    );
+    let put = async |_| {
+        let mut tenant = GuardsClient::new(cluster.pool_of(0, "operator").channel());
+        tenant
+            .put(large_guard(GUARDS))
+            .await
+            .expect_err("a guard of 0.85 MB")
+            .code()
+    };
+    let mut codes = futures::future::join_all([1, 2].map(put)).await;
+    // Of a tenant one such is heard, and the next some seconds later; its halts are at once.
+    codes.sort_by_key(|code| i32::from(*code));
+    assert_eq!(codes, [tonic::Code::InvalidArgument, tonic::Code::Unavailable]);
+    assert!(engage(&cluster, 0).await < Duration::from_secs(1));
 }
 
 fn opaque(session: &str) -> sp::PreExecRequest {

@@ -32,7 +32,7 @@ pub struct Ask {
     /// Of an agent's call: its place among those under way.
     pub place: Option<Arc<Place>>,
     /// Of a person's order.
-    signature: Option<Box<Signature>>,
+    pub signature: Option<Box<Signature>>,
 }
 
 impl Ask {

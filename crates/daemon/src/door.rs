@@ -26,12 +26,13 @@ use crate::limit::{Known, Limit};
 use crate::metrics::Metrics;
 use crate::order::{Order, answer_to};
 use crate::overload::Overload;
+use crate::pace::{Pace, UNPACED_BYTES};
 use crate::refusals::Refusals;
 use crate::roles::urgency;
 use crate::trust::Trust;
 
 /// Orders a second of one person of an organization, at this node: whoever has more to say is a program that went wrong.
-/// Cluster-wide roles are not counted, nor is what stops something.
+/// Cluster-wide roles are not counted; what stops something is, apart (`pace`).
 const ORDERS_MAX: u32 = 100;
 
 /// One node as its services see it: the cluster behind it, its settings, limits, keys and metrics.
@@ -45,6 +46,8 @@ pub struct Door {
     pub identities: Limit<Arc<str>>,
     /// What an organization's people have recorded.
     pub people: Limit<Arc<str>>,
+    /// Their long messages, and their orders that stop something.
+    pub pace: Arc<Pace>,
     /// PreExec of one identity in one session.
     pub calls: Limit<(Arc<str>, SessionId)>,
     /// Refuses single calls that would wait too long.
@@ -90,6 +93,7 @@ impl Door {
             node,
             identities: Limit::new(config.limits.calls_per_second_per_identity),
             people: Limit::new(ORDERS_MAX),
+            pace: Arc::default(),
             calls: Limit::new(config.limits.calls_per_second_per_session),
             overload: Overload::new(Duration::from_millis(config.limits.overload_wait_ms)),
             own: Known::default(),
@@ -146,9 +150,9 @@ impl Door {
         within: Duration,
     ) -> Result<Ask, Failure> {
         let name = caller.who.name();
-        self.identities.wait(Arc::clone(&name), 1).await;
+        self.identities.wait(Arc::clone(&name)).await;
         if let Ok(session) = SessionId::parse(session) {
-            self.calls.wait((name, session), 1).await;
+            self.calls.wait((name, session)).await;
         }
         let place = self.admission.calls.wait(&caller.who, 1).await;
         let mut ask = self.admission.let_in(caller, Rpc::PreExecStream, within)?;
@@ -195,8 +199,8 @@ impl Door {
         self.admission.permit(ask, order.target())?;
         if ask.rpc.is_agents() {
             self.take(ask, "identity", &self.identities, ask.caller.who.name())?;
-        } else if ask.identity.organization().is_some() && !ask.rpc.stops() {
-            self.take(ask, "orders", &self.people, ask.caller.who.name())?;
+        } else if ask.identity.organization().is_some() {
+            self.count_order(ask).await?;
         }
         let urgency = match ask.rpc {
             Rpc::PreExecStream => Urgency::Patient,
@@ -212,6 +216,23 @@ impl Door {
             refused.with_label_values(&["session"]).inc();
         }
         answer_to::<O>(Some(reply))
+    }
+
+    /// Of an organization's person. The certificates of a signature go into the log, too: many count as further orders.
+    async fn count_order(&self, ask: &Ask) -> Result<(), Failure> {
+        let (person, now) = (ask.caller.who.name(), Instant::now());
+        let certificates = ask.signature.iter().flat_map(|signature| &signature.certificates);
+        let further = certificates.map(|der| der.len()).sum::<usize>() / UNPACED_BYTES;
+        if !ask.rpc.stops() {
+            self.take(ask, "orders", &self.people, Arc::clone(&person))?;
+            self.people.spend(person, further, now);
+            return Ok(());
+        }
+        let wait = self.pace.stop(person, further.saturating_add(1), now)?;
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
+        Ok(())
     }
 
     /// A browser has no script to sign with: it shows its secret, and the node that it has shown it to signs.

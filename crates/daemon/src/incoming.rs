@@ -1,6 +1,5 @@
 //! A message on its way in: in memory until it is whole, so its bytes are taken from a room that all callers share, and
 //! it has seconds to come. Of a stream that holds for each of its messages, however long it rests between them.
-//! What an organization's people send is read at a pace.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,17 +7,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use cluster::{Place, Room, Who};
-use decision::OrganizationId;
-use futures::StreamExt as _;
 use http_body::{Frame, SizeHint};
-use http_body_util::{BodyStream, StreamBody};
 use tokio::time::Sleep;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
 use wire::{Code, Failure};
-
-use crate::limit::Limit;
 
 /// Bytes of unfinished messages that a node keeps: 256 of the largest, or thousands of calls.
 pub const INCOMING_BYTES_MAX: usize = 256 << 20;
@@ -26,28 +20,6 @@ pub const INCOMING_BYTES_MAX: usize = 256 << 20;
 pub const AHEAD_BYTES_MAX: usize = 64 << 20;
 /// How long a message may take from its headers to its last byte.
 const MESSAGE: Duration = Duration::from_secs(5);
-/// Bytes a second that are read from the people of one organization: the largest bundle of guards. Every node decodes, checks
-/// and keeps what an order holds, so their number alone bounds nothing.
-pub const PACED_BYTES: u32 = 256 << 10;
-/// So much of each message never waits: whatever colleagues send, a halt or an approval passes.
-const UNPACED_BYTES: usize = 2 << 10;
-
-/// The same body, no faster than its organization's pace. HTTP/2's windows hold the sender back meanwhile.
-pub fn paced(body: Body, pace: Arc<Limit<OrganizationId>>, organization: OrganizationId) -> Body {
-    let mut unpaced = UNPACED_BYTES;
-    let frames = BodyStream::new(body).then(move |frame| {
-        let data = frame.as_ref().ok().and_then(Frame::data_ref);
-        let bytes = data.map_or(0, Bytes::len);
-        let counted = u32::try_from(bytes.saturating_sub(unpaced)).unwrap_or(u32::MAX);
-        unpaced = unpaced.saturating_sub(bytes);
-        let (pace, organization) = (Arc::clone(&pace), organization.clone());
-        async move {
-            pace.wait(organization, counted).await;
-            frame
-        }
-    });
-    Body::new(StreamBody::new(frames))
-}
 
 /// The body of a request, counted as it comes.
 pub struct Incoming {
@@ -60,7 +32,11 @@ pub struct Incoming {
     ends: Option<Pin<Box<Sleep>>>,
     /// Of a stream: the message that comes.
     coming: Option<Coming>,
+    /// Until the message's length is known: who is asked about it, and the bytes so far.
+    length: Option<(LengthCheck, Vec<u8>)>,
 }
+
+type LengthCheck = Box<dyn FnOnce(usize) -> Result<(), Failure> + Send>;
 
 /// How far one message of a stream has come: gRPC sends a flag and the length before each.
 #[derive(Debug, Default)]
@@ -70,6 +46,12 @@ struct Coming {
 }
 
 const HEAD: usize = 5;
+
+/// None while the head is not whole.
+fn length(head: &[u8]) -> Option<usize> {
+    let &[_, a, b, c, d] = head else { return None };
+    Some(usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX))
+}
 
 impl Coming {
     /// Takes in what came; gives how much of it belongs to a message that is not whole, and whether one has become so.
@@ -87,10 +69,10 @@ impl Coming {
                 self.left = self.left.saturating_sub(part.len());
             } else {
                 self.head.extend_from_slice(part);
-                let [_, a, b, c, d] = self.head.as_slice() else {
+                let Some(length) = length(&self.head) else {
                     break;
                 };
-                self.left = usize::try_from(u32::from_be_bytes([*a, *b, *c, *d])).unwrap_or(usize::MAX);
+                self.left = length;
                 self.head.clear();
             }
             if self.left == 0 {
@@ -114,7 +96,25 @@ impl Incoming {
             taken: Vec::new(),
             ends: whole.then(|| Box::pin(tokio::time::sleep(MESSAGE))),
             coming: (!whole).then(Coming::default),
+            length: None,
         }
+    }
+
+    /// Has the message refused by the length that it announces, before any more of it is read.
+    pub fn check_length(&mut self, check: impl FnOnce(usize) -> Result<(), Failure> + Send + 'static) {
+        self.length = Some((Box::new(check), Vec::new()));
+    }
+
+    fn announced(&mut self, data: &[u8]) -> Result<(), Failure> {
+        let Some((check, mut head)) = self.length.take() else {
+            return Ok(());
+        };
+        head.extend(data.iter().take(HEAD.saturating_sub(head.len())));
+        match length(&head) {
+            Some(length) => return check(length),
+            None => self.length = Some((check, head)),
+        }
+        Ok(())
     }
 }
 
@@ -146,6 +146,9 @@ impl http_body::Body for Incoming {
         let Some(data) = frame.data_ref() else {
             return Poll::Ready(Some(Ok(frame)));
         };
+        if let Err(failure) = this.announced(data) {
+            return Poll::Ready(Some(Err(failure.to_status())));
+        }
         let mut bytes = data.len();
         if let Some(coming) = &mut this.coming {
             let ended;
@@ -220,31 +223,15 @@ mod tests {
         assert_eq!(room.taken(), 0);
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn an_organization_is_read_at_its_pace_and_short_messages_pass() {
-        use futures::future::join_all;
-        use http_body_util::{BodyExt as _, Full};
-
-        let (pace, began) = (Arc::new(Limit::new(PACED_BYTES)), tokio::time::Instant::now());
-        let seconds = async |(organization, bytes)| {
-            let body = Body::new(Full::new(Bytes::from(vec![7; bytes])));
-            let body = paced(
-                body,
-                Arc::clone(&pace),
-                OrganizationId::parse(organization).unwrap(),
-            );
-            assert_eq!(body.collect().await.unwrap().to_bytes().len(), bytes);
-            began.elapsed().as_secs()
-        };
-        let large = UNPACED_BYTES + usize::try_from(PACED_BYTES).unwrap();
-        let sent = [
-            ("acme", large),
-            ("acme", large),
-            ("acme", large),
-            ("acme", UNPACED_BYTES),
-            ("globex", large),
-        ];
-        assert_eq!(join_all(sent.map(seconds)).await, [0, 1, 2, 0, 0]);
+    #[tokio::test]
+    async fn a_length_is_checked_in_whatever_pieces_it_comes() {
+        for piece in [1, 2, 5, 9] {
+            let mut message = Incoming::new(Body::empty(), Room::new(1), Who::new(None, "a"), true);
+            message.check_length(|length| Err(Failure::new(Code::DaemonUnavailable, length.to_string())));
+            let pieces = [0, 0, 0, 1, 2, 7, 7, 7, 7].chunks(piece);
+            let said = pieces.filter_map(|data| Some(message.announced(data).err()?.message));
+            assert_eq!(Vec::from_iter(said), ["258"], "pieces of {piece}");
+        }
     }
 
     #[test]

@@ -8,7 +8,6 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use cluster::{Place, Room, Who};
-use decision::OrganizationId;
 use futures::future::Either;
 use opentelemetry::trace::FutureExt as _;
 use tonic::body::Body;
@@ -22,10 +21,12 @@ use wire::{Code, Failure};
 
 use crate::caller::Caller;
 use crate::entry::granted;
-use crate::incoming::{INCOMING_BYTES_MAX, Incoming, PACED_BYTES, paced};
+use crate::identity::Identity;
+use crate::incoming::{INCOMING_BYTES_MAX, Incoming};
 use crate::limit::Limit;
 use crate::metrics::Metrics;
 use crate::outgoing::{OUTGOING_BYTES_MAX, Outgoing};
+use crate::pace::Pace;
 use crate::traces;
 
 /// The longest that a call takes from its headers to its answer, its message included, where its client grants no less. Streams
@@ -48,22 +49,21 @@ pub struct OuterLayer {
     traces: Option<Arc<Limit<Who>>>,
     /// Room for the bytes of messages that have not come to their end.
     incoming: Arc<Room>,
-    /// The bytes that each organization's people send.
-    pace: Arc<Limit<OrganizationId>>,
-    /// Room for the bytes of answers that nobody has read.
+    /// And for those of answers that nobody has read.
     outgoing: Arc<Room>,
     errors: Arc<Limit<Who>>,
+    pace: Arc<Pace>,
 }
 
 impl OuterLayer {
-    pub fn new(metrics: Metrics, traces: bool) -> Self {
+    pub fn new(metrics: Metrics, pace: Arc<Pace>, traces: bool) -> Self {
         Self {
             metrics,
             traces: traces.then(|| Arc::new(Limit::new(TRACED_MAX))),
             incoming: Room::new(INCOMING_BYTES_MAX),
-            pace: Arc::new(Limit::new(PACED_BYTES)),
             outgoing: Room::new(OUTGOING_BYTES_MAX),
             errors: Arc::new(Limit::new(ERRORS_MAX)),
+            pace,
         }
     }
 }
@@ -104,26 +104,17 @@ where
             metrics,
             traces,
             incoming,
-            pace,
             outgoing,
             errors,
+            pace,
         } = self.around.clone();
         let path = request.uri().path().to_owned();
-        let caller = request.extensions().get::<Arc<Caller>>();
-        let who = caller.map(|caller| caller.who.clone());
-        let person = caller.filter(|caller| !caller.is_agent());
-        let tenant = person.and_then(|caller| caller.identity.as_ref().ok()?.organization().cloned());
-        let mut request = match who.clone() {
-            Some(who) => {
-                // A stream of questions may pause as long as it likes between two of them.
-                let whole = Rpc::at(&path) != Some(Rpc::PreExecStream);
-                request.map(|body| Body::new(Incoming::new(body, incoming, who, whole)))
-            }
+        let caller = request.extensions().get::<Arc<Caller>>().cloned();
+        let who = caller.as_ref().map(|caller| caller.who.clone());
+        let request = match caller {
+            Some(caller) => request.map(|body| counted(body, &path, &caller, incoming, pace)),
             None => request,
         };
-        if let Some(tenant) = tenant {
-            request = request.map(|body| paced(body, pace, tenant));
-        }
         let granted = granted(request.headers()).map_or(CALL_MAX, |granted| granted.min(CALL_MAX));
         let begun = Instant::now();
         let may_be_traced = |traces: Arc<Limit<Who>>| traces.take(who.clone()?, begun).ok();
@@ -174,6 +165,21 @@ where
             Ok(response.map(|body| Body::new(Outgoing::new(body, outgoing, who, place.flatten()))))
         })
     }
+}
+
+fn counted(body: Body, path: &str, caller: &Caller, room: Arc<Room>, pace: Arc<Pace>) -> Body {
+    // A stream of questions may pause as long as it likes between two of them.
+    let whole = Rpc::at(path) != Some(Rpc::PreExecStream);
+    let mut body = Incoming::new(body, room, caller.who.clone(), whole);
+    if let Ok(Identity::Person {
+        organization: Some(of),
+        ..
+    }) = &caller.identity
+    {
+        let (person, of) = (caller.who.name(), of.clone());
+        body.check_length(move |bytes| pace.message(&person, &of, bytes, Instant::now()));
+    }
+    Body::new(body)
 }
 
 /// Says whether an error would come again however often one asks. What the cluster lacks for the moment is told at once.

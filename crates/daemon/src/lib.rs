@@ -48,6 +48,7 @@ mod oidc;
 mod order;
 mod outgoing;
 mod overload;
+mod pace;
 mod refusals;
 mod restore;
 mod road;

@@ -58,7 +58,7 @@ impl<K, V> Default for Generations<K, V> {
 
 #[derive(Debug, Clone, Copy)]
 struct Bucket {
-    /// In billionths of a token; below zero where `turn` gave out what is not there yet.
+    /// In billionths of a token; below zero where `turn` or `spend` gave out what is not there yet.
     tokens: i64,
     filled: Instant,
 }
@@ -81,14 +81,8 @@ impl<K: Hash + Eq> Limit<K> {
 
     /// Takes one token, or says after how long there will be one.
     pub fn take(&self, key: K, now: Instant) -> Result<(), Duration> {
-        self.take_many(key, 1, now)
-    }
-
-    /// More than a bucket holds take all of a full one.
-    fn take_many(&self, key: K, tokens: u32, now: Instant) -> Result<(), Duration> {
         self.with_bucket(key, now, |bucket, rate| {
-            let wanted = i64::from(tokens.min(rate)).saturating_mul(TOKEN);
-            let left = bucket.tokens.saturating_sub(wanted);
+            let left = bucket.tokens.saturating_sub(TOKEN);
             if left < 0 {
                 return Err(until_there(left, rate));
             }
@@ -98,12 +92,12 @@ impl<K: Hash + Eq> Limit<K> {
         .unwrap_or(Ok(()))
     }
 
-    /// Takes so many tokens as soon as they are there.
-    pub async fn wait(&self, key: K, tokens: u32)
+    /// Takes one token as soon as there is one.
+    pub async fn wait(&self, key: K)
     where
         K: Clone,
     {
-        while let Err(wait) = self.take_many(key.clone(), tokens, tokio::time::Instant::now().into_std()) {
+        while let Err(wait) = self.take(key.clone(), Instant::now()) {
             tokio::time::sleep(wait).await;
         }
     }
@@ -117,6 +111,20 @@ impl<K: Hash + Eq> Limit<K> {
             until_there(bucket.tokens, rate)
         })
         .unwrap_or_default()
+    }
+
+    /// How long it takes until all that was spent beyond the bucket has come in again.
+    pub fn debt(&self, key: K, now: Instant) -> Duration {
+        let owed = self.with_bucket(key, now, |bucket, rate| until_there(bucket.tokens, rate));
+        owed.unwrap_or_default()
+    }
+
+    /// Takes so many tokens, whether they are there or not.
+    pub fn spend(&self, key: K, tokens: usize, now: Instant) {
+        let spent = i64::try_from(tokens).unwrap_or(i64::MAX).saturating_mul(TOKEN);
+        self.with_bucket(key, now, |bucket, _| {
+            bucket.tokens = bucket.tokens.saturating_sub(spent)
+        });
     }
 
     /// Hands out the key's bucket, filled up to now. None where there is no limit.

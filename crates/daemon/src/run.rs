@@ -306,7 +306,11 @@ impl Running {
             .build_v1alpha()
             .map_err(|error| RunError::Internal(error.to_string()))?;
         let (reporter, health) = tonic_health::server::health_reporter();
-        let around = OuterLayer::new(door.metrics.clone(), self.traces.is_some());
+        let around = OuterLayer::new(
+            door.metrics.clone(),
+            Arc::clone(&door.pace),
+            self.traces.is_some(),
+        );
         let mut routes = RoutesBuilder::default();
         routes
             .add_service(health)

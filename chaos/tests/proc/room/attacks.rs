@@ -263,6 +263,23 @@ pub async fn big_guards(cluster: Arc<Cluster>, node: usize) {
     .await;
 }
 
+/// Orders that nothing may refuse for good, with the longest reason, and without a client's pauses.
+pub async fn halts(cluster: Arc<Cluster>, node: usize) {
+    let halts = admin::halts_client::HaltsClient::new(cluster.pool_of(node, "hostile").channel());
+    for_ever(32, |number| {
+        let halt = admin::HaltsEngageRequest {
+            request_id: request_id(),
+            scope: format!("org/acme/agent/stray-{}", number % 64),
+            mode: admin::HaltMode::Halt.into(),
+            reason: "x".repeat(wire::admin::REASON_BYTES_MAX),
+            ..Default::default()
+        };
+        let mut halts = halts.clone();
+        async move { halts.engage(halt).await }
+    })
+    .await;
+}
+
 fn large(number: u64) -> String {
     format!(
         r#"{{"context":"opaque","n":{number},"pad":"{}"}}"#,

@@ -108,7 +108,7 @@ async fn whoever_makes_hardly_anything_but_errors_waits_for_them() {
     site.stop().await;
 }
 
-/// An organization's people give orders, not thousands. Nothing holds up what stops something, nor the cluster's operators.
+/// An organization's people give orders, not thousands. What stops something is not refused for that, nor are the cluster's operators.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn orders_of_an_organizations_people_have_a_rate() {
     let site = Site::start("").await.unwrap();
