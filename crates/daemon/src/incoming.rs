@@ -32,11 +32,35 @@ pub struct Incoming {
     ends: Option<Pin<Box<Sleep>>>,
     /// Of a stream: the message that comes.
     coming: Option<Coming>,
-    /// Until the message's length is known: who is asked about it, and the bytes so far.
-    length: Option<(LengthCheck, Vec<u8>)>,
+    /// Where its length counts.
+    single: Option<Single>,
+}
+
+/// A body of one message, which may be refused by the length that it announces.
+struct Single {
+    /// Until the head is whole.
+    check: Option<LengthCheck>,
+    head: Vec<u8>,
+    bytes: usize,
 }
 
 type LengthCheck = Box<dyn FnOnce(usize) -> Result<(), Failure> + Send>;
+
+impl Single {
+    fn take(&mut self, data: &[u8]) -> Result<(), Failure> {
+        self.bytes = self.bytes.saturating_add(data.len());
+        self.head
+            .extend(data.iter().take(HEAD.saturating_sub(self.head.len())));
+        let Some(length) = length(&self.head) else {
+            return Ok(());
+        };
+        // gRPC's own code would decode every further one.
+        if self.bytes > length.saturating_add(HEAD) {
+            return Err(Failure::new(Code::InvalidRequest, "this call takes one message"));
+        }
+        self.check.take().map_or(Ok(()), |check| check(length))
+    }
+}
 
 /// How far one message of a stream has come: gRPC sends a flag and the length before each.
 #[derive(Debug, Default)]
@@ -96,25 +120,17 @@ impl Incoming {
             taken: Vec::new(),
             ends: whole.then(|| Box::pin(tokio::time::sleep(MESSAGE))),
             coming: (!whole).then(Coming::default),
-            length: None,
+            single: None,
         }
     }
 
-    /// Has the message refused by the length that it announces, before any more of it is read.
+    /// Takes one message only, and has it refused by the length that it announces, before any more of it is read.
     pub fn check_length(&mut self, check: impl FnOnce(usize) -> Result<(), Failure> + Send + 'static) {
-        self.length = Some((Box::new(check), Vec::new()));
-    }
-
-    fn announced(&mut self, data: &[u8]) -> Result<(), Failure> {
-        let Some((check, mut head)) = self.length.take() else {
-            return Ok(());
-        };
-        head.extend(data.iter().take(HEAD.saturating_sub(head.len())));
-        match length(&head) {
-            Some(length) => return check(length),
-            None => self.length = Some((check, head)),
-        }
-        Ok(())
+        self.single = Some(Single {
+            check: Some(Box::new(check)),
+            head: Vec::new(),
+            bytes: 0,
+        });
     }
 }
 
@@ -146,7 +162,7 @@ impl http_body::Body for Incoming {
         let Some(data) = frame.data_ref() else {
             return Poll::Ready(Some(Ok(frame)));
         };
-        if let Err(failure) = this.announced(data) {
+        if let Some(Err(failure)) = this.single.as_mut().map(|single| single.take(data)) {
             return Poll::Ready(Some(Err(failure.to_status())));
         }
         let mut bytes = data.len();
@@ -224,13 +240,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_length_is_checked_in_whatever_pieces_it_comes() {
+    async fn a_length_is_checked_in_whatever_pieces_it_comes_and_nothing_follows() {
         for piece in [1, 2, 5, 9] {
             let mut message = Incoming::new(Body::empty(), Room::new(1), Who::new(None, "a"), true);
             message.check_length(|length| Err(Failure::new(Code::DaemonUnavailable, length.to_string())));
-            let pieces = [0, 0, 0, 1, 2, 7, 7, 7, 7].chunks(piece);
-            let said = pieces.filter_map(|data| Some(message.announced(data).err()?.message));
-            assert_eq!(Vec::from_iter(said), ["258"], "pieces of {piece}");
+            let mut single = message.single.unwrap();
+            let pieces = [0, 0, 0, 0, 4, 7, 7, 7, 7].chunks(piece).chain([[0].as_slice()]);
+            let said = Vec::from_iter(pieces.filter_map(|data| Some(single.take(data).err()?.message)));
+            assert_eq!(said, ["4", "this call takes one message"], "pieces of {piece}");
         }
     }
 

@@ -168,13 +168,15 @@ where
 }
 
 fn counted(body: Body, path: &str, caller: &Caller, room: Arc<Room>, pace: Arc<Pace>) -> Body {
+    let rpc = Rpc::at(path);
     // A stream of questions may pause as long as it likes between two of them.
-    let whole = Rpc::at(path) != Some(Rpc::PreExecStream);
+    let whole = rpc != Some(Rpc::PreExecStream);
     let mut body = Incoming::new(body, room, caller.who.clone(), whole);
     if let Ok(Identity::Person {
         organization: Some(of),
         ..
     }) = &caller.identity
+        && rpc.is_some()
     {
         let (person, of) = (caller.who.name(), of.clone());
         body.check_length(move |bytes| pace.message(&person, &of, bytes, Instant::now()));

@@ -77,9 +77,13 @@ impl Pace {
 
 /// Clients send again after this, and give up at RATE_LIMITED.
 fn later(wait: Duration, what: &str) -> Failure {
-    let why = format!("{what} have come too fast from this person or organization");
-    let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-    Failure::new(Code::DaemonUnavailable, why).retry_after_ms(wait_ms.saturating_add(1))
+    let wait_ms = u64::try_from(wait.as_millis())
+        .unwrap_or(u64::MAX)
+        .saturating_add(1);
+    let why = format!(
+        "{what} have come too fast from this person or organization: send this again in {wait_ms} ms, and fewer at once"
+    );
+    Failure::new(Code::DaemonUnavailable, why).retry_after_ms(wait_ms)
 }
 
 #[cfg(test)]
