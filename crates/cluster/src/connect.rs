@@ -40,6 +40,8 @@ pub const PEER_MESSAGE_MAX: usize = 8 * 1024 * 1024;
 
 /// How long a connection may take to be made; an election takes no less.
 const CONNECT: Duration = Duration::from_secs(1);
+/// How long the reason why one could not be made is the answer to whoever asks for another.
+const FAILED_FOR: Duration = Duration::from_millis(10);
 /// How long a connection may leave all that is asked on it unanswered. One question alone may wait longer: for a slow
 /// disk, or in vain, because its caller had little time.
 const SILENT: Duration = Duration::from_millis(450);
@@ -183,39 +185,84 @@ impl Peers {
     }
 
     fn channel(&self, peer: &Member) -> Channel {
-        let (connector, peer) = (self.connector.clone(), peer.clone());
+        let dialer = Arc::new(Dialer {
+            connector: self.connector.clone(),
+            peer: peer.clone(),
+            failed: Mutex::default(),
+        });
         // The address in the URI is never resolved: the connector knows the peer.
         Endpoint::from_static("http://peer")
             .connect_timeout(CONNECT)
             .http2_keep_alive_interval(PING_AFTER)
             .keep_alive_timeout(PONG_WITHIN)
             .tcp_nodelay(true)
-            .connect_with_connector_lazy(service_fn(move |_uri| {
-                let connecting = connector.connect(&peer);
-                async move { connecting.await.map(TokioIo::new) }
-            }))
+            .connect_with_connector_lazy(service_fn(move |_uri| Arc::clone(&dialer).dial()))
+    }
+}
+
+/// Makes a channel's connections, one at a time. While the channel has none, each of its requests asks for one: the calls that
+/// wait for a dead leader would dial it thousands of times a second.
+struct Dialer {
+    connector: Arc<dyn Connector>,
+    peer: Member,
+    /// The last attempt that failed: when, and why.
+    failed: Mutex<Option<(Instant, Arc<io::Error>)>>,
+}
+
+impl Dialer {
+    async fn dial(self: Arc<Self>) -> Result<TokioIo<Box<dyn Io>>, Arc<io::Error>> {
+        let failed = || self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, why)) = failed().clone().filter(|(at, _)| at.elapsed() < FAILED_FOR) {
+            return Err(why);
+        }
+        let connected = self.connector.connect(&self.peer).await.map_err(Arc::new);
+        *failed() = connected
+            .as_ref()
+            .err()
+            .map(|why| (Instant::now(), Arc::clone(why)));
+        connected.map(TokioIo::new)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use wire::proto::haltgate::peer::v1::ForwardRequest;
 
     use super::*;
 
-    struct Nowhere;
+    /// Counts how often it is dialled.
+    #[derive(Default)]
+    struct Nowhere(AtomicUsize);
 
     impl Connector for Nowhere {
         fn connect(&self, _: &Member) -> Connecting {
+            self.0.fetch_add(1, Ordering::Relaxed);
             Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_that_refuses_is_dialled_once_for_all_who_wait() {
+        let nowhere = Arc::new(Nowhere::default());
+        let peers = Peers::new(nowhere.clone());
+        for attempts in 1..=3 {
+            for _ in 0..64 {
+                let mut client = peers.client(&Member::default(), Lane::Calls);
+                let refused = client.forward(ForwardRequest::default()).await.unwrap_err();
+                assert_eq!(refused.code(), tonic::Code::Unavailable);
+                assert!(refused.message().contains("refused"), "{refused}");
+            }
+            assert_eq!(nowhere.0.load(Ordering::Relaxed), attempts);
+            tokio::time::advance(FAILED_FOR).await;
         }
     }
 
     /// A slow disk, or one caller with little time, takes nobody else's connection away.
     #[tokio::test(start_paused = true)]
     async fn only_a_connection_that_answers_nobody_is_given_up() {
-        let peers = Peers::new(Arc::new(Nowhere));
+        let peers = Peers::new(Arc::new(Nowhere::default()));
         let peer = Member {
             name: "2".to_owned(),
             ..Member::default()
