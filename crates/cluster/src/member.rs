@@ -127,7 +127,7 @@ impl Node {
             return Ok(());
         }
         if self.status().member(raft_id).is_none() {
-            return Err(MemberError::Unknown(raft_id.to_string()));
+            return Err(MemberError::Unknown(format!("Raft id {raft_id}")));
         }
         self.caught_up(raft_id).await?;
         let mut voters = self.voters();
@@ -264,7 +264,7 @@ impl Node {
             None => self.await_successor().await?,
         };
         match status.members.iter().find(|member| member.raft_id == to) {
-            None => return Err(MemberError::Unknown(to.to_string())),
+            None => return Err(MemberError::Unknown(format!("Raft id {to}"))),
             // This leader would stop leading, for one that cannot.
             Some(learner) if !learner.voter => {
                 let why = format!("{} has no vote yet: promote it first", learner.member.name);
