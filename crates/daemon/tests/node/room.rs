@@ -145,6 +145,29 @@ async fn orders_of_an_organizations_people_have_a_rate() {
     site.stop().await;
 }
 
+/// However fast they come: a hundred at once, and a hundred a second after those.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stops_of_an_organizations_person_keep_their_pace() {
+    let site = Site::start("").await.unwrap();
+    let channel = site.connect("org/acme/operator/olga").await.unwrap();
+    let began = Instant::now();
+    let stopping = (0..400).map(async |number| {
+        let engage = admin::HaltsEngageRequest {
+            request_id: format!("stop-{number}"),
+            scope: "org/acme".to_owned(),
+            reason: "stray".to_owned(),
+            ..Default::default()
+        };
+        HaltsClient::new(channel.clone()).engage(engage).await
+    });
+    let answers = futures::future::join_all(stopping).await;
+    let (done, refused): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
+    let most = 102 + usize::try_from(began.elapsed().as_millis() / 10).unwrap();
+    assert!((100..=most).contains(&done.len()), "{} of {most}", done.len());
+    assert!(refused.into_iter().all(|it| code(it) == Code::DaemonUnavailable));
+    site.stop().await;
+}
+
 /// Whatever an agent asks that becomes an entry takes from one bucket of its identity.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_one_identity_has_recorded_has_one_rate() {
