@@ -29,7 +29,7 @@ const HONEST: usize = 10;
 const ROUNDS: usize = 3;
 /// What is no slowness that anybody would notice.
 const QUICK: Duration = Duration::from_millis(50);
-/// Of all three nodes, from the first round to the last: what their caches may hold.
+/// Of all three nodes, from the first timed round to the last: what their caches may hold.
 const GROWTH_MIB: u64 = 3 * 16;
 /// How nice the attacker is to the clusters: in life it is another machine.
 const NICE: i32 = 10;
@@ -62,6 +62,8 @@ fn others_go_on_beside(name: &str, attack: Attack) {
         .expect("a runtime");
     let honest = Runtime::new().expect("a runtime");
     let (theirs, other) = (form(), form());
+    // Not timed, but nobody may be refused in it either.
+    let warming = measure(&honest, &attacker, &theirs, &theirs, attack);
     let (mut beside, mut apart, mut taken) = (Vec::new(), Vec::new(), vec![memory(&theirs)]);
     for _ in 0..ROUNDS {
         beside.push(measure(&honest, &attacker, &theirs, &theirs, attack));
@@ -73,12 +75,12 @@ fn others_go_on_beside(name: &str, attack: Attack) {
         "| {name} | p99 {:.0?} / {:.0?} | engage {:.0?} / {:.0?} | {} refused | MiB {taken:?} |",
         beside.p99, apart.p99, beside.engage, apart.engage, beside.refused,
     );
-    assert_eq!(beside.refused, 0);
+    assert_eq!((warming.refused, beside.refused), (0, 0));
     assert!(beside.p99 <= QUICK.max(apart.p99 * 2) && beside.engage <= Duration::from_secs(1));
     assert!(taken[ROUNDS] <= taken[1] + GROWTH_MIB);
 }
 
-/// Caches so small that the first round fills them, and a channel that hangs.
+/// Caches so small that two rounds fill them, and a channel that hangs.
 fn form() -> Arc<Cluster> {
     let settings =
         "[limits]\ncache_mib = 16\n[[channel]]\nname = \"on-call\"\nto.command = [\"/bin/sleep\", \"3\"]\n";
