@@ -35,7 +35,6 @@ import dashboards  # noqa: E402
 
 RULES = ROOT / "deploy/prometheus/alerts.yaml"
 ALERTS = {rule["alert"]: rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"] if "alert" in rule}
-FAKETIME = {"LD_PRELOAD": "/usr/$LIB/faketime/libfaketime.so.1", "FAKETIME": "+3s", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
 
 scratch = tempfile.TemporaryDirectory()
 place = Path(scratch.name)
@@ -262,7 +261,8 @@ def certificate_ends() -> None:
 
 def clock_off() -> None:
     end(3)
-    start(3, **FAKETIME)
+    run(f"gcc -O2 -shared -fPIC -o {place}/levers.so {ROOT}/chaos/src/rig/levers.c")
+    start(3, LD_PRELOAD=f"{place}/levers.so", CHAOS_AHEAD_S="3")
 
 
 def unsigned() -> None:

@@ -1,5 +1,8 @@
 // Preloaded into every node of a rig: its wall clock and its syncs obey a file that levers.rs writes, and counts there
 // how often they did. Unlike a tracer this costs nothing, and lets a process be stopped and killed meanwhile.
+//
+// Without the file, CHAOS_AHEAD_S sets the clock once and for all. libfaketime cannot: it and jemalloc each wait for the
+// other to start.
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -19,11 +22,17 @@ static _Atomic int64_t *levers;
 static int (*true_clock)(clockid_t, struct timespec *);
 
 __attribute__((constructor)) static void begin(void) {
+  static _Atomic int64_t fixed[LEVERS];
+  true_clock = dlsym(RTLD_NEXT, "clock_gettime");
+  if (!getenv("CHAOS_LEVERS")) {
+    fixed[AHEAD_MS] = atoll(getenv("CHAOS_AHEAD_S")) * 1000;
+    levers = fixed;
+    return;
+  }
   int file = open(getenv("CHAOS_LEVERS"), O_RDWR);
   void *mapped = mmap(NULL, LEVERS * sizeof *levers, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
   if (mapped == MAP_FAILED) abort();
   close(file);
-  true_clock = dlsym(RTLD_NEXT, "clock_gettime");
   levers = mapped;
 }
 

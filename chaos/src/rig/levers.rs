@@ -45,6 +45,18 @@ pub fn compile(dir: &Path) {
     ));
 }
 
+/// The command under which a process finds its wall clock so many seconds ahead.
+pub fn ahead(dir: &Path, seconds: i64) -> [String; 3] {
+    if !library(dir).exists() {
+        compile(dir);
+    }
+    [
+        "env".to_owned(),
+        format!("LD_PRELOAD={}", library(dir).display()),
+        format!("CHAOS_AHEAD_S={seconds}"),
+    ]
+}
+
 fn library(dir: &Path) -> PathBuf {
     dir.join("levers.so")
 }

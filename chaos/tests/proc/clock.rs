@@ -4,27 +4,21 @@ use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
 use chaos::people::{put_guard, register};
+use chaos::rig::levers;
 use client::{nonce, request_id};
 use wire::proto::shackle::v1 as sp;
 
-/// A node whose wall clock is an hour ahead (libfaketime: `make setup`).
-pub const AHEAD: [&str; 4] = [
-    "env",
-    "LD_PRELOAD=/usr/$LIB/faketime/libfaketime.so.1",
-    "FAKETIME=+1h",
-    "FAKETIME_DONT_FAKE_MONOTONIC=1",
-];
+pub const HOUR: i64 = 3_600;
 
-const BEHIND: [&str; 4] = [
-    "env",
-    "LD_PRELOAD=/usr/$LIB/faketime/libfaketime.so.1",
-    "FAKETIME=-3s",
-    "FAKETIME_DONT_FAKE_MONOTONIC=1",
-];
+/// Starts a node whose wall clock is so many seconds ahead.
+pub fn start_ahead(cluster: &mut Cluster, node: usize, seconds: i64) {
+    let under = levers::ahead(cluster.dir(), seconds);
+    cluster.start_with(node, &under.each_ref().map(String::as_str));
+}
 
-fn restart(cluster: &mut Cluster, program: &[&str]) {
+fn restart(cluster: &mut Cluster, ahead: i64) {
     (0..3).for_each(|node| cluster.kill(node));
-    (0..3).for_each(|node| cluster.start_with(node, program));
+    (0..3).for_each(|node| start_ahead(cluster, node, ahead));
     cluster.leader();
 }
 
@@ -32,10 +26,10 @@ fn restart(cluster: &mut Cluster, program: &[&str]) {
 async fn leases_go_on_ending_after_a_run_with_wrong_clocks() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
-    restart(&mut cluster, &AHEAD);
+    restart(&mut cluster, HOUR);
     // What stops needs no clock. The guard below is signed by one that is right, an hour behind log time.
     cluster.json("admin", &["kill", "engage", "org/globex", "--reason", "test"]);
-    restart(&mut cluster, &[]);
+    restart(&mut cluster, 0);
     let leader = cluster.leader();
     cluster.wait_for("log time an hour ahead", || {
         let ahead = cluster.metric(leader, "haltgate_log_time_ahead_seconds")?;
@@ -90,7 +84,7 @@ async fn leases_go_on_ending_after_a_run_with_wrong_clocks() {
     // One clock alone that is off: whoever asks any node is told.
     let off = (leader + 1) % 3;
     cluster.kill(off);
-    cluster.start_with(off, &BEHIND);
+    start_ahead(&mut cluster, off, -3);
     let wanted = format!("node {}: its clock is 3.0 s behind the others'", off + 1);
     cluster.wait_for("a word about the clock", || {
         let status = cluster.cli_of(leader, "admin", &["status"]);
@@ -129,14 +123,7 @@ async fn what_a_trip_stops_is_listed_when_its_session_is_gone() {
     agent.end_session(&session).await.expect("an end");
     cluster.kill(0);
     // Rows of sessions that ended go after an hour.
-    cluster.start_with(
-        0,
-        &[
-            "env",
-            "LD_PRELOAD=/usr/$LIB/faketime/libfaketime.so.1",
-            "FAKETIME=+2h",
-        ],
-    );
+    start_ahead(&mut cluster, 0, 2 * HOUR);
     cluster.wait_for("the latch without its session", || {
         let sessions = cluster.json("admin", &["session", "list"]);
         let gone = !sessions.to_string().contains(&session);

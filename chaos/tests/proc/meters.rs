@@ -83,7 +83,7 @@ async fn a_day_ends_once_while_the_leader_dies_and_one_clock_is_an_hour_ahead() 
     }
     let ahead = (cluster.leader() + 1) % 3;
     cluster.kill(ahead);
-    cluster.start_with(ahead, &crate::clock::AHEAD);
+    crate::clock::start_ahead(&mut cluster, ahead, crate::clock::HOUR);
     // Somewhere it is midnight at every full minute.
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap();
     let minute = (now().as_secs() + 10) / 60 + 1;

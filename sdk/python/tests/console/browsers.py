@@ -7,6 +7,7 @@ import os
 import ssl
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import count
@@ -27,7 +28,15 @@ AXE = os.environ.get("AXE", "")
 """The file axe.min.js."""
 DESKTOP, PHONE = (1280, 800), (360, 740)
 ASKS = 'hitl_mode = "always"\npause_scope = "call"\nmax_repeat_calls = 0\n'
-FAKETIME = {"LD_PRELOAD": "/usr/$LIB/faketime/libfaketime.so.1", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+BUILT = tempfile.TemporaryDirectory()
+
+
+def ahead(seconds: int) -> dict[str, str]:
+    """The variables under which a process finds its wall clock so far ahead."""
+    source, library = Path(__file__).parents[4] / "chaos/src/rig/levers.c", Path(BUILT.name) / "levers.so"
+    if not library.exists():
+        subprocess.run(["gcc", "-O2", "-shared", "-fPIC", "-o", library, source], check=True)
+    return {"LD_PRELOAD": str(library), "CHAOS_AHEAD_S": str(seconds)}
 
 
 class Cluster(Three):

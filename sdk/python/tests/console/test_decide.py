@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 import pytest
-from browsers import ASKS, FAKETIME, PHONE, Cluster, Opens, until
+from browsers import ASKS, PHONE, Cluster, Opens, ahead, until
 from playwright.sync_api import Locator, Page, expect
 
 
@@ -149,7 +149,7 @@ def test_an_old_sign_in_stops_agents_and_lets_none_go_on(signed_in: Opens) -> No
     with Cluster("[cluster]\nrequire_signed_orders = false") as own:
         approver, admin = (signed_in(who, script=False, at=own) for who in ["approver", "admin"])
         own.kill(0, 1, 2)
-        own.start(0, 1, 2, **FAKETIME, FAKETIME="+16m")
+        own.start(0, 1, 2, **ahead(16 * 60))
         approver.goto(own.held("pay"))
         assert press(approver, "Approve this call") == 403
         expect(approver.get_by_role("alert")).to_contain_text("sign in again")
@@ -164,7 +164,7 @@ def test_an_old_sign_in_stops_agents_and_lets_none_go_on(signed_in: Opens) -> No
         assert press(admin, "Release org/acme") == 403
         # Half an hour without use.
         own.kill(0, 1, 2)
-        own.start(0, 1, 2, **FAKETIME, FAKETIME="+50m")
+        own.start(0, 1, 2, **ahead(50 * 60))
         until(lambda: admin.goto(f"{own.url}/console/stop").status == 401)
 
 

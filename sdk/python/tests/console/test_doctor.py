@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from browsers import FAKETIME, Cluster, until
+from browsers import Cluster, ahead, until
 
 
 def finds(cluster: Cluster, words: str, who: str = "admin") -> str:
@@ -55,7 +55,7 @@ def test_the_doctor_finds_what_was_planted_until_it_is_mended(tmp_path: Path) ->
 
         nearly = str(int(shutil.disk_usage(cluster.folder).free * 0.8) >> 20)
         for words, command, environment in [
-            ("its clock", "chronyc", FAKETIME | {"FAKETIME": "+3s"}),
+            ("its clock", "chronyc", ahead(3)),
             ("its disk", "vacuum", {"HALTGATE_NODE_FREE_DISK_MIB": nearly}),
         ]:
             cluster.kill(2)
@@ -83,7 +83,7 @@ def test_a_day_later_the_doctor_finds_an_idle_agent_and_an_ended_key(monkeypatch
         brief = cluster.cli("key", "issue", "org/acme/agent/bot-3", "--ttl=1h")["key"]
         cluster.api_key = cluster.cli("key", "issue", "org/acme/agent/bot-2")["key"]
         cluster.kill(0, 1, 2)
-        for name, text in (FAKETIME | {"FAKETIME": "+25h"}).items():
+        for name, text in ahead(25 * 3600).items():
             monkeypatch.setenv(name, text)
         cluster.start(0, 1, 2)
         cluster.held("today")
