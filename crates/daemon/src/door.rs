@@ -228,7 +228,11 @@ impl Door {
             self.people.spend(person, further, now);
             return Ok(());
         }
-        let wait = self.pace.stop(person, further.saturating_add(1), now)?;
+        let turn = self
+            .pace
+            .stop(person, ask.rpc, further.saturating_add(1), ask.within(), now);
+        let refused = &self.metrics.rate_limited_total;
+        let wait = turn.inspect_err(|_| refused.with_label_values(&["stops"]).inc())?;
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }

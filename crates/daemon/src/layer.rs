@@ -112,7 +112,7 @@ where
         let caller = request.extensions().get::<Arc<Caller>>().cloned();
         let who = caller.as_ref().map(|caller| caller.who.clone());
         let request = match caller {
-            Some(caller) => request.map(|body| counted(body, &path, &caller, incoming, pace)),
+            Some(caller) => request.map(|body| counted(body, &path, &caller, incoming, pace, &metrics)),
             None => request,
         };
         let granted = granted(request.headers()).map_or(CALL_MAX, |granted| granted.min(CALL_MAX));
@@ -167,7 +167,14 @@ where
     }
 }
 
-fn counted(body: Body, path: &str, caller: &Caller, room: Arc<Room>, pace: Arc<Pace>) -> Body {
+fn counted(
+    body: Body,
+    path: &str,
+    caller: &Caller,
+    room: Arc<Room>,
+    pace: Arc<Pace>,
+    metrics: &Metrics,
+) -> Body {
     let rpc = Rpc::at(path);
     // A stream of questions may pause as long as it likes between two of them.
     let whole = rpc != Some(Rpc::PreExecStream);
@@ -179,7 +186,11 @@ fn counted(body: Body, path: &str, caller: &Caller, room: Arc<Room>, pace: Arc<P
         && rpc.is_some()
     {
         let (person, of) = (caller.who.name(), of.clone());
-        body.check_length(move |bytes| pace.message(&person, &of, bytes, Instant::now()));
+        let refused = metrics.rate_limited_total.clone();
+        body.check_length(move |bytes| {
+            let heard = pace.message(&person, &of, bytes, Instant::now());
+            heard.inspect_err(|_| refused.with_label_values(&["bytes"]).inc())
+        });
     }
     Body::new(body)
 }

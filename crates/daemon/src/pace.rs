@@ -5,17 +5,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use decision::OrganizationId;
+use wire::rpc::Rpc;
 use wire::{Code, Failure};
 
 use crate::limit::Limit;
 
 /// Bytes a second of one person at this node. An organization has twice as many, so that colleagues find some left.
 const PACED_BYTES: u32 = 128 << 10;
-/// A message of up to so many is not counted: whatever colleagues send, a halt or an approval passes.
+/// A message of up to so many is not counted: whatever colleagues send, a halt passes, and an approval as it stands.
 pub const UNPACED_BYTES: usize = 2 << 10;
 /// No message counts for more, whatever length it claims: no longer command is taken.
 const COUNTED_BYTES_MAX: usize = 1 << 20;
-/// Orders a second of one person that stop something. Other orders take nothing from these.
+/// Orders a second of one person and RPC that stop something: a script that ends sessions takes nothing from the kill switch.
 const STOPS_MAX: u32 = 100;
 /// How long a further one waits for its turn; where that comes later, it is to be sent again.
 const STOP_WAITS: Duration = Duration::from_millis(500);
@@ -24,7 +25,7 @@ const STOP_WAITS: Duration = Duration::from_millis(500);
 pub struct Pace {
     people: Limit<Arc<str>>,
     organizations: Limit<OrganizationId>,
-    stops: Limit<Arc<str>>,
+    stops: Limit<(Arc<str>, &'static str)>,
 }
 
 impl Default for Pace {
@@ -61,16 +62,22 @@ impl Pace {
         Ok(())
     }
 
-    /// Says how long an order that stops something waits, which counts as so many. Only the same person's stops are before it.
-    pub fn stop(&self, person: Arc<str>, orders: usize, now: Instant) -> Result<Duration, Failure> {
-        let wait = self.stops.debt(Arc::clone(&person), now);
-        if wait > STOP_WAITS {
-            return Err(later(
-                wait.saturating_sub(STOP_WAITS),
-                "orders that stop something",
-            ));
+    /// Says how long an order that stops something waits, which counts as so many. Only the same person's of the same RPC are
+    /// before it. A quarter of the caller's time at most: the rest is for carrying it out, and for the nodes to confirm it.
+    pub fn stop(
+        &self,
+        person: Arc<str>,
+        rpc: Rpc,
+        orders: usize,
+        within: Duration,
+        now: Instant,
+    ) -> Result<Duration, Failure> {
+        let (key, longest) = ((person, rpc.path()), STOP_WAITS.min(within / 4));
+        let wait = self.stops.debt(key.clone(), now);
+        if wait > longest {
+            return Err(later(wait.saturating_sub(longest), "orders that stop something"));
         }
-        self.stops.spend(person, orders, now);
+        self.stops.spend(key, orders, now);
         Ok(wait)
     }
 }
@@ -118,15 +125,20 @@ mod tests {
     #[test]
     fn a_stop_waits_behind_its_senders_own_and_a_refused_one_costs_nothing() {
         let (pace, now) = (Pace::default(), Instant::now());
-        let waits = Vec::from_iter((0..1_000).filter_map(|_| pace.stop("eve".into(), 1, now).ok()));
-        assert_eq!(
-            (waits[100], waits.len(), waits[150]),
-            (Duration::ZERO, 151, STOP_WAITS)
-        );
-        assert_eq!(pace.stop("ada".into(), 1, now).unwrap(), Duration::ZERO);
-        assert!(
-            pace.stop("eve".into(), 1, now + Duration::from_millis(10))
-                .is_ok()
-        );
+        let stop = |person: &str, rpc, within_ms, now| {
+            pace.stop(person.into(), rpc, 1, Duration::from_millis(within_ms), now)
+        };
+        // Who, what, with how much time; of a thousand how many are let in, and the last one's wait.
+        let rows = [
+            ("eve", Rpc::SessionsTerminate, 5_000, 151, STOP_WAITS),
+            ("eve", Rpc::HaltsEngage, 5_000, 151, STOP_WAITS),
+            ("ada", Rpc::HaltsEngage, 400, 111, Duration::from_millis(100)),
+        ];
+        for (person, rpc, within_ms, let_in, last) in rows {
+            let waits = Vec::from_iter((0..1_000).filter_map(|_| stop(person, rpc, within_ms, now).ok()));
+            assert_eq!(waits[100], Duration::ZERO);
+            assert_eq!((waits.len(), waits.last()), (let_in, Some(&last)), "{person}");
+            assert!(stop(person, rpc, within_ms, now + Duration::from_millis(10)).is_ok());
+        }
     }
 }
