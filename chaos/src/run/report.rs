@@ -18,6 +18,8 @@ const SILENCES_MAX: [(&str, Duration); 4] = [
     ("follower-slow", Duration::from_secs(1)),
     ("stalled-reader", Duration::from_secs(1)),
 ];
+/// How long a stopped node may keep an agent from a verdict or a DENY of its own.
+const HASTE_MAX: Duration = Duration::from_secs(1);
 
 /// Median, 99th percentile and worst of each.
 struct Felt {
@@ -126,6 +128,13 @@ pub fn of_one(fault: &Fault, struck: &[Struck], calm: &[Range<Instant>], told: &
             felt.silence[0] <= *most + without.silence[0],
             "silences of {} ms",
             millis(&felt.silence)
+        );
+    }
+    if matches!(fault.name, "leader-stop" | "follower-stop") {
+        assert!(
+            felt.haste[2] <= HASTE_MAX + without.haste[2],
+            "a verdict or an agent's own DENY took {} ms",
+            millis(&felt.haste)
         );
     }
     format!(
