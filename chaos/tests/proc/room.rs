@@ -29,8 +29,9 @@ const HONEST: usize = 10;
 const ROUNDS: usize = 3;
 /// What is no slowness that anybody would notice.
 const QUICK: Duration = Duration::from_millis(50);
-/// Of all three nodes, from the first timed round to the last: what their caches may hold.
-const GROWTH_MIB: u64 = 3 * 16;
+/// Of all three nodes, from the first timed round to the last: what their caches may hold, and as much again, by which
+/// memory swings from one round to the next while RocksDB is written to.
+const GROWTH_MIB: u64 = 2 * 3 * 16;
 /// How nice the attacker is to the clusters: in life it is another machine.
 const NICE: i32 = 10;
 
