@@ -22,18 +22,14 @@ use crate::caller::{Caller, Shown};
 use crate::config::Config;
 use crate::emergency::Emergency;
 use crate::incoming::AHEAD_BYTES_MAX;
-use crate::limit::{Known, Limit};
+use crate::limit::{Known, Limit, too_often};
 use crate::metrics::Metrics;
 use crate::order::{Order, answer_to};
 use crate::overload::Overload;
-use crate::pace::{Pace, UNPACED_BYTES};
+use crate::pace::Pace;
 use crate::refusals::Refusals;
 use crate::roles::urgency;
 use crate::trust::Trust;
-
-/// Orders a second of one person of an organization, at this node: whoever has more to say is a program that went wrong.
-/// Cluster-wide roles are not counted; what stops something is, apart (`pace`).
-const ORDERS_MAX: u32 = 100;
 
 /// One node as its services see it: the cluster behind it, its settings, limits, keys and metrics.
 pub struct Door {
@@ -44,9 +40,7 @@ pub struct Door {
     pub draining: watch::Receiver<bool>,
     /// What agents have recorded, by identity.
     pub identities: Limit<Arc<str>>,
-    /// What an organization's people have recorded.
-    pub people: Limit<Arc<str>>,
-    /// Their long messages, and their orders that stop something.
+    /// The orders and long messages of an organization's people.
     pub pace: Arc<Pace>,
     /// PreExec of one identity in one session.
     pub calls: Limit<(Arc<str>, SessionId)>,
@@ -92,7 +86,6 @@ impl Door {
             },
             node,
             identities: Limit::new(config.limits.calls_per_second_per_identity),
-            people: Limit::new(ORDERS_MAX),
             pace: Arc::default(),
             calls: Limit::new(config.limits.calls_per_second_per_session),
             overload: Overload::new(Duration::from_millis(config.limits.overload_wait_ms)),
@@ -218,21 +211,15 @@ impl Door {
         answer_to::<O>(Some(reply))
     }
 
-    /// Of an organization's person. The certificates of a signature go into the log, too: many count as further orders.
+    /// Of an organization's person.
     async fn count_order(&self, ask: &Ask) -> Result<(), Failure> {
         let (person, now) = (ask.caller.who.name(), Instant::now());
         let certificates = ask.signature.iter().flat_map(|signature| &signature.certificates);
-        let further = certificates.map(|der| der.len()).sum::<usize>() / UNPACED_BYTES;
-        if !ask.rpc.stops() {
-            self.take(ask, "orders", &self.people, Arc::clone(&person))?;
-            self.people.spend(person, further, now);
-            return Ok(());
-        }
-        let turn = self
-            .pace
-            .stop(person, ask.rpc, further.saturating_add(1), ask.within(), now);
+        let bytes = certificates.map(|der| der.len()).sum();
+        let turn = self.pace.order(person, ask.rpc, bytes, ask.within(), now);
+        let limit = if ask.rpc.stops() { "stops" } else { "orders" };
         let refused = &self.metrics.rate_limited_total;
-        let wait = turn.inspect_err(|_| refused.with_label_values(&["stops"]).inc())?;
+        let wait = turn.inspect_err(|_| refused.with_label_values(&[limit]).inc())?;
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
@@ -302,11 +289,7 @@ impl Door {
             return Ok(());
         };
         self.metrics.rate_limited_total.with_label_values(&[name]).inc();
-        let wait_ms = u64::try_from(wait.as_millis())
-            .unwrap_or(u64::MAX)
-            .saturating_add(1);
-        let why = format!("too often: the limit of {name} is reached");
-        Err(Failure::new(Code::RateLimited, why).retry_after_ms(wait_ms))
+        Err(too_often(name, wait))
     }
 
     /// Waits until this node has applied a log entry; gives up quietly at the deadline.

@@ -6,6 +6,8 @@ use std::hash::Hash;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use wire::{Code, Failure};
+
 /// Keys that are remembered at once, twice over: some megabytes. Older ones begin anew with a full bucket.
 const KEYS_MAX: usize = 65_536;
 
@@ -153,6 +155,18 @@ impl<K: Hash + Eq> Limit<K> {
         let buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         buckets.young.len() + buckets.old.len()
     }
+}
+
+/// What is said to whoever has reached a limit.
+pub fn too_often(name: &str, wait: Duration) -> Failure {
+    let why = format!("too often: the limit of {name} is reached");
+    Failure::new(Code::RateLimited, why).retry_after_ms(ms_after(wait))
+}
+
+/// The milliseconds after which a wait is over.
+pub fn ms_after(wait: Duration) -> u64 {
+    let whole = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+    whole.saturating_add(1)
 }
 
 /// After how long a bucket that lacks tokens has none too few.

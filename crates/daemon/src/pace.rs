@@ -8,15 +8,18 @@ use decision::OrganizationId;
 use wire::rpc::Rpc;
 use wire::{Code, Failure};
 
-use crate::limit::Limit;
+use crate::limit::{Limit, ms_after, too_often};
 
 /// Bytes a second of one person at this node. An organization has twice as many, so that colleagues find some left.
 const PACED_BYTES: u32 = 128 << 10;
 /// A message of up to so many is not counted: whatever colleagues send, a halt passes, and an approval as it stands.
-pub const UNPACED_BYTES: usize = 2 << 10;
+const UNPACED_BYTES: usize = 2 << 10;
 /// No message counts for more, whatever length it claims: no longer command is taken.
 const COUNTED_BYTES_MAX: usize = 1 << 20;
-/// Orders a second of one person and RPC that stop something: a script that ends sessions takes nothing from the kill switch.
+/// Orders a second of one person, but for those that stop something.
+const ORDERS_MAX: u32 = 100;
+/// One person's halts a second, and as many other orders that stop something: a script that ends sessions takes nothing from
+/// the kill switch.
 const STOPS_MAX: u32 = 100;
 /// How long a further one waits for its turn; where that comes later, it is to be sent again.
 const STOP_WAITS: Duration = Duration::from_millis(500);
@@ -25,7 +28,9 @@ const STOP_WAITS: Duration = Duration::from_millis(500);
 pub struct Pace {
     people: Limit<Arc<str>>,
     organizations: Limit<OrganizationId>,
-    stops: Limit<(Arc<str>, &'static str)>,
+    orders: Limit<Arc<str>>,
+    /// By whether they are halts.
+    stops: Limit<(Arc<str>, bool)>,
 }
 
 impl Default for Pace {
@@ -33,6 +38,7 @@ impl Default for Pace {
         Self {
             people: Limit::new(PACED_BYTES),
             organizations: Limit::new(2 * PACED_BYTES),
+            orders: Limit::new(ORDERS_MAX),
             stops: Limit::new(STOPS_MAX),
         }
     }
@@ -62,31 +68,38 @@ impl Pace {
         Ok(())
     }
 
-    /// Says how long an order that stops something waits, which counts as so many. Only the same person's of the same RPC are
-    /// before it. A quarter of the caller's time at most: the rest is for carrying it out, and for the nodes to confirm it.
-    pub fn stop(
+    /// Says how long an order waits. The certificates of its signature go into the log, too: many count as further orders.
+    ///
+    /// Only one that stops something waits, and for a quarter of the caller's time at most: the rest is for carrying it out, and
+    /// for the nodes to confirm it.
+    pub fn order(
         &self,
         person: Arc<str>,
         rpc: Rpc,
-        orders: usize,
+        certificate_bytes: usize,
         within: Duration,
         now: Instant,
     ) -> Result<Duration, Failure> {
-        let (key, longest) = ((person, rpc.path()), STOP_WAITS.min(within / 4));
+        let further = certificate_bytes / UNPACED_BYTES;
+        if !rpc.stops() {
+            let taken = self.orders.take(Arc::clone(&person), now);
+            taken.map_err(|wait| too_often("orders", wait))?;
+            self.orders.spend(person, further, now);
+            return Ok(Duration::ZERO);
+        }
+        let (key, longest) = ((person, rpc == Rpc::HaltsEngage), STOP_WAITS.min(within / 4));
         let wait = self.stops.debt(key.clone(), now);
         if wait > longest {
             return Err(later(wait.saturating_sub(longest), "orders that stop something"));
         }
-        self.stops.spend(key, orders, now);
+        self.stops.spend(key, further.saturating_add(1), now);
         Ok(wait)
     }
 }
 
 /// Clients send again after this, and give up at RATE_LIMITED.
 fn later(wait: Duration, what: &str) -> Failure {
-    let wait_ms = u64::try_from(wait.as_millis())
-        .unwrap_or(u64::MAX)
-        .saturating_add(1);
+    let wait_ms = ms_after(wait);
     let why = format!(
         "{what} have come too fast from this person or organization: send this again in {wait_ms} ms, and fewer at once"
     );
@@ -123,22 +136,29 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_waits_behind_its_senders_own_and_a_refused_one_costs_nothing() {
+    fn an_order_is_counted_with_its_senders_own_and_a_refused_one_costs_nothing() {
         let (pace, now) = (Pace::default(), Instant::now());
-        let stop = |person: &str, rpc, within_ms, now| {
-            pace.stop(person.into(), rpc, 1, Duration::from_millis(within_ms), now)
-        };
-        // Who, what, with how much time; of a thousand how many are let in, and the last one's wait.
+        // Who, what, bytes of certificates, with how much time; of a thousand how many are let in, and the last one's wait.
         let rows = [
-            ("eve", Rpc::SessionsTerminate, 5_000, 151, STOP_WAITS),
-            ("eve", Rpc::HaltsEngage, 5_000, 151, STOP_WAITS),
-            ("ada", Rpc::HaltsEngage, 400, 111, Duration::from_millis(100)),
+            ("eve", Rpc::GuardsPutBundle, 2_047, 5_000, 100, Some(0)),
+            ("eve", Rpc::SessionsTerminate, 0, 5_000, 151, Some(500)),
+            ("eve", Rpc::SessionsPause, 0, 5_000, 0, None),
+            ("eve", Rpc::HaltsEngage, 0, 5_000, 151, Some(500)),
+            ("ada", Rpc::HaltsEngage, 0, 400, 111, Some(100)),
+            ("bob", Rpc::GuardsPutBundle, 8 << 10, 5_000, 20, Some(0)),
+            ("bob", Rpc::HaltsEngage, 8 << 10, 5_000, 31, Some(500)),
         ];
-        for (person, rpc, within_ms, let_in, last) in rows {
-            let waits = Vec::from_iter((0..1_000).filter_map(|_| stop(person, rpc, within_ms, now).ok()));
-            assert_eq!(waits[100], Duration::ZERO);
-            assert_eq!((waits.len(), waits.last()), (let_in, Some(&last)), "{person}");
-            assert!(stop(person, rpc, within_ms, now + Duration::from_millis(10)).is_ok());
+        for (person, rpc, certificates, within_ms, let_in, last_ms) in rows {
+            let within = Duration::from_millis(within_ms);
+            let order = |now| pace.order(person.into(), rpc, certificates, within, now);
+            let waits = Vec::from_iter((0..1_000).filter_map(|_| order(now).ok()));
+            let last = waits.last().map(Duration::as_millis);
+            assert_eq!((waits.len(), last), (let_in, last_ms), "{person}: {rpc:?}");
+        }
+        let later = now + Duration::from_millis(10);
+        for rpc in [Rpc::GuardsPutBundle, Rpc::SessionsPause, Rpc::HaltsEngage] {
+            let heard = pace.order("eve".into(), rpc, 0, Duration::from_secs(5), later);
+            assert!(heard.is_ok(), "{rpc:?}");
         }
     }
 }
