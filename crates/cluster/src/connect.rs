@@ -248,14 +248,15 @@ mod tests {
         let nowhere = Arc::new(Nowhere::default());
         let peers = Peers::new(nowhere.clone());
         for attempts in 1..=3 {
-            for _ in 0..64 {
+            // Who goes on asking does not make a failure last.
+            for _ in 0..10 {
                 let mut client = peers.client(&Member::default(), Lane::Calls);
                 let refused = client.forward(ForwardRequest::default()).await.unwrap_err();
                 assert_eq!(refused.code(), tonic::Code::Unavailable);
                 assert!(refused.message().contains("refused"), "{refused}");
+                tokio::time::advance(FAILED_FOR / 10).await;
             }
             assert_eq!(nowhere.0.load(Ordering::Relaxed), attempts);
-            tokio::time::advance(FAILED_FOR).await;
         }
     }
 
