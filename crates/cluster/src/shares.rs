@@ -60,6 +60,11 @@ impl Who {
     pub fn name(&self) -> Arc<str> {
         Arc::clone(&self.identity)
     }
+
+    /// The identity's, then its organization's.
+    pub fn names(&self) -> impl Iterator<Item = &Arc<str>> {
+        [&self.identity].into_iter().chain(&self.organization)
+    }
 }
 
 impl Room {
@@ -122,12 +127,6 @@ impl Room {
 
     fn lock(&self) -> MutexGuard<'_, Taken> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Who {
-    fn names(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.organization.iter().chain([&self.identity])
     }
 }
 

@@ -257,9 +257,9 @@ async fn shake(
 ) -> io::Result<(TlsStream<TcpStream>, Arc<Caller>)> {
     tcp.set_nodelay(true)?;
     let greeted = Box::pin(LazyConfigAcceptor::new(Acceptor::default(), tcp)).await?;
-    shaking.greeted();
     let generation = tls.generation();
-    let stream = greeted.into_stream(tls.server(port)).await?;
+    let rest = async { greeted.into_stream(tls.server(port)).await };
+    let stream = shaking.greeted().run(rest).await?;
     let chain: Vec<CertificateDer<'static>> = stream
         .get_ref()
         .1

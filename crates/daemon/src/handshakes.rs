@@ -11,6 +11,7 @@ use cluster::{Place, Room, Who};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::fair_queue::{FairQueue, FairQueues};
 use crate::shares;
 
 /// Those of one network may be as many as are left for all others. No more than a port has connections.
@@ -22,6 +23,8 @@ const GREETED_KEPT: Duration = Duration::from_millis(250);
 
 pub struct Handshakes {
     room: Arc<Room>,
+    /// They share their threads with Raft.
+    queues: FairQueues,
     /// The oldest first.
     under_way: VecDeque<UnderWay>,
 }
@@ -37,12 +40,14 @@ struct UnderWay {
 pub struct Shaking {
     _place: Place,
     has_greeted: Arc<AtomicBool>,
+    queue: FairQueue,
 }
 
 impl Shaking {
-    /// A whole ClientHello has come.
-    pub fn greeted(&self) {
+    /// A whole ClientHello has come. What follows costs the processor, and has this queue; who waits in it is not silent.
+    pub fn greeted(&self) -> FairQueue {
         self.has_greeted.store(true, Ordering::Relaxed);
+        self.queue.clone()
     }
 }
 
@@ -50,6 +55,7 @@ impl Handshakes {
     pub fn new(connections: usize) -> Self {
         Self {
             room: Room::new(connections.min(HANDSHAKES)),
+            queues: FairQueues::new(),
             under_way: VecDeque::new(),
         }
     }
@@ -73,6 +79,7 @@ impl Handshakes {
             let task = tokio::spawn(shake(Shaking {
                 _place: place,
                 has_greeted: Arc::clone(&has_greeted),
+                queue: self.queues.of(&network),
             }));
             self.under_way.push_back(UnderWay {
                 network,

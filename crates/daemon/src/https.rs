@@ -24,6 +24,7 @@ use crate::buttons;
 use crate::caller::{Caller, Shown};
 use crate::config::ConfigError;
 use crate::door::Door;
+use crate::fair_queue::FairQueues;
 use crate::identity::Identity;
 use crate::incoming::{INCOMING_BYTES_MAX, Incoming};
 use crate::limit::Limit;
@@ -44,6 +45,8 @@ pub struct Entrance {
     unknown: Limit<Arc<str>>,
     /// Where people are served: agents' calls have threads of their own.
     pub people: Handle,
+    /// Of the console's pages there.
+    pub queues: FairQueues,
 }
 
 /// The port's paths, over the RPCs that gRPC serves.
@@ -56,6 +59,7 @@ pub fn routes(door: &Arc<Door>, rpcs: Rpcs) -> Result<Router, ConfigError> {
         incoming: Room::new(INCOMING_BYTES_MAX),
         unknown: Limit::new(UNKNOWN_MAX),
         people: Handle::current(),
+        queues: FairQueues::new(),
     });
     let counts = Arc::new(door.metrics.clone());
     let cluster = Cluster::new(rpcs, door.config.limits.pre_exec_bytes, counts);

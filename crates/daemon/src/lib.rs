@@ -29,6 +29,7 @@ mod drill;
 pub mod emergency;
 mod entry;
 mod environment;
+mod fair_queue;
 mod follow;
 mod guard_section;
 mod handshakes;

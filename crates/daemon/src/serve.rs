@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
@@ -19,6 +19,7 @@ use tonic::codegen::http::{Request, Response};
 use tower::{Service, ServiceExt as _};
 
 use crate::accept::Connection;
+use crate::fair_queue::{FairExecutor, FairQueues};
 use crate::trust::Trust;
 
 /// Idle connections are asked for a sign of life this often.
@@ -37,11 +38,11 @@ const HEADERS: Duration = Duration::from_secs(30);
 const HEADERS_MAX: usize = 16 << 10;
 
 /// What a port speaks.
-pub type Http = auto::Builder<TokioExecutor>;
+pub type Http = auto::Builder<FairExecutor>;
 
 /// HTTP/1.1, for whoever speaks no gRPC.
 pub fn http1() -> Http {
-    let mut http = auto::Builder::new(TokioExecutor::new()).http1_only();
+    let mut http = auto::Builder::new(FairExecutor).http1_only();
     http.http1()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADERS)
@@ -51,7 +52,7 @@ pub fn http1() -> Http {
 
 /// HTTP/2, as gRPC has it.
 pub fn http2() -> Http {
-    let mut http = auto::Builder::new(TokioExecutor::new()).http2_only();
+    let mut http = auto::Builder::new(FairExecutor).http2_only();
     http.http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE)
@@ -73,7 +74,7 @@ pub async fn serve<I, S, B>(
     S::Future: Send,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
-    let mut open = JoinSet::new();
+    let (mut open, queues) = (JoinSet::new(), FairQueues::new());
     loop {
         let connection = tokio::select! {
             connection = incoming.recv() => connection,
@@ -82,13 +83,9 @@ pub async fn serve<I, S, B>(
         };
         let Some(connection) = connection else { break };
         let (http, service) = (http.clone(), service.clone());
-        open.spawn(converse(
-            connection,
-            http,
-            service,
-            Arc::clone(&trust),
-            draining.clone(),
-        ));
+        let queue = queues.of_caller(&connection.caller);
+        let talk = converse(connection, http, service, Arc::clone(&trust), draining.clone());
+        open.spawn(queue.run(talk));
     }
     drop(incoming);
     // A port that died ends its node: nobody waits for who may stay for ever.

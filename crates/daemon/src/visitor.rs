@@ -52,9 +52,10 @@ async fn enter(State(entrance): State<Arc<Entrance>>, request: Request, next: Ne
     match entrance.visitor(&parts).await {
         Ok((caller, visitor)) => {
             parts.extensions.insert(Arc::new(visitor));
+            let queue = entrance.queues.of_caller(&caller);
             let request = entrance.counted(Request::from_parts(parts, body), caller);
             // Whoever stops agents does not wait behind their calls.
-            let answering = entrance.people.spawn(next.run(request));
+            let answering = entrance.people.spawn(queue.run(next.run(request)));
             answering.await.unwrap_or_else(|_panicked| {
                 console::strangers(
                     &Failure::new(Code::Internal, "the page could not be made"),

@@ -18,6 +18,7 @@ use wire::{Code, Failure};
 
 use crate::admit::Ask;
 use crate::door::Door;
+use crate::fair_queue;
 use crate::follow::{Follow, WAITING};
 use crate::service::Streamed;
 
@@ -167,7 +168,7 @@ pub async fn watch(
         .read(ask, |view| query::approvals(view, &by, false, page))
         .await?;
     let (sender, receiver) = mpsc::channel(WAITING);
-    tokio::spawn(tell(Arc::clone(door), by, follow, open.items, sender));
+    fair_queue::spawn(tell(Arc::clone(door), by, follow, open.items, sender));
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 

@@ -18,6 +18,7 @@ use wire::{Code, Failure};
 use crate::admit::Ask;
 use crate::caller::Caller;
 use crate::door::Door;
+use crate::fair_queue;
 use crate::follow::Leave;
 use crate::roles::Target;
 use crate::service::Streamed;
@@ -69,7 +70,7 @@ pub async fn stream(
         sealed: range.from.saturating_sub(1),
         sender,
     };
-    tokio::spawn(reading.run());
+    fair_queue::spawn(reading.run());
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 

@@ -17,6 +17,7 @@ use wire::{Code, Failure, Invalid, approval};
 
 use crate::admit::Ask;
 use crate::door::{Door, log_index};
+use crate::fair_queue;
 use crate::follow::{Follow, LOOK_AGAIN, WAITING};
 use crate::service::{Streamed, approvals};
 
@@ -53,7 +54,7 @@ pub async fn wait_approval(
     let session = found.session.clone();
     let agent = (found.organization, found.agent);
     let (sender, receiver) = mpsc::channel(WAITING);
-    tokio::spawn(tell_approval(
+    fair_queue::spawn(tell_approval(
         Arc::clone(door),
         session,
         agent,
@@ -145,7 +146,7 @@ pub async fn watch_control(
         agents.insert((session.organization, session.agent));
     }
     let (sender, receiver) = mpsc::channel(WAITING);
-    tokio::spawn(tell_control(Arc::clone(door), ids, agents, follow, sender));
+    fair_queue::spawn(tell_control(Arc::clone(door), ids, agents, follow, sender));
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 

@@ -15,6 +15,7 @@ use wire::{Code, Failure};
 use crate::admit::Ask;
 use crate::caller::Caller;
 use crate::door::Door;
+use crate::fair_queue;
 use crate::follow::{LOOK, Leave};
 use crate::layer::with_detail;
 use crate::road;
@@ -47,14 +48,14 @@ pub async fn pre_exec_stream(
     let (ahead, waiting) = mpsc::unbounded_channel();
     let (decided, in_order) = mpsc::channel(door.config.limits.stream_in_flight);
     let (door, caller) = (Arc::clone(door), Arc::clone(&ask.caller));
-    tokio::spawn(read(
+    fair_queue::spawn(read(
         Arc::clone(&door),
         ask.caller.who.clone(),
         Arc::clone(&caller),
         incoming,
         ahead,
     ));
-    tokio::spawn(decide(Arc::clone(&door), caller, waiting, decided));
+    fair_queue::spawn(decide(Arc::clone(&door), caller, waiting, decided));
     let answers = Answers {
         door,
         in_order,
