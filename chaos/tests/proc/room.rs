@@ -25,8 +25,8 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 
 const HONEST: usize = 10;
-/// How often each side is measured; the middle one counts.
-const ROUNDS: usize = 3;
+/// How often each side is measured; the middle one counts. One round's p99 is one stall, which the system's scheduler may make.
+const ROUNDS: usize = 5;
 /// What is no slowness that anybody would notice.
 const QUICK: Duration = Duration::from_millis(50);
 /// Of all three nodes, from the first timed round to the last: what their caches may hold, and as much again, by which
@@ -42,7 +42,7 @@ type Attack = fn(Arc<Cluster>, usize) -> futures::future::BoxFuture<'static, ()>
 macro_rules! rows {
     ($($attack:ident)*) => {$(
         #[test]
-        #[ignore = "half a minute each, and the figures need a quiet machine: `make room`"]
+        #[ignore = "a minute each, and the figures need a quiet machine: `make room`"]
         fn $attack() {
             others_go_on_beside(stringify!($attack), |cluster, node| Box::pin(attacks::$attack(cluster, node)));
         }
@@ -50,8 +50,8 @@ macro_rules! rows {
 }
 
 rows! {
-    connections headers handshakes greetings half_messages unread watches made_up refusals registrations big_guards halts http
-    console channels
+    connections reconnects headers handshakes greetings half_messages unread watches made_up refusals registrations big_guards
+    halts http console channels
 }
 
 fn others_go_on_beside(name: &str, attack: Attack) {

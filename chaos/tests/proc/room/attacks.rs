@@ -63,6 +63,16 @@ pub async fn connections(cluster: Arc<Cluster>, node: usize) {
     held.join_all().await;
 }
 
+/// Each is closed after its first answer.
+pub async fn reconnects(cluster: Arc<Cluster>, node: usize) {
+    let session = opened(&cluster, node, "agent", "acme").await;
+    for_ever(256 / 3, |_| {
+        let (mut client, question) = (hostile(&cluster, node), look(&session));
+        async move { client.get_session_state(question).await }
+    })
+    .await;
+}
+
 pub async fn headers(cluster: Arc<Cluster>, node: usize) {
     let mut sending = JoinSet::new();
     for _ in 0..8 {
@@ -263,21 +273,33 @@ pub async fn big_guards(cluster: Arc<Cluster>, node: usize) {
     .await;
 }
 
-/// Orders that nothing may refuse for good, with the longest reason, and without a client's pauses.
+/// Orders that nothing may refuse for good, of both kinds that are counted apart, with the longest reason, and without a
+/// client's pauses.
 pub async fn halts(cluster: Arc<Cluster>, node: usize) {
-    let halts = admin::halts_client::HaltsClient::new(cluster.pool_of(node, "hostile").channel());
-    for_ever(32, |number| {
+    let session = opened(&cluster, node, "agent", "acme").await;
+    let channel = cluster.pool_of(node, "hostile").channel();
+    let reason = "x".repeat(wire::admin::REASON_BYTES_MAX);
+    let halting = for_ever(32, |number| {
         let halt = admin::HaltsEngageRequest {
             request_id: request_id(),
             scope: format!("org/acme/agent/stray-{}", number % 64),
             mode: admin::HaltMode::Halt.into(),
-            reason: "x".repeat(wire::admin::REASON_BYTES_MAX),
+            reason: reason.clone(),
             ..Default::default()
         };
-        let mut halts = halts.clone();
+        let mut halts = admin::halts_client::HaltsClient::new(channel.clone());
         async move { halts.engage(halt).await }
-    })
-    .await;
+    });
+    let ending = for_ever(32, |_| {
+        let end = admin::SessionsTerminateRequest {
+            request_id: request_id(),
+            session_id: session.clone(),
+            justification: reason.clone(),
+        };
+        let mut sessions = admin::sessions_client::SessionsClient::new(channel.clone());
+        async move { sessions.terminate(end).await }
+    });
+    tokio::join!(halting, ending);
 }
 
 fn large(number: u64) -> String {
