@@ -2,6 +2,7 @@
 //! share theirs with nobody, and the system's scheduler prefers them.
 
 use std::io;
+use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
@@ -29,6 +30,13 @@ impl CallThreads {
     pub fn handle(&self) -> &Handle {
         &self.1
     }
+
+    /// Ends their tasks, and waits for it. The last of those may close the store, which must not be while the process exits.
+    pub async fn end(&mut self, within: Duration) {
+        if let Some(runtime) = self.0.take() {
+            let _ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(within)).await;
+        }
+    }
 }
 
 fn be_nice() {
@@ -46,5 +54,26 @@ impl Drop for CallThreads {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::{CallThreads, Duration};
+
+    #[tokio::test]
+    async fn what_stalled_calls_hold_is_let_go_when_the_threads_have_ended() {
+        let (mut threads, store) = (CallThreads::start().unwrap(), Arc::new(()));
+        for _ in 0..10_000 {
+            let held = Arc::clone(&store);
+            threads.handle().spawn(async move {
+                let _held = held;
+                std::future::pending::<()>().await;
+            });
+        }
+        threads.end(Duration::from_secs(60)).await;
+        assert_eq!(Arc::strong_count(&store), 1);
     }
 }

@@ -258,6 +258,7 @@ impl Running {
             tracing::debug!("some peers did not hang up in time");
         }
         self.chores.shutdown().await;
+        self.calls.end(FINISH).await;
         if let Some(traces) = self.traces.take() {
             let sent = tokio::task::spawn_blocking(move || traces.shutdown_with_timeout(HAND_OVER)).await;
             tracing::debug!(?sent, "the last traces");
