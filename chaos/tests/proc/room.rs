@@ -50,8 +50,8 @@ macro_rules! rows {
 }
 
 rows! {
-    connections reconnects headers handshakes greetings half_messages unread watches made_up refusals registrations big_guards
-    halts http console channels
+    connections reconnects headers handshakes greetings hangups half_messages unread watches made_up refusals registrations
+    big_guards halts http console channels
 }
 
 fn others_go_on_beside(name: &str, attack: Attack) {

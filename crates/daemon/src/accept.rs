@@ -258,8 +258,9 @@ async fn shake(
     tcp.set_nodelay(true)?;
     let greeted = Box::pin(LazyConfigAcceptor::new(Acceptor::default(), tcp)).await?;
     let generation = tls.generation();
-    let rest = async { greeted.into_stream(tls.server(port)).await };
-    let stream = shaking.greeted().run(rest).await?;
+    let [answers, proofs] = shaking.greeted();
+    let answer = futures::future::lazy(|_| greeted.into_stream(tls.server(port)));
+    let stream = proofs.run(answers.run(answer).await).await?;
     let chain: Vec<CertificateDer<'static>> = stream
         .get_ref()
         .1

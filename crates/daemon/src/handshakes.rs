@@ -24,7 +24,7 @@ const GREETED_KEPT: Duration = Duration::from_millis(250);
 pub struct Handshakes {
     room: Arc<Room>,
     /// They share their threads with Raft.
-    queues: FairQueues,
+    queues: [FairQueues; 2],
     /// The oldest first.
     under_way: VecDeque<UnderWay>,
 }
@@ -40,14 +40,15 @@ struct UnderWay {
 pub struct Shaking {
     _place: Place,
     has_greeted: Arc<AtomicBool>,
-    queue: FairQueue,
+    queues: [FairQueue; 2],
 }
 
 impl Shaking {
-    /// A whole ClientHello has come. What follows costs the processor, and has this queue; who waits in it is not silent.
-    pub fn greeted(&self) -> FairQueue {
+    /// A whole ClientHello has come. Gives the queue for the answer to it, and that for all the rest. In one, whoever has hung up
+    /// would keep its place behind all answers, and an operator would wait until it counts as stalled.
+    pub fn greeted(&self) -> [FairQueue; 2] {
         self.has_greeted.store(true, Ordering::Relaxed);
-        self.queue.clone()
+        self.queues.clone()
     }
 }
 
@@ -55,7 +56,7 @@ impl Handshakes {
     pub fn new(connections: usize) -> Self {
         Self {
             room: Room::new(connections.min(HANDSHAKES)),
-            queues: FairQueues::new(),
+            queues: [FairQueues::new(), FairQueues::new()],
             under_way: VecDeque::new(),
         }
     }
@@ -79,7 +80,7 @@ impl Handshakes {
             let task = tokio::spawn(shake(Shaking {
                 _place: place,
                 has_greeted: Arc::clone(&has_greeted),
-                queue: self.queues.of(&network),
+                queues: self.queues.each_ref().map(|queues| queues.of(&network)),
             }));
             self.under_way.push_back(UnderWay {
                 network,

@@ -10,6 +10,7 @@ use chaos::people::search;
 use client::{Pool, Registration, request_id};
 use futures::future::join_all;
 use outbound::Outbound;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 use tonic::Request;
 use tonic::codegen::http::{self as web, uri::PathAndQuery};
@@ -99,6 +100,21 @@ pub async fn handshakes(cluster: Arc<Cluster>, node: usize) {
 
 /// A ClientHello each, and nothing after it.
 pub async fn greetings(cluster: Arc<Cluster>, node: usize) {
+    connect_and_say(&cluster, node, &client_hello(&cluster).await).await;
+}
+
+/// A ClientHello each, and gone when the node has computed its answer. All at one node, nearly as many as it has room for.
+pub async fn hangups(cluster: Arc<Cluster>, _node: usize) {
+    let (address, hello) = (cluster.endpoint(0), client_hello(&cluster).await);
+    for_ever(200 / 3, |_| async {
+        let mut stream = tokio::net::TcpStream::connect(&address).await?;
+        stream.write_all(&hello).await?;
+        stream.read_u8().await
+    })
+    .await;
+}
+
+async fn client_hello(cluster: &Cluster) -> Vec<u8> {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let own = [listener.local_addr().expect("its address").to_string()];
     let heard = tokio::task::spawn_blocking(move || {
@@ -109,7 +125,7 @@ pub async fn greetings(cluster: Arc<Cluster>, node: usize) {
     });
     let pool = Pool::open(&own, &cluster.credentials("agent")).expect("a pool");
     let _no_node = pool.call(&look("ses_none"), Duration::from_millis(200)).await;
-    connect_and_say(&cluster, node, &heard.await.expect("it was heard")).await;
+    heard.await.expect("it was heard")
 }
 
 /// From the address that everybody else has, too.
