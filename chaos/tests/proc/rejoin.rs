@@ -1,6 +1,6 @@
 //! A follower that lost its data comes back under load by snapshot, and once more after a restart.
 
-use std::fs::{File, read_dir};
+use std::fs::{self, File, read_dir};
 use std::time::{Duration, SystemTime};
 
 use chaos::checks;
@@ -93,4 +93,55 @@ async fn an_idle_log_loses_its_old_entries() {
         file.set_modified(earlier).expect("another time");
     }
     cluster.wait_for("a log without its old entries", || (purged()? > 0).then_some(()));
+}
+
+/// A start builds none: there may be no room for it, and orders must not wait.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_that_does_not_reach_the_log_is_built_anew_after_the_start() {
+    let mut cluster = Cluster::form(1, "[raft]\nlog_kept = 100\n");
+    let (folder, older) = (cluster.dir().join("data-1/snapshot"), cluster.dir().join("older"));
+    let snapshots = || {
+        let files = read_dir(&folder).expect("a folder");
+        let names = files.map(|file| file.expect("a file").file_name());
+        Vec::from_iter(names.filter(|name| !name.to_string_lossy().ends_with(".part")))
+    };
+    let snapshot = async |cluster: &Cluster| {
+        let order = admin::ClusterSnapshotRequest {
+            request_id: request_id(),
+        };
+        let (admin, patience) = (cluster.pool_of(0, "admin"), Duration::from_secs(10));
+        admin.call(&order, patience).await.expect("a snapshot");
+    };
+    snapshot(&cluster).await;
+    let first = snapshots().remove(0);
+    fs::copy(folder.join(&first), &older).expect("a copy");
+    let operator = cluster.pool_of(0, "cluster_operator");
+    for number in 0..120 {
+        let halt = admin::HaltsEngageRequest {
+            request_id: request_id(),
+            scope: format!("org/org-{number}"),
+            mode: admin::HaltMode::Halt.into(),
+            reason: "a longer log".to_owned(),
+            ..Default::default()
+        };
+        let engaged = operator.call(&halt, Duration::from_secs(10)).await;
+        engaged.expect("engaged");
+    }
+    snapshot(&cluster).await;
+    cluster.wait_for("a purged log", || {
+        (cluster.status(0, false)?["purged_index"].as_u64()? > 0).then_some(())
+    });
+    for has_older in [false, true] {
+        cluster.terminate(0);
+        for name in snapshots() {
+            fs::remove_file(folder.join(name)).expect("it is gone");
+        }
+        if has_older {
+            fs::copy(&older, folder.join(&first)).expect("a copy");
+        }
+        cluster.start(0);
+        cluster.wait_for("another snapshot", || {
+            snapshots().into_iter().find(|name| *name != first)
+        });
+    }
 }

@@ -198,6 +198,9 @@ impl RaftNetworkV2<Raft> for Target {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<Raft>, StreamingError<Raft>> {
+        if snapshot.snapshot.is_damaged() {
+            return Err(StreamingError::Unreachable(Unreachable::new(&SendError::Due)));
+        }
         let header = SnapshotHeader {
             vote,
             info: snapshot.snapshot.info().encode(),
@@ -294,6 +297,8 @@ async fn send_chunks(
 enum SendError {
     #[error(transparent)]
     Unreadable(#[from] store::StoreError),
+    #[error("this node has to build another snapshot first")]
+    Due,
     #[error("the peer takes in no more of the snapshot")]
     Stuck(#[from] SendTimeoutError<peer::InstallSnapshotRequest>),
 }

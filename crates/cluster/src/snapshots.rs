@@ -54,12 +54,13 @@ impl Node {
 
     fn is_snapshot_due(&self) -> bool {
         let status = self.status();
-        let current = self.snapshots().current();
+        let usable = self.snapshots().current().filter(|current| !current.is_damaged());
+        let reaches = usable.and_then(|usable| usable.info().applied);
         let applied = status.applied.saturating_sub(status.snapshot);
         applied >= self.options().snapshot_every
             || applied > 0 && self.is_log_long()
-            // The file is damaged: who needs it must not wait for the next one.
-            || status.purged > 0 && current.is_none_or(|current| current.is_damaged())
+            // None has what was purged: who needs that must not wait for the next one.
+            || reaches.map_or(0, |id| id.index) < status.purged
     }
 
     /// Whether the log has grown, since the last snapshot, by half of what it may have: it reaches back to the one

@@ -22,7 +22,6 @@ use crate::keys;
 use crate::live::Live;
 use crate::planted::Bug;
 use crate::record;
-use crate::snapshot;
 use crate::tail::{self, Plan, Tail};
 use crate::work::Work;
 use crate::writer::Writer;
@@ -149,12 +148,6 @@ impl LogStore {
                     "the state has applied entry {applied}, but the log ends at {durable:?}: synced entries are missing"
                 )));
             }
-            // openraft takes entries that only the state has for purged, and ends where no snapshot has what was purged.
-            let only_in_state = (applied > durable.unwrap_or(0)).then_some(applied);
-            let begins_after = only_in_state.max(purged.map(|id| id.index));
-            if of_snapshot.is_some_and(|snapshot| Some(snapshot.index) < begins_after) {
-                snapshot::build(&live, home.as_ref())?;
-            }
             if vote.is_none() && last.is_some() {
                 return Err(StoreError::Damaged(
                     "the vote is missing beside a log: it could be given twice".to_owned(),
@@ -175,6 +168,16 @@ impl LogStore {
             work,
             _home: home,
         })))
+    }
+
+    /// What will be purged once openraft has started: it takes entries that only the state has for purged, too.
+    pub(crate) fn begins_after(&self, applied: Option<LogId>) -> Option<LogId> {
+        let tail = self.0.tail.lock();
+        if tail.last() < applied {
+            applied
+        } else {
+            tail.purged()
+        }
     }
 
     pub(crate) fn growth(&self) -> Growth {

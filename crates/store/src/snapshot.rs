@@ -304,6 +304,22 @@ impl SnapshotData {
         }
     }
 
+    /// One that is still to be built. It counts as damaged, and no peer would take it: its hash is that of nothing there is.
+    pub(crate) fn missing(cluster_id: String, applied: Option<LogId>, membership: StoredMembership) -> Self {
+        let info = SnapshotInfo {
+            cluster_id,
+            applied,
+            membership,
+            chunks: 0,
+            bytes: 0,
+            sha256: [0; 32],
+        };
+        Self {
+            damaged: Arc::new(AtomicBool::new(true)),
+            ..Self::in_memory(Vec::new(), info)
+        }
+    }
+
     pub(crate) fn path(&self) -> Option<&Path> {
         match &self.content {
             Content::File { path, .. } => Some(path),

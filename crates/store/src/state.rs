@@ -39,6 +39,8 @@ pub struct StateMachine {
     membership: StoredMembership,
     /// The snapshot that openraft took last.
     taken: Option<LogId>,
+    /// Stands in for one until it is built, where the log at the start did not reach back to any.
+    missing: Option<SnapshotData>,
     /// The state on disk says that it went beyond the log's disk.
     went_ahead: bool,
     work: Work,
@@ -61,12 +63,16 @@ impl StateMachine {
         home: Arc<dyn Home>,
         work: Work,
         archive: Archive,
+        log_begins_after: Option<LogId>,
         rows_max: usize,
         stop_install_at: Option<Stage>,
     ) -> Result<Self, StoreError> {
         let rows = live.state();
         let (applied, membership) = read_meta(rows.disk.view().as_ref())?;
-        let taken = home.snapshot().and_then(|snapshot| snapshot.info().applied);
+        let built = home.snapshot().and_then(|snapshot| snapshot.info().applied);
+        // openraft ends where no snapshot has what was purged. One that is built here may find no room.
+        let missing = (built < log_begins_after)
+            .then(|| SnapshotData::missing(home.identity().cluster_id, applied, membership.clone()));
         check_version(&rows)?;
         Ok(Self {
             rows,
@@ -75,7 +81,8 @@ impl StateMachine {
             home,
             applied,
             membership,
-            taken,
+            taken: missing.as_ref().map_or(built, |_| applied),
+            missing,
             work,
             archive,
             stop_install_at,
@@ -244,7 +251,7 @@ impl RaftStateMachine<Raft> for StateMachine {
     }
 
     /// A snapshot that was built since openraft took one last; none otherwise, so that it never waits for a build nor
-    /// ends with one. Forced is what a start asks for where the log was purged and the snapshot is gone.
+    /// ends with one. Only a start that found no snapshot for a purged log would force one: `missing` is there for that.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         if force {
             return Some(self.get_snapshot_builder().await);
@@ -269,7 +276,9 @@ impl RaftStateMachine<Raft> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        Ok(self.home.snapshot().map(|data| Snapshot {
+        // The last of equals.
+        let known = self.missing.clone().into_iter().chain(self.home.snapshot());
+        Ok(known.max_by_key(|data| data.info().applied).map(|data| Snapshot {
             meta: data.info().meta(),
             snapshot: data,
         }))

@@ -168,6 +168,7 @@ impl Store {
                 Arc::clone(&home),
                 work,
                 archive.clone(),
+                log.begins_after(applied),
                 rows_max,
                 stop_install_at,
             )?,

@@ -213,8 +213,8 @@ async fn a_state_that_went_ahead_of_the_log_survives_a_dead_process_and_a_lost_l
     recover(&mut store).await;
     assert_eq!(store.reader.state_hash().await.unwrap(), expected);
     // openraft ends where its log begins after the snapshot.
-    let snapshot = store.snapshots.current().unwrap();
-    assert_eq!(snapshot.info().applied, Some(log_id(24)));
+    let snapshot = store.state.get_current_snapshot().await.unwrap().unwrap();
+    assert_eq!(snapshot.meta.last_log_id, Some(log_id(24)));
     append(&mut store, 25..40).await;
     apply(&mut store, entries(25..40)).await;
     // All of these were on disk: a log without them was lost.

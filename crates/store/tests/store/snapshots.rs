@@ -5,7 +5,9 @@ use std::os::unix::fs::FileExt;
 
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{RaftLogReader, RaftSnapshotBuilder};
-use store::{CHUNK_BYTES, Kept, Options, Snapshot, SnapshotData, SnapshotInfo, Stage, Store, StoreError};
+use store::{
+    CHUNK_BYTES, Kept, Options, Snapshot, SnapshotData, SnapshotInfo, Stage, Store, StoreError, Vote,
+};
 
 use crate::fixture::{Disks, TempDir, append, apply, bulk, entries, entry, log_id, recover, reference};
 
@@ -291,6 +293,52 @@ async fn a_damaged_snapshot_file_is_removed_and_the_state_stays() {
     assert!(store.snapshots.current().is_none());
     assert_eq!(store.reader.state_hash().await.unwrap(), hash);
     build(&mut store).await;
+}
+
+#[tokio::test]
+async fn a_start_needs_no_room_for_a_snapshot() {
+    // Whether there is an older one, and the entries that the log has of 20 that are applied. A whole log was purged.
+    for (has_older, logged) in [(false, 15), (true, 15), (false, 20), (true, 20)] {
+        let disks = Disks::Rocks(TempDir::new());
+        let mut store = disks.open();
+        store.owner.set_cluster_id("cluster-a").unwrap();
+        store.log.save_vote(&Vote::new(1, 1)).await.unwrap();
+        append(&mut store, 0..logged).await;
+        apply(&mut store, entries(0..10)).await;
+        if has_older {
+            build(&mut store).await;
+        }
+        apply(&mut store, entries(10..20)).await;
+        if logged == 20 {
+            store.log.purge(log_id(12)).await.unwrap();
+        }
+        drop(store);
+
+        let full = Options {
+            room_wanted: Some(u64::MAX),
+            ..Options::default()
+        };
+        // The second start finds what the first has left.
+        for _ in 0..2 {
+            let mut store = disks.open_with(full);
+            recover(&mut store).await;
+            assert!(store.snapshots.build().await.is_err());
+            assert_eq!(store.reader.state_hash().await.unwrap(), reference(19).await);
+        }
+
+        let (mut store, others) = (disks.open(), disks.another());
+        recover(&mut store).await;
+        let mut peer = others.open();
+        let missing = store.state.get_current_snapshot().await.unwrap().unwrap();
+        assert_eq!(missing.meta.last_log_id, Some(log_id(19)));
+        assert!(missing.snapshot.is_damaged());
+        assert!(carry(&missing.snapshot, &peer).await.is_err());
+        build(&mut store).await;
+        let built = store.state.get_current_snapshot().await.unwrap().unwrap();
+        let received = carry(&built.snapshot, &peer).await.unwrap();
+        install(&mut peer, received).await.unwrap();
+        assert_eq!(peer.reader.state_hash().await.unwrap(), reference(19).await);
+    }
 }
 
 #[tokio::test]
