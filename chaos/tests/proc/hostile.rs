@@ -9,7 +9,7 @@
 use chaos::cluster::{Cluster, haltgate};
 use chaos::people::{put_guard, search};
 use client::Credentials;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use wire::invalid::is_visible;
@@ -68,6 +68,39 @@ async fn floods_of_connections_keep_no_operator_out() {
         );
     }
     drop((held, silent));
+}
+
+/// As under a flood from the same address, which `make room` makes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_halt_whose_handshakes_are_turned_away_insists_and_a_list_does_not() {
+    let cluster = Cluster::form(1, "");
+    cluster.fund("org/acme", "1.00");
+    let halt = ["kill", "engage", "org/acme", "--reason", "flood"];
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // After pauses that grow, a hundred attempts take ten seconds.
+    for (command, gets_through) in [(&halt[..], true), (&["kill", "list"], false)] {
+        let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (mut asked, node) = (door.local_addr().unwrap().to_string(), cluster.endpoint(0));
+        if gets_through {
+            asked = format!("{asked},{}", silent.local_addr().unwrap());
+        }
+        let crowded = tokio::spawn(async move {
+            for _ in 0..100 {
+                drop(door.accept().await);
+            }
+            let (mut from, _) = door.accept().await.unwrap();
+            let mut to = TcpStream::connect(node).await.unwrap();
+            tokio::io::copy_bidirectional(&mut from, &mut to).await
+        });
+        let output = cluster.cli_at("operator", &asked, &[command, &["--timeout", "3s"]].concat());
+        crowded.abort();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.success(), gets_through, "{said}");
+        assert!(
+            gets_through || said.contains("closed during the handshake"),
+            "{said}"
+        );
+    }
 }
 
 /// Escape sequences of both kinds, letters that turn the line round or do not show, and a line of its own.

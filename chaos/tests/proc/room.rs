@@ -11,6 +11,7 @@
 )]
 
 mod attacks;
+mod floods;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -188,7 +189,7 @@ async fn operate(cluster: &Cluster) -> Duration {
             ..admin::HaltsEngageRequest::default()
         };
         let asked = Instant::now();
-        let order = cluster.pool_of(round % 3, "operator");
+        let order = cluster.pool_of(round % cluster.len(), "operator");
         let engaged = order.call(&request, Duration::from_secs(5)).await;
         engaged.expect("engaged");
         longest = longest.max(asked.elapsed());

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::io;
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -24,6 +25,8 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 const ALPN: &[u8] = b"h2";
+/// The error of a connection that was taken, and closed before its handshake was over.
+pub(crate) const TURNED_AWAY: io::ErrorKind = io::ErrorKind::ResourceBusy;
 
 /// The PEM files of one identity.
 #[derive(Debug, Clone)]
@@ -137,6 +140,11 @@ impl Credentials {
                 Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForName)) => {
                     io::Error::other("whoever answers there shows no node's certificate")
                 }
+                None if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => io::Error::new(
+                    TURNED_AWAY,
+                    "closed during the handshake: a node does so where too many are under way from this address, and \
+                     a proxy where it reaches no node",
+                ),
                 _ => error,
             },
         )

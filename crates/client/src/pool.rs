@@ -2,6 +2,7 @@
 //! names it, else the next.
 
 use std::error::Error as _;
+use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -23,11 +24,14 @@ use wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest;
 use wire::proto::haltgate::error::v1::Error;
 use wire::rpc::{Followed, Rpc, Unary};
 
-use crate::credentials::{Credentials, Files, OpenError};
+use crate::credentials::{Credentials, Files, OpenError, TURNED_AWAY};
 
 /// The pause before a first repetition; it doubles, so that a full queue is not filled by its own refusals.
 const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 const BACKOFF_LAST: Duration = Duration::from_millis(100);
+/// The pause of an order that stops something, after its handshake was turned away. Under a flood from its address a node
+/// answers those that happen to find room: of one in twenty, it takes hundreds to be sure.
+const INSIST: Duration = Duration::from_millis(1);
 /// One node may take this part of what is left before another is asked: a node that is stopped, not dead,
 /// does not answer at all.
 const PATIENCE_PART: u32 = 2;
@@ -245,10 +249,11 @@ impl Pool {
         self.repeat(None, message, within, ask).await
     }
 
-    /// Begins with one node, or with the one that is asked next.
+    /// Begins with the node that is asked next. An order that stops something is repeated once for each node: that begins with
+    /// its `own`, and stays there once it was turned away, since the next may be silent.
     async fn repeat<M, T, F, Fut>(
         &self,
-        mut first: Option<usize>,
+        own: Option<usize>,
         message: &M,
         within: Duration,
         ask: F,
@@ -259,11 +264,11 @@ impl Pool {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + within;
-        let mut backoff = BACKOFF_FIRST;
+        let (mut first, mut stays, mut backoff) = (own, None, BACKOFF_FIRST);
         // What a node said is worth more than that another could not be reached.
         let mut told: Option<Status> = None;
         loop {
-            let chosen = first.take();
+            let chosen = first.take().or(stays);
             let asked = chosen.unwrap_or_else(|| self.current.load(Ordering::Relaxed));
             let (opened, channel) = self.connection(asked);
             let left = deadline.saturating_duration_since(Instant::now());
@@ -295,6 +300,9 @@ impl Pool {
                 Err(_elapsed) => Status::unavailable("no answer in time"),
             };
             self.turn_from(asked, &status);
+            if own == Some(asked) && was_turned_away(&status) {
+                (stays, backoff) = (own, INSIST);
+            }
             let status = match error_detail(&status) {
                 Some(_) => {
                     told = Some(status.clone());
@@ -341,6 +349,12 @@ fn is_final(status: &Status) -> bool {
         Code::Unknown | Code::Internal => error_detail(status).is_some(),
         _ => true,
     }
+}
+
+fn was_turned_away(status: &Status) -> bool {
+    let causes = std::iter::successors(status.source(), |&cause| cause.source());
+    let mut errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
+    errors.any(|error| error.kind() == TURNED_AWAY)
 }
 
 /// The `haltgate-error` detail that every refusal of a node carries.

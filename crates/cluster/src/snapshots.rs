@@ -101,7 +101,8 @@ impl Node {
 /// Builds a snapshot whenever one is due.
 pub(crate) async fn keep(node: Node) {
     let mut failed: Option<Instant> = None;
-    let mut given_back = node.status().purged;
+    // The start may have purged, too.
+    let mut given_back = 0;
     while node.runs() {
         tokio::time::sleep(LOOK_EVERY).await;
         let purged = node.status().purged;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use cluster::{Place, Room};
 use rustls::server::Acceptor;
 use rustls_pki_types::CertificateDer;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -27,6 +27,9 @@ use crate::trust::Trust;
 const HANDSHAKE: Duration = Duration::from_secs(5);
 /// Connections that wait to be served.
 pub const WAITING: usize = 1_024;
+/// Connections that the system keeps until they are accepted; Linux allows so many by default. Whoever finds them full hears
+/// nothing, and tries again after a second.
+const BACKLOG: u32 = 4_096;
 /// Of a port's places, in sixteenths, those that agents never take, and those of them that no tenant's people take:
 /// whoever has to stop everything comes in when all the others are full.
 const PEOPLE_SIXTEENTHS: usize = 2;
@@ -57,6 +60,17 @@ impl Held {
             _counted: Counted::one(metrics, port),
         }
     }
+}
+
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    // A restart does not wait for the connections of before.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 /// Takes connections until the receiver is dropped. Above `most` at once, further ones are closed: agents' first,
@@ -258,9 +272,7 @@ async fn shake(
     tcp.set_nodelay(true)?;
     let greeted = Box::pin(LazyConfigAcceptor::new(Acceptor::default(), tcp)).await?;
     let generation = tls.generation();
-    let [answers, proofs] = shaking.greeted();
-    let answer = futures::future::lazy(|_| greeted.into_stream(tls.server(port)));
-    let stream = proofs.run(answers.run(answer).await).await?;
+    let stream = shaking.answer(|| greeted.into_stream(tls.server(port))).await?;
     let chain: Vec<CertificateDer<'static>> = stream
         .get_ref()
         .1
@@ -324,6 +336,15 @@ mod tests {
 
     fn somebody(path: &str) -> Identity {
         Identity::of_uris("haltgate", [&*format!("spiffe://haltgate/{path}")].into_iter()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_crowd_that_is_not_accepted_yet_is_not_left_without_a_word() {
+        let listener = super::listen(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = listener.local_addr().unwrap();
+        let connect = |_| std::net::TcpStream::connect_timeout(&address, super::HANDSHAKE);
+        // tokio's own listener keeps 128.
+        assert!((0..300).map(connect).all(|stream| stream.is_ok()));
     }
 
     #[test]

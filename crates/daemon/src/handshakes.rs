@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cluster::{Place, Room, Who};
@@ -18,8 +18,9 @@ use crate::shares;
 pub const HANDSHAKES: usize = 512;
 /// How long one keeps its place, whoever comes, before its ClientHello: that follows the connection at once.
 const SILENT_KEPT: Duration = Duration::from_millis(10);
-/// And after it: a round trip over an ocean. Else a fleet that connects all at once would finish no handshake.
-const GREETED_KEPT: Duration = Duration::from_millis(250);
+/// And after the answer to it: a round trip over an ocean. Else a fleet that connects all at once would finish no handshake.
+/// Between the two it waits for this node, and has not stalled: else nobody would last until answered, where answers are slow.
+const ANSWERED_KEPT: Duration = Duration::from_millis(250);
 
 pub struct Handshakes {
     room: Arc<Room>,
@@ -32,23 +33,34 @@ pub struct Handshakes {
 struct UnderWay {
     network: Who,
     began: Instant,
-    has_greeted: Arc<AtomicBool>,
+    steps: Arc<Steps>,
     task: JoinHandle<()>,
+}
+
+/// How far a handshake has come.
+#[derive(Default)]
+struct Steps {
+    has_greeted: AtomicBool,
+    answered: OnceLock<Instant>,
 }
 
 /// A handshake's place, until it is dropped.
 pub struct Shaking {
     _place: Place,
-    has_greeted: Arc<AtomicBool>,
+    steps: Arc<Steps>,
     queues: [FairQueue; 2],
 }
 
 impl Shaking {
-    /// A whole ClientHello has come. Gives the queue for the answer to it, and that for all the rest. In one, whoever has hung up
-    /// would keep its place behind all answers, and an operator would wait until it counts as stalled.
-    pub fn greeted(&self) -> [FairQueue; 2] {
-        self.has_greeted.store(true, Ordering::Relaxed);
-        self.queues.clone()
+    /// Computes the answer to a whole ClientHello in its turn, which gives the rest of the handshake. That has a queue of its
+    /// own: in one, whoever has hung up would keep its place behind all answers, and an operator would wait until it counts as
+    /// stalled.
+    pub async fn answer<F: Future>(&self, compute: impl FnOnce() -> F) -> F::Output {
+        let [answers, rests] = self.queues.clone();
+        self.steps.has_greeted.store(true, Ordering::Relaxed);
+        let rest = answers.run(futures::future::lazy(|_| compute())).await;
+        self.steps.answered.get_or_init(Instant::now);
+        rests.run(rest).await
     }
 }
 
@@ -76,16 +88,16 @@ impl Handshakes {
             place = self.room.take(&network, 1);
         }
         if let Some(place) = place {
-            let has_greeted = Arc::<AtomicBool>::default();
+            let steps = Arc::<Steps>::default();
             let task = tokio::spawn(shake(Shaking {
                 _place: place,
-                has_greeted: Arc::clone(&has_greeted),
+                steps: Arc::clone(&steps),
                 queues: self.queues.each_ref().map(|queues| queues.of(&network)),
             }));
             self.under_way.push_back(UnderWay {
                 network,
                 began: Instant::now(),
-                has_greeted,
+                steps,
                 task,
             });
         }
@@ -98,22 +110,29 @@ impl Handshakes {
             return self.under_way.pop_front();
         }
         let now = Instant::now();
-        let oldest = |has_greeted, kept| {
-            let mut old = self
-                .under_way
-                .iter()
-                .take_while(|other| other.began + kept <= now);
-            old.position(|other| {
-                other.network == *network && other.has_greeted.load(Ordering::Relaxed) == has_greeted
-            })
+        let is_silent = |other: &UnderWay| {
+            other.began + SILENT_KEPT <= now && !other.steps.has_greeted.load(Ordering::Relaxed)
         };
-        let place = oldest(false, SILENT_KEPT).or_else(|| oldest(true, GREETED_KEPT))?;
+        let is_late = |other: &UnderWay| {
+            other
+                .steps
+                .answered
+                .get()
+                .is_some_and(|at| *at + ANSWERED_KEPT <= now)
+        };
+        let oldest = |has_stalled: &dyn Fn(&UnderWay) -> bool| {
+            let mut all = self.under_way.iter();
+            all.position(|other| has_stalled(other) && other.network == *network)
+        };
+        let place = oldest(&is_silent).or_else(|| oldest(&is_late))?;
         self.under_way.remove(place)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::future::pending;
+
     use tokio::sync::oneshot::{self, error::TryRecvError};
 
     use super::{Duration, HANDSHAKES, Handshakes};
@@ -121,16 +140,15 @@ mod tests {
     /// Begins one that never ends; gives whether it is still under way.
     async fn stall(all: &mut Handshakes, from: &str, greets: bool) -> impl FnMut() -> bool + use<> {
         let (alive, mut watch) = oneshot::channel::<()>();
-        let shake = |shaking: super::Shaking| {
+        let shake = |shaking: super::Shaking| async move {
+            let _alive = alive;
             if greets {
-                shaking.greeted();
+                shaking.answer(pending::<()>).await;
             }
-            async move {
-                let _held = (shaking, alive);
-                std::future::pending().await
-            }
+            pending().await
         };
         all.begin(from.parse().unwrap(), shake).await;
+        tokio::task::yield_now().await;
         move || watch.try_recv() == Err(TryRecvError::Empty)
     }
 
@@ -165,5 +183,26 @@ mod tests {
         for other in ["2001:db8:0:1::1", "::ffff:192.0.2.1"] {
             assert!(holds(&mut all, other, false).await, "{other}");
         }
+    }
+
+    #[tokio::test]
+    async fn who_waits_for_its_answer_has_not_stalled() {
+        // One place for a network.
+        let mut all = Handshakes::new(2);
+        let (alive, mut watch) = oneshot::channel::<()>();
+        let (answered, is_answered) = oneshot::channel();
+        let shake = |shaking: super::Shaking| async move {
+            let _alive = alive;
+            let slowly = || {
+                std::thread::sleep(super::ANSWERED_KEPT);
+                answered.send(()).unwrap();
+                pending()
+            };
+            shaking.answer(slowly).await
+        };
+        all.begin("192.0.2.1".parse().unwrap(), shake).await;
+        is_answered.await.unwrap();
+        assert!(!holds(&mut all, "192.0.2.1", true).await);
+        assert_eq!(watch.try_recv(), Err(TryRecvError::Empty));
     }
 }

@@ -162,12 +162,12 @@ impl Running {
         let signer = signing_key::load_or_renew(&config.signing_key(), &store.reader.keys()?)?;
         // Bound before Raft starts: nobody is told of a node that cannot listen.
         let [clients, peers, http] = [
-            bind("listen.grpc", config.listen.grpc).await?,
-            bind("listen.peer", config.listen.peer).await?,
-            bind("listen.http", config.listen.http).await?,
+            bind("listen.grpc", config.listen.grpc)?,
+            bind("listen.peer", config.listen.peer)?,
+            bind("listen.http", config.listen.http)?,
         ];
         let json = match config.listen.https {
-            Some(address) => Some(bind("listen.https", address).await?),
+            Some(address) => Some(bind("listen.https", address)?),
             None => None,
         };
         let local = bind_socket(config.listen.socket.as_deref()).await?;
@@ -543,11 +543,9 @@ fn connections(wanted: usize, files: Option<u64>) -> usize {
     possible.min(wanted)
 }
 
-async fn bind(key: &str, address: SocketAddr) -> Result<TcpListener, RunError> {
+fn bind(key: &str, address: SocketAddr) -> Result<TcpListener, RunError> {
     let what = format!("{key} {address}");
-    TcpListener::bind(address)
-        .await
-        .map_err(|source| RunError::Bind { what, source })
+    accept::listen(address).map_err(|source| RunError::Bind { what, source })
 }
 
 async fn bind_socket(path: Option<&Path>) -> Result<Option<UnixListener>, RunError> {

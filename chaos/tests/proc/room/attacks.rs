@@ -1,15 +1,17 @@
 //! What one identity, or one address, does at each door of a node.
 
-use std::io::{Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::people::search;
-use client::{Pool, Registration, request_id};
+use client::{Registration, request_id};
 use futures::future::join_all;
 use outbound::Outbound;
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 use tonic::Request;
@@ -100,12 +102,12 @@ pub async fn handshakes(cluster: Arc<Cluster>, node: usize) {
 
 /// A ClientHello each, and nothing after it.
 pub async fn greetings(cluster: Arc<Cluster>, node: usize) {
-    connect_and_say(&cluster, node, &client_hello(&cluster).await).await;
+    connect_and_say(&cluster, node, &client_hello()).await;
 }
 
 /// A ClientHello each, and gone when the node has computed its answer. All at one node, nearly as many as it has room for.
 pub async fn hangups(cluster: Arc<Cluster>, _node: usize) {
-    let (address, hello) = (cluster.endpoint(0), client_hello(&cluster).await);
+    let (address, hello) = (cluster.endpoint(0), client_hello());
     for_ever(200 / 3, |_| async {
         let mut stream = tokio::net::TcpStream::connect(&address).await?;
         stream.write_all(&hello).await?;
@@ -114,18 +116,22 @@ pub async fn hangups(cluster: Arc<Cluster>, _node: usize) {
     .await;
 }
 
-async fn client_hello(cluster: &Cluster) -> Vec<u8> {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let own = [listener.local_addr().expect("its address").to_string()];
-    let heard = tokio::task::spawn_blocking(move || {
-        let mut hello = vec![0; 4_096];
-        let length = listener.accept().and_then(|(mut from, _)| from.read(&mut hello));
-        hello.truncate(length.expect("a ClientHello"));
-        hello
-    });
-    let pool = Pool::open(&own, &cluster.credentials("agent")).expect("a pool");
-    let _no_node = pool.call(&look("ses_none"), Duration::from_millis(200)).await;
-    heard.await.expect("it was heard")
+/// With the key exchange that costs a node most.
+pub fn client_hello() -> Vec<u8> {
+    let provider = CryptoProvider {
+        kx_groups: vec![ring::kx_group::SECP384R1],
+        ..ring::default_provider()
+    };
+    let config = ClientConfig::builder_with_provider(Arc::new(provider))
+        .with_safe_default_protocol_versions()
+        .expect("versions of TLS")
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth();
+    let name = "localhost".try_into().expect("a name");
+    let mut client = ClientConnection::new(Arc::new(config), name).expect("a client");
+    let mut hello = Vec::new();
+    client.write_tls(&mut hello).expect("a ClientHello");
+    hello
 }
 
 /// From the address that everybody else has, too.

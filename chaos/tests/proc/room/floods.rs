@@ -1,0 +1,118 @@
+//! ClientHellos from the operator's own address, at the only node there is, by somebody who has no certificate and is no nicer
+//! than the node. Nothing tells the operator's from theirs, and the node cannot answer all.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use chaos::cluster::{Cluster, memory_mib};
+use futures::future::join_all;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::runtime::{Builder, Runtime};
+
+use super::attacks::client_hello;
+use super::operate;
+
+#[derive(Debug, Clone, Copy)]
+enum Flood {
+    /// So many under way; each is given up at its answer, or refusal, and the next follows at once.
+    AtOnce(usize),
+    /// So many a second, or as many as can be sent. Each is left open until `open` newer ones are.
+    Rate { a_second: u32, open: usize },
+}
+
+/// Of a dozen halts each.
+const ROUNDS: usize = 3;
+/// From the first round to the last.
+const GROWTH_MIB: u64 = 16;
+
+macro_rules! rows {
+    ($($name:ident: $flood:expr;)*) => {$(
+        #[test]
+        #[ignore = "the figures need a quiet machine: `make room`"]
+        fn $name() {
+            each_halt_takes_a_second_at_most(stringify!($name), $flood);
+        }
+    )*};
+}
+
+rows! {
+    at_once_200: Flood::AtOnce(200);
+    at_once_400: Flood::AtOnce(400);
+    given_up_1500: Flood::Rate { a_second: 1_500, open: 50 };
+    given_up_4000: Flood::Rate { a_second: 4_000, open: 50 };
+    given_up_most: Flood::Rate { a_second: u32::MAX, open: 50 };
+    left_open_1500: Flood::Rate { a_second: 1_500, open: 2_000 };
+    left_open_4000: Flood::Rate { a_second: 4_000, open: 2_000 };
+    left_open_most: Flood::Rate { a_second: u32::MAX, open: 2_000 };
+}
+
+fn each_halt_takes_a_second_at_most(name: &str, flood: Flood) {
+    let honest = Runtime::new().expect("a runtime");
+    let attacker = Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let attacker = attacker.expect("a runtime");
+    let cluster = Cluster::form(1, "");
+    let greeter = Arc::new(Greeter {
+        address: cluster.endpoint(0),
+        hello: client_hello(),
+        sent: AtomicU32::new(0),
+    });
+    let (began, flooding) = (Instant::now(), attacker.spawn(Arc::clone(&greeter).flood(flood)));
+    let round = |_| (honest.block_on(operate(&cluster)), memory_mib(cluster.pid(0)));
+    let (longest, taken): (Vec<_>, Vec<_>) = (0..ROUNDS).map(round).unzip();
+    let rate = f64::from(greeter.sent.load(Ordering::Relaxed)) / began.elapsed().as_secs_f64();
+    println!("| {name} | {rate:.0} a second | engage {longest:.0?} | MiB {taken:?} |");
+    assert!(!flooding.is_finished() && rate >= 100.0, "that was no flood");
+    assert!(longest.iter().all(|longest| *longest <= Duration::from_secs(1)));
+    assert!(taken[ROUNDS - 1] <= taken[0] + GROWTH_MIB);
+}
+
+struct Greeter {
+    address: String,
+    hello: Vec<u8>,
+    sent: AtomicU32,
+}
+
+impl Greeter {
+    async fn flood(self: Arc<Self>, flood: Flood) {
+        match flood {
+            Flood::AtOnce(so_many) => {
+                let each = (0..so_many).map(async |_| {
+                    loop {
+                        let _answer = async { self.greet().await?.read_u8().await }.await;
+                    }
+                });
+                join_all(each).await;
+            }
+            Flood::Rate { a_second, open } => {
+                let (began, mut held) = (tokio::time::Instant::now(), VecDeque::new());
+                for number in 0.. {
+                    let due = began + Duration::from_secs(number) / a_second;
+                    // A timer takes a millisecond at least.
+                    if due > tokio::time::Instant::now() {
+                        tokio::time::sleep_until(due).await;
+                    }
+                    // One whose SYN was dropped holds up no other.
+                    let greeter = Arc::clone(&self);
+                    held.push_back(tokio::spawn(async move { greeter.greet().await }));
+                    if held.len() > open {
+                        held.pop_front().inspect(tokio::task::JoinHandle::abort);
+                    }
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+    }
+
+    /// It ends with a reset: no port of this machine stays taken.
+    async fn greet(&self) -> io::Result<TcpStream> {
+        let mut stream = TcpStream::connect(&self.address).await?;
+        stream.set_zero_linger()?;
+        stream.write_all(&self.hello).await?;
+        self.sent.fetch_add(1, Ordering::Relaxed);
+        Ok(stream)
+    }
+}
