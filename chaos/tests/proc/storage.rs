@@ -137,6 +137,10 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), make_room: im
         let first = not_ready.as_array()?.first()?.as_str()?.to_owned();
         first.starts_with("storage: ").then_some(first)
     };
+    // In two steps: on a busy machine it takes longer than one may.
+    cluster.wait_for("a disk to be half full", || {
+        (cluster.metric(0, "haltgate_disk_free_bytes")? < 60e6).then_some(())
+    });
     for node in 0..3 {
         let why = cluster.wait_for("its disk to be full", || says_storage(cluster, node));
         println!("node {}, after {:?}: {why}", node + 1, began.elapsed());
