@@ -70,6 +70,25 @@ async fn floods_of_connections_keep_no_operator_out() {
     drop((held, silent));
 }
 
+/// A good certificate, so that nothing else refuses it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_chain_of_certificates_is_refused() {
+    let cluster = Cluster::form(1, "");
+    let mut agent = cluster.credentials("agent");
+    let [own, authority] = [&agent.cert, &agent.ca].map(|path| std::fs::read_to_string(path).unwrap());
+    agent.cert = cluster.dir().join("long.crt");
+    for (further, taken) in [(4, true), (5, false)] {
+        std::fs::write(&agent.cert, own.clone() + &authority.repeat(further)).unwrap();
+        let mut client = ShackleDaemonClient::new(channel(&cluster.endpoint(0), &agent));
+        let asked = client
+            .get_session_state(sp::GetSessionStateRequest::default())
+            .await;
+        assert_eq!(client::error_detail(&asked.unwrap_err()).is_some(), taken);
+        // The library says so before it connects.
+        assert_eq!(client::Pool::open(&cluster.endpoints(), &agent).is_ok(), taken);
+    }
+}
+
 /// As under a flood from the same address, which `make room` makes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_halt_whose_handshakes_are_turned_away_insists_and_a_list_does_not() {

@@ -14,7 +14,8 @@ use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
 use rustls::server::ParsedCertificate;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme, version,
+    CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme,
+    version,
 };
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -68,6 +69,8 @@ impl Credentials {
             roots.add(authority).map_err(|error| malformed(&self.ca, error))?;
         }
         let (chain, key) = (certificates(&self.cert)?, self.private_key()?);
+        let intermediates = chain.get(1..).unwrap_or_default();
+        wire::certificates::check(intermediates).map_err(|error| malformed(&self.cert, error))?;
         let (domain, _) = self.name()?;
         let verifier = NodeVerifier {
             roots,
@@ -168,6 +171,7 @@ impl ServerCertVerifier for NodeVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        wire::certificates::check(intermediates).map_err(|long| OtherError(Arc::new(long)))?;
         verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(end_entity)?,
             &self.roots,
@@ -325,6 +329,12 @@ mod tests {
             verify(&authority.issue(&[node], &[ClientAuth])).is_err(),
             "for clients only"
         );
+        for (further, taken) in [(4, true), (5, false)] {
+            let (own, further) = (authority.issue(&[node], &both), vec![other.1.clone(); further]);
+            let host = ServerName::try_from("127.0.0.1").unwrap();
+            let verified = verifier.verify_server_cert(&own, &further, &host, &[], UnixTime::now());
+            assert_eq!(verified.is_ok(), taken);
+        }
         // Earlier releases gave everybody both uses.
         for uris in [
             &[][..],

@@ -58,6 +58,7 @@ mod run;
 mod serve;
 mod service;
 mod shares;
+mod short_chains;
 mod signing_key;
 mod socket;
 mod status;

@@ -30,6 +30,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certific
 use crate::config::TlsSection;
 use crate::identity::Identity;
 use crate::metrics::{Metrics, Port};
+use crate::short_chains;
 
 /// How often the files are looked at: a fifth of the 10 s within which new handshakes use a new pair.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -253,9 +254,10 @@ impl Material {
         own_alone(key_file)?;
         let key =
             PrivateKeyDer::from_pem_slice(&bytes(key_file)?).map_err(|error| malformed(key_file)(&error))?;
-        let own = chain
-            .first()
+        let (own, intermediates) = chain
+            .split_first()
             .ok_or_else(|| malformed(cert)(&"holds no certificate"))?;
+        wire::certificates::check(intermediates).map_err(|error| malformed(cert)(&error))?;
         let identity =
             Identity::of_certificate(trust_domain, own).map_err(|error| malformed(cert)(&error))?;
         if identity != Identity::Node(node_id) {
@@ -274,13 +276,12 @@ impl Material {
                 .with_crls(revoked.clone())
                 .allow_unknown_revocation_status()
         };
-        let verifier = listed().build().map_err(|error| malformed(ca)(&error))?;
-        let optional = listed().allow_unauthenticated().build();
+        let verifier = listed().build().map(short_chains::only);
+        let verifier = verifier.map_err(|error| malformed(ca)(&error))?;
+        let optional = listed().allow_unauthenticated().build().map(short_chains::only);
         let optional = optional.map_err(|error| malformed(ca)(&error))?;
         // A list that this node's own certificate does not pass would part it from the others.
-        let passes = |by: &dyn ClientCertVerifier| {
-            by.verify_client_cert(own, chain.get(1..).unwrap_or_default(), UnixTime::now())
-        };
+        let passes = |by: &dyn ClientCertVerifier| by.verify_client_cert(own, intermediates, UnixTime::now());
         if let Some(crl) = crl
             && passes(&*unlisted).is_ok()
         {
@@ -455,6 +456,8 @@ impl ServerCertVerifier for PeerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        // First: it looks at the chain's length.
+        self.callers.verify_client_cert(end_entity, intermediates, now)?;
         verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(end_entity)?,
             &self.roots,
@@ -462,7 +465,6 @@ impl ServerCertVerifier for PeerVerifier {
             now,
             self.provider.signature_verification_algorithms.all,
         )?;
-        self.callers.verify_client_cert(end_entity, intermediates, now)?;
         let identity = Identity::of_certificate(&self.trust_domain, end_entity);
         let mut marks = marks(end_entity);
         marks.extend(identity.as_ref().ok().map(ToString::to_string));
@@ -658,8 +660,15 @@ mod tests {
             fs::set_permissions(&section.key, fs::Permissions::from_mode(mode)).unwrap();
             assert_eq!(Tls::load(&section, 1).is_ok(), taken, "{mode:o}");
         }
-        // Nobody who was revoked comes back by a file that is half-written, or none of ours.
         fs::set_permissions(&section.key, fs::Permissions::from_mode(0o600)).unwrap();
+        for (further, taken) in [(5, false), (4, true)] {
+            fs::write(&section.cert, cert.pem() + &authority.0.pem().repeat(further)).unwrap();
+            assert_eq!(Tls::load(&section, 1).is_ok(), taken, "{further}");
+        }
+        let tls = Tls::load(&section, 1).unwrap();
+        let chain = |further| [vec![cert.der().clone()], vec![authority.0.der().clone(); further]].concat();
+        assert!(tls.trusts(&chain(4)) && !tls.trusts(&chain(5)));
+        // Nobody who was revoked comes back by a file that is half-written, or none of ours.
         let listed = TlsSection {
             crl: Some(dir.join("revoked.pem")),
             ..section

@@ -18,6 +18,7 @@ pub mod admin;
 pub mod approval;
 pub mod audit;
 pub mod bundle;
+pub mod certificates;
 pub mod check;
 pub mod error;
 pub mod guard;

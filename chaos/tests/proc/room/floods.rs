@@ -1,20 +1,26 @@
-//! ClientHellos from the operator's own address, at the only node there is, by somebody who has no certificate and is no nicer
+//! Handshakes from the operator's own address, at the only node there is, by somebody who has no certificate and is no nicer
 //! than the node. Nothing tells the operator's from theirs, and the node cannot answer all.
 
 use std::collections::VecDeque;
 use std::io;
+use std::iter::repeat_n;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use chaos::cluster::{Cluster, memory_mib};
+use client::Credentials;
 use futures::future::join_all;
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
+use wire::proto::shackle::v1 as sp;
+use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use super::attacks::client_hello;
 use super::operate;
+use crate::hostile::channel;
 
 #[derive(Debug, Clone, Copy)]
 enum Flood {
@@ -22,6 +28,13 @@ enum Flood {
     AtOnce(usize),
     /// So many a second, or as many as can be sent. Each is left open until `open` newer ones are.
     Rate { a_second: u32, open: usize },
+    /// So many under way, each carried on to a made-up certificate. It is followed by `circle` that have all issued each other,
+    /// and by `others`.
+    Chains {
+        at_once: usize,
+        circle: usize,
+        others: usize,
+    },
 }
 
 /// Of a dozen halts each.
@@ -48,6 +61,8 @@ rows! {
     left_open_1500: Flood::Rate { a_second: 1_500, open: 2_000 };
     left_open_4000: Flood::Rate { a_second: 4_000, open: 2_000 };
     left_open_most: Flood::Rate { a_second: u32::MAX, open: 2_000 };
+    chains_long: Flood::Chains { at_once: 16, circle: 9, others: 150 };
+    chains_short: Flood::Chains { at_once: 300, circle: 4, others: 0 };
 }
 
 fn each_halt_takes_a_second_at_most(name: &str, flood: Flood) {
@@ -58,6 +73,11 @@ fn each_halt_takes_a_second_at_most(name: &str, flood: Flood) {
     let greeter = Arc::new(Greeter {
         address: cluster.endpoint(0),
         hello: client_hello(),
+        made_up: Credentials {
+            cert: cluster.dir().join("made-up.crt"),
+            key: cluster.dir().join("made-up.key"),
+            ..cluster.credentials("agent")
+        },
         sent: AtomicU32::new(0),
     });
     let (began, flooding) = (Instant::now(), attacker.spawn(Arc::clone(&greeter).flood(flood)));
@@ -73,6 +93,7 @@ fn each_halt_takes_a_second_at_most(name: &str, flood: Flood) {
 struct Greeter {
     address: String,
     hello: Vec<u8>,
+    made_up: Credentials,
     sent: AtomicU32,
 }
 
@@ -83,6 +104,23 @@ impl Greeter {
                 let each = (0..so_many).map(async |_| {
                     loop {
                         let _answer = async { self.greet().await?.read_u8().await }.await;
+                    }
+                });
+                join_all(each).await;
+            }
+            Flood::Chains {
+                at_once,
+                circle,
+                others,
+            } => {
+                make_up(&self.made_up, circle, others);
+                let each = (0..at_once).map(async |_| {
+                    loop {
+                        let mut client = ShackleDaemonClient::new(channel(&self.address, &self.made_up));
+                        let _refused = client
+                            .get_session_state(sp::GetSessionStateRequest::default())
+                            .await;
+                        self.sent.fetch_add(1, Ordering::Relaxed);
                     }
                 });
                 join_all(each).await;
@@ -115,4 +153,18 @@ impl Greeter {
         self.sent.fetch_add(1, Ordering::Relaxed);
         Ok(stream)
     }
+}
+
+fn make_up(files: &Credentials, circle: usize, others: usize) {
+    let issue = |name: &str, is_ca| {
+        let (key, mut params) = (KeyPair::generate().expect("a key"), CertificateParams::default());
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = is_ca;
+        (params.self_signed(&key).expect("a certificate").pem(), key)
+    };
+    let (mut chain, key) = issue("circle", IsCa::NoCa);
+    let names = repeat_n("circle", circle).chain(repeat_n("other", others));
+    chain.extend(names.map(|name| issue(name, IsCa::Ca(BasicConstraints::Unconstrained)).0));
+    std::fs::write(&files.cert, chain).expect("a file");
+    std::fs::write(&files.key, key.serialize_pem()).expect("a file");
 }
