@@ -66,10 +66,10 @@ rows! {
 }
 
 fn each_halt_takes_a_second_at_most(name: &str, flood: Flood) {
+    let cluster = Cluster::form(1, "");
     let honest = Runtime::new().expect("a runtime");
     let attacker = Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let attacker = attacker.expect("a runtime");
-    let cluster = Cluster::form(1, "");
     let greeter = Arc::new(Greeter {
         address: cluster.endpoint(0),
         hello: client_hello(),
