@@ -371,8 +371,13 @@ pub(crate) fn wall_seconds() -> i64 {
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
+/// Without the key exchange over P-384: it costs six times as much, and anybody could ask for it. Every client of TLS 1.3 has
+/// P-256 (RFC 8446, 9.1).
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
+    Arc::new(CryptoProvider {
+        kx_groups: vec![ring::kx_group::X25519, ring::kx_group::SECP256R1],
+        ..ring::default_provider()
+    })
 }
 
 fn bytes(path: &Path) -> Result<Vec<u8>, TlsError> {

@@ -10,7 +10,7 @@ use chaos::people::search;
 use client::{Registration, request_id};
 use futures::future::join_all;
 use outbound::Outbound;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::{CryptoProvider, SupportedKxGroup, ring};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
@@ -116,10 +116,13 @@ pub async fn hangups(cluster: Arc<Cluster>, _node: usize) {
     .await;
 }
 
-/// With the key exchange that costs a node most.
 pub fn client_hello() -> Vec<u8> {
+    client_hello_for(ring::kx_group::SECP256R1)
+}
+
+pub fn client_hello_for(key_exchange: &'static dyn SupportedKxGroup) -> Vec<u8> {
     let provider = CryptoProvider {
-        kx_groups: vec![ring::kx_group::SECP384R1],
+        kx_groups: vec![key_exchange],
         ..ring::default_provider()
     };
     let config = ClientConfig::builder_with_provider(Arc::new(provider))

@@ -12,13 +12,14 @@ use chaos::cluster::{Cluster, memory_mib};
 use client::Credentials;
 use futures::future::join_all;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
+use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-use super::attacks::client_hello;
+use super::attacks::{client_hello, client_hello_for};
 use super::operate;
 use crate::hostile::channel;
 
@@ -63,6 +64,22 @@ rows! {
     left_open_most: Flood::Rate { a_second: u32::MAX, open: 2_000 };
     chains_long: Flood::Chains { at_once: 16, circle: 9, others: 150 };
     chains_short: Flood::Chains { at_once: 300, circle: 4, others: 0 };
+}
+
+/// Else the attacker would choose it, and others would wait 2.4 times as long beside `greetings`.
+#[tokio::test]
+async fn a_key_exchange_that_costs_more_is_not_taken() {
+    const ALERT: u8 = 21;
+    const HANDSHAKE: u8 = 22;
+    let cluster = Cluster::form(1, "");
+    for (key_exchange, answer) in [(X25519, HANDSHAKE), (SECP256R1, HANDSHAKE), (SECP384R1, ALERT)] {
+        for port in [cluster.endpoint(0), cluster.peer(0)] {
+            let mut stream = TcpStream::connect(port).await.expect("a connection");
+            let hello = client_hello_for(key_exchange);
+            stream.write_all(&hello).await.expect("it is sent");
+            assert_eq!(stream.read_u8().await.ok(), Some(answer), "{key_exchange:?}");
+        }
+    }
 }
 
 fn each_halt_takes_a_second_at_most(name: &str, flood: Flood) {
