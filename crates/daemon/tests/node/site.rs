@@ -191,9 +191,10 @@ impl Site {
         let tcp = tokio::net::TcpStream::connect(address.ok_or("no HTTPS port")?).await?;
         let name = ServerName::try_from("localhost")?;
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await?;
-        stream.write_all(request).await?;
+        // A node answers one that is too long before its end, and closes: the answer is there to be read all the same.
+        let _cut_off = stream.write_all(request).await;
         // TLS keeps what the socket did not take at once.
-        stream.flush().await?;
+        let _cut_off = stream.flush().await;
         let mut answer = Vec::new();
         // A connection may be closed without a word.
         let _closed = stream.read_to_end(&mut answer).await;
