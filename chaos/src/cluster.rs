@@ -144,7 +144,9 @@ impl Cluster {
     /// Starts a node that is to refuse, and gives what it logged last.
     pub fn start_refused(&mut self, node: usize) -> String {
         let started = self.nodes.start(node, &[]);
-        started.expect_err("a node that may not start").to_string()
+        let refusal = started.expect_err("a node that may not start");
+        assert_ne!(refusal.kind(), std::io::ErrorKind::TimedOut, "{refusal}");
+        refusal.to_string()
     }
 
     /// From its next start on, a node is run by another binary.

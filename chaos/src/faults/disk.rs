@@ -1,6 +1,7 @@
 //! Disks are full, slow, fail, lose their power, and give back other bytes than they were given.
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::os::unix::fs::FileExt as _;
 use std::time::{Duration, Instant};
 
@@ -79,8 +80,8 @@ pub fn flip(blow: &mut Blow<'_>) {
     });
 }
 
-/// The node is started on a damaged copy of its data. It may refuse, end or serve, but whatever it answers is held against
-/// the chain, and the others go on.
+/// The node is started on a damaged copy of its data. It may refuse, end or serve, but not hang; whatever it answers is held
+/// against the chain, and the others go on.
 fn run_on_damage(blow: &mut Blow<'_>, damage: fn(&File, u64)) {
     let host = blow.host();
     let (data, sound) = (host.disk.data(), host.disk.root.join("sound"));
@@ -99,9 +100,14 @@ fn run_on_damage(blow: &mut Blow<'_>, damage: fn(&File, u64)) {
         at,
     );
     let started = host.try_start();
-    let outcome = if started.is_ok() { "starts" } else { "refuses" };
+    let outcome = if started.is_ok() {
+        "starts"
+    } else {
+        "does not start"
+    };
     println!("    {}, byte {at} of {bytes}: it {outcome}", path.display());
-    if started.is_err() {
+    if let Err(refusal) = started {
+        assert_ne!(refusal.kind(), ErrorKind::TimedOut, "{refusal}");
         // It has said nothing to anybody: its data may come back.
         host.wipe();
         std::fs::rename(&sound, &data).expect("its data");

@@ -8,9 +8,13 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
 
 /// Lines of a node's log that are shown where something went wrong.
 const LOG_LINES: usize = 20;
+/// A node that has neither started nor refused after so long hangs.
+const START_WITHIN: Duration = Duration::from_secs(120);
 
 /// The nodes of one cluster. Dropping them ends those that run, and nothing else.
 #[derive(Debug)]
@@ -68,7 +72,7 @@ impl Nodes {
     /// Starts a node, under another program (such as `strace -f`) where one is given, and waits until it listens.
     ///
     /// # Errors
-    /// It ended before; with the end of what it logged.
+    /// It ended before, or hangs (`TimedOut`); with the end of what it logged.
     pub fn start(&mut self, place: usize, under: &[&str]) -> io::Result<()> {
         let log = OpenOptions::new()
             .create(true)
@@ -90,20 +94,20 @@ impl Nodes {
         };
         command.arg("server").arg("--config").arg(&node.config);
         let mut process = command.stdout(Stdio::piped()).stderr(log).spawn()?;
-        let mut line = String::new();
-        if let Some(stdout) = process.stdout.take() {
-            BufReader::new(stdout).read_line(&mut line)?;
-        }
-        if line.trim() == "ready" {
-            node.process = Some(process);
-            return Ok(());
-        }
+        let (stdout, (say, said)) = (process.stdout.take(), mpsc::channel());
+        // It ends with the process at the latest.
+        std::thread::spawn(move || say.send(stdout.and_then(|out| BufReader::new(out).lines().next())));
+        let (kind, what) = match said.recv_timeout(START_WITHIN) {
+            Ok(Some(Ok(line))) if line == "ready" => {
+                node.process = Some(process);
+                return Ok(());
+            }
+            Ok(_) => (io::ErrorKind::Other, "it did not start"),
+            Err(_) => (io::ErrorKind::TimedOut, "it hung at its start"),
+        };
         let _ended_already = process.kill();
         process.wait()?;
-        Err(io::Error::other(format!(
-            "it did not start\n{}",
-            self.log_end(place)
-        )))
+        Err(io::Error::new(kind, format!("{what}\n{}", self.log_end(place))))
     }
 
     /// SIGKILL; nothing where it does not run.
