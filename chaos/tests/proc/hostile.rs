@@ -6,9 +6,12 @@
     reason = "what goes wrong in a test's helper fails the test"
 )]
 
+use std::io::{Read as _, Write as _};
+
 use chaos::cluster::{Cluster, haltgate};
 use chaos::people::{put_guard, search};
 use client::Credentials;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
@@ -86,7 +89,28 @@ async fn a_long_chain_of_certificates_is_refused() {
         assert_eq!(client::error_detail(&asked.unwrap_err()).is_some(), taken);
         // The library says so before it connects.
         assert_eq!(client::Pool::open(&cluster.endpoints(), &agent).is_ok(), taken);
+        let inspected = haltgate().args(["pki", "inspect"]).arg(&agent.cert).output();
+        assert_eq!(inspected.unwrap().status.success(), taken);
+        assert_eq!(https_answers(&cluster.https(0), &agent), taken);
     }
+}
+
+/// Whether the port at which a certificate is optional answers who shows this one.
+fn https_answers(address: &str, shown: &Credentials) -> bool {
+    let chain = |path| Vec::from_iter(CertificateDer::pem_file_iter(path).unwrap().map(Result::unwrap));
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add_parsable_certificates(chain(&shown.ca));
+    let tls = rustls::ClientConfig::builder()
+        .with_root_certificates(roots)
+        .with_client_auth_cert(
+            chain(&shown.cert),
+            PrivateKeyDer::from_pem_file(&shown.key).unwrap(),
+        );
+    let socket = std::net::TcpStream::connect(address).unwrap();
+    let node = socket.peer_addr().unwrap().ip().into();
+    let connection = rustls::ClientConnection::new(tls.unwrap().into(), node).unwrap();
+    let mut stream = rustls::StreamOwned::new(connection, socket);
+    stream.write_all(b"GET / HTTP/1.1\r\nhost: node\r\n\r\n").is_ok() && stream.read_exact(&mut [0]).is_ok()
 }
 
 /// As under a flood from the same address, which `make room` makes.

@@ -8,19 +8,24 @@ pub const INTERMEDIATES_BYTES_MAX: usize = 16 << 10;
 /// A chain that is not looked at.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "at most {INTERMEDIATES_MAX} certificates of {INTERMEDIATES_BYTES_MAX} bytes together may follow the first"
+    "{count} certificates of {bytes} bytes follow the first, and at most {INTERMEDIATES_MAX} of {INTERMEDIATES_BYTES_MAX} bytes may: \
+     keep only those that lead to its authority, and put authorities in the file of `tls.ca` or `--ca`"
 )]
-pub struct TooLong;
+pub struct TooLong {
+    count: usize,
+    bytes: usize,
+}
 
 /// Comes before any verification, with all that follow the first certificate, in DER.
 ///
 /// # Errors
 /// They are too many or too large.
 pub fn check(intermediates: &[impl AsRef<[u8]>]) -> Result<(), TooLong> {
+    let count = intermediates.len();
     let bytes: usize = intermediates.iter().map(|der| der.as_ref().len()).sum();
-    match intermediates.len() <= INTERMEDIATES_MAX && bytes <= INTERMEDIATES_BYTES_MAX {
+    match count <= INTERMEDIATES_MAX && bytes <= INTERMEDIATES_BYTES_MAX {
         true => Ok(()),
-        false => Err(TooLong),
+        false => Err(TooLong { count, bytes }),
     }
 }
 

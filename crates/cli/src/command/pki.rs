@@ -13,6 +13,7 @@ use rcgen::{
 use serde_json::json;
 use time::{Duration, OffsetDateTime};
 use x509_parser::extensions::GeneralName;
+use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::args::{Output, Pki};
@@ -230,7 +231,15 @@ fn inspect(path: &Path, output: Output) -> Result<(), Failed> {
     });
     let fields = "identities valid_now not_before not_after hosts issuer marks";
     print::object(output, &shown, fields);
-    Ok(())
+    let further = Pem::iter_from_buffer(&bytes)
+        .map_while(Result::ok)
+        .filter(|pem| pem.label == "CERTIFICATE");
+    let further: Vec<_> = further.skip(1).map(|pem| pem.contents).collect();
+    // A file of authorities may be as long as it likes.
+    match wire::certificates::check(&further) {
+        Err(long) if !cert.is_ca() => Err(Failed::refused(format!("{}: {long}", path.display()))),
+        _ => Ok(()),
+    }
 }
 
 fn address(bytes: &[u8]) -> String {
