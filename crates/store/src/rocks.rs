@@ -1,3 +1,5 @@
+mod records;
+
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,6 +12,7 @@ use rocksdb::{
 };
 
 use crate::disk::{Backlog, Disk, DiskError, Durability, Op, Read, Record, Space, Visitor, size};
+use crate::error::StoreError;
 use crate::planted::Bug;
 use crate::room::Room;
 
@@ -31,6 +34,14 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
+    /// Whether a write may be relied on as soon as it is done.
+    const fn writes(self) -> Durability {
+        match self {
+            Self::Log => Durability::Synced,
+            Self::State | Self::Archive => Durability::Unsynced,
+        }
+    }
+
     /// The parts of a node's cache that it has for blocks that were read, and for each buffer of writes that are in no table
     /// yet. A space that is written to has two buffers at times. The log's newest entries are in memory anyway.
     const fn parts(self) -> (usize, usize) {
@@ -76,7 +87,8 @@ impl RocksDisk {
         missing: Missing,
         cache_bytes: usize,
         room: &Room,
-    ) -> Result<Self, DiskError> {
+    ) -> Result<Self, StoreError> {
+        records::check(path, kind.writes())?;
         let (blocks_part, buffer_part) = kind.parts();
         let buffer_bytes = u64::try_from(cache_bytes / buffer_part).unwrap_or(u64::MAX);
         let buffer_bytes =
@@ -101,8 +113,8 @@ impl RocksDisk {
                 Space::LOG
             }
             Kind::State | Kind::Archive => {
-                // Unsynced: power loss may leave any prefix, and the log brings it forward again. All
-                // column families are flushed as one, so that a prefix is one for all of them.
+                // Unsynced: power loss may leave any prefix. The log brings a state forward again, the state or other
+                // nodes an archive. All column families are flushed as one, so that a prefix is one for all of them.
                 options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
                 options.set_atomic_flush(true);
                 if kind == Kind::Archive {

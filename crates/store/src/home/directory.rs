@@ -138,8 +138,14 @@ impl DirectoryHome {
     }
 
     fn clear_replaced_states(&self, live: u64) -> Result<(), StoreError> {
-        for name in names(&self.dir)? {
-            if name.starts_with("state-") && name != state_name(live) {
+        let (names, live) = (names(&self.dir)?, state_name(live));
+        if !names.contains(&live) {
+            return Err(StoreError::Damaged(format!(
+                "CURRENT names {live}, which is missing"
+            )));
+        }
+        for name in names {
+            if name.starts_with("state-") && name != live {
                 remove_dir(&self.dir.join(name))?;
             }
         }

@@ -1,12 +1,11 @@
 //! The data directory: one process, one cluster, and refusals that say what to do.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 
 use openraft::storage::RaftLogStorage;
 use store::{Options, Store, StoreError, Vote};
 
-use crate::fixture::{TempDir, append, apply, entries, read};
+use crate::fixture::{TempDir, append, apply, entries};
 
 fn open(dir: &TempDir) -> Result<Store, StoreError> {
     Store::open(dir.path(), Options::default())
@@ -105,7 +104,14 @@ async fn missing_parts_and_newer_formats_are_refused() {
     assert!(open(&dir).is_err());
     fs::remove_dir_all(dir.path().join("log")).unwrap();
     fs::rename(dir.path().join("elsewhere"), dir.path().join("log")).unwrap();
-    fs::remove_file(dir.path().join("CURRENT")).unwrap();
+    // One flipped bit names another state: the only one is not cleared for it.
+    let current = dir.path().join("CURRENT");
+    let text = fs::read_to_string(&current).unwrap();
+    fs::write(&current, text.replace('1', "3")).unwrap();
+    assert!(matches!(open(&dir), Err(StoreError::Damaged(_))));
+    fs::write(&current, text).unwrap();
+    drop(open(&dir).unwrap());
+    fs::remove_file(current).unwrap();
     assert!(matches!(open(&dir), Err(StoreError::Damaged(_))));
 }
 
@@ -125,46 +131,4 @@ async fn what_a_crash_left_half_made_is_cleared() {
     let store = open(&dir).unwrap();
     assert_eq!(store.reader.state_hash().await.unwrap(), hash);
     assert!(!parts[0].exists() && !parts[1].exists());
-}
-
-/// The file that the newest writes of the log are in.
-fn write_ahead_log(dir: &Path) -> PathBuf {
-    fs::read_dir(dir.join("log"))
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
-        .max_by_key(|path| fs::metadata(path).unwrap().len())
-        .unwrap()
-}
-
-#[tokio::test]
-async fn a_damaged_middle_of_the_write_ahead_log_is_refused() {
-    let dir = TempDir::new();
-    let mut store = open(&dir).unwrap();
-    for index in 0..50 {
-        append(&mut store, index..index + 1).await;
-    }
-    drop(store);
-    let path = write_ahead_log(dir.path());
-    let mut bytes = fs::read(&path).unwrap();
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 0x40;
-    fs::write(&path, bytes).unwrap();
-    let refused = open(&dir).unwrap_err();
-    assert!(matches!(refused, StoreError::Disk(_)), "{refused}");
-}
-
-#[tokio::test]
-async fn a_record_cut_off_at_the_end_is_a_write_that_never_was() {
-    let dir = TempDir::new();
-    let mut store = open(&dir).unwrap();
-    for index in 0..50 {
-        append(&mut store, index..index + 1).await;
-    }
-    drop(store);
-    let path = write_ahead_log(dir.path());
-    let file = fs::File::options().write(true).open(&path).unwrap();
-    file.set_len(file.metadata().unwrap().len() - 7).unwrap();
-    let mut store = open(&dir).unwrap();
-    assert_eq!(read(&mut store, 0..99).await, entries(0..49));
 }

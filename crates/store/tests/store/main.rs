@@ -12,6 +12,7 @@ mod backup;
 #[path = "../../../machine/tests/properties/cast.rs"]
 mod cast;
 mod contract;
+mod damage;
 mod directory;
 mod earlier;
 mod fixture;
