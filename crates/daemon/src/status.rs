@@ -117,7 +117,11 @@ async fn obstacles(door: &Door) -> Vec<String> {
         found.push(emergency::ENGAGED.to_owned());
     }
     if status.cluster_id.is_none() {
-        found.push("not a member of a cluster: run `haltgate init`, or `haltgate join`".to_owned());
+        found.push(
+            "not a member of a cluster: run `haltgate init` for a new, empty one, or `haltgate join`; \
+             after a loss of all data, stop it and `haltgate restore` a backup"
+                .to_owned(),
+        );
         return found;
     }
     if let Err(why) = door.node.in_service() {

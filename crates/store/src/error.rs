@@ -23,9 +23,10 @@ pub enum StoreError {
     /// Start a binary that has the version; nothing is wrong with the data.
     #[error("{0}")]
     Version(machine::row::Fault),
-    /// Remove the node from the cluster and let it join again with an empty directory.
+    /// Let the other nodes fill an empty directory, or restore a backup.
     #[error(
-        "the stored data is damaged: {0}; remove this node and let it join again with an empty directory"
+        "the stored data is damaged: {0}. Put the data directory aside. Where the other nodes have a quorum, start this one with an \
+         empty one, and they take it in; where none has its data, `haltgate restore` a backup (docs/OPERATIONS.md, \"A node is dead\")"
     )]
     Damaged(String),
     /// Try again when what is under way has ended.

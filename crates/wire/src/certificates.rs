@@ -8,7 +8,7 @@ pub const INTERMEDIATES_BYTES_MAX: usize = 16 << 10;
 /// A chain that is not looked at.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{count} certificates of {bytes} bytes follow the first, and at most {INTERMEDIATES_MAX} of {INTERMEDIATES_BYTES_MAX} bytes may: \
+    "{count} certificates ({bytes} bytes in all) follow the first, and at most {INTERMEDIATES_MAX} ({INTERMEDIATES_BYTES_MAX} bytes) may: \
      keep only those that lead to its authority, and put authorities in the file of `tls.ca` or `--ca`"
 )]
 pub struct TooLong {

@@ -91,6 +91,7 @@ impl End {
     }
 
     /// Leaves one byte of a header there. At that RocksDB stops, and takes a later file only if it begins with the very next write.
+    /// Behind an empty file it takes none; but RocksDB writes to no later file while an empty one still counts.
     fn mark(&self, path: &Path) -> io::Result<()> {
         File::options()
             .write(true)
