@@ -118,7 +118,7 @@ async fn obstacles(door: &Door) -> Vec<String> {
     }
     if status.cluster_id.is_none() {
         found.push(
-            "not a member of a cluster: run `haltgate init` for a new, empty one, or `haltgate join`; \
+            "not a member of a cluster: run `haltgate init` to begin a new one, or `haltgate join`; \
              after a loss of all data, stop it and `haltgate restore` a backup"
                 .to_owned(),
         );
