@@ -18,14 +18,14 @@ export CCACHE_DIR ?= $(HOME)/.cache/ccache
 export CARGO_TARGET_DIR ?= $(CACHE)/target
 export PATH := $(VENV)/bin:$(HOME)/.cargo/bin:$(PATH)
 
-STEP := .ci/step
+STEP := scripts/step
 BASELINE := baseline.binpb
 
 # Cargo resolves features over the packages it is given. All of them every time, or the demo, the
 # tests and the tools would each compile their own tokio.
 BUILD := cargo build --locked --workspace --bins
 # The same with one made-up version of the rules more, for tests of rolling upgrades: `machine` and what is above it are
-# compiled once more, beside the others, and the binary has a folder of its own. `.ci/simulate bugs` uses the same crates.
+# compiled once more, beside the others, and the binary has a folder of its own. `scripts/simulate bugs` uses the same crates.
 NEXT := env CARGO_BUILD_BUILD_DIR=$(CARGO_TARGET_DIR) $(BUILD) --features machine/made-up-version,store/planted-bugs \
   --target-dir $(CARGO_TARGET_DIR)/next
 CLIPPY := cargo clippy --locked --workspace --all-targets -- -D warnings
@@ -45,11 +45,11 @@ env: ## the variables of a build, for `eval "$(make -s env)"`
 
 .PHONY: setup
 setup: ## install what building and testing need; quick when it is there
-	@.ci/setup build test
+	@scripts/setup build test
 
 .PHONY: setup-build
 setup-build:
-	@.ci/setup build
+	@scripts/setup build
 
 # --- build and show ---------------------------------------------------------------------------------
 
@@ -72,22 +72,22 @@ demo: build ## three nodes stop a runaway agent, lose their leader, and prove wh
 	@$(CARGO_TARGET_DIR)/debug/haltgate demo
 
 .PHONY: bench
-bench: release ## the tables of docs/PERFORMANCE.md, beside Redis and etcd: medians of REPEATS=5, BEFORE=binary compares
-	@.ci/setup bench
-	@.ci/bench $(or $(REPEATS),5)
+bench: release ## the tables of docs/internals/performance.md, beside Redis and etcd: medians of REPEATS=5, BEFORE=binary compares
+	@scripts/setup bench
+	@scripts/bench $(or $(REPEATS),5)
 
 .PHONY: figures
 figures: ## lines, circles, lengths, places per setting and RPC; REF=commit, PLACES=1 to name them
-	@.ci/figures $(if $(PLACES),--places) $(REF)
+	@scripts/code-metrics $(if $(PLACES),--places) $(REF)
 
 .PHONY: dist
 dist dist-check: export HALTGATE_BIN := $(CARGO_TARGET_DIR)/release/haltgate
 dist: setup release ## what people install, in dist/: tar, .deb, wheels, chart, image where buildah is
-	@.ci/dist
+	@scripts/dist
 
 .PHONY: dist-check
 dist-check: dist ## each of them installed where no compiler is, and tried; minutes, as root
-	@.ci/dist-check
+	@scripts/dist-check
 
 # --- checks -----------------------------------------------------------------------------------------
 
@@ -95,32 +95,32 @@ dist-check: dist ## each of them installed where no compiler is, and tried; minu
 test: setup ## everything that CI checks, cheapest first
 	@$(STEP) format   cargo fmt --all -- --check
 	@$(STEP) protobuf $(MAKE) proto
-	@$(STEP) deny     .ci/deny
-	@$(STEP) operate  .ci/operate
-	@$(STEP) chart    .ci/chart
+	@$(STEP) deny     scripts/deny
+	@$(STEP) operate  scripts/monitoring
+	@$(STEP) chart    scripts/chart
 	@$(STEP) clippy   $(CLIPPY)
 	@$(STEP) doc      $(DOC)
 	@$(STEP) build    $(BUILD)
 	@$(STEP) build-next $(NEXT)
-	@$(STEP) tests    .ci/tests
-	@$(STEP) simulation .ci/simulate 0..200
-	@$(STEP) planted  .ci/simulate bugs
-	@$(STEP) chaos    .ci/chaos
-	@$(STEP) fuzz     .ci/fuzz --smoke
+	@$(STEP) tests    scripts/tests
+	@$(STEP) simulation scripts/simulate 0..200
+	@$(STEP) planted  scripts/simulate bugs
+	@$(STEP) chaos    scripts/chaos
+	@$(STEP) fuzz     scripts/fuzz --smoke
 	@$(STEP) doctests cargo test --locked --workspace --doc -q
-	@$(STEP) surface  .ci/surface
+	@$(STEP) surface  scripts/integration
 
 .PHONY: simulate
-simulate: setup ## SEEDS=1000 seeds of the simulation that tests/simulation.ledger does not have yet; a second each
-	@.ci/simulate more $(or $(SEEDS),1000)
+simulate: setup ## SEEDS=1000 seeds of the simulation that tests/simulation-results.log does not have yet; a second each
+	@scripts/simulate more $(or $(SEEDS),1000)
 
 .PHONY: chaos
-chaos: setup build ## real nodes under faults, going on from chaos/ledger; an hour, as root; RUN="--all" or other arguments
-	@.ci/chaos more $(or $(RUN),--seeds 12 --minutes 5)
+chaos: setup build ## real nodes under faults, going on from chaos/results.log; an hour, as root; RUN="--all" or other arguments
+	@scripts/chaos more $(or $(RUN),--seeds 12 --minutes 5)
 
 .PHONY: fuzz
 fuzz: setup ## every parser and inspector under libFuzzer, going on from its ledger; hours; RUNS=n, TARGETS="shell sql"
-	@.ci/fuzz $(if $(RUNS),--runs $(RUNS)) $(TARGETS)
+	@scripts/fuzz $(if $(RUNS),--runs $(RUNS)) $(TARGETS)
 
 .PHONY: storm
 storm: build ## 400,000 sessions due at once, on three real nodes; some minutes
@@ -132,32 +132,32 @@ room: build ## what others feel of a hostile identity at each door; minutes, qui
 
 .PHONY: operate
 operate: setup build ## all that people touch, for real: alerts, runbooks, dashboards, console, chart, packages; an hour, as root
-	@$(STEP) rules    .ci/operate
+	@$(STEP) rules    scripts/monitoring
 	@$(MAKE) --jobs=2 --keep-going operate-waits operate-works
 
 # What waits for alerts leaves the processors to the rest.
 .PHONY: operate-waits operate-works
 operate-waits:
-	@$(STEP) alerts   .ci/operate all
+	@$(STEP) alerts   scripts/monitoring all
 
 operate-works: build-next
-	@$(STEP) thresholds .ci/operate thresholds
-	@$(STEP) console  .ci/console
-	@$(STEP) chart    .ci/chart all
-	@$(STEP) dist     .ci/dist
-	@$(STEP) packages .ci/dist-check
+	@$(STEP) thresholds scripts/monitoring thresholds
+	@$(STEP) console  scripts/console
+	@$(STEP) chart    scripts/chart all
+	@$(STEP) dist     scripts/dist
+	@$(STEP) packages scripts/dist-check
 
 .PHONY: chart
 chart: setup build ## the image, and the Helm chart's pods through their life, under podman; minutes, as root
-	@.ci/chart all
+	@scripts/chart all
 
 .PHONY: surface
 surface: setup build ## the Python SDK with every framework, and real clients, in their newest versions; half an hour
-	@.ci/surface all
+	@scripts/integration all
 
 .PHONY: console-check
 console-check: setup build ## the console in a real browser, on three real nodes; minutes
-	@.ci/console
+	@scripts/console
 
 .PHONY: fmt
 fmt: ## format the sources
@@ -173,7 +173,7 @@ lint: setup ## format, protobuf, clippy and doc comments only
 
 .PHONY: deny
 deny: setup ## licences, sources and known flaws of what we depend on
-	@.ci/deny
+	@scripts/deny
 
 # The image is kept in the repository because a shallow clone has no earlier commit to compare with.
 # The last line makes every new field part of it, so that it is protected from its first commit on.

@@ -20,7 +20,7 @@ tls:
   # Further names under which agents reach the nodes, such as haltgate.example.com.
   hosts: []
 
-# Further settings of each node, in TOML, as docs/CONFIG.md has them.
+# Further settings of each node, in TOML, as docs/reference/configuration.md has them.
 config: |
   [log]
   format = "json"

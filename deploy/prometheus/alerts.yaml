@@ -1,4 +1,4 @@
-# Service levels and alerts, over the metrics of docs/METRICS.md.
+# Service levels and alerts, over the metrics of docs/reference/metrics.md.
 #
 # Name the scrape job `haltgate` and scrape every 15 to 30 seconds. Where one Prometheus watches several clusters, give their
 # targets a label `cluster`. `page` wakes somebody, `ticket` waits for the morning. `runbook_url` is a path in this repository:
@@ -132,14 +132,14 @@ groups:
         labels: {severity: page}
         annotations:
           summary: Prometheus knows no node of Haltgate. None of the other alerts can fire.
-          runbook_url: docs/runbooks/not-watched.md
+          runbook_url: docs/runbooks/metrics-absent.md
       - alert: HaltgateNodeNotWatched
         expr: max by (cluster) (sum by (cluster, instance) (haltgate_raft_members)) > count by (cluster) (up{job="haltgate"})
         for: 15m
         labels: {severity: ticket}
         annotations:
           summary: The cluster has {{ $value }} members, and Prometheus does not know all of them.
-          runbook_url: docs/runbooks/not-watched.md
+          runbook_url: docs/runbooks/metrics-absent.md
 
   - name: haltgate-halts
     rules:
@@ -215,14 +215,14 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: Nobody signs the audit record.
-          runbook_url: docs/runbooks/record.md
+          runbook_url: docs/runbooks/audit-log.md
       - alert: HaltgateRecordIncomplete
         expr: haltgate_audit_missing_entries > 0
         for: 1h
         labels: {severity: ticket}
         annotations:
           summary: Node {{ $labels.instance }} lacks {{ $value }} old audit entries, and does not get them.
-          runbook_url: docs/runbooks/record.md
+          runbook_url: docs/runbooks/audit-log.md
 
   - name: haltgate-trust
     rules:
@@ -254,14 +254,14 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Connections to the port `{{ $labels.port }}` fail before their first request: {{ $labels.why }}."
-          runbook_url: docs/runbooks/refused.md
+          runbook_url: docs/runbooks/auth-failures.md
       - alert: HaltgateIdentitiesRefused
         expr: sum by (cluster, why) (rate(haltgate_refused_identities_total[5m])) > 1
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "Somebody is refused again and again for who they are: {{ $labels.why }}."
-          runbook_url: docs/runbooks/refused.md
+          runbook_url: docs/runbooks/auth-failures.md
       # A slow network hides a part of the difference, and never adds to it: what was seen within two minutes counts.
       - alert: HaltgateClockWrong
         expr: max_over_time(haltgate_clock_skew_seconds[2m]) > 1 or min_over_time(haltgate_clock_skew_seconds[2m]) < -1

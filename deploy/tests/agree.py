@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Alerts, their tests, runbooks and dashboards agree with docs/METRICS.md and with each other. Prints all that does not."""
+"""Alerts, their tests, runbooks and dashboards agree with docs/reference/metrics.md and with each other. Prints all that does not."""
 import re
 import sys
 from pathlib import Path
@@ -12,7 +12,7 @@ sys.path.insert(0, str(ROOT / "deploy/grafana"))
 sys.dont_write_bytecode = True
 import dashboards  # noqa: E402
 
-METRICS = (ROOT / "docs/METRICS.md").read_text()
+METRICS = (ROOT / "docs/reference/metrics.md").read_text()
 RUNBOOKS = ROOT / "docs/runbooks"
 # What Prometheus adds to each series of a target.
 TARGET = {"job", "instance", "cluster"}
@@ -56,7 +56,7 @@ def check(where: str, expression: str, text: str = "") -> None:
         if not isinstance(node, promql.VectorSelector):
             return
         if node.name not in SERIES:
-            wrong.append(f"{where}: docs/METRICS.md has no {node.name}")
+            wrong.append(f"{where}: docs/reference/metrics.md has no {node.name}")
             return
         known.update(SERIES[node.name])
         for matcher in node.matchers.matchers:

@@ -1,4 +1,4 @@
-//! What must hold of a cluster, whatever happened to it: a file an invariant (docs/SPEC.md 19).
+//! What must hold of a cluster, whatever happened to it: a file an invariant (docs/internals/specification.md 19).
 
 mod kill_switch;
 mod linearizable;

@@ -1,4 +1,4 @@
-//! Whole clusters under faults, a seed a run: docs/TESTING.md. `.ci/simulate` runs the seeds, each in a process of its own: what one
+//! Whole clusters under faults, a seed a run: docs/internals/testing.md. `scripts/simulate` runs the seeds, each in a process of its own: what one
 //! run leaves behind in a process (the runtime counts its tasks) is no part of the next one's seed.
 
 #![expect(

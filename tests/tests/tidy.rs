@@ -19,7 +19,7 @@ use code::{
     KeyByte, code_of, dependencies, folders, key_bytes, names, root, rust_files, rust_files_under, shown,
 };
 
-/// The crates of this workspace that a crate may depend on (docs/ARCHITECTURE.md "Workspace").
+/// The crates of this workspace that a crate may depend on (docs/internals/architecture.md "Workspace").
 const LAYERS: [(&str, &[&str]); 16] = [
     // `conformance` is for tests here: the published vectors.
     ("decision", &["conformance"]),

@@ -1,4 +1,4 @@
-//! Members go, come, and come back with nothing, as docs/OPERATIONS.md has it.
+//! Members go, come, and come back with nothing, as docs/operations/overview.md has it.
 
 use super::Blow;
 use crate::rig::{until, until_true};

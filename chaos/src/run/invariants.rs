@@ -1,4 +1,4 @@
-//! What must hold at the end of a run (docs/SPEC.md 19). None of it depends on how fast the machine is.
+//! What must hold at the end of a run (docs/internals/specification.md 19). None of it depends on how fast the machine is.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 

@@ -59,7 +59,7 @@ async fn a_new_pair_is_used_within_ten_seconds_and_a_bad_one_never() {
 #[test]
 fn the_authority_is_replaced_as_its_runbook_says() {
     let mut cluster = Cluster::form(3, "");
-    follow(&mut cluster, "docs/runbooks/authority.md", |cluster, line| {
+    follow(&mut cluster, "docs/runbooks/replace-ca.md", |cluster, line| {
         if !line.contains("the old one is over") {
             return;
         }

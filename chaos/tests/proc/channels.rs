@@ -1,4 +1,4 @@
-//! Approval channels through the loss of a leader (docs/CHANNELS.md).
+//! Approval channels through the loss of a leader (docs/how-to/send-notifications.md).
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Signals and labels on real nodes, and the examples that docs/GUARDS.md has of them.
+//! Signals and labels on real nodes, and the examples that docs/cookbook.md has of them.
 
 #![expect(
     clippy::unwrap_used,
@@ -65,7 +65,7 @@ async fn ask(agent: &Client, session: &str, number: u64, tool: &str, params: &Va
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guide_s_examples_give_what_it_says() {
     let cluster = Cluster::form(1, "");
-    let (guide, _) = include_str!("../../../docs/GUARDS.md")
+    let (guide, _) = include_str!("../../../docs/cookbook.md")
         .split_once("\n## Calendar budgets")
         .unwrap();
     for signal in decision::Signal::ALL {

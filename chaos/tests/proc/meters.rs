@@ -1,4 +1,4 @@
-//! Meters and slices on three nodes (I14), and the commands that docs/GUARDS.md shows of them and of the record.
+//! Meters and slices on three nodes (I14), and the commands that docs/cookbook.md shows of them and of the record.
 
 #![expect(
     clippy::unwrap_used,
@@ -280,7 +280,7 @@ async fn sixteen_slices_are_spent_to_the_nano_and_add_up() {
 async fn the_guide_s_commands_run_and_people_are_told_which_meter_decided() {
     let cluster = Cluster::form(1, "");
     guard_for_bots(&cluster, "research").await;
-    let guide = include_str!("../../../docs/GUARDS.md");
+    let guide = include_str!("../../../docs/cookbook.md");
     let (_, guide) = guide.split_once("\n## Calendar budgets").unwrap();
     let file = cluster.dir().join("audit.jsonl").display().to_string();
     let says = |line: &str| {

@@ -14,7 +14,7 @@ pub fn hash(entry: &Entry) -> [u8; 32] {
     Sha256::digest(canonical_bytes(entry)).into()
 }
 
-/// Gives the hashed bytes of an entry: a label, fields 1–13, 15, and Haltgate's own from 100 (docs/SPEC.md 16).
+/// Gives the hashed bytes of an entry: a label, fields 1–13, 15, and Haltgate's own from 100 (docs/internals/specification.md 16).
 ///
 /// A field is its tag (1 byte), the length of its value (4 bytes, big-endian) and the value. Tags:
 /// 1–13 and 15 as in SP/1.0 · 100 sequence · 101 kind · 102 reason · 103 all_reasons (once a reason, in order)
@@ -138,7 +138,7 @@ impl Fields {
 
 /// Gives the length before a value, 4 bytes big-endian.
 pub(crate) fn length(value: &[u8]) -> [u8; 4] {
-    // INVARIANT: a message is at most 1 MiB (docs/SPEC.md 17), so no value reaches 4 GiB.
+    // INVARIANT: a message is at most 1 MiB (docs/internals/specification.md 17), so no value reaches 4 GiB.
     u32::try_from(value.len()).unwrap_or(u32::MAX).to_be_bytes()
 }
 

@@ -14,7 +14,7 @@ const ORIGIN: &str = "haltgate/";
 const HEAD: &str = "head ";
 
 decision::stored! {
-    /// A statement of how long the chain is and what is in it, signed by nodes (docs/SPEC.md 16).
+    /// A statement of how long the chain is and what is in it, signed by nodes (docs/internals/specification.md 16).
     ///
     /// As text it is a C2SP signed note (tlog-checkpoint): the origin `haltgate/<chain id>`, the size, the Merkle root,
     /// the extension line `head <hash>`, an empty line, and signature lines whose key name is the origin. Hashes are

@@ -1,4 +1,4 @@
-//! What an entry was made from (docs/SPEC.md 16.4): one table of numbers, one writer, one reader.
+//! What an entry was made from (docs/internals/specification.md 16.4): one table of numbers, one writer, one reader.
 //!
 //! The bytes are a version and CBOR maps from numbers to values. A map has only what differs from what its reader
 //! assumes: a fact that is added leaves no byte where it is not set, and a plain verdict takes some forty.

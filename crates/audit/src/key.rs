@@ -51,7 +51,7 @@ pub fn key_id(public: &[u8; 32]) -> String {
 }
 
 /// Names a new chain after its founder's key and some random digits: who knows the chain's id, or the hash of its first
-/// entry, knows whose key began it (docs/SPEC.md 16.3).
+/// entry, knows whose key began it (docs/internals/specification.md 16.3).
 pub fn chain_id(random: &[u8; 8], founder: &[u8; 32]) -> String {
     format!("{}-{}", hex(random), digits(founder, 16))
 }

@@ -51,7 +51,7 @@ impl KeyRing {
         })
     }
 
-    /// Takes in the key that an entry registers or rotates; other kinds change nothing (docs/SPEC.md 16).
+    /// Takes in the key that an entry registers or rotates; other kinds change nothing (docs/internals/specification.md 16).
     pub fn learn(&mut self, entry: &Entry) -> Result<(), Error> {
         match entry.kind {
             Kind::KeyRegistered | Kind::KeyRotated => {}

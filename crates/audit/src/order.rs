@@ -1,4 +1,4 @@
-//! What people order, in the words that they sign (docs/SPEC.md 23). A node passes an order on; it cannot make one.
+//! What people order, in the words that they sign (docs/internals/specification.md 23). A node passes an order on; it cannot make one.
 //!
 //! ```text
 //!   Order ─ for which cluster, by whom, when ─► Statement ─ signature, certificates ─► Proof ─► Entry::order
@@ -48,7 +48,7 @@ decision::words! {
 }
 
 impl Verb {
-    /// Says whether a person's role has it (docs/SPEC.md 3). The node that is asked looks at that, too, but may lie.
+    /// Says whether a person's role has it (docs/internals/specification.md 3). The node that is asked looks at that, too, but may lie.
     pub fn is_for(self, name: &str) -> bool {
         let Some((organization, role)) = person(name) else {
             return false;

@@ -12,7 +12,7 @@ pub const SEAL_ENTRIES_MAX: u64 = 4096;
 const SEAL_LABEL: &[u8] = b"haltgate audit seal v1\n";
 
 decision::stored! {
-    /// The signatures of one range of entries (docs/SPEC.md 16.2).
+    /// The signatures of one range of entries (docs/internals/specification.md 16.2).
     ///
     /// Seals of a chain follow each other without a gap; they are not audit entries themselves.
     pub struct Seal {

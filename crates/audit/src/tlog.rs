@@ -1,4 +1,4 @@
-//! Proofs as they travel (C2SP tlog-proof, tlog-witness), and what a witness signs (docs/SPEC.md 16.5).
+//! Proofs as they travel (C2SP tlog-proof, tlog-witness), and what a witness signs (docs/internals/specification.md 16.5).
 
 use std::collections::BTreeSet;
 use std::fmt;

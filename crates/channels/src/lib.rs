@@ -1,4 +1,4 @@
-//! Approval channels: people hear of held calls and of the kill switch where they are, beside the console (docs/CHANNELS.md).
+//! Approval channels: people hear of held calls and of the kill switch where they are, beside the console (docs/how-to/send-notifications.md).
 //!
 //! What happened stands in the audit log already, so that is what is told: the leader reads it, sends what a channel wants to
 //! hear, and the cluster remembers how far each channel was told. Whoever leads next goes on from there, so each message

@@ -120,7 +120,7 @@ pub enum Command {
     /// The audit log.
     #[command(subcommand)]
     Audit(Audit),
-    /// Somebody outside the cluster who signs that its audit log only grows (docs/WITNESSES.md).
+    /// Somebody outside the cluster who signs that its audit log only grows (docs/auditing/witnesses.md).
     #[command(subcommand)]
     Witness(Witness),
     /// Says what an audit entry was made from, and decides a verdict again. Ends with 1 where that gives another.
@@ -136,7 +136,7 @@ pub enum Command {
     Hook(Hook),
     /// Prints the contract of the HTTP paths, as OpenAPI 3.1.
     Openapi,
-    /// Measures three nodes that it starts itself (docs/bench/authorize-v1.md).
+    /// Measures three nodes that it starts itself (docs/internals/benchmark-method.md).
     Bench(Bench),
     /// Prints the completions of a shell.
     Completions { shell: clap_complete::Shell },

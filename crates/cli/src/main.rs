@@ -49,7 +49,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::args::{Cli, Command, Conformance, Hook};
 use crate::failed::{Failed, file};
 
-/// A node makes and drops thousands of small things for each verdict (docs/ARCHITECTURE.md, "Build").
+/// A node makes and drops thousands of small things for each verdict (docs/internals/architecture.md, "Build").
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -262,7 +262,7 @@ fn form(guest: &Guest, scope: &str, file: &str) -> Html {
             field("Scope", text("scope").is("value", scope).has("required", true)),
             tag("label").holds(all![
                 tag("span").holds(
-                    "The whole guard, as docs/CONFIG.md has its keys; what is left out is the shipped guard's"
+                    "The whole guard, as docs/reference/configuration.md has its keys; what is left out is the shipped guard's"
                 ),
                 area.holds(Html::json_to_edit(file)),
             ]),

@@ -1,4 +1,4 @@
-//! The console: what people look at and decide in a browser (docs/CONSOLE.md).
+//! The console: what people look at and decide in a browser (docs/how-to/use-the-console.md).
 //!
 //! ```text
 //!   request ─► whoever serves it says who is there (Visitor) ─► guest: its cookie's token ─► a page's function

@@ -1,4 +1,4 @@
-//! Whose people sign orders (docs/SPEC.md 23), as this node's files have it. The cluster's own row is what counts.
+//! Whose people sign orders (docs/internals/specification.md 23), as this node's files have it. The cluster's own row is what counts.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Buttons in Slack (docs/CHANNELS.md): whoever presses one decides by the same RPC as in the console, under the same rules.
+//! Buttons in Slack (docs/how-to/send-notifications.md): whoever presses one decides by the same RPC as in the console, under the same rules.
 
 use std::sync::Arc;
 

@@ -46,7 +46,7 @@ pub struct Config {
     pub traces: TracesSection,
     #[serde(default)]
     pub console: ConsoleSection,
-    /// Where people hear of held calls and of the kill switch (docs/CHANNELS.md).
+    /// Where people hear of held calls and of the kill switch (docs/how-to/send-notifications.md).
     #[serde(default)]
     pub channel: Vec<channels::Setting>,
 }
@@ -121,7 +121,7 @@ section! { "node" NodeSection
 section! { "listen" ListenSection
     /// Agents, operators and auditors (mutual TLS). 9000: SP/1.0's port.
     grpc: SocketAddr = any(9000);
-    /// Agents that speak HTTP and JSON (docs/HTTP.md), with a key or a certificate; 8443 is usual. Default: none.
+    /// Agents that speak HTTP and JSON (docs/reference/http.md), with a key or a certificate; 8443 is usual. Default: none.
     https: Option<SocketAddr> = None;
     /// A Unix socket for agents on this machine: what `listen.https` serves, with a key and without TLS. Default: none.
     socket: Option<PathBuf> = None;
@@ -246,7 +246,7 @@ section! { "traces" TracesSection
 }
 
 section! { "console" ConsoleSection
-    /// Whether `listen.https` serves people the console (docs/CONSOLE.md), beside what it serves agents.
+    /// Whether `listen.https` serves people the console (docs/how-to/use-the-console.md), beside what it serves agents.
     enabled: bool = true;
     /// Where browsers find it, such as `https://haltgate.example:8443`: links begin so. Default: this node's own host, and
     /// the port of `listen.https`.

@@ -10,7 +10,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 /// Most agents that one sidecar's certificate may list: they travel with each of its calls.
 pub const SIDECAR_AGENTS_MAX: usize = 64;
 
-/// A verified caller (docs/SPEC.md 3).
+/// A verified caller (docs/internals/specification.md 3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Identity {
     Agent(OrganizationId, AgentId),
@@ -83,7 +83,7 @@ pub enum Name {
     Node(u32),
 }
 
-/// Reads one URI name: exactly the grammar of docs/SPEC.md 3, nothing escaped, nothing left over.
+/// Reads one URI name: exactly the grammar of docs/internals/specification.md 3, nothing escaped, nothing left over.
 ///
 /// # Errors
 /// Anything else, another trust domain included.

@@ -1,4 +1,4 @@
-//! Every metric (docs/METRICS.md). Labels are of closed sets: no session, agent, tool or organization.
+//! Every metric (docs/reference/metrics.md). Labels are of closed sets: no session, agent, tool or organization.
 
 use std::fmt;
 use std::ops::Deref;

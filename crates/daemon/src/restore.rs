@@ -1,4 +1,4 @@
-//! A new cluster from a backup, in the data directory of a node that does not run (docs/SPEC.md 24).
+//! A new cluster from a backup, in the data directory of a node that does not run (docs/internals/specification.md 24).
 
 use std::time::Duration;
 

@@ -20,7 +20,7 @@ pub enum Target<'a> {
     InState,
 }
 
-/// Says whether an identity may make this call about this target (docs/SPEC.md 3).
+/// Says whether an identity may make this call about this target (docs/internals/specification.md 3).
 pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
     let Row {
         agents,
@@ -227,7 +227,7 @@ mod tests {
     /// The rows of SPEC 3: RPCs, who may in the own organization, who may in all.
     fn specified() -> Vec<[String; 3]> {
         let spec =
-            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/SPEC.md")).unwrap();
+            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/specification.md")).unwrap();
         let rows = spec
             .lines()
             .skip_while(|line| !line.starts_with("| RPC |"))

@@ -81,7 +81,7 @@ pub fn warnings(door: &Door) -> Vec<String> {
     if let Ok(Some(row)) = door.node.reader().row::<Authorities>(&())
         && crate::authorities::differ(&door.config, &row)
     {
-        let words = "its tls.ca has other authorities than `haltgate authorities show` lists: finish replacing one (docs/runbooks/authority.md)";
+        let words = "its tls.ca has other authorities than `haltgate authorities show` lists: finish replacing one (docs/runbooks/replace-ca.md)";
         found.push(words.to_owned());
     }
     let disk = door.node.disk_space();

@@ -1,4 +1,4 @@
-//! The rules, in the order that is the specification: the first that matches answers (docs/SPEC.md 7).
+//! The rules, in the order that is the specification: the first that matches answers (docs/internals/specification.md 7).
 
 use crate::facts::{Facts, HitlRule, HumanDecision, Lack, Mode, Status, Transition};
 use crate::limits;

@@ -5,7 +5,7 @@ use crate::money::{NanoUsd, PerBillion};
 use crate::rule::RuleSet;
 use crate::verdict::HaltScope;
 
-/// Holds the facts of one call at its position in the log (docs/SPEC.md 7).
+/// Holds the facts of one call at its position in the log (docs/internals/specification.md 7).
 ///
 /// By default every extension is unset, so that the certified core alone decides: nothing is counted, nothing denies, and
 /// R10 answers.
@@ -96,7 +96,7 @@ pub struct Facts<'a> {
 }
 
 crate::stored! {
-    /// Says where the session stands (docs/SPEC.md 14).
+    /// Says where the session stands (docs/internals/specification.md 14).
     #[derive(Copy, Default)]
     pub enum Status {
         #[default]
@@ -118,7 +118,7 @@ crate::stored! {
         1 available: NanoUsd,
     }
 
-    /// Holds a person's decision about a held call, and the call it binds (docs/SPEC.md 8.3).
+    /// Holds a person's decision about a held call, and the call it binds (docs/internals/specification.md 8.3).
     #[derive(Copy)]
     pub struct Transition {
         0 decision: HumanDecision,

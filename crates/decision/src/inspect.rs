@@ -1,4 +1,4 @@
-//! What a call's arguments do (docs/GUARDS.md). An inspector answers with bad signs, a proof, or that it cannot tell.
+//! What a call's arguments do (docs/cookbook.md). An inspector answers with bad signs, a proof, or that it cannot tell.
 //!
 //! INVARIANT: what is not understood, or is over a bound, is `unresolved` and never proven.
 

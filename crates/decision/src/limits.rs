@@ -1,4 +1,4 @@
-//! Rules of SP/1.0 outside its certified core, as functions over plain values (docs/SPEC.md 9).
+//! Rules of SP/1.0 outside its certified core, as functions over plain values (docs/internals/specification.md 9).
 
 use minicbor::{Decode, Encode};
 

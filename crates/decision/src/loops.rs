@@ -1,7 +1,7 @@
 //! Loops, told by what a session's calls bring (Q6): was this very call made before, and did anything else come back?
 //!
 //! What is new is never a loop. Invented results only lead to a ceiling, invented successes only take back what failures
-//! and silence have counted. How often honest sessions are stopped: docs/BREAKERS.md.
+//! and silence have counted. How often honest sessions are stopped: docs/internals/loop-detection.md.
 
 use minicbor::{Decode, Encode};
 
@@ -45,7 +45,7 @@ const RANGES: [(&str, u32, u32); 6] = [
 ];
 
 impl Loops {
-    /// The shipped settings, found by evidence (docs/BREAKERS.md).
+    /// The shipped settings, found by evidence (docs/internals/loop-detection.md).
     pub const SHIPPED: Loops = Loops {
         warnings: 2,
         repeats: Some(5),

@@ -1,4 +1,4 @@
-//! A call's arguments: canonical form, digest, and whether they can be judged (docs/SPEC.md 8).
+//! A call's arguments: canonical form, digest, and whether they can be judged (docs/internals/specification.md 8).
 
 use std::borrow::Cow;
 

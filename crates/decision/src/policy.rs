@@ -324,7 +324,7 @@ impl Rule {
         if let Some(position) = self.signals.iter().flatten().position(is_dead) {
             return Err(self.invalid(
                 format!("signals[{position}]"),
-                "fits no signal: docs/GUARDS.md lists them",
+                "fits no signal: docs/cookbook.md lists them",
             ));
         }
         for (position, predicate) in self.when.iter().enumerate() {

@@ -3,7 +3,7 @@
 use minicbor::{Decode, Encode};
 
 crate::numbers! {
-    /// Names the rule that answered (docs/SPEC.md 7).
+    /// Names the rule that answered (docs/internals/specification.md 7).
     pub enum Rule {
         0 K1,
         1 K2,

@@ -1,4 +1,4 @@
-//! What inspectors can say of a call: a closed, numbered list (docs/GUARDS.md).
+//! What inspectors can say of a call: a closed, numbered list (docs/cookbook.md).
 
 use std::fmt;
 use std::ops::{BitAnd, BitOr, BitOrAssign, Sub};

@@ -1,4 +1,4 @@
-//! The words of an answer: verdicts, wire reasons, and the normative reason strings (docs/SPEC.md 7).
+//! The words of an answer: verdicts, wire reasons, and the normative reason strings (docs/internals/specification.md 7).
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,7 +9,7 @@ use minicbor::{Decode, Encode};
 use crate::id::RuleId;
 
 crate::words! {
-    /// Says whether a call may run; 0 is no verdict, so an empty answer never executes (docs/SPEC.md 4).
+    /// Says whether a call may run; 0 is no verdict, so an empty answer never executes (docs/internals/specification.md 4).
     pub enum Verdict {
         1 Allow "ALLOW",
         2 Deny "DENY",
@@ -18,7 +18,7 @@ crate::words! {
 }
 
 crate::numbers! {
-    /// Names the coarse reason of a denial on the SP/1.0 wire; numbers are the contract (docs/SPEC.md 4).
+    /// Names the coarse reason of a denial on the SP/1.0 wire; numbers are the contract (docs/internals/specification.md 4).
     pub enum DenyReason {
         0 Unspecified,
         1 BudgetExhausted,
@@ -36,7 +36,7 @@ crate::numbers! {
 }
 
 crate::stored! {
-    /// Says how far a kill switch reaches, outermost first (docs/SPEC.md 13).
+    /// Says how far a kill switch reaches, outermost first (docs/internals/specification.md 13).
     #[derive(PartialOrd, Ord, Hash)]
     pub enum HaltScope {
         0 Global,
@@ -79,7 +79,7 @@ impl FromStr for HaltScope {
 /// carries), the wire's reason where it denies, a sentence for people.
 macro_rules! reasons {
     ($($(#[$doc:meta])* $number:literal $name:ident $(($($carried:tt)+))?: $word:expr, $denies:ident, $text:literal;)*) => {
-        /// Names why a verdict was given; its word is the contract for programs (docs/SPEC.md 7).
+        /// Names why a verdict was given; its word is the contract for programs (docs/internals/specification.md 7).
         #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Reason {
             $($(#[$doc])* #[n($number)] $name $((#[n(0)] $($carried)+))?,)*

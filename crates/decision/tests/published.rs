@@ -1,6 +1,6 @@
 //! The published SP/1.0 files, the reference's 10,000 answers and AgentBrake's to 1,500 sequences.
 //!
-//! They live outside the project: `HALTGATE_CONFORMANCE` names their folder, and `.ci/tests` runs these tests where
+//! They live outside the project: `HALTGATE_CONFORMANCE` names their folder, and `scripts/tests` runs these tests where
 //! it is there. The project's own table of the same 29 vectors is in `vectors.rs`, that of the detectors in
 //! `behaviour.rs`; both always run.
 

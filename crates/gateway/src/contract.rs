@@ -19,7 +19,7 @@ struct Contract;
 
 const NAME: &str = "[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}";
 /// Texts of requests, by the name of whatever holds them. Of a tool's name other scripts
-/// are taken, too (docs/SPEC.md 18).
+/// are taken, too (docs/internals/specification.md 18).
 const TEXTS: [(&str, &str); 12] = [
     ("Idempotency-Key", "[!-~]{1,64}"),
     ("agent", NAME),

@@ -1,4 +1,4 @@
-//! Agents' RPCs as HTTP and JSON (docs/HTTP.md).
+//! Agents' RPCs as HTTP and JSON (docs/reference/http.md).
 //!
 //! ```text
 //!   request ─► asked, body ─► a path's function ─► Cluster: one RPC, in this process ─► answer, or a problem

@@ -81,7 +81,7 @@ decision::stored! {
         /// Records a call that the edge refused for its identity.
         16 Refused(RefusedAtEdge),
         // 17 loaded sessions of the benchmark: it registers them as everybody does.
-        // 18 brought a held call's arguments: they travel beside the log now (docs/SPEC.md 8.4).
+        // 18 brought a held call's arguments: they travel beside the log now (docs/internals/specification.md 8.4).
         /// A person's decision about a held call.
         19 Decide(Decide),
         /// Corrects what an account was charged, by an entry of its own.

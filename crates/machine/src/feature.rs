@@ -24,7 +24,7 @@ pub(crate) enum Feature {
     /// outage is not followed by a storm of them. A new leader grants every session a full period.
     SilenceIsRead,
     /// A denial that time, a person or a settlement undoes is no last word: the same request is decided anew
-    /// (docs/SPEC.md 10). What only waits for open holds trips nothing, nor does a full rate.
+    /// (docs/internals/specification.md 10). What only waits for open holds trips nothing, nor does a full rate.
     PassingDenials,
     /// A second report that names other tokens is a conflict, not silence.
     TokensAreReported,
@@ -42,7 +42,7 @@ pub(crate) enum Feature {
     RulesBeforeParams,
     /// Of another organization nobody learns what it has, and a refusal is filed under the organization of whom it met.
     OthersAreHidden,
-    /// Circles are told by what comes back (docs/BREAKERS.md); a guard may bound a call's cost and demand a tree.
+    /// Circles are told by what comes back (docs/internals/loop-detection.md); a guard may bound a call's cost and demand a tree.
     LoopsAreFound,
     /// `Pay` does not escape what limits `pay`.
     CaseIsIgnored,
@@ -50,7 +50,7 @@ pub(crate) enum Feature {
     BoundsAreShipped,
     /// A denial that is final names no time to come again, also where a full window tripped the circuit.
     FinalDenials,
-    /// A seal's signatures are checked in one equation (docs/SPEC.md 16.2).
+    /// A seal's signatures are checked in one equation (docs/internals/specification.md 16.2).
     SealsTogether,
     /// A revoked certificate may need two people to count again.
     TwoRestore,
@@ -80,11 +80,11 @@ pub(crate) enum Feature {
     CeilingsCharge,
     /// A call says which model it is for, and how many tokens it expects.
     CallsNameModels,
-    /// Entries have what they were made from, guards stand in the chain, and so does each trip (docs/SPEC.md 16.4).
+    /// Entries have what they were made from, guards stand in the chain, and so does each trip (docs/internals/specification.md 16.4).
     FactsAreRecorded,
     /// Accounts have meters and slices, and know what of their spending is estimated.
     Meters,
-    /// People sign what lets something go on, and a cluster may take no node's word for it (docs/SPEC.md 23).
+    /// People sign what lets something go on, and a cluster may take no node's word for it (docs/internals/specification.md 23).
     OrdersAreSigned,
     /// A cluster may come from a backup: its meters and slices take no id that one had before.
     Restores,

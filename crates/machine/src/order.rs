@@ -1,4 +1,4 @@
-//! Each command of a person in the words that the person signs (docs/SPEC.md 23). The client makes them from its message and
+//! Each command of a person in the words that the person signs (docs/internals/specification.md 23). The client makes them from its message and
 //! `apply` from the command: a node between the two can change nothing that is named here.
 
 mod recorded;

@@ -1,4 +1,4 @@
-//! Makes a new cluster of a backup's rows (docs/SPEC.md 24). Nobody knows what happened after the backup was taken: so all
+//! Makes a new cluster of a backup's rows (docs/internals/specification.md 24). Nobody knows what happened after the backup was taken: so all
 //! is halted, and whatever was under way is over.
 //!
 //! INVARIANT: this is no command. No log can carry it, so no node can do it to a cluster that lives.

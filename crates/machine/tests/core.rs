@@ -1,4 +1,4 @@
-//! With every extension unset and the facts in the rows, PreExec answers as the certified core does (docs/SPEC.md 7): on
+//! With every extension unset and the facts in the rows, PreExec answers as the certified core does (docs/internals/specification.md 7): on
 //! those of the reference's 10,000 cases that an edge lets in and rows can hold, and on the project's own.
 
 #![expect(

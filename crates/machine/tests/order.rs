@@ -1,5 +1,5 @@
 //! The order of the rules, through real commands: whichever two match, the upper one answers and the lower one
-//! is listed (docs/SPEC.md 7).
+//! is listed (docs/internals/specification.md 7).
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test that breaks says where")]
 

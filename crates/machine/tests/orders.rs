@@ -1,4 +1,4 @@
-//! Signed orders (docs/SPEC.md 23): what a node that lies can make of them, in `apply` and in an export.
+//! Signed orders (docs/internals/specification.md 23): what a node that lies can make of them, in `apply` and in an export.
 
 #![expect(
     clippy::unwrap_used,

@@ -26,7 +26,7 @@ pub enum StoreError {
     /// Let the other nodes fill an empty directory, or restore a backup.
     #[error(
         "the stored data is damaged: {0}. Put the data directory aside. Where the other nodes have a quorum, start this one with an \
-         empty one, and they take it in; where none has its data, `haltgate restore` a backup (docs/OPERATIONS.md, \"A node is dead\")"
+         empty one, and they take it in; where none has its data, `haltgate restore` a backup (docs/operations/overview.md, \"A node is dead\")"
     )]
     Damaged(String),
     /// Try again when what is under way has ended.

@@ -1,5 +1,5 @@
 //! Bugs that a build with the feature `planted-bugs` has on demand: a harness that misses them proves nothing
-//! (docs/TESTING.md). Every other build has none of their code.
+//! (docs/internals/testing.md). Every other build has none of their code.
 
 use machine::row::Row;
 
@@ -22,7 +22,7 @@ pub enum Bug {
     BatchBoundOff,
     LatchDropped,
     ReadAtOldTime,
-    // What only real processes show. `.ci/chaos` reads the scenario that has to fail, and words of its failure.
+    // What only real processes show. `scripts/chaos` reads the scenario that has to fail, and words of its failure.
     StreamNotAskedAgain, // chaos expired-stream: a certificate that has ended
     RocksNotSynced,      // chaos power-loss: did not start|not within|ended by itself|I[0-9]
 }

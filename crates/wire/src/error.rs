@@ -12,7 +12,7 @@ use crate::proto::haltgate::error::v1 as proto;
 /// The trailing metadata that carries the encoded `haltgate.error.v1.Error`.
 pub const METADATA_KEY: &str = "haltgate-error-bin";
 
-/// Why an RPC was not answered (docs/SPEC.md 17). Nothing was decided; none of them may be read as ALLOW.
+/// Why an RPC was not answered (docs/internals/specification.md 17). Nothing was decided; none of them may be read as ALLOW.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Code {
     ProtocolVersionMismatch,

@@ -77,7 +77,7 @@ pub const PAIR_KEY_BYTES_MAX: usize = 64;
 /// Longest value of a pair, bytes.
 pub const PAIR_VALUE_BYTES_MAX: usize = 256;
 
-/// Refuses maps that are too large for what they are for (docs/SPEC.md 18).
+/// Refuses maps that are too large for what they are for (docs/internals/specification.md 18).
 pub(crate) fn bounded_pairs<'a>(
     field: &'static str,
     pairs: impl ExactSizeIterator<Item = (&'a String, &'a String)>,

@@ -15,7 +15,7 @@ const PARTS_PER_WHOLE: f64 = 1e9;
 ///
 /// # Errors
 /// NaN, an infinity, less than 0, more than 9.2e9 USD, an amount that rounds to 0 without being 0, and two
-/// fields that disagree (docs/SPEC.md 5).
+/// fields that disagree (docs/internals/specification.md 5).
 pub fn amount(
     usd_field: &'static str,
     usd: f64,

@@ -1,4 +1,4 @@
-//! Signed orders (docs/SPEC.md 23): what a client signs of a message, how the signature travels, and the authorities.
+//! Signed orders (docs/internals/specification.md 23): what a client signs of a message, how the signature travels, and the authorities.
 
 use std::any::Any;
 

@@ -26,7 +26,7 @@ const UNSAID: Version = Version {
     patch: 0,
 };
 
-/// Gives the lower of the client's version and ours (docs/SPEC.md 6).
+/// Gives the lower of the client's version and ours (docs/internals/specification.md 6).
 ///
 /// # Errors
 /// INVALID_REQUEST for what is no version; PROTOCOL_VERSION_MISMATCH for another major.

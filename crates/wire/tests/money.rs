@@ -1,4 +1,4 @@
-//! Money and ratios at the edge: docs/SPEC.md 5, one row an edge.
+//! Money and ratios at the edge: docs/internals/specification.md 5, one row an edge.
 
 use decision::{NanoUsd, PerBillion};
 use proptest::prelude::{prop_assert_eq, proptest};

@@ -10,7 +10,7 @@ use machine::{Guard, ToolLimit};
 use wire::guard::pre_exec;
 use wire::proto::shackle::v1::PreExecRequest;
 
-/// Tools of the published sessions that breakers are tried on (docs/BREAKERS.md).
+/// Tools of the published sessions that breakers are tried on (docs/internals/loop-detection.md).
 const OF_SESSIONS: &str = "bash book_reservation calculate cancel_reservation create edit execute_bash find_file finish \
     get_reservation_details get_user_details goto list_all_airports open scroll_down scroll_up search_dir \
     search_direct_flight search_file search_onestop_flight send_certificate str_replace_editor submit think \

@@ -1,4 +1,4 @@
-//! The workload authorize-v1 (docs/bench/authorize-v1.md): which calls come on which connection, and what came of them.
+//! The workload authorize-v1 (docs/internals/benchmark-method.md): which calls come on which connection, and what came of them.
 //! `haltgate bench` sends them to Haltgate, the binary `authorize` beside this file to systems of others.
 
 mod calls;

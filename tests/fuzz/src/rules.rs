@@ -1,4 +1,4 @@
-//! The ten rules a second time, as the tables of docs/SPEC.md 7 and 8.3, sharing no function with `decide`.
+//! The ten rules a second time, as the tables of docs/internals/specification.md 7 and 8.3, sharing no function with `decide`.
 
 use decision::Verdict::{Allow, Deny, Hitl};
 use decision::{

@@ -34,7 +34,7 @@ fn links_between_documents_lead_somewhere() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// The section "Map" of docs/ARCHITECTURE.md: a paragraph a crate, `**name**` at its start, every source file in it by
+/// The section "Map" of docs/internals/architecture.md: a paragraph a crate, `**name**` at its start, every source file in it by
 /// its name inside `src`, or by its folder (`row/`). Roots, and files of tests alone, are left out.
 #[test]
 fn the_map_has_every_source_file_and_nothing_else() {
@@ -105,7 +105,7 @@ fn properties_and_invariants_name_tests_that_exist() {
     rows.retain(|cells| cells.first().is_some_and(|cell| is_property(cell)));
     let numbers: BTreeSet<_> = rows.iter().filter_map(|cells| cells.first().cloned()).collect();
     for heading in ["## A stolen key", "## Without one"] {
-        rows.extend(rows_of(&text_of("docs/THREATS.md"), heading).split_off(1));
+        rows.extend(rows_of(&text_of("docs/internals/threat-model.md"), heading).split_off(1));
     }
     let mut wrong = Vec::new();
     for cells in &rows {
@@ -189,7 +189,7 @@ fn limits_that_the_specification_names_are_those_of_the_code() {
 
 #[test]
 fn every_metric_is_documented_and_every_documented_metric_exists() {
-    let [code, document] = ["crates/daemon/src/metrics.rs", "docs/METRICS.md"].map(text_of);
+    let [code, document] = ["crates/daemon/src/metrics.rs", "docs/reference/metrics.md"].map(text_of);
     let defined = words_after(&uncommented(&code), &format!("\"{METRIC_PREFIX}"), METRIC_PREFIX);
     let described = words_after(&document, &format!("`{METRIC_PREFIX}"), METRIC_PREFIX);
     assert!(
@@ -200,20 +200,20 @@ fn every_metric_is_documented_and_every_documented_metric_exists() {
         &defined,
         &described,
         "crates/daemon/src/metrics.rs",
-        "docs/METRICS.md",
+        "docs/reference/metrics.md",
     );
 }
 
 /// Documents that are read in one sitting, and their longest length.
 const DOCUMENT_LINES_MAX: [(&str, usize); 3] = [
     ("README.md", 150),
-    ("docs/ARCHITECTURE.md", 540),
-    ("docs/OPERATIONS.md", 120),
+    ("docs/internals/architecture.md", 540),
+    ("docs/operations/overview.md", 120),
 ];
 
-const ARCHITECTURE: &str = "docs/ARCHITECTURE.md";
+const ARCHITECTURE: &str = "docs/internals/architecture.md";
 
-const SPEC: &str = "docs/SPEC.md";
+const SPEC: &str = "docs/internals/specification.md";
 
 const METRIC_PREFIX: &str = "haltgate_";
 

@@ -20,7 +20,7 @@ fn golden(text: &str) -> Bytes {
     unhex(&text.replace(' ', "")).unwrap().into()
 }
 
-/// The bytes were written by hand, from docs/SPEC.md 16.4.
+/// The bytes were written by hand, from docs/internals/specification.md 16.4.
 #[test]
 fn a_verdict_has_these_bytes_and_reads_back() {
     let enforced = Facts {

@@ -211,7 +211,7 @@ fn bytes(certificates: &[ByteVec]) -> usize {
     certificates.iter().map(|der| der.len().max(64)).sum()
 }
 
-/// What a certificate can be revoked by besides its name: its serial number, and its public key (docs/SPEC.md 3).
+/// What a certificate can be revoked by besides its name: its serial number, and its public key (docs/internals/specification.md 3).
 pub fn marks(der: &[u8]) -> Vec<String> {
     let der = CertificateDer::from(der);
     let Ok(certificate) = EndEntityCert::try_from(&der) else {

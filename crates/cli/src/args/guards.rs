@@ -12,7 +12,7 @@ pub enum Policy {
     Check(Box<CheckPolicy>),
     /// Runs a file of calls against a guard's file, without a server. Ends with 1, naming each call that gets another answer.
     Test {
-        /// TOML: `[[calls]]` with `tool`, `params`, `verdict` and `reason` (docs/GUARDS.md).
+        /// TOML: `[[calls]]` with `tool`, `params`, `verdict` and `reason` (docs/cookbook.md).
         file: PathBuf,
         /// The guard's file; else the one that the file of calls names.
         #[arg(long)]

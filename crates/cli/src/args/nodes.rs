@@ -26,7 +26,7 @@ pub struct Dev {
 
 #[derive(Debug, Args)]
 pub struct Server {
-    /// The node's configuration (docs/CONFIG.md).
+    /// The node's configuration (docs/reference/configuration.md).
     #[arg(long, env = "HALTGATE_CONFIG")]
     pub config: PathBuf,
     /// Checks the configuration and ends.

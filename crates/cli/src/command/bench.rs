@@ -1,4 +1,4 @@
-//! `haltgate bench`: the workload authorize-v1 (docs/bench/authorize-v1.md) on three nodes of its own, every verdict checked:
+//! `haltgate bench`: the workload authorize-v1 (docs/internals/benchmark-method.md) on three nodes of its own, every verdict checked:
 //! one request after another on each connection, at a given rate, or in streams.
 
 mod pools;

@@ -515,18 +515,18 @@ mod tests {
         }
     }
 
-    /// docs/BREAKERS.md says how often the shipped guard stops real agents: what it says is what comes out.
+    /// docs/internals/loop-detection.md says how often the shipped guard stops real agents: what it says is what comes out.
     #[test]
     #[ignore = "needs the real sessions, which are no part of the project: HALTGATE_CONFORMANCE"]
     fn published_sessions_are_stopped_as_seldom_as_the_page_says() {
         let beside = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
         let folder = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| beside.to_owned());
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/BREAKERS.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/loop-detection.md");
         let page = std::fs::read_to_string(page).unwrap();
         let namings = read(&Path::new(&folder).join("sessions_dev.jsonl.gz")).unwrap();
         for (name, varied) in variations(&Guard::default()) {
             for row in rows_of(&namings, &name, &varied).unwrap() {
-                assert!(page.contains(&row), "docs/BREAKERS.md has no row\n{row}");
+                assert!(page.contains(&row), "docs/internals/loop-detection.md has no row\n{row}");
             }
         }
         for (naming, sessions) in namings {
@@ -540,7 +540,7 @@ mod tests {
                 }
                 assert_eq!(rates.caught, rates.loops, "{naming}, {words}");
                 let row = format!("| {naming} | {words} | {} |", rates.cells());
-                assert!(page.contains(&row), "docs/BREAKERS.md has no row\n{row}");
+                assert!(page.contains(&row), "docs/internals/loop-detection.md has no row\n{row}");
             }
         }
     }

@@ -160,7 +160,7 @@ fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
         ..
     } = node;
     let mut text = format!(
-        "# One node of a cluster on this machine. docs/CONFIG.md describes every key.\n\n\
+        "# One node of a cluster on this machine. docs/reference/configuration.md describes every key.\n\n\
          [node]\nid = {id}\ndata_dir = \"data-{id}\"\n\n\
          [listen]\ngrpc = \"{grpc}\"\npeer = \"{peer}\"\nhttp = \"{http}\"\nhttps = \"{https}\"\n\n\
          [tls]\nca = \"ca.crt\"\ncert = \"node-{id}.crt\"\nkey = \"node-{id}.key\"\n"

@@ -1,4 +1,4 @@
-//! Approval channels (docs/CHANNELS.md) of one node: what arrives, from whom, and what becomes of receivers that fail.
+//! Approval channels (docs/how-to/send-notifications.md) of one node: what arrives, from whom, and what becomes of receivers that fail.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 

@@ -1,4 +1,4 @@
-//! People's console (docs/CONSOLE.md): who gets in, and what a form may do.
+//! People's console (docs/how-to/use-the-console.md): who gets in, and what a form may do.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 

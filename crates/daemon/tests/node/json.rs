@@ -1,4 +1,4 @@
-//! Agents that speak HTTP and JSON (docs/HTTP.md), by key and by certificate.
+//! Agents that speak HTTP and JSON (docs/reference/http.md), by key and by certificate.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 

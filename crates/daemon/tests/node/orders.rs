@@ -1,4 +1,4 @@
-//! Signed orders at a node's doors (docs/SPEC.md 23): a client that has only the specification, and a browser.
+//! Signed orders at a node's doors (docs/internals/specification.md 23): a client that has only the specification, and a browser.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 

@@ -1,4 +1,4 @@
-//! Expressions: a subset of CEL (docs/GUARDS.md). The text is parsed where it is put; what is replicated and run is the tree.
+//! Expressions: a subset of CEL (docs/cookbook.md). The text is parsed where it is put; what is replicated and run is the tree.
 
 mod eval;
 mod parse;

@@ -302,7 +302,7 @@ impl Decided<'_> {
             trip(turn, session, self.decision.reason.clone(), number)?;
         }
         let passes = may_pass && !trips;
-        // A request that is sent again is no misbehaviour (docs/SPEC.md 10).
+        // A request that is sent again is no misbehaviour (docs/internals/specification.md 10).
         let is_repeat = self.decision.rule == Rule::R3 && turn.has(Feature::RepeatsAreNoDenials);
         if !passes && !is_repeat {
             session.denials = session.denials.saturating_add(1);
@@ -441,7 +441,7 @@ impl Decided<'_> {
             TripPolicy::Behaviour => {
                 decision.rule.trips_by_default() || decision.rule == Rule::Q4Rate && !passing_denials
             }
-            // A request that is sent again is no misbehaviour (docs/SPEC.md 10), nor is one beside a call that waits.
+            // A request that is sent again is no misbehaviour (docs/internals/specification.md 10), nor is one beside a call that waits.
             TripPolicy::Seed
                 if passing_denials
                     && (decision.rule == Rule::R3 || decision.reason == Reason::SessionPaused) =>

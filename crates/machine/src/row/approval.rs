@@ -26,7 +26,7 @@ decision::stored! {
         10 policy_digest: Digest,
         11 opened_at: Timestamp,
         12 expires_at: Timestamp,
-        // 13 was the arguments: they are kept beside the log and the state (docs/SPEC.md 8.4).
+        // 13 was the arguments: they are kept beside the log and the state (docs/internals/specification.md 8.4).
         /// Digest of all that the approver is shown ([`Approval::shown`]).
         14 info_digest: Digest,
         15 status: ApprovalStatus,
@@ -97,7 +97,7 @@ decision::stored! {
 pub const OPEN_APPROVALS_MAX: usize = 64;
 
 impl Approval {
-    /// What the core decides by (docs/SPEC.md 8.3). Its time is over at its end, whenever that is written down.
+    /// What the core decides by (docs/internals/specification.md 8.3). Its time is over at its end, whenever that is written down.
     pub fn transition(&self, now: Timestamp) -> Transition {
         let (decision, terminal) = match self.status {
             status if !status.is_over() && now >= self.expires_at => {
@@ -125,7 +125,7 @@ impl Approval {
     }
 
     /// The bytes that an approver is shown, of which `info_digest` is the SHA-256: a label, then each field
-    /// as its length in 4 bytes and its bytes, numbers in 8, all big-endian (docs/SPEC.md 15.2).
+    /// as its length in 4 bytes and its bytes, numbers in 8, all big-endian (docs/internals/specification.md 15.2).
     pub fn shown(&self, id: &ApprovalId) -> Vec<u8> {
         let number = |number: u64| number.to_be_bytes().to_vec();
         let fields = [

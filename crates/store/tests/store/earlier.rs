@@ -1,4 +1,4 @@
-//! Data directories that earlier binaries wrote and were killed over: `directories/`, each made by `.ci/directory`.
+//! Data directories that earlier binaries wrote and were killed over: `directories/`, each made by `scripts/make-data-fixture`.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use store::{MemoryNode, Options, Store};
 use crate::fixture::{TempDir, apply, read};
 use crate::snapshots::{carry, install};
 
-/// As `.ci/directory` has written down what the node said of itself.
+/// As `scripts/make-data-fixture` has written down what the node said of itself.
 async fn said(store: &Store) -> String {
     let (state, progress) = (
         store.reader.state_hash().await.unwrap(),

@@ -1,5 +1,5 @@
 //! authorize-v1 on systems of others, each as its documentation has one write it: what Haltgate's figures are compared with.
-//! `.ci/bench` starts the servers.
+//! `scripts/bench` starts the servers.
 
 mod etcd;
 mod redis;
