@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use wire::proto::shackle::v1 as sp;
 
+use crate::audit_export::{Line, at};
 use crate::load::Asked;
-use crate::record::{Line, at};
 
 /// All chains are the same, byte for byte.
 pub fn one_chain(chains: &[Vec<Line>]) {

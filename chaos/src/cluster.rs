@@ -10,7 +10,7 @@ use client::{Client, Credentials, Pool};
 use local::Nodes;
 use serde_json::{Value, json};
 
-use crate::record::Line;
+use crate::audit_export::Line;
 
 /// How long anything that must happen may take.
 pub const PATIENCE: Duration = Duration::from_secs(30);
@@ -346,7 +346,7 @@ impl Cluster {
         );
         let known = self.dir.join(format!("keys-{}.json", node + 1));
         std::fs::write(&known, keys.stdout).expect("a file of keys");
-        let entries = crate::record::read(&file);
+        let entries = crate::audit_export::read(&file);
         // Beside a release before version 10 there are none.
         let has_facts = |entry: &Line| entry["facts"].as_str().is_some_and(|facts| !facts.is_empty());
         let verified = haltgate()

@@ -20,11 +20,11 @@
     reason = "what goes wrong in a test's helper fails the test"
 )]
 
+pub mod audit_export;
 pub mod checks;
 pub mod cluster;
 pub mod faults;
+pub mod grpc_ops;
 pub mod load;
-pub mod people;
-pub mod record;
 pub mod rig;
 pub mod run;

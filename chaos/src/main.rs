@@ -10,8 +10,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use chaos::faults::FAULTS;
-use chaos::run::ledger::Ledger;
 use chaos::run::plan::Scenario;
+use chaos::run::results_log::Ledger;
 use chaos::run::{self, RESULT, Run};
 use clap::{Args, Parser};
 

@@ -11,8 +11,8 @@
 
 pub mod disk;
 pub mod host;
-pub mod levers;
 pub mod net;
+pub mod preload;
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -23,8 +23,8 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 
 use crate::cluster::Cluster;
+use crate::grpc_ops::search;
 use crate::load::Asked;
-use crate::people::search;
 use host::Host;
 
 /// How long anything that must happen may take, on a machine that has other work.
@@ -54,7 +54,7 @@ impl Rig {
         let runtime = Runtime::new().expect("a runtime");
         let mut cluster = Cluster::lay_out(nodes, SETTINGS);
         net::begin();
-        levers::compile(cluster.dir());
+        preload::compile(cluster.dir());
         let hosts: Vec<Host> = (0..nodes).map(|node| Host::new(&mut cluster, node)).collect();
         hosts.iter().for_each(Host::start);
         cluster.init();

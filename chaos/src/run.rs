@@ -2,10 +2,10 @@
 
 mod clients;
 mod invariants;
-pub mod ledger;
+mod linearizability;
 pub mod plan;
-mod register;
 mod report;
+pub mod results_log;
 mod soak;
 
 use std::ops::Range;

@@ -78,7 +78,7 @@ fn attribute(field: &FieldDescriptor, absent: &Absent) -> Option<String> {
     if let Kind::Enum(words) = field.kind() {
         let words = snake_case(words.name());
         return Some(format!(
-            "#[serde(with = \"crate::guard_config::words::{words}\")]"
+            "#[serde(with = \"crate::guard_config::enum_serde::{words}\")]"
         ));
     }
     let quiet = match absent {
@@ -93,7 +93,7 @@ fn attribute(field: &FieldDescriptor, absent: &Absent) -> Option<String> {
         Absent::Wrong => field.field_descriptor_proto().proto3_optional(),
         Absent::Whole => false,
     };
-    quiet.then(|| "#[serde(skip_serializing_if = \"crate::guard_config::words::is_empty\")]".to_owned())
+    quiet.then(|| "#[serde(skip_serializing_if = \"crate::guard_config::enum_serde::is_empty\")]".to_owned())
 }
 
 fn snake_case(name: &str) -> String {

@@ -1,7 +1,7 @@
 //! A whole cluster in one thread, repeatable by its seed: the real node, the real store over simulated
 //! disks, and a network that loses, delays and cuts.
 
-mod door;
+mod client_port;
 mod host;
 mod shared;
 
@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use store::{Kept, MemoryNode};
 
-pub use door::Asker;
+pub use client_port::Asker;
 pub use host::member;
 use host::{Host, timestamp};
 use shared::{Job, lock};

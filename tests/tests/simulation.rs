@@ -8,18 +8,18 @@
 )]
 
 // One generator of commands for the machine's properties, the stores and the simulation.
-#[path = "../../crates/machine/tests/properties/cast.rs"]
-mod cast;
-#[path = "simulation/everyone.rs"]
-mod everyone;
-#[path = "../../crates/machine/tests/properties/found.rs"]
-mod found;
+#[path = "../../crates/machine/tests/properties/generator.rs"]
+mod generator;
+#[path = "../../crates/machine/tests/properties/lookup.rs"]
+mod lookup;
 #[path = "../../crates/machine/tests/properties/names.rs"]
 mod names;
+#[path = "simulation/random_client.rs"]
+mod random_client;
+#[path = "../../crates/machine/tests/properties/rare_commands.rs"]
+mod rare_commands;
 #[path = "simulation/run.rs"]
 mod run;
-#[path = "../../crates/machine/tests/properties/seldom.rs"]
-mod seldom;
 #[path = "../../crates/machine/tests/properties/step.rs"]
 mod step;
 #[path = "simulation/tenant.rs"]

@@ -6,10 +6,10 @@
 
 #[path = "tidy/code.rs"]
 mod code;
+#[path = "tidy/docs.rs"]
+mod docs;
 #[path = "tidy/documents.rs"]
 mod documents;
-#[path = "tidy/papers.rs"]
-mod papers;
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::Blow;
-use crate::rig::levers::Lever;
+use crate::rig::preload::Lever;
 
 pub fn jump_minutes(blow: &mut Blow<'_>) {
     wrong_by(blow, Lever::AheadMs, 120_000);

@@ -11,7 +11,7 @@ use super::{Blow, LASTS, members, process};
 use crate::load::Asked;
 use crate::rig::disk::files;
 use crate::rig::host::Host;
-use crate::rig::levers::Lever;
+use crate::rig::preload::Lever;
 use crate::rig::{call, system, until_true};
 
 /// Somebody else takes all that is free, and whatever the node gives back.

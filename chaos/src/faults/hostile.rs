@@ -22,8 +22,8 @@ use wire::proto::shackle::v1 as sp;
 use wire::rpc::Rpc;
 
 use super::{Blow, LASTS, certificates};
+use crate::grpc_ops::large_guard;
 use crate::load::Asked;
-use crate::people::large_guard;
 use crate::rig::{ASK, call, net, until, until_true};
 
 /// The deadline of what is sent by the hundred, or by the megabyte: on a busy machine all of it would miss a short one.

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use local::Nodes;
 
 use super::disk::Disk;
-use super::levers::Levers;
+use super::preload::Levers;
 use super::{net, until_true};
 use crate::cluster::{Cluster, binary, has_ended, signal};
 

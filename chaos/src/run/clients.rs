@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::rpc::Unary;
 
-use super::register::{Access, Operation};
+use super::linearizability::{Access, Operation};
 use crate::load::{Asked, Load, Pace};
 use crate::rig::{ASK, PATIENCE, Rig};
 

@@ -6,11 +6,11 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 
 use super::clients::{COST_NANOS, FUNDS_NANOS, Told};
-use super::{named, register};
+use super::{linearizability, named};
+use crate::audit_export::{Line, at};
 use crate::checks;
 use crate::faults::Notes;
 use crate::load::{Answered, Asked};
-use crate::record::{Line, at};
 use crate::rig::{Rig, call, until};
 
 /// When each of the things happened that an invariant has looked at.
@@ -238,7 +238,7 @@ fn nothing_is_stale(seen: &Seen<'_>) -> Looked {
             ),
         }
     }
-    let misfit = register::misfit(1, &seen.told.register);
+    let misfit = linearizability::misfit(1, &seen.told.register);
     assert!(misfit.is_none(), "no order has a place for {misfit:?}");
     let mut looked = seen.when(|answer| !answer.replayed);
     looked.extend(seen.told.register.iter().map(|(span, _)| span.end));

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use chaos::cluster::Cluster;
-use chaos::people::{put_guard, register};
+use chaos::grpc_ops::{put_guard, register};
 use client::{Call, Client, Done, Refused, nonce, request_id};
 use serde_json::json;
 use wire::proto::shackle::v1 as sp;

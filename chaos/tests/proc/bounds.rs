@@ -10,7 +10,7 @@ use std::net::TcpStream;
 use std::ops::RangeInclusive;
 
 use chaos::cluster::{Cluster, PATIENCE, memory_mib};
-use chaos::people::register;
+use chaos::grpc_ops::register;
 use chaos::rig::call;
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use chaos::cluster::Cluster;
-use chaos::people::{put_guard, register};
+use chaos::grpc_ops::{put_guard, register};
 use serde_json::Value;
 use wire::proto::shackle::v1 as sp;
 

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
-use chaos::people::{put_guard, register};
-use chaos::rig::levers;
+use chaos::grpc_ops::{put_guard, register};
+use chaos::rig::preload;
 use client::{nonce, request_id};
 use wire::proto::shackle::v1 as sp;
 
@@ -12,7 +12,7 @@ pub const HOUR: i64 = 3_600;
 
 /// Starts a node whose wall clock is so many seconds ahead.
 pub fn start_ahead(cluster: &mut Cluster, node: usize, seconds: i64) {
-    let under = levers::ahead(cluster.dir(), seconds);
+    let under = preload::ahead(cluster.dir(), seconds);
     cluster.start_with(node, &under.each_ref().map(String::as_str));
 }
 

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::Command;
 
 use chaos::cluster::{Cluster, PATIENCE, binary};
-use chaos::people::{register, search};
+use chaos::grpc_ops::{register, search};
 use client::{Client, Registration, request_id};
 use futures::future::join_all;
 use serde_json::{Value, json};

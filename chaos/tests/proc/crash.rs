@@ -101,7 +101,7 @@ fn nothing_is_lost(cluster: &Cluster, asked: &[chaos::load::Asked]) -> usize {
 
 #[test]
 fn every_point_is_died_at() {
-    let source = include_str!("../../../crates/store/src/crash.rs");
+    let source = include_str!("../../../crates/store/src/testing/failpoint.rs");
     let names = source
         .lines()
         .filter_map(|line| line.strip_prefix("    ")?.strip_suffix(','));
@@ -212,11 +212,11 @@ async fn a_former_leader_loses_only_what_nobody_was_told_wherever_it_dies() {
 #[tokio::test(flavor = "multi_thread")]
 async fn old_entries_are_in_the_state_or_the_archive_wherever_a_node_dies() {
     let mut cluster = funded(1, "");
-    crate::due::called_session(&cluster).await;
+    crate::mass_expiry::called_session(&cluster).await;
     cluster.wait_quiet();
     cluster.kill(0);
     // As many stay with the state as make the next start archive half of them.
-    let entries = crate::history::lengthen(&cluster, 66, 66);
+    let entries = crate::large_audit_log::lengthen(&cluster, 66, 66);
     for point in OF_THE_ARCHIVE {
         dies_at(&cluster, 0, &["server"], point);
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chaos::cluster::{Cluster, haltgate};
-use chaos::people::register;
+use chaos::grpc_ops::register;
 use client::{Call, Done, Refused, nonce, request_id};
 use serde_json::json;
 use wire::proto::shackle::v1 as sp;

@@ -6,9 +6,9 @@
     reason = "what goes wrong in a test's helper fails the test"
 )]
 
-use audit::order::{Proof, Signature, Statement};
+use audit::signed_command::{Proof, Signature, Statement};
 use chaos::cluster::{Cluster, PATIENCE, haltgate};
-use chaos::people::{put_guard, register, search};
+use chaos::grpc_ops::{put_guard, register, search};
 use client::{Credentials, request_id};
 use decision::{Digest, Limit, OrganizationId, RequestId};
 use machine::command::{
@@ -92,7 +92,7 @@ fn last<'c>(chain: &'c [Value], kind: &str) -> &'c Value {
 }
 
 /// Release, budget, approval, guard, members, authorities.
-fn forgeries(held: &str, shown: &str, authorities: audit::order::Authorities) -> [Command; 6] {
+fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::Authorities) -> [Command; 6] {
     let (root, why) = (|| Principal::of_cluster(ROOT), || "forged".to_owned());
     let ada = Principal {
         organization: OrganizationId::parse("acme").ok(),
@@ -166,10 +166,10 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
 
     // It reads the log: it has the admin's certificate, and a signature of a moment ago.
     let seen = Proof::parse(last(&before, "budget_set")["order"].as_str().unwrap()).unwrap();
-    let first = audit::order::Order::parse(before[0]["order"].as_str().unwrap()).unwrap();
-    let off = audit::order::Authorities {
+    let first = audit::signed_command::Order::parse(before[0]["order"].as_str().unwrap()).unwrap();
+    let off = audit::signed_command::Authorities {
         required: false,
-        ..audit::order::Authorities::of(&first).unwrap()
+        ..audit::signed_command::Authorities::of(&first).unwrap()
     };
     let (statement, signature) = seen.signed[0].clone();
     let mut thief = Thief::of_a_follower(&cluster);
@@ -178,7 +178,7 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
         let by = command.by().unwrap().name.clone();
         let own = Statement {
             by,
-            order: machine::order::of(&command).unwrap(),
+            order: machine::signed_command::of(&command).unwrap(),
             ..statement.clone()
         };
         let signed = |bytes| {

@@ -11,12 +11,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use chaos::cluster::{Cluster, signal};
+use chaos::grpc_ops::{register, search};
 use chaos::load::{Load, Pace};
-use chaos::people::{register, search};
 use client::{Registration, request_id};
 use wire::proto::shackle::v1 as sp;
 
-use crate::due::start_all;
+use crate::mass_expiry::start_all;
 
 const DELAY: Duration = Duration::from_millis(300);
 

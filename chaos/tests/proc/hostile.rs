@@ -9,17 +9,17 @@
 use std::io::{Read as _, Write as _};
 
 use chaos::cluster::{Cluster, haltgate};
-use chaos::people::{put_guard, search};
+use chaos::grpc_ops::{put_guard, search};
 use client::Credentials;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
-use wire::invalid::is_visible;
 use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::peer_client::PeerClient;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use wire::validate::is_visible;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn floods_of_connections_keep_no_operator_out() {

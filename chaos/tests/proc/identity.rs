@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use chaos::cluster::{Cluster, PATIENCE, haltgate};
-use chaos::people::{register, search};
+use chaos::grpc_ops::{register, search};
 use client::{Registration, request_id};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Status};

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use chaos::checks;
 use chaos::cluster::{Cluster, signal};
+use chaos::grpc_ops::{register, search};
 use chaos::load::{Asked, Load, Pace};
-use chaos::people::{register, search};
 use client::{Client, Registration};
 use wire::proto::shackle::v1 as sp;
 

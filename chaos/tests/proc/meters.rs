@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use chaos::cluster::{Cluster, PATIENCE, haltgate};
-use chaos::people::{put_guard, register, search};
+use chaos::grpc_ops::{put_guard, register, search};
 use client::{Client, request_id};
 use serde_json::Value;
 use tokio::task::JoinSet;

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
+use chaos::grpc_ops::{engage, register, search};
 use chaos::load::spread;
-use chaos::people::{engage, register, search};
 use client::{Client, Registration, request_id};
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use chaos::checks;
 use chaos::cluster::{Cluster, signal};
+use chaos::grpc_ops::{self, search};
 use chaos::load::{Load, Pace};
-use chaos::people::{self, search};
 use client::{Client, Registration};
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
@@ -176,7 +176,7 @@ async fn a_reader_that_hung_gets_every_answer() {
     );
     cluster.fund("org/acme", "1000.00");
     let follower = (cluster.leader() + 1) % 3;
-    let session = people::register(&cluster, follower, "agent", "bot-1", None).await;
+    let session = grpc_ops::register(&cluster, follower, "agent", "bot-1", None).await;
     // Of many tools: one alone, of which nobody reports, would be a loop.
     let questions = (1..=QUESTIONS).map(move |number| sp::PreExecRequest {
         tool_name: format!("read_{number}"),

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
-use chaos::people::search;
+use chaos::grpc_ops::search;
 use client::{Call, Done, Refused, Registration, UNAVAILABLE};
 use tonic::Code;
 use wire::proto::haltgate::admin::v1 as admin;
@@ -100,7 +100,7 @@ async fn end_of<T>(mut stream: tonic::Streaming<T>) -> (tonic::Status, Instant) 
 async fn what_is_under_way_when_the_quorum_is_lost_is_told_so() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
-    let session = chaos::people::register(&cluster, 0, "agent", "bot-1", None).await;
+    let session = chaos::grpc_ops::register(&cluster, 0, "agent", "bot-1", None).await;
     let leader = cluster.leader();
     let agent = cluster.pool_of(leader, "agent");
     let session_ids = vec![session.clone()];

@@ -9,10 +9,10 @@
 use std::fs;
 use std::time::Duration;
 
+use chaos::audit_export::{self, Line};
 use chaos::checks;
 use chaos::cluster::Cluster;
-use chaos::people::{put_guard, register, search};
-use chaos::record::{self, Line};
+use chaos::grpc_ops::{put_guard, register, search};
 use client::request_id;
 use serde_json::Value;
 use wire::proto::shackle::v1 as sp;
@@ -159,7 +159,7 @@ async fn a_backup_becomes_a_halted_cluster_that_no_old_node_joins() {
             .contains("other_cluster")
             .then_some(status)
     });
-    let old = record::read(&cluster.dir().join("later.jsonl"));
+    let old = audit_export::read(&cluster.dir().join("later.jsonl"));
     assert_eq!(status["cluster_id"], old[0]["chain_id"]);
     let join = shell(
         &cluster,

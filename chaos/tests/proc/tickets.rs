@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chaos::cluster::Cluster;
-use chaos::people::{put_guard, register};
+use chaos::grpc_ops::{put_guard, register};
 use client::{nonce, request_id, ticket_origin};
 use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::shackle::v1 as sp;

@@ -10,11 +10,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use chaos::audit_export::Line;
 use chaos::checks;
 use chaos::cluster::{Cluster, binary, next_binary};
+use chaos::grpc_ops::register;
 use chaos::load::{Load, Pace};
-use chaos::people::register;
-use chaos::record::Line;
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 

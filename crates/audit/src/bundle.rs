@@ -3,7 +3,7 @@
 use decision::Digest;
 use ed25519_dalek::{Signature, VerifyingKey};
 
-use crate::key::Signer;
+use crate::crypto::signer::Signer;
 
 /// What is signed: a label, then a line for each guard with its scope and its digest, in the order in which they are put.
 #[derive(Debug)]

@@ -83,7 +83,7 @@ pub fn lead_to(entries: &[Entry], next: &Entry) -> bool {
 mod tests {
     use super::{ChainHead, follows, lead_to, link};
     use crate::entry::{Entry, Kind};
-    use decision::time::Timestamp;
+    use decision::value::time::Timestamp;
 
     #[test]
     fn linked_entries_follow_each_other_and_nothing_else() {

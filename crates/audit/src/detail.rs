@@ -6,9 +6,9 @@ use std::str::FromStr;
 use decision::{Digest, HaltMode, Limit, NanoUsd};
 
 use crate::chain::ChainHead;
+use crate::crypto::keyring::KeyChange;
 use crate::entry::{Entry, Kind};
 use crate::error::Error;
-use crate::keyring::KeyChange;
 
 /// The meaning of [`Entry::detail`]. Scopes, accounts and guards are written as operators write them, a ticket is the
 /// operator's own, to the end of the text.
@@ -318,8 +318,8 @@ mod tests {
     use decision::{HaltMode, Limit, NanoUsd};
 
     use super::Detail;
+    use crate::crypto::keyring::KeyChange;
     use crate::entry::Kind;
-    use crate::keyring::KeyChange;
 
     #[test]
     fn what_is_written_reads_back_and_has_one_text() {

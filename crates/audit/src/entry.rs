@@ -1,6 +1,6 @@
 use decision::Decision;
-use decision::money::NanoUsd;
-use decision::time::Timestamp;
+use decision::value::money::NanoUsd;
+use decision::value::time::Timestamp;
 use decision::verdict::{DenyReason, Verdict};
 use minicbor::bytes::ByteVec;
 use sha2::{Digest as _, Sha256};
@@ -70,7 +70,7 @@ decision::stored! {
         28 credential_id: String,
         /// What the entry was made from ([`facts`](crate::facts)), or the body of its guard.
         29 facts: Option<ByteVec>,
-        /// What its person signed ([`Proof`](crate::order::Proof)); of the first entry, the authorities that it begins with.
+        /// What its person signed ([`Proof`](crate::signed_command::Proof)); of the first entry, the authorities that it begins with.
         30 order: Option<String>,
     }
 }
@@ -170,9 +170,9 @@ decision::words! {
         14 GuardPut "guard_put",
         15 HaltEngaged "halt_engaged",
         16 HaltReleased "halt_released",
-        /// A node's public key joined the key ring; `detail` is a [`KeyChange`](crate::keyring::KeyChange).
+        /// A node's public key joined the key ring; `detail` is a [`KeyChange`](crate::crypto::keyring::KeyChange).
         17 KeyRegistered "key_registered",
-        /// A node's public key was replaced; `detail` is a [`KeyChange`](crate::keyring::KeyChange).
+        /// A node's public key was replaced; `detail` is a [`KeyChange`](crate::crypto::keyring::KeyChange).
         18 KeyRotated "key_rotated",
         19 MembershipChanged "membership_changed",
         /// An authentication that was refused and is kept on record.
@@ -255,7 +255,7 @@ pub fn entry_id(timestamp: Timestamp, chain_id: &str, sequence: u64) -> [u8; 16]
 #[cfg(test)]
 mod tests {
     use super::{Entry, Kind, entry_id};
-    use decision::time::Timestamp;
+    use decision::value::time::Timestamp;
 
     #[test]
     fn numbers_words_and_stored_bytes_of_kinds_agree_and_are_unique() {

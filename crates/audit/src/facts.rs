@@ -3,7 +3,7 @@
 //! The bytes are a version and CBOR maps from numbers to values. A map has only what differs from what its reader
 //! assumes: a fact that is added leaves no byte where it is not set, and a plain verdict takes some forty.
 
-mod shown;
+mod display;
 
 use decision::policy::Hits;
 use decision::{Decision, Digest, Facts, Labels, Signals, Verdict, Word, decide};
@@ -12,7 +12,7 @@ use minicbor::data::Type;
 use minicbor::{Decoder, Encode};
 
 use crate::entry::{Entry, Kind};
-use shown::Shown as _;
+use display::Shown as _;
 
 /// The first byte.
 const VERSION: u8 = 1;
@@ -260,7 +260,7 @@ pub fn lines(entry: &Entry) -> Option<Vec<(String, String)>> {
     })
 }
 
-impl shown::Shown for Basis {
+impl display::Shown for Basis {
     fn shown(&self) -> String {
         self.to_string()
     }

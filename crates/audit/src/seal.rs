@@ -1,9 +1,9 @@
 use crate::canonical::{self, length};
 use crate::chain::{ChainHead, follows};
+use crate::crypto::keyring::PublicKey;
+use crate::crypto::signer::Signer;
 use crate::entry::Entry;
 use crate::error::Error;
-use crate::key::Signer;
-use crate::keyring::PublicKey;
 
 /// Most entries in one seal: 4,096 signatures are 256 KiB, what one log entry may hold, and 100 ms of signing.
 pub const SEAL_ENTRIES_MAX: u64 = 4096;
@@ -22,7 +22,7 @@ decision::stored! {
         1 to: u64,
         2 key_id: String,
         /// One Ed25519 signature an entry, in order, over its fields 1–13 (field 14 of SP/1.0).
-        #[cbor(with = "crate::flat")]
+        #[cbor(with = "crate::cbor_array")]
         3 signatures: Vec<[u8; 64]>,
         /// Ed25519 over a label, the chain, the range and the hash of its last entry: the links cover the rest.
         #[cbor(with = "minicbor::bytes")]

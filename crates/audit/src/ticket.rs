@@ -4,9 +4,9 @@
 
 use decision::{Digest, SessionId, Timestamp, ToolName};
 
+use crate::crypto::keyring::KeyRing;
+use crate::crypto::signer::Signer;
 use crate::error::Error;
-use crate::key::Signer;
-use crate::keyring::KeyRing;
 
 /// Separates tickets from everything else that is signed.
 const LABEL: &[u8] = b"haltgate ticket v1\n";
@@ -122,9 +122,9 @@ mod tests {
     use decision::{Digest, SessionId, Timestamp, ToolName};
 
     use super::Ticket;
+    use crate::crypto::keyring::KeyRing;
+    use crate::crypto::signer::Signer;
     use crate::error::Error;
-    use crate::key::Signer;
-    use crate::keyring::KeyRing;
 
     fn ticket() -> Ticket {
         Ticket {

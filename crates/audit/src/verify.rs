@@ -2,13 +2,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::canonical;
 use crate::chain::ChainHead;
-use crate::checkpoint::Checkpoint;
+use crate::crypto::keyring::{KeyChange, KeyRing};
+use crate::crypto::signer::{is_founder, key_id};
 use crate::entry::{Entry, Kind, entry_id};
 use crate::error::{Broken, Error};
-use crate::key::{is_founder, key_id};
-use crate::keyring::{KeyChange, KeyRing};
-use crate::merkle::Frontier;
 use crate::seal::Seal;
+use crate::transparency::checkpoint::Checkpoint;
+use crate::transparency::merkle::Frontier;
 
 /// Most entries kept in memory while no seal covers them: some 500 MB of signed bytes.
 pub const UNSEALED_MAX: u64 = 1 << 20;
@@ -544,6 +544,4 @@ fn count(length: usize) -> u64 {
 }
 
 #[cfg(test)]
-pub(crate) mod flip;
-#[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -4,11 +4,11 @@
 //! hear, and the cluster remembers how far each channel was told. Whoever leads next goes on from there, so each message
 //! arrives at least once, with one id.
 
+mod config;
 mod message;
-mod queue;
-mod setting;
+mod retry_queue;
 mod slack;
-mod way;
+mod transport;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,9 +19,9 @@ use machine::Command;
 use machine::command::ChannelTold;
 use machine::row::Channel as Told;
 
+pub use crate::config::{Setting, Slack, Way, WrongChannel};
 use crate::message::Message;
-use crate::queue::Queue;
-pub use crate::setting::{Setting, Slack, Way, WrongChannel};
+use crate::retry_queue::Queue;
 pub use crate::slack::Pressed;
 
 /// How often the leader looks for news.

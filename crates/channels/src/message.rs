@@ -8,9 +8,9 @@ use decision::{ApprovalId, Timestamp, hex, params};
 use machine::row::Approval;
 use serde_json::{Map, Value, json};
 use store::HeldPart;
-use wire::invalid::{escape, is_visible};
+use wire::validate::{escape, is_visible};
 
-use crate::setting::Setting;
+use crate::config::Setting;
 
 /// A call's arguments are kept after its entry stands: so many milliseconds pass before each look for them.
 const LOOK_AFTER_MS: [u64; 4] = [0, 50, 250, 1_000];

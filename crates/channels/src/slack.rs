@@ -12,9 +12,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
+use crate::config::Slack;
 use crate::message::{Message, visible};
-use crate::setting::Slack;
-use crate::way::{AGENT, read};
+use crate::transport::{AGENT, read};
 
 /// Slack refuses longer texts.
 const CHARS_MAX: usize = 2_900;
@@ -211,8 +211,8 @@ mod tests {
     use sha2::Sha256;
 
     use super::{Decide, Pressed};
+    use crate::config::Slack;
     use crate::message::tests::{asked, stopped};
-    use crate::setting::Slack;
 
     /// Slack's own example (docs.slack.dev, "Verifying requests from Slack").
     const SECRET: &str = "8f742231b10e8888abcd99yyyzzz85a5";

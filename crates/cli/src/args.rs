@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
+mod audit;
 mod authorities;
 mod budget;
 mod console;
 mod guards;
 pub mod nodes;
-mod record;
 
+pub use audit::{
+    Audit, AuditKey, Breakers, Conformance, Explain, ServeWitness, TakeCheckpoint, VerifyAudit, Witness,
+};
 pub use authorities::{Authorities, SetAuthorities};
 pub use budget::{Budget, Meter, SetMeter};
 pub use console::{Console, EndConsole};
@@ -19,9 +22,6 @@ pub use guards::{Bundle, Check, CheckPolicy, Guard, Policy, Preset, Tools};
 pub use nodes::{
     ActivateVersion, Dev, Doctor, Drain, Join, LocalCluster, Members, OfNode, OnMember, Pki, Probe, Server,
     Status,
-};
-pub use record::{
-    Audit, AuditKey, Breakers, Conformance, Explain, ServeWitness, TakeCheckpoint, VerifyAudit, Witness,
 };
 
 /// Decides, before it runs, whether an AI agent's tool call may run.

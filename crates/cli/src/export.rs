@@ -5,7 +5,7 @@ use audit::{Entry, Kind, PublicKey, Seal};
 pub use decision::hex;
 use decision::{DenyReason, NanoUsd, Timestamp, Verdict};
 use serde::{Deserialize, Deserializer, Serialize};
-use wire::same::{deny_reason, read_deny_reason};
+use wire::enum_map::{deny_reason, read_deny_reason};
 
 /// One line of an export.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -28,17 +28,17 @@ mod command {
     pub mod panic;
     pub mod pki;
     pub mod policy;
-    pub mod running;
     pub mod server;
     pub mod session;
     pub mod witness;
 }
+mod atomic_file;
+mod connection;
+mod error;
 mod export;
-mod failed;
-mod kept;
-mod new_file;
-mod print;
-mod remote;
+mod output;
+mod process_cluster;
+mod trust_anchors;
 
 use std::process::ExitCode;
 
@@ -47,7 +47,7 @@ use clap::{CommandFactory as _, Parser as _};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::{Cli, Command, Conformance, Hook};
-use crate::failed::{Failed, file};
+use crate::error::{Failed, file};
 
 /// A node makes and drops thousands of small things for each verdict (docs/internals/architecture.md, "Build").
 #[global_allocator]
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
                 error.kind() == ErrorKind::MissingRequiredArgument && error.to_string().contains("--ca <");
             let _unwritten = error.print();
             if lacks_certificate {
-                print::note(
+                output::note(
                     "or set HALTGATE_CA, HALTGATE_CERT and HALTGATE_KEY; `local-cluster` and `dev` write them: `. DIR/env`",
                 );
             }
@@ -124,7 +124,7 @@ async fn run(cli: Cli) -> Result<(), Failed> {
         Command::Breakers(command) => command::breakers::run(&command, output),
         Command::Hook(Hook::ClaudeCode(args)) => command::hook::claude_code(args).await,
         Command::Openapi => {
-            print::outln!("{:#}", gateway::contract());
+            output::outln!("{:#}", gateway::contract());
             Ok(())
         }
         Command::Conformance(Conformance::Run { file }) => command::conformance::run(&file),
@@ -132,7 +132,7 @@ async fn run(cli: Cli) -> Result<(), Failed> {
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "haltgate", &mut script);
-            print::outln!("{}", String::from_utf8_lossy(&script).trim_end());
+            output::outln!("{}", String::from_utf8_lossy(&script).trim_end());
             Ok(())
         }
         Command::Man { dir } => clap_mangen::generate_to(Cli::command(), &dir).map_err(file(&dir)),
@@ -143,7 +143,7 @@ fn end(result: Result<(), Failed>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failed) => {
-            print::note(&failed.to_string());
+            output::note(&failed.to_string());
             failed.exit_code()
         }
     }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use tonic::Status;
 use wire::proto::shackle::v1 as sp;
 
-use crate::credentials::{Credentials, OpenError};
 use crate::id::request_id;
 use crate::pool::Pool;
+use crate::tls::{Credentials, OpenError};
 
 /// How long a call waits for its verdict before it is denied here. Two elections do not fit: an agent is told
 /// quickly, and asks again.

@@ -12,15 +12,15 @@
 //! here can approve, release or reset.
 
 mod client;
-mod control;
-mod credentials;
-mod guarded;
 mod id;
 mod pool;
+mod session;
+mod tls;
+mod watch;
 
 pub use client::{Client, Registration};
-pub use credentials::{Credentials, OpenError};
-pub use guarded::{Call, Done, Guarded, Refused, UNAVAILABLE};
 pub use id::{nonce, request_id};
 pub use pool::{Pool, error_detail};
-pub use wire::ticket::{Ticket, origin as ticket_origin};
+pub use session::{Call, Done, Guarded, Refused, UNAVAILABLE};
+pub use tls::{Credentials, OpenError};
+pub use wire::agent::ticket::{Ticket, origin as ticket_origin};

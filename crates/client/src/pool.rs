@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use audit::order::{Order, Statement, person};
+use audit::signed_command::{Order, Statement, person};
 use decision::Timestamp;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -24,7 +24,7 @@ use wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest;
 use wire::proto::haltgate::error::v1::Error;
 use wire::rpc::{Followed, Rpc, Unary};
 
-use crate::credentials::{Credentials, Files, OpenError, TURNED_AWAY};
+use crate::tls::{Credentials, Files, OpenError, TURNED_AWAY};
 
 /// The pause before a first repetition; it doubles, so that a full queue is not filled by its own refusals.
 const BACKOFF_FIRST: Duration = Duration::from_millis(5);
@@ -161,7 +161,7 @@ impl Pool {
     /// The status of the last attempt.
     pub async fn call<M: Unary>(&self, message: &M, within: Duration) -> Result<M::Reply, Status> {
         let began = Instant::now();
-        let signed = match wire::order::of(message) {
+        let signed = match wire::admin::signed_command::of(message) {
             Some(order) => Box::pin(self.sign(order, within)).await?,
             None => None,
         };
@@ -199,7 +199,7 @@ impl Pool {
     ) -> Result<M::Reply, Status> {
         let ask = |mut grpc: Grpc<Channel>, mut request: Request<M>| async move {
             if let Some((at, signature)) = signed {
-                wire::order::attach(request.metadata_mut(), *at, signature);
+                wire::admin::signed_command::attach(request.metadata_mut(), *at, signature);
             }
             let codec = ProstCodec::<M, M::Reply>::default();
             grpc.unary(request, path(M::RPC), codec).await

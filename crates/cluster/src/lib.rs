@@ -17,62 +17,39 @@
 //! Each file uses only those above it in this list. Clock, randomness and network are given to it, so that a whole
 //! cluster runs in one thread, by a seed. Every openraft type stays inside this crate and `store`.
 
-mod clock;
 mod error;
-mod fair;
-mod heard;
-mod log_time;
-mod shares;
+mod quota;
 mod status;
 
-mod connect;
 mod raft;
-mod span;
-mod standing;
-mod whoami;
-
-mod clocks;
-mod network;
-
-mod queue;
-mod relay;
-
-mod proposer;
 
 mod node;
 
-mod hello;
-mod room;
-
-mod propose;
 mod read;
 
-mod member;
-mod probe;
+mod drill_probe;
 
-mod found;
-mod held;
-mod snapshots;
-mod succession;
-mod watch;
+mod pending_params;
 
-mod archive;
-mod chores;
-mod peer;
-
+mod health;
+mod membership;
+mod proposal;
 mod start;
+mod tasks;
+mod time;
+mod transport;
 
-pub use clock::{Clock, Entropy, SystemClock, SystemEntropy};
-pub use connect::{Connecting, Connector, Io, PEER_MESSAGE_MAX};
+pub use drill_probe::{NodeProbe, PROBE_ORGANIZATION};
 pub use error::{MemberError, OutOfService, StartError, Unavailable};
-pub use found::{Founding, Rejoined};
-pub use member::Force;
+pub use health::state::Standing;
+pub use membership::bootstrap::{Founding, Rejoined};
+pub use membership::change::Force;
 pub use node::Node;
-pub use peer::{PeerDoor, PeerIdentity};
-pub use probe::{NodeProbe, PROBE_ORGANIZATION};
-pub use proposer::Urgency;
+pub use proposal::batcher::Urgency;
+pub use quota::{Place, Room, Who};
 pub use raft::Options;
-pub use shares::{Place, Room, Who};
-pub use standing::Standing;
 pub use start::Setup;
 pub use status::{Heard, MemberStatus, Role, Status};
+pub use time::source::{Clock, Entropy, SystemClock, SystemEntropy};
+pub use transport::connection::{Connecting, Connector, Io, PEER_MESSAGE_MAX};
+pub use transport::peer_service::{PeerDoor, PeerIdentity};

@@ -11,18 +11,18 @@ use store::{Archive, HeldArguments, Member, Owner, Progress, Room, Snapshots, St
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::clock::Entropy;
-use crate::clocks::{Clocks, Voters};
-use crate::connect::Peers;
 use crate::error::{OutOfService, Unavailable};
-use crate::heard::Heard;
-use crate::log_time::Reading;
-use crate::proposer::Queues;
+use crate::health::state::Standing;
+use crate::proposal::batcher::Queues;
+use crate::proposal::forward_queue::Relay;
 use crate::raft::{Leader, LeaderHeard, Options, RaftNode, ReadPoints};
-use crate::relay::Relay;
-use crate::standing::Standing;
 use crate::status::Status;
-use crate::whoami::{Vouched, Whoami};
+use crate::tasks::heartbeat_buffer::Heard;
+use crate::time::log_time::Reading;
+use crate::time::peer_clocks::{Clocks, Voters};
+use crate::time::source::Entropy;
+use crate::transport::connection::Peers;
+use crate::transport::local_identity::{Vouched, Whoami};
 
 /// A running node. Clones are handles of the same one.
 #[derive(Clone)]
@@ -144,7 +144,7 @@ impl Node {
     pub(crate) fn who_vouches(&self) -> Option<u64> {
         let (keys, chain) = (self.reader().keys().ok()?, self.reader().chain().ok()??);
         let is_known = |key: &&PublicKey| {
-            let founded = audit::key::is_founder(&chain.head.chain_id, &key.public);
+            let founded = audit::crypto::signer::is_founder(&chain.head.chain_id, &key.public);
             key.retired_at.is_none() && (founded || key.registered_at <= chain.sealed_to)
         };
         let known: BTreeSet<&str> = keys

@@ -10,10 +10,10 @@ use store::{Bug, Member, StateView};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
-use crate::connect::Lane;
 use crate::error::{Lost, Unavailable};
 use crate::node::Node;
 use crate::raft::{Leader, ReadPoint};
+use crate::transport::connection::Lane;
 
 /// How long the leader may take to say it: the connection to it may be dead, or its quorum gone.
 const ASK: Duration = Duration::from_millis(500);

@@ -13,28 +13,28 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1::peer_server::PeerServer;
 
-use crate::archive;
-use crate::chores;
-use crate::clock::{Clock, Entropy};
-use crate::clocks::Clocks;
-use crate::connect::{Connector, PEER_MESSAGE_MAX, Peers};
 use crate::error::StartError;
-use crate::heard::Heard;
-use crate::held;
-use crate::network::Network;
+use crate::health::disk_space;
+use crate::health::fast_failover;
+use crate::health::monitor as minding;
+use crate::health::state::Standing;
 use crate::node::{Leading, Node, Parts};
-use crate::peer::PeerDoor;
-use crate::propose;
-use crate::proposer::Proposer;
+use crate::pending_params;
+use crate::proposal::batcher::Proposer;
+use crate::proposal::forward_queue::Relay;
+use crate::proposal::submit;
 use crate::raft::{self, LeaderHeard, Options, ReadPoints};
-use crate::relay::Relay;
-use crate::room;
-use crate::snapshots;
-use crate::standing::Standing;
 use crate::status::Status;
-use crate::succession;
-use crate::watch as minding;
-use crate::whoami::{Vouched, Whoami};
+use crate::tasks::audit_archiver;
+use crate::tasks::heartbeat_buffer::Heard;
+use crate::tasks::maintenance;
+use crate::tasks::snapshot_scheduler;
+use crate::time::peer_clocks::Clocks;
+use crate::time::source::{Clock, Entropy};
+use crate::transport::connection::{Connector, PEER_MESSAGE_MAX, Peers};
+use crate::transport::local_identity::{Vouched, Whoami};
+use crate::transport::peer_service::PeerDoor;
+use crate::transport::raft_client::Network;
 
 /// Everything a node is made of.
 pub struct Setup {
@@ -148,17 +148,17 @@ impl Node {
         let node = || self.clone();
         self.keep_up("the watch over leadership", minding::leading(node()));
         self.keep_up("the watch over the peers", minding::peers(node()));
-        self.keep_up("the watch over the leader", succession::watch(node()));
-        self.keep_up("the way of calls to the leader", propose::carry_calls(node()));
-        self.keep_up("the watch over the disk", room::watch(node()));
-        self.keep_up("due work", chores::due(node()));
-        self.keep_up("sealing", chores::seal(node()));
-        self.keep_up("the registration of the key", chores::register_key(node()));
-        self.keep_up("heartbeats", chores::write_seen(node()));
-        self.keep_up("snapshots", snapshots::keep(node()));
-        self.keep_up("the archive", archive::keep(node()));
-        self.keep_up("held arguments", held::forget(node()));
-        self.keep_up("changes of members", chores::finish_changes(node()));
+        self.keep_up("the watch over the leader", fast_failover::watch(node()));
+        self.keep_up("the way of calls to the leader", submit::carry_calls(node()));
+        self.keep_up("the watch over the disk", disk_space::watch(node()));
+        self.keep_up("due work", maintenance::due(node()));
+        self.keep_up("sealing", maintenance::seal(node()));
+        self.keep_up("the registration of the key", maintenance::register_key(node()));
+        self.keep_up("heartbeats", maintenance::write_seen(node()));
+        self.keep_up("snapshots", snapshot_scheduler::keep(node()));
+        self.keep_up("the archive", audit_archiver::keep(node()));
+        self.keep_up("held arguments", pending_params::forget(node()));
+        self.keep_up("changes of members", maintenance::finish_changes(node()));
     }
 
     fn keep_up(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {

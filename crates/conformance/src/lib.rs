@@ -7,11 +7,11 @@ use std::fmt;
 
 use decision::billionths;
 use decision::decide::{Decision, decide};
-use decision::digest::Digest;
 use decision::facts::{BudgetFacts, Facts, HitlRule, HumanDecision, Terminal, Transition};
-use decision::json::{InvalidJson, Value};
-use decision::money::{NanoUsd, PerBillion};
+use decision::params::json::{InvalidJson, Value};
 use decision::params::{DEPTH_MAX, Looking, canonical_json, fold, is_opaque};
+use decision::value::digest::Digest;
+use decision::value::money::{NanoUsd, PerBillion};
 
 /// A fixture file nests more than the arguments it holds, and some arguments nest too deep on purpose.
 const FILE_DEPTH_MAX: u32 = 256;

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use wire::invalid::{escape, is_visible};
+use wire::validate::{escape, is_visible};
 
 /// Whole markup. It is made of texts and tags, never of a string that somebody else wrote.
 #[derive(Debug, Clone, Default)]

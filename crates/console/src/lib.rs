@@ -10,22 +10,13 @@
 //! A file is a page. No rule, no role and no text of a refusal is here: they are the RPC's own. Every page works without
 //! script; `assets/script.js` keeps it current.
 
-mod approval;
-mod approvals;
-mod arguments;
-mod audit;
-mod budgets;
-mod cluster;
+mod auth;
 mod events;
-mod frame;
-mod guards;
-mod guest;
+mod form;
 mod html;
-mod keys;
-mod posted;
-mod sessions;
-mod sign_in;
-mod stop;
+mod layout;
+mod pages;
+mod params_view;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
@@ -35,9 +26,9 @@ use axum::response::Redirect;
 use axum::routing::{get, post};
 use gateway::Cluster;
 
-pub use frame::dressed;
-pub use guest::{Login, Visitor, cookie, keep_sign_in, sign_in_under_way};
-pub use sign_in::{ENTER, PROVIDER, from_elsewhere, go_on, link, strangers};
+pub use auth::{Login, Visitor, cookie, keep_sign_in, sign_in_under_way};
+pub use layout::dressed;
+pub use pages::sign_in::{ENTER, PROVIDER, from_elsewhere, go_on, link, strangers};
 
 /// Largest form, bytes: edited arguments, percent-encoded.
 const FORM_BYTES_MAX: usize = 256 << 10;
@@ -57,26 +48,44 @@ pub fn router(cluster: Cluster) -> Router {
         |kind: &'static str, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
     let pages = Router::new()
         .route("/console", get(|| async { Redirect::to("/console/approvals") }))
-        .route(ENTER, get(sign_in::enter))
-        .route("/console/sign-out", post(sign_in::leave))
+        .route(ENTER, get(pages::sign_in::enter))
+        .route("/console/sign-out", post(pages::sign_in::leave))
         .route("/console/events", get(events::follow))
-        .route("/console/approvals", get(approvals::list))
+        .route("/console/approvals", get(pages::approvals::list))
         .route(
             "/console/approvals/{id}",
-            get(approval::show).post(approval::decide),
+            get(pages::approval_detail::show).post(pages::approval_detail::decide),
         )
-        .route("/console/stop", get(stop::show).post(stop::order))
-        .route("/console/sessions", get(sessions::list))
-        .route("/console/sessions/{id}", get(sessions::show).post(sessions::act))
-        .route("/console/budgets", get(budgets::list).post(budgets::change))
-        .route("/console/guards", get(guards::list).post(guards::order))
-        .route("/console/audit", get(audit::list).post(audit::prove))
-        .route("/console/audit/{sequence}", get(audit::show))
-        .route("/console/cluster", get(cluster::show))
-        .route("/console/keys", get(keys::list).post(keys::order))
-        .route("/console/{*nowhere}", get(sign_in::nowhere))
+        .route(
+            "/console/stop",
+            get(pages::kill_switch::show).post(pages::kill_switch::order),
+        )
+        .route("/console/sessions", get(pages::sessions::list))
+        .route(
+            "/console/sessions/{id}",
+            get(pages::sessions::show).post(pages::sessions::act),
+        )
+        .route(
+            "/console/budgets",
+            get(pages::budgets::list).post(pages::budgets::change),
+        )
+        .route(
+            "/console/guards",
+            get(pages::guards::list).post(pages::guards::order),
+        )
+        .route(
+            "/console/audit",
+            get(pages::audit::list).post(pages::audit::prove),
+        )
+        .route("/console/audit/{sequence}", get(pages::audit::show))
+        .route("/console/cluster", get(pages::cluster::show))
+        .route(
+            "/console/keys",
+            get(pages::api_keys::list).post(pages::api_keys::order),
+        )
+        .route("/console/{*nowhere}", get(pages::sign_in::nowhere))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
-        .layer(from_fn(guest::keyed));
+        .layer(from_fn(auth::keyed));
     pages
         .route(
             STYLE,

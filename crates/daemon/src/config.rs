@@ -2,6 +2,9 @@
 //!
 //! A key that is not known is an error: a limit with a typo in its name limits nothing.
 
+pub(crate) mod env;
+pub(crate) mod guard;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -11,9 +14,9 @@ use machine::Guard;
 use serde::Deserialize;
 use store::Member;
 
-use crate::environment::{self, Keys};
-use crate::guard_section::GuardSection;
-use crate::oidc::{ClaimNames, PersonEntry};
+use crate::config::env::Keys;
+use crate::config::guard::GuardSection;
+use crate::http::oidc::{ClaimNames, PersonEntry};
 
 /// Places that a `PreExecStream` takes among the streams: its answers come without end, and may be left unread.
 pub const QUESTIONS: usize = 16;
@@ -80,7 +83,7 @@ const SECTIONS: [Keys; 13] = [
     ListenSection::KEYS,
     TlsSection::KEYS,
     ClusterSection::KEYS,
-    (environment::GUARD, &[]),
+    (env::GUARD, &[]),
     LimitsSection::KEYS,
     AuditSection::KEYS,
     TimingSection::KEYS,
@@ -320,7 +323,7 @@ pub enum ConfigError {
     #[error("{}: {message}", .path.display())]
     Malformed { path: PathBuf, message: String },
     #[error(transparent)]
-    Variable(#[from] environment::InvalidVariable),
+    Variable(#[from] env::InvalidVariable),
     #[error("{key}: {message}")]
     Wrong { key: &'static str, message: String },
 }
@@ -352,7 +355,7 @@ impl Config {
         };
         let mut table: toml::Table = text.parse().map_err(malformed)?;
         // With variables laid over it, an error can no longer show its line: look at the file by itself first.
-        let overlaid = environment::overlay(&mut table, &SECTIONS, variables)?;
+        let overlaid = env::overlay(&mut table, &SECTIONS, variables)?;
         let mut config: Self = if overlaid {
             table.try_into()
         } else {

@@ -1,5 +1,9 @@
 //! Who calls: the URI names in a client's certificate, and nothing else.
 
+pub(crate) mod api_key;
+pub(crate) mod caller;
+pub(crate) mod quota_key;
+
 use std::fmt;
 
 use decision::{AgentId, OrganizationId};

@@ -13,9 +13,10 @@ use tokio::net::TcpStream;
 use wire::admin;
 use wire::proto::haltgate::admin::v1 as proto;
 
+use crate::auth::signing_cas;
 use crate::config::Config;
-use crate::run::{RunError, keep_private};
-use crate::{authorities, signing_key};
+use crate::server::{RunError, keep_private};
+use crate::tasks::signing_key;
 
 /// How long a member's machine may take to show that its node runs.
 const LISTENS: Duration = Duration::from_secs(2);
@@ -42,14 +43,14 @@ pub async fn restore(
             return Err(refused(&why).into());
         }
     }
-    let authorities = authorities::first(config).map_err(|why| refused(&why))?;
+    let authorities = signing_cas::first(config).map_err(|why| refused(&why))?;
     umask(Mode::RWXG | Mode::RWXO);
     keep_private(&config.node.data_dir);
     let restoring = Restoring::begin(&config.node.data_dir)?;
     let public = Signer::from_seed(&signing_key::load_or_make(&config.signing_key())?).public();
     let mut random = [0; 8];
     SystemEntropy.fill(&mut random);
-    let chain_id = audit::key::chain_id(&random, &public);
+    let chain_id = audit::crypto::signer::chain_id(&random, &public);
     let member = config.member();
     // No certificate has this name, and what it does no organization's admin undoes.
     let by = Principal::of_cluster(format!("cluster/restore/node-{}", member.name));

@@ -1,5 +1,7 @@
 //! TLS 1.3 with certificates on both sides, re-read when their files change.
 
+pub(crate) mod chain_limit;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
@@ -9,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use audit::order::{marks, serial_mark};
+use audit::signed_command::{marks, serial_mark};
 use cluster::{Connecting, Connector, Io};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
@@ -29,8 +31,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certific
 
 use crate::config::TlsSection;
 use crate::identity::Identity;
-use crate::metrics::{Metrics, Port};
-use crate::short_chains;
+use crate::telemetry::metrics::{Metrics, Port};
 
 /// How often the files are looked at: a fifth of the 10 s within which new handshakes use a new pair.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -257,7 +258,7 @@ impl Material {
         let (own, intermediates) = chain
             .split_first()
             .ok_or_else(|| malformed(cert)(&"holds no certificate"))?;
-        wire::certificates::check(intermediates).map_err(|error| malformed(cert)(&error))?;
+        wire::cert_chain_limit::check(intermediates).map_err(|error| malformed(cert)(&error))?;
         let identity =
             Identity::of_certificate(trust_domain, own).map_err(|error| malformed(cert)(&error))?;
         if identity != Identity::Node(node_id) {
@@ -276,9 +277,9 @@ impl Material {
                 .with_crls(revoked.clone())
                 .allow_unknown_revocation_status()
         };
-        let verifier = listed().build().map(short_chains::only);
+        let verifier = listed().build().map(chain_limit::only);
         let verifier = verifier.map_err(|error| malformed(ca)(&error))?;
-        let optional = listed().allow_unauthenticated().build().map(short_chains::only);
+        let optional = listed().allow_unauthenticated().build().map(chain_limit::only);
         let optional = optional.map_err(|error| malformed(ca)(&error))?;
         // A list that this node's own certificate does not pass would part it from the others.
         let passes = |by: &dyn ClientCertVerifier| by.verify_client_cert(own, intermediates, UnixTime::now());

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
-use crate::id::{ToolName, Word};
-use crate::pattern::{Called, Pattern, ToolPattern};
+use crate::value::id::{ToolName, Word};
+use crate::value::pattern::{Called, Pattern, ToolPattern};
 
 /// Rows of one guard's catalogue.
 pub const TOOL_ROWS_MAX: usize = 256;

@@ -1,8 +1,8 @@
 //! The rules, in the order that is the specification: the first that matches answers (docs/internals/specification.md 7).
 
+use crate::breaker::limits;
+use crate::builtin_rule::{Rule, RuleSet};
 use crate::facts::{Facts, HitlRule, HumanDecision, Lack, Mode, Status, Transition};
-use crate::limits;
-use crate::rule::{Rule, RuleSet};
 use crate::verdict::{Reason, Verdict};
 
 /// Decides one call from its facts; pure and total, allocates only where a rule matches.

@@ -1,8 +1,8 @@
 //! Everything a decision needs, already looked up: plain values, no maps, no text to search.
 
-use crate::digest::Digest;
-use crate::money::{NanoUsd, PerBillion};
-use crate::rule::RuleSet;
+use crate::builtin_rule::RuleSet;
+use crate::value::digest::Digest;
+use crate::value::money::{NanoUsd, PerBillion};
 use crate::verdict::HaltScope;
 
 /// Holds the facts of one call at its position in the log (docs/internals/specification.md 7).

@@ -2,20 +2,20 @@
 //!
 //! INVARIANT: what is not understood, or is over a bound, is `unresolved` and never proven.
 
-mod lists;
+mod lookup;
 mod mail;
 mod path;
+mod secrets;
 mod shell;
 mod sql;
-mod text;
 mod url;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::catalogue::{Dialect, Inspect, Kind};
-use crate::json::{Value, is_key};
+use crate::fuel::Steps;
+use crate::params::json::{Value, is_key};
 use crate::signal::{Signal, Signals};
-use crate::steps::Steps;
 
 /// Recorded beside the signals. Raised by every change that gives other signals for some text.
 pub const INSPECTORS_VERSION: u32 = 1;
@@ -38,7 +38,7 @@ impl Inspectors {
             params,
             faults: &mut self.faults,
             steps: Steps::default(),
-            folding: text::Folding::default(),
+            folding: secrets::Folding::default(),
             found: Signals::NONE,
             strings: 0,
             urls: Vec::new(),
@@ -68,7 +68,7 @@ pub struct Reading<'v> {
     params: &'v Value<'v>,
     faults: &'v mut u32,
     steps: Steps,
-    folding: text::Folding,
+    folding: secrets::Folding,
     found: Signals,
     /// How many were inspected.
     strings: usize,
@@ -241,7 +241,7 @@ impl<'v> Reading<'v> {
         found.note(Signal::TextDisguised, plain.is_some());
         for form in std::iter::once(text).chain(plain.as_deref()) {
             self.steps.take(form.len() / 2 + 4)?;
-            *found |= text::secrets(form);
+            *found |= secrets::secrets(form);
             url::within(form, &mut self.steps, found)?;
         }
         Some(())

@@ -5,8 +5,8 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
-use crate::id::Word;
 use crate::signal::Signals;
+use crate::value::id::Word;
 
 /// Labels that are told apart.
 pub const LABELS_MAX: usize = 32;

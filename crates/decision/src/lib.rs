@@ -13,49 +13,40 @@
 //!   Decision { verdict, reason, rule, also, released } ◄── K1 … R10 ── decide::decide
 //! ```
 
-pub mod behaviour;
+pub mod breaker;
+pub mod builtin_rule;
 pub mod catalogue;
 pub mod decide;
-pub mod digest;
 pub mod facts;
-mod float;
+pub mod fuel;
 pub mod halt;
-pub mod id;
 pub mod inspect;
-pub mod json;
 pub mod labels;
-pub mod limits;
-pub mod loops;
-pub mod money;
+mod macros;
 pub mod params;
-pub mod pattern;
-pub mod period;
 pub mod policy;
-pub mod rule;
 pub mod signal;
-pub mod steps;
-mod stored;
-pub mod time;
+pub mod value;
 pub mod verdict;
 
-pub use behaviour::{Breakers, Candidate, Number, Outcome, Outcomes, RecentCall};
+pub use breaker::loops::Loops;
+pub use breaker::patterns::{Breakers, Candidate, Number, Outcome, Outcomes, RecentCall};
+pub use builtin_rule::{Rule, RuleSet};
 pub use decide::{Decision, decide};
-pub use digest::{Digest, hex, unhex};
 pub use facts::{
     BudgetFacts, Facts, HitlRule, HumanDecision, ProbabilisticDraw, Status, Terminal, Transition,
 };
-pub use float::billionths;
 pub use halt::HaltMode;
-pub use id::{
+pub use labels::Labels;
+pub use params::float::billionths;
+pub use signal::{Signal, Signals};
+pub use value::digest::{Digest, hex, unhex};
+pub use value::id::{
     AgentId, ApprovalId, CredentialId, GuardId, InvalidId, KeyId, MeterName, OrganizationId, RequestId,
     RuleId, SessionId, SessionKey, ToolName, Word,
 };
-pub use labels::Labels;
-pub use loops::Loops;
-pub use money::{Limit, NanoUsd, PerBillion};
-pub use pattern::{Called, Pattern, ToolPattern};
-pub use period::Period;
-pub use rule::{Rule, RuleSet};
-pub use signal::{Signal, Signals};
-pub use time::{DurationNs, Timestamp};
+pub use value::money::{Limit, NanoUsd, PerBillion};
+pub use value::pattern::{Called, Pattern, ToolPattern};
+pub use value::period::Period;
+pub use value::time::{DurationNs, Timestamp};
 pub use verdict::{DenyReason, HaltScope, Reason, Verdict};

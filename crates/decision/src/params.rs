@@ -1,11 +1,14 @@
 //! A call's arguments: canonical form, digest, and whether they can be judged (docs/internals/specification.md 8).
 
+pub(crate) mod float;
+pub mod json;
+
 use std::borrow::Cow;
 
-use crate::behaviour::{NUMBERS_MAX, Number};
-use crate::digest::Digest;
-use crate::float::{canonical_float, order_image};
-use crate::json::{InvalidJson, Value};
+use crate::breaker::patterns::{NUMBERS_MAX, Number};
+use crate::params::float::{canonical_float, order_image};
+use crate::params::json::{InvalidJson, Value};
+use crate::value::digest::Digest;
 
 /// Values nest at most this deep below the arguments' object (R1).
 pub const DEPTH_MAX: u32 = 64;

@@ -4,29 +4,29 @@
 //! judged denies. A rule has two halves: *when* is judged by the proposing node, where the arguments are, and the entry
 //! carries the result; *given* is judged at the entry's place in the log.
 
-mod asked;
 mod decimal;
 mod expr;
-mod given;
+mod input;
 mod predicate;
+mod state_condition;
 mod value;
 
 use std::collections::BTreeMap;
 
-pub use asked::{Around, Asked};
 pub use decimal::Decimal;
 pub use expr::{Expr, InvalidExpr};
-pub use given::{Given, LabelTest};
+pub use input::{Around, Asked};
 pub use predicate::{CHOICES_MAX, PATH_MAX, Predicate, TEXT_MAX, Test};
+pub use state_condition::{Given, LabelTest};
 pub use value::Scalar;
 
 use crate::catalogue::{LEVEL_MAX, Tool};
-use crate::id::{RuleId, Word};
+use crate::fuel::Steps;
 use crate::labels::Labels;
-use crate::money::NanoUsd;
-use crate::pattern::{Called, Pattern, ToolPattern};
 use crate::signal::{Signal, Signals};
-use crate::steps::Steps;
+use crate::value::id::{RuleId, Word};
+use crate::value::money::NanoUsd;
+use crate::value::pattern::{Called, Pattern, ToolPattern};
 
 /// A guard has at most this many rules.
 pub const RULES_MAX: usize = 64;

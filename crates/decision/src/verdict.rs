@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use minicbor::{Decode, Encode};
 
-use crate::id::RuleId;
+use crate::value::id::RuleId;
 
 crate::words! {
     /// Says whether a call may run; 0 is no verdict, so an empty answer never executes (docs/internals/specification.md 4).

@@ -2,14 +2,14 @@
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test that breaks says where")]
 
-use decision::behaviour::{
+use decision::breaker::patterns::{
     Breakers, Candidate, Cycle, ErrorRate, InvalidBreakers, Number, Outcome, Outcomes, RecentCall, Storm,
 };
-use decision::digest::Digest;
-use decision::id::ToolName;
-use decision::money::PerBillion;
 use decision::params::inspect;
-use decision::pattern::ToolPattern;
+use decision::value::digest::Digest;
+use decision::value::id::ToolName;
+use decision::value::money::PerBillion;
+use decision::value::pattern::ToolPattern;
 use proptest::prelude::*;
 
 /// Reads one call: `tool/arguments outcome result`, as in `s/q+r1`.

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use decision::json::Value;
+use decision::fuel::Steps;
+use decision::params::json::Value;
 use decision::policy::{Around, Asked, Expr};
-use decision::steps::Steps;
 use decision::{Signal, ToolName, hex};
 use proptest::prelude::*;
 

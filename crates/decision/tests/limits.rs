@@ -1,12 +1,12 @@
 //! The rules outside the certified core at their edges.
 
-use decision::facts::ProbabilisticDraw;
-use decision::limits::{
+use decision::breaker::limits::{
     Rate, RateWindow, Window, has_error_signal, probabilistic_denial, repeat_limit, timed_out,
     total_calls_reached,
 };
-use decision::money::{NanoUsd, PerBillion};
-use decision::time::{DurationNs, Timestamp};
+use decision::facts::ProbabilisticDraw;
+use decision::value::money::{NanoUsd, PerBillion};
+use decision::value::time::{DurationNs, Timestamp};
 
 #[test]
 fn timeout_counts_from_the_first_call() {

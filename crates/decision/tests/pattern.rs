@@ -1,7 +1,7 @@
 //! Patterns with stars: what fits, what is none, and what it costs.
 
-use decision::id::ToolName;
-use decision::pattern::{InvalidPattern, Pattern, ToolPattern};
+use decision::value::id::ToolName;
+use decision::value::pattern::{InvalidPattern, Pattern, ToolPattern};
 use proptest::prelude::*;
 
 /// A pattern | a tool's name | yes or no.

@@ -4,14 +4,14 @@
 
 use std::collections::BTreeMap;
 
-use decision::id::{RuleId, ToolName};
-use decision::json::Value;
-use decision::money::NanoUsd;
-use decision::pattern::{Pattern, ToolPattern};
+use decision::params::json::Value;
 use decision::policy::{
     Asked, Decimal, Effect, InvalidRules, Matched, Predicate, Rule, Scalar, TagTest, Test, check_rules,
     evaluate,
 };
+use decision::value::id::{RuleId, ToolName};
+use decision::value::money::NanoUsd;
+use decision::value::pattern::{Pattern, ToolPattern};
 use decision::verdict::Reason;
 use proptest::prelude::*;
 

@@ -1,12 +1,12 @@
 //! D1–D10 (SPEC 19): what holds for every call, whatever the facts.
 
-use decision::digest::Digest;
+use decision::breaker::limits::repeat_limit;
 use decision::facts::{
     BudgetFacts, Facts, HitlRule, HumanDecision, Mode, ProbabilisticDraw, Status, Terminal, Transition,
 };
-use decision::limits::repeat_limit;
-use decision::money::{NanoUsd, PerBillion};
 use decision::params::{canonical_params, inspect};
+use decision::value::digest::Digest;
+use decision::value::money::{NanoUsd, PerBillion};
 use decision::verdict::{HaltScope, Reason, Verdict};
 use decision::{Rule, RuleSet, decide};
 use proptest::prelude::*;

@@ -13,13 +13,13 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use conformance::Check;
-use decision::behaviour::{Breakers, Candidate, Outcome, RecentCall, Storm};
+use decision::breaker::patterns::{Breakers, Candidate, Outcome, RecentCall, Storm};
 use decision::catalogue::{Dialect, Kind};
-use decision::id::ToolName;
-use decision::json::Value;
-use decision::money::NanoUsd;
+use decision::params::json::Value;
 use decision::params::{canonical_json, inspect};
-use decision::pattern::ToolPattern;
+use decision::value::id::ToolName;
+use decision::value::money::NanoUsd;
+use decision::value::pattern::ToolPattern;
 use decision::{Signal, Signals};
 
 #[test]

@@ -7,18 +7,13 @@
 //! Whoever serves the paths says in the request's extensions who calls, as for gRPC; nothing here does. No rule, no limit and
 //! no text of a refusal is here either: they are the RPC's own.
 
-mod approvals;
-mod asked;
-mod body;
-mod calls;
-mod cluster;
-mod contract;
-mod events;
-mod mapper;
+mod adapters;
+mod extract;
+mod json_types;
+mod openapi;
 mod problem;
-mod sessions;
-mod tickets;
-mod values;
+mod routes;
+mod rpc_client;
 
 use axum::Router;
 use axum::body::Bytes;
@@ -27,13 +22,13 @@ use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn;
 use axum::routing::get;
 
-pub use approvals::word as approval_word;
-pub use asked::Asked;
-pub use cluster::{Cluster, Counts, Rpcs};
-pub use contract::contract;
-pub use mapper::closed;
+pub use adapters::closed;
+pub use extract::Asked;
+pub use json_types::time;
+pub use openapi::contract;
 pub use problem::{Problem, status};
-pub use values::time;
+pub use routes::approvals::word as approval_word;
+pub use rpc_client::{Cluster, Counts, Rpcs};
 
 /// Largest body, bytes. Parameters that a question cannot carry go by their digest.
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -42,12 +37,12 @@ const CONTRACT: &str = "/v1/openapi.json";
 
 /// Tells whether a path says the same to everybody: there no identity is asked.
 pub fn is_public(path: &str) -> bool {
-    path == CONTRACT || path == mapper::AUTHZEN || path.starts_with("/problems/")
+    path == CONTRACT || path == adapters::AUTHZEN || path.starts_with("/problems/")
 }
 
 /// The paths that agents call, over the RPCs of a node.
 pub fn router(cluster: Cluster) -> Router {
-    let (paths, _) = contract::described().split_for_parts();
+    let (paths, _) = openapi::described().split_for_parts();
     // Whoever asks costs no more than its bytes: nobody has to say who they are.
     let contract = Bytes::from(contract().to_string());
     paths
@@ -56,9 +51,9 @@ pub fn router(cluster: Cluster) -> Router {
             get(async move || ([(CONTENT_TYPE, "application/json")], contract.clone())),
         )
         .route("/problems/{code}", get(problem::explain))
-        .merge(mapper::routes())
+        .merge(adapters::routes())
         .fallback(problem::nowhere)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .layer(from_fn(body::framed))
+        .layer(from_fn(extract::json::framed))
         .with_state(cluster)
 }

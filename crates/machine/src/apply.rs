@@ -3,13 +3,13 @@
 use audit::Entry;
 
 use crate::command::{Batch, Command};
+use crate::context::{Context, Done, Stop, Turn};
 use crate::event::Event;
+use crate::overlay::Working;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Credential, Fault, Read as _, Revoked, Rows};
 use crate::step::{credential, signature};
-use crate::turn::{Context, Done, Stop, Turn};
-use crate::working::Working;
-use crate::{feature, op};
+use crate::{op, version};
 
 /// What a batch did, besides the rows it changed.
 #[derive(Debug, Default)]
@@ -41,13 +41,13 @@ pub fn apply<'c, R: Rows>(
             turn.cluster.version = batch.version;
         }
         let active = turn.version();
-        feature::check(active)?;
+        version::check(active)?;
         if batch.version != active {
             replies.push(Reply::OtherVersion(active));
             continue;
         }
         turn.begin(batch, ordinal);
-        let known = feature::is_known(command, active).map_err(Stop::from);
+        let known = version::is_known(command, active).map_err(Stop::from);
         let counts = known.and_then(|()| counts_still(&mut turn, command));
         let counts = counts.and_then(|()| signature::admit(&mut turn, command));
         replies.push(match counts.and_then(|()| carry_out(&mut turn, command)) {
@@ -97,37 +97,37 @@ fn carry_out(turn: &mut Turn<'_>, command: &Command) -> Done {
         Command::Register(register) => op::register::apply(turn, register),
         Command::PreExec(call) => op::pre_exec::apply(turn, call),
         Command::PostExec(report) => op::post_exec::apply(turn, report),
-        Command::Seen(seen) => op::seen::apply(turn, seen),
+        Command::Seen(seen) => op::record_heartbeats::apply(turn, seen),
         Command::EndSession(end) => op::end_session::apply(turn, end),
-        Command::Due => op::due::apply(turn),
+        Command::Due => op::fire_timers::apply(turn),
         Command::SetBudget(set) => op::set_budget::apply(turn, set),
         Command::GrantBudget(grant) => op::grant_budget::apply(turn, grant),
         Command::SetMeter(set) => op::set_meter::apply(turn, set),
-        Command::Carve(carve) => op::carve::apply(turn, carve),
-        Command::ReturnSlice(order) => op::return_slice::apply(turn, order),
+        Command::Carve(carve) => op::allocate_budget::apply(turn, carve),
+        Command::ReturnSlice(order) => op::return_allocation::apply(turn, order),
         Command::PutGuard(put) => op::put_guard::apply(turn, put),
         Command::PutBundle(bundle) => op::put_guard::apply_bundle(turn, bundle),
         Command::ClearLabels(clear) => op::clear_labels::apply(turn, clear),
-        Command::Engage(engage) => op::engage::apply(turn, engage),
-        Command::Release(release) => op::release::apply(turn, release),
-        Command::Session(act) => op::session_act::apply(turn, act),
+        Command::Engage(engage) => op::engage_halt::apply(turn, engage),
+        Command::Release(release) => op::release_halt::apply(turn, release),
+        Command::Session(act) => op::session_action::apply(turn, act),
         Command::RegisterKey(key) => op::register_key::apply(turn, key),
         Command::Seal(seal) => op::seal::apply(turn, seal),
-        Command::Members(members) => op::members::apply(turn, members),
-        Command::Refused(refused) => op::refused::apply(turn, refused),
-        Command::Correct(correct) => op::correct::apply(turn, correct),
+        Command::Members(members) => op::record_membership::apply(turn, members),
+        Command::Refused(refused) => op::record_auth_failure::apply(turn, refused),
+        Command::Correct(correct) => op::adjust_spend::apply(turn, correct),
         Command::Redeem(redeem) => op::redeem::apply(turn, redeem),
-        Command::Decide(decide) => op::decide::apply(turn, decide),
+        Command::Decide(decide) => op::decide_approval::apply(turn, decide),
         Command::ActivateVersion(activate) => op::activate_version::apply(turn, activate),
         Command::ResetLatch(reset) => op::reset_latch::apply(turn, reset),
         Command::RetireKey(retire) => op::retire_key::apply(turn, retire),
-        Command::Identities(order) => op::identities::apply(turn, order),
+        Command::Identities(order) => op::set_revocation::apply(turn, order),
         Command::SetAuthorities(set) => op::set_authorities::apply(turn, set),
         Command::IssueCredential(order) => op::issue_credential::apply(turn, order),
         Command::RevokeCredential(order) => op::revoke_credential::apply(turn, order),
         Command::OpenConsole(order) => op::open_console::apply(turn, order),
-        Command::ConsoleUsed(used) => op::console_used::apply(turn, used),
+        Command::ConsoleUsed(used) => op::touch_console_session::apply(turn, used),
         Command::EndConsole(order) => op::end_console::apply(turn, order),
-        Command::ChannelTold(told) => op::channel_told::apply(turn, told),
+        Command::ChannelTold(told) => op::advance_channel_cursor::apply(turn, told),
     }
 }

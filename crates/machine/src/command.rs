@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use audit::Seal;
 use audit::bundle::Bundle;
 use audit::facts::Software;
-use audit::order::Authorities;
+use audit::signed_command::Authorities;
 use decision::policy::{Hits, Matched};
 use decision::{
     AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number,

@@ -16,40 +16,38 @@
 //!
 //! Pure: no clock, no randomness, no I/O. The same log gives the same bytes on every replica.
 
-mod above;
+mod active_halts;
 mod apply;
-pub mod check;
+mod breaker_sim;
 pub mod command;
-pub mod content;
+mod context;
 mod encoding;
 mod event;
-pub mod feature;
-pub mod guard_path;
+pub mod guard;
+pub mod invariants;
 mod op;
-pub mod order;
+mod overlay;
 mod principal;
 pub mod query;
-mod replay;
 pub mod restore;
 pub mod row;
 mod scope;
+pub mod signed_command;
 mod step;
-mod stops;
-pub mod ticket;
-mod turn;
-mod working;
+pub mod ticket_check;
+pub mod version;
 
-pub use above::ineffective;
+pub use active_halts::{Stops, scope_of};
 pub use apply::{Applied, apply};
+pub use breaker_sim::Replay;
 pub use command::{Batch, Command};
+pub use context::{Context, Entries, Position};
 pub use event::Event;
-pub use feature::VERSION;
-pub use guard_path::GuardPath;
+pub use guard::ancestors::ineffective;
+pub use guard::path::GuardPath;
+pub use overlay::{Change, Working};
 pub use query::is_due;
-pub use replay::Replay;
 pub use row::reply::{self, Refusal, Reply};
 pub use row::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};
 pub use scope::{AccountId, GuardScope, InvalidScope, Scope};
-pub use stops::{Stops, scope_of};
-pub use turn::{Context, Entries, Position};
-pub use working::{Change, Working};
+pub use version::VERSION;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use audit::order::Signature;
+use audit::signed_command::Signature;
 use decision::{AgentId, CredentialId, OrganizationId};
 
 /// The organization of drills. No certificate is of it.

@@ -12,9 +12,9 @@ use decision::{
     AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, Reason, SessionId, Timestamp,
 };
 
+use crate::active_halts::{Stops, scope_of};
 use crate::command::Register;
-use crate::feature::Feature;
-use crate::guard_path::GuardPath;
+use crate::guard::path::GuardPath;
 use crate::principal::Principal;
 use crate::row::reply::{Place, Registered};
 use crate::row::{
@@ -22,7 +22,7 @@ use crate::row::{
     Row, Rows, Run, Session, SessionStatus, SharedGuard,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
-use crate::stops::{Stops, scope_of};
+use crate::version::Feature;
 
 pub use accounts::{AccountsWanted, accounts, open_holds, reaches_account};
 pub use credentials::{CredentialPlace, credential, credentials};
@@ -275,7 +275,7 @@ fn view_of<R: Rows>(rows: &R, id: SessionId, session: Session, log_index: u64) -
         account: rows.account(&AccountId::Session(id.clone()))?,
         guard: path.effective().clone(),
         guard_path: path.guards().iter().map(|(scope, _)| scope.clone()).collect(),
-        labels: crate::content::labels(rows, &session, now)?,
+        labels: crate::guard::evaluate::labels(rows, &session, now)?,
         now,
         log_index,
         id,

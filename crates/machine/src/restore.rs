@@ -3,13 +3,14 @@
 //!
 //! INVARIANT: this is no command. No log can carry it, so no node can do it to a cluster that lives.
 
-use audit::order::Authorities;
+use audit::signed_command::Authorities;
 use audit::{ChainHead, Detail, Entry, KeyRing, Kind};
 use decision::{CredentialId, Digest, HaltMode, RequestId, SessionId, Timestamp};
 
 use crate::command::{Batch, Engage, Identities, Principal, RegisterKey, Request};
-use crate::feature::{self, Feature};
+use crate::context::{Done, Position, Stop, Turn};
 use crate::op;
+use crate::overlay::Working;
 use crate::row::reply::Refusal;
 use crate::row::{
     Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SessionStatus, SharedGuard,
@@ -17,9 +18,8 @@ use crate::row::{
 };
 use crate::scope::{GuardScope, Scope};
 use crate::step::session::{DUE_MAX, forget_run, terminate};
-use crate::step::{credential, guards, settlement};
-use crate::turn::{Done, Position, Stop, Turn};
-use crate::working::Working;
+use crate::step::{credential, guard_audit, hold_expiry};
+use crate::version::{self, Feature};
 
 /// Why holds and sessions end, and why all is halted.
 const WHY: &str = "restored from a backup";
@@ -65,7 +65,7 @@ impl Restore {
         from: &Key,
     ) -> Result<Result<Step, Refusal>, Fault> {
         let mut turn = Turn::open(rows, at.into())?;
-        feature::check(turn.version())?;
+        version::check(turn.version())?;
         let stamp = Batch {
             proposed: self.now,
             seed: [0; 16],
@@ -108,12 +108,12 @@ impl Restore {
         cluster.unrecorded_from = Some(GuardScope::Default);
         self.genesis(turn, old)?;
         op::register_key::apply(turn, &self.founder)?;
-        op::engage::apply(turn, &self.halt()?)?;
+        op::engage_halt::apply(turn, &self.halt()?)?;
         for revocation in &self.revocations {
-            op::identities::apply(turn, revocation)?;
+            op::set_revocation::apply(turn, revocation)?;
         }
         // Verdicts cite guards, and this chain has none of their bodies.
-        guards::keep_older(turn)?;
+        guard_audit::keep_older(turn)?;
         Ok(tables().into_iter().map(|(first, _)| first).next())
     }
 
@@ -198,7 +198,7 @@ fn charge(turn: &mut Turn<'_>, session: SessionId, number: u64) -> Result<(), Fa
         hold.unsettled = Unsettled::Charge;
         turn.save(hold);
     }
-    settlement::expire_hold(turn, &session, number, WHY).map(drop)
+    hold_expiry::expire_hold(turn, &session, number, WHY).map(drop)
 }
 
 /// The tables that are gone through, in this order, each with its bounds. Holds come first: a session's end would settle them

@@ -6,27 +6,27 @@
 pub mod account;
 pub mod approval;
 pub mod call;
-pub mod channel;
+pub mod channel_cursor;
 pub mod cluster;
 pub mod credential;
 pub mod guard;
 pub mod halt;
 pub mod hold;
+pub mod idempotency;
 pub mod key;
 pub mod meter;
 pub mod nonces;
 pub mod price;
-pub mod recorded;
 pub mod reply;
 pub mod revoked;
+pub mod scope_state;
 pub mod session;
-pub mod tally;
 pub mod ticket;
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
-use audit::order::Authorities;
+use audit::signed_command::Authorities;
 use audit::{KeyRing, Seal};
 use decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey};
 
@@ -36,7 +36,7 @@ pub use crate::encoding::bytes;
 pub use account::Account;
 pub use approval::{Approval, ApprovalStatus, Decided, OPEN_APPROVALS_MAX, Successor};
 pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, PARTIALS_MAX, Phase};
-pub use channel::Channel;
+pub use channel_cursor::Channel;
 pub use cluster::{Chain, Cluster, Led};
 pub use credential::{
     CONSOLE_IDLE, CONSOLE_LINK, CONSOLE_MOST, CONSOLE_NOTED, CONSOLE_SESSIONS_MAX, CREDENTIAL_LEAST,
@@ -48,15 +48,15 @@ pub use guard::{
 };
 pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, RELEASE_ASKED_KEPT, ReleaseAsked};
 pub use hold::Hold;
+pub use idempotency::{Answer, REQUEST_KEPT, Recorded};
 pub use key::{DueWork, Key, Requester};
 pub use nonces::Nonces;
-pub use recorded::{Answer, REQUEST_KEPT, Recorded};
 pub use revoked::{MARK_BYTES_MAX, REVOKED_MAX, REVOKED_OF_ONE_MAX, Revoked};
+pub use scope_state::{Latch, Stay, Tally};
 pub use session::{
     LastCall, REJECTED_MAX, Run, SESSION_IDLE, SESSION_KEPT, SESSION_TTL, Session, SessionStatus, Trip,
     WINDOW_TOOLS_MAX, Waiting,
 };
-pub use tally::{Latch, Stay, Tally};
 pub use ticket::{Authorization, Ticket};
 
 decision::stored! {

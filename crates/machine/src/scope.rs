@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use decision::id::GuardId;
+use decision::value::id::GuardId;
 use decision::{AgentId, OrganizationId, SessionId};
 
 decision::stored! {

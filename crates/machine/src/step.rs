@@ -2,13 +2,13 @@
 
 pub(crate) mod credential;
 
-pub(crate) mod guards;
+pub(crate) mod guard_audit;
 
 pub(crate) mod meters;
 
-pub(crate) mod money;
+pub(crate) mod accounts;
 
-pub(crate) mod memory;
+pub(crate) mod dedup;
 
 pub(crate) mod counters;
 
@@ -19,9 +19,9 @@ pub(crate) mod facts;
 pub(crate) mod signature;
 pub(crate) mod verdict;
 
-pub(crate) mod again;
+pub(crate) mod retry;
 
-pub(crate) mod settlement;
+pub(crate) mod hold_expiry;
 
 pub(crate) mod approval;
 

@@ -12,7 +12,7 @@ use std::io::Read as _;
 use std::path::PathBuf;
 
 use conformance::with_facts;
-use decision::json::Value;
+use decision::params::json::Value;
 use decision::{
     AgentId, ApprovalId, BudgetFacts, Decision, Digest, Facts, HitlRule, HumanDecision, NanoUsd,
     OrganizationId, Reason, SessionId, Terminal, Timestamp, ToolName, Transition, decide,

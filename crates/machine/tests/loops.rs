@@ -8,7 +8,7 @@
     reason = "a test that breaks says where"
 )]
 
-use decision::json::Value;
+use decision::params::json::Value;
 use decision::{Breakers, Digest, Loops, Reason, ToolName, ToolPattern};
 use machine::{Guard, Replay};
 

@@ -6,16 +6,16 @@
     reason = "a test that breaks says where"
 )]
 
-#[path = "properties/cast.rs"]
-mod cast;
-#[path = "properties/found.rs"]
-mod found;
+#[path = "properties/generator.rs"]
+mod generator;
 #[path = "properties/log.rs"]
 mod log;
+#[path = "properties/lookup.rs"]
+mod lookup;
 #[path = "properties/names.rs"]
 mod names;
-#[path = "properties/promises.rs"]
-mod promises;
+#[path = "properties/oracle.rs"]
+mod oracle;
 #[path = "script/restore.rs"]
 mod restore;
 #[path = "properties/seed.rs"]
@@ -64,7 +64,7 @@ proptest! {
         }
         let mut rows = world.rows.clone();
         restore::restore(&mut rows, decision::Timestamp::ZERO, 200).unwrap();
-        prop_assert_eq!(machine::check::broken(&rows), [""; 0]);
+        prop_assert_eq!(machine::invariants::broken(&rows), [""; 0]);
         prop_assert!(rows.halt(&machine::Scope::Global).unwrap().is_some_and(|halt| halt.engaged && halt.until.is_none()));
         for (key, before) in &world.rows {
             match (before, rows.get(key)) {

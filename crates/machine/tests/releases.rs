@@ -11,22 +11,22 @@
     reason = "a test that breaks says where"
 )]
 
-#[path = "properties/cast.rs"]
-mod cast;
-#[path = "properties/found.rs"]
-mod found;
+#[path = "properties/generator.rs"]
+mod generator;
 #[path = "properties/log.rs"]
 mod log;
+#[path = "properties/lookup.rs"]
+mod lookup;
 #[path = "properties/names.rs"]
 mod names;
-#[path = "properties/seldom.rs"]
-mod seldom;
+#[path = "properties/rare_commands.rs"]
+mod rare_commands;
 #[path = "properties/step.rs"]
 mod step;
 
 use std::path::{Path, PathBuf};
 
-use cast::{Cast, Rows};
+use generator::{Cast, Rows};
 use log::{batch, run};
 use machine::row::Read as _;
 use machine::{Batch, VERSION};
@@ -90,7 +90,7 @@ fn writes_a_log() {
         let next = steps.new_tree(&mut runner).unwrap().current();
         commands = cast.commands(&rows, &chain, &mut now, &next);
         // The next release has to read every command of this one.
-        commands.extend((log.len() % 4 == 0).then(|| seldom::seldom(log.len().try_into().unwrap())));
+        commands.extend((log.len() % 4 == 0).then(|| rare_commands::seldom(log.len().try_into().unwrap())));
     }
     let came_to = rows.chain().unwrap().unwrap().fingerprint().to_vec();
     std::fs::create_dir_all(folder()).unwrap();

@@ -2,7 +2,7 @@
 //!
 //! `UPDATE_GOLDENFILES=1 cargo test -p machine --test scripts` writes the outputs anew: read the difference.
 //!
-//! After every command the invariants of `machine::check` hold, the audit entries follow each other and from their facts, and log
+//! After every command the invariants of `machine::invariants` hold, the audit entries follow each other and from their facts, and log
 //! time has not gone back; a script fails where they do not.
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
@@ -11,12 +11,14 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
+use approvals::person_at_console;
 use audit::chain::follows;
 use audit::{ChainHead, Entry, seal};
 use decision::{
     AgentId, ApprovalId, CredentialId, Digest, GuardId, Number, OrganizationId, RequestId, SessionId,
     SessionKey, Timestamp, ToolName,
 };
+use format::{recorded, told};
 use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use machine::command::{
     Act, AgentPattern, ChannelTold, EndSession, Engage, Identities, Init, IssueCredential, Params, PostExec,
@@ -25,25 +27,23 @@ use machine::command::{
 };
 use machine::reply::{Reply, VerdictReply};
 use machine::row::{CREDENTIAL_LEAST, Chain, HaltMode, Key, Row};
-use machine::{Applied, Batch, Command, Position, VERSION, check};
+use machine::{Applied, Batch, Command, Position, VERSION, invariants};
 use machine::{Change, Working};
-use people::person_at_console;
-use read::{Failed, flag, guard, id, number, operator, request, required, root, signer, span};
+use parse::{Failed, flag, guard, id, number, operator, request, required, root, signer, span};
 use test_each_file::test_each_path;
-use told::{recorded, told};
 
+#[path = "script/approvals.rs"]
+mod approvals;
 #[path = "script/content.rs"]
 mod content;
+#[path = "script/format.rs"]
+mod format;
 #[path = "script/money.rs"]
 mod money;
-#[path = "script/people.rs"]
-mod people;
-#[path = "script/read.rs"]
-mod read;
+#[path = "script/parse.rs"]
+mod parse;
 #[path = "script/restore.rs"]
 mod restore;
-#[path = "script/told.rs"]
-mod told;
 
 test_each_path! { in "crates/machine/tests/scripts" as holds => holds }
 
@@ -513,7 +513,7 @@ impl Script {
         }
         self.head = Some(head);
         self.entries.extend(applied.entries.iter().cloned());
-        let broken = check::broken(&self.rows);
+        let broken = invariants::broken(&self.rows);
         if broken.is_empty() {
             Ok(applied)
         } else {

@@ -52,7 +52,7 @@ impl World {
         self.index += 1;
         let batch = batch(self.index, 1, vec![command]);
         let mut applied = run(&mut self.rows, &[], self.index, &batch);
-        assert_eq!(machine::check::broken(&self.rows), Vec::<String>::new());
+        assert_eq!(machine::invariants::broken(&self.rows), Vec::<String>::new());
         applied.replies.pop().unwrap()
     }
 

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use audit::{Entry, Signer, seal};
 use decision::Timestamp;
 use machine::command::{ActivateVersion, Engage, Init, Members, Principal, RegisterKey, Request};
-use machine::feature::OLDEST;
 use machine::row::{Answer, Fault, HaltMode, Key, Read as _, Row, bytes};
+use machine::version::OLDEST;
 use machine::{
     Batch, Change, Command, Context, Guard, Position, Refusal, Reply, Scope, VERSION, Working, apply,
 };

@@ -2,7 +2,7 @@
 //! address says and nowhere else: no redirect is followed, no proxy is asked, and what a name leads to is looked at before
 //! anything is sent, so that a name cannot lead into the network that the node stands in.
 
-mod public;
+mod ssrf;
 
 use std::fmt;
 use std::io;
@@ -23,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-pub use crate::public::is_public;
+pub use crate::ssrf::is_public;
 
 /// From the first look at the name to the last byte of the answer.
 const PATIENCE: Duration = Duration::from_secs(10);

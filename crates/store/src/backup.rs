@@ -13,18 +13,18 @@ use machine::{Position, Working};
 use openraft::impls::leader_id_adv::LeaderId;
 use sha2::{Digest as _, Sha256};
 
-use crate::cache::StateDisk;
-use crate::config::{LogId, Member, Membership, StoredMembership, Vote};
-use crate::crash::Point;
-use crate::disk::{Disk, Durability, Op, Space};
+use crate::data_dir::{DirectoryHome, Home as _};
 use crate::error::StoreError;
-use crate::home::{DirectoryHome, Home as _};
 use crate::keys;
-use crate::live::{Live, Progress};
-use crate::record;
-use crate::rows::DiskRows;
+use crate::kv::{Disk, Durability, Op, Space};
+use crate::raft::codec;
+use crate::raft::type_config::{LogId, Member, Membership, StoredMembership, Vote};
 use crate::snapshot::{self, MAGIC, SnapshotData};
+use crate::state::current::{Live, Progress};
+use crate::state::row_cache::StateDisk;
+use crate::state::rows::DiskRows;
 use crate::store::Options;
+use crate::testing::failpoint::Point;
 
 /// Where the new log begins: all that a restore does counts as its first entry, which is purged.
 const BEGINS: Position = Position { term: 1, index: 1 };
@@ -69,7 +69,7 @@ impl Backup {
         let first = data.chunk(0).and_then(|chunk| snapshot::records(&chunk.bytes));
         let first = first.map(|(records, _)| records).unwrap_or_default();
         let mut rows = first.iter().map(|op| match op {
-            Op::Put(Space::Rows, _, row) => record::exact::<Row>(row).ok(),
+            Op::Put(Space::Rows, _, row) => codec::exact::<Row>(row).ok(),
             _ => None,
         });
         let (Some(Row::Cluster(cluster)), Some(Row::Chain(chain))) =
@@ -79,7 +79,7 @@ impl Backup {
                 "it is whole, and has no cluster that this binary can read: try the release that made it";
             return Err(refused(why.to_owned()));
         };
-        machine::feature::check(cluster.version).map_err(|fault| refused(fault.to_string()))?;
+        machine::version::check(cluster.version).map_err(|fault| refused(fault.to_string()))?;
         Ok(Self {
             data,
             head: chain.head,
@@ -149,17 +149,17 @@ impl Restoring {
             BTreeMap::from([(raft_id, member)]),
         );
         let alone = alone.map_err(|error| StoreError::Restore(error.to_string()))?;
-        let membership = record::encode_membership(&StoredMembership::new(Some(at), alone));
+        let membership = codec::encode_membership(&StoredMembership::new(Some(at), alone));
         let put = |space, key: &[u8], value| Op::Put(space, key.to_vec(), value);
         let place = [
-            put(Space::StateMeta, keys::APPLIED, record::encode_log_id(&at)),
+            put(Space::StateMeta, keys::APPLIED, codec::encode_log_id(&at)),
             put(Space::StateMeta, keys::MEMBERSHIP, membership),
         ];
         state.write(&place, Durability::Synced)?;
         let vote = Vote::new(BEGINS.term, raft_id);
         let log = [
-            put(Space::LogMeta, keys::VOTE, record::encode_vote(&vote)),
-            put(Space::LogMeta, keys::PURGED, record::encode_log_id(&at)),
+            put(Space::LogMeta, keys::VOTE, codec::encode_vote(&vote)),
+            put(Space::LogMeta, keys::PURGED, codec::encode_log_id(&at)),
         ];
         home.open_log()?.write(&log, Durability::Synced)?;
         home.set_cluster_id(&restore.chain_id)?;

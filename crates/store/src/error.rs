@@ -1,7 +1,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::disk::DiskError;
+use crate::kv::DiskError;
 
 /// Why the store could not do something; each variant says what the caller can do.
 #[derive(Debug, thiserror::Error)]

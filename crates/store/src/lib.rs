@@ -1,15 +1,15 @@
 //! Everything a node keeps on disk, and the only place that knows RocksDB.
 //!
 //! ```text
-//!   openraft ── append, vote, truncate, purge ──► log::LogStore ──► writer (one queue, one synced write) ──► Disk "log"
+//!   openraft ── append, vote, truncate, purge ──► raft::log_store::LogStore ──► writer (one queue, one synced write) ──► Disk "log"
 //!      │                                             └ tail: the newest entries, in memory
-//!      └─ apply(entries) ──► state::StateMachine ── machine::apply over rows::RowCache
+//!      └─ apply(entries) ──► raft::state_machine::StateMachine ── machine::apply over state::rows::RowCache
 //!                               │ ONE batch: rows + audit entries + applied log id (+ membership) ──────────► Disk "state"
 //!                               ├ plain verdicts leave before that write; progress, events and all other replies after it
 //!                               └ snapshot::{build, receive, install}: chunks with hashes, swapped in as a whole
 //!   archive: sealed entries move on ────────────────────────────────────────────────────────────────────► Disk "archive"
 //!   held: arguments of calls that wait for people ── files of their own, in no log and no snapshot
-//!   everyone else ── reads ──► reader::StateReader: one view at one applied index
+//!   everyone else ── reads ──► state::reader::StateReader: one view at one applied index
 //! ```
 //!
 //! 1. A proposal is appended: it can be read at once, and is reported only when it is synced.
@@ -19,55 +19,39 @@
 //!
 //! A `Disk` is RocksDB, or the twin in memory that keeps synced and unsynced writes apart (simulations).
 
-mod archive;
+mod audit;
 mod backup;
-mod cache;
-mod chain;
-mod config;
-mod crash;
-mod disk;
-mod due;
+mod data_dir;
 mod error;
-mod few;
-mod format;
+mod executor;
 mod guarded;
-mod held;
-mod home;
 mod keys;
-mod live;
-mod log;
-mod memory;
-mod planted;
-mod reader;
-mod record;
-mod rocks;
-mod room;
-mod rows;
+mod kv;
+mod pending_params;
+mod raft;
 mod snapshot;
 mod state;
 mod store;
-mod tail;
-mod work;
-mod writer;
+mod testing;
 
-pub use archive::{Archive, Gap, RECENT_ENTRIES};
+pub use audit::archive::{Archive, Gap, RECENT_ENTRIES};
 pub use backup::{Backup, Restoring};
-pub use cache::Glance;
-pub use config::{
+pub use data_dir::disk_space::{DiskSpace, Room, RoomFor};
+pub use data_dir::metadata::Identity;
+pub use error::StoreError;
+pub use kv::memory::{Kept, MemoryDisk, MemoryNode};
+pub use pending_params::{HELD_BYTES_MAX, HeldArguments, HeldPart};
+pub use raft::codec::decode_entry;
+pub use raft::log_store::{LogReader, LogStore};
+pub use raft::state_machine::StateMachine;
+pub use raft::type_config::{
     Answers, Entry, LogId, Member, Membership, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership, Vote,
 };
-pub use error::StoreError;
-pub use format::Identity;
-pub use held::{HELD_BYTES_MAX, HeldArguments, HeldPart};
-pub use live::Progress;
-pub use log::{LogReader, LogStore};
-pub use memory::{Kept, MemoryDisk, MemoryNode};
-pub use planted::Bug;
-pub use reader::{StateHash, StateReader, StateView};
-pub use record::decode_entry;
-pub use room::{DiskSpace, Room, RoomFor};
 pub use snapshot::{
     CHUNK_BYTES, Chunk, Receiving, SnapshotBuilder, SnapshotData, SnapshotInfo, Snapshots, Stage,
 };
-pub use state::StateMachine;
+pub use state::current::Progress;
+pub use state::reader::{StateHash, StateReader, StateView};
+pub use state::row_cache::Glance;
 pub use store::{Options, Owner, Store};
+pub use testing::injected_bugs::Bug;

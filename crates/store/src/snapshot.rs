@@ -24,9 +24,9 @@ use minicbor::{Decode, Encode};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::config::{LogId, SnapshotMeta, StoredMembership};
 use crate::error::StoreError;
-use crate::record::{self, LogIdRecord, StoredMembershipRecord};
+use crate::raft::codec::{self, LogIdRecord, StoredMembershipRecord};
+use crate::raft::type_config::{LogId, SnapshotMeta, StoredMembership};
 
 pub use build::SnapshotBuilder;
 pub(crate) use build::build;
@@ -118,7 +118,7 @@ impl SnapshotInfo {
     /// The bytes are not that, or describe what no snapshot can be.
     pub fn decode(bytes: &[u8]) -> Result<Self, StoreError> {
         let read = || {
-            let record: InfoRecord = record::exact(bytes)?;
+            let record: InfoRecord = codec::exact(bytes)?;
             let info = Self {
                 cluster_id: record.cluster_id,
                 applied: record.applied.as_ref().map(LogIdRecord::value),

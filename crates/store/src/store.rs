@@ -1,23 +1,23 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::archive::{Archive, RECENT_ENTRIES};
-use crate::cache::{ROW_BYTES, StateDisk};
-use crate::disk::Disk;
+use crate::audit::archive::{Archive, RECENT_ENTRIES};
+use crate::data_dir::disk_space::Room;
+use crate::data_dir::metadata::Identity;
+use crate::data_dir::{DirectoryHome, Home};
 use crate::error::StoreError;
-use crate::format::Identity;
-use crate::held::HeldArguments;
-use crate::home::{DirectoryHome, Home};
-use crate::live::{Live, Progress, read_meta};
-use crate::log::LogStore;
-use crate::memory::MemoryNode;
-use crate::reader::StateReader;
-use crate::room::Room;
-use crate::rows::DiskRows;
+use crate::executor::Work;
+use crate::kv::Disk;
+use crate::kv::memory::MemoryNode;
+use crate::pending_params::HeldArguments;
+use crate::raft::log_store::LogStore;
+use crate::raft::log_writer::Writer;
+use crate::raft::state_machine::StateMachine;
 use crate::snapshot::{Snapshots, Stage};
-use crate::state::StateMachine;
-use crate::work::Work;
-use crate::writer::Writer;
+use crate::state::current::{Live, Progress, read_meta};
+use crate::state::reader::StateReader;
+use crate::state::row_cache::{ROW_BYTES, StateDisk};
+use crate::state::rows::DiskRows;
 
 /// Everything a node keeps: what openraft takes (`log`, `state`), and what everyone else uses.
 #[derive(Debug)]

@@ -1,5 +1,12 @@
 //! `haltgate.admin.v1`: what operators ask and order, and what they are told.
 
+pub mod approval;
+pub mod bundle;
+pub mod dry_run;
+pub mod halt_text;
+pub mod meter;
+pub mod signed_command;
+
 use std::str::FromStr;
 
 use decision::{
@@ -14,16 +21,16 @@ use machine::query::{AccountsWanted, CredentialPlace, SessionsWanted};
 use machine::row::{Account, Credential, Halt, HaltMode, MARK_BYTES_MAX, Revoked};
 use machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
 
-use crate::guard::nanoseconds;
+use crate::agent::labels;
+use crate::agent::nanoseconds;
+use crate::enum_map::read_session_status;
 use crate::guard_config::{guard, guard_config};
-use crate::invalid::{Invalid, bounded, id, known, label};
-use crate::labels;
-use crate::page::{self, Page, page};
-use crate::payload::{Payload, required_request};
+use crate::money;
+use crate::pagination::{self, Page, page};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::proto::shackle::v1::GuardConfig;
-use crate::same::read_session_status;
-use crate::{meter, money};
+use crate::request_fingerprint::{Payload, required_request};
+use crate::validate::{Invalid, bounded, id, known, label};
 
 /// Longest reason or justification, bytes: a sentence for whoever reads the audit chain.
 pub const REASON_BYTES_MAX: usize = 1_024;
@@ -621,7 +628,7 @@ pub fn end_console(
 }
 
 pub fn credentials_page(message: &proto::CredentialsListRequest) -> Result<Page<CredentialPlace>, Invalid> {
-    page::parse(message.page_size, &message.page_token, |token| {
+    pagination::parse(message.page_size, &message.page_token, |token| {
         let (organization, id) = token.split_once('/')?;
         Some((
             OrganizationId::parse(organization).ok()?,

@@ -3,12 +3,12 @@
 use audit::{Checkpoint, Entry, Kind, PublicKey, Seal};
 use decision::{NanoUsd, Timestamp, Verdict};
 
-use crate::guard::{nanoseconds, verdict};
-use crate::invalid::{Invalid, known};
+use crate::agent::{nanoseconds, verdict};
+use crate::enum_map;
 use crate::money;
 use crate::proto::haltgate::audit::v1 as proto;
 use crate::proto::shackle::v1 as shackle;
-use crate::same;
+use crate::validate::{Invalid, known};
 
 /// Which entries are wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry 
             .verdict
             .map_or(shackle::Verdict::Unspecified, verdict)
             .into(),
-        deny_reason: same::deny_reason(entry.deny_reason).into(),
+        deny_reason: enum_map::deny_reason(entry.deny_reason).into(),
         budget_before_usd: money::to_dollars(entry.budget_before),
         budget_after_usd: money::to_dollars(entry.budget_after),
         operator_id: entry.operator_id.clone(),
@@ -111,7 +111,7 @@ pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, Invalid> {
         tool_name: message.tool_name.clone(),
         tool_params_hash: digest_or_empty("tool_params_hash", &message.tool_params_hash)?,
         verdict: parse_verdict(message.verdict)?,
-        deny_reason: same::read_deny_reason("deny_reason", message.deny_reason)?,
+        deny_reason: enum_map::read_deny_reason("deny_reason", message.deny_reason)?,
         budget_before: NanoUsd::new(message.budget_before_nanos.unwrap_or(0)),
         budget_after: NanoUsd::new(message.budget_after_nanos.unwrap_or(0)),
         operator_id: message.operator_id.clone(),
@@ -178,7 +178,7 @@ pub fn key_message(key: &PublicKey) -> proto::PublicKey {
 
 pub fn key(message: &proto::PublicKey) -> Result<PublicKey, Invalid> {
     let public = exactly("public_key", &message.public_key)?;
-    if audit::key::key_id(&public) != message.key_id {
+    if audit::crypto::signer::key_id(&public) != message.key_id {
         return Err(Invalid::new("key_id", "is not made from this public key"));
     }
     Ok(PublicKey {

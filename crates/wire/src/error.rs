@@ -6,8 +6,8 @@ use tonic::{Code as Grpc, Status};
 
 use machine::Refusal;
 
-use crate::invalid::Invalid;
 use crate::proto::haltgate::error::v1 as proto;
+use crate::validate::Invalid;
 
 /// The trailing metadata that carries the encoded `haltgate.error.v1.Error`.
 pub const METADATA_KEY: &str = "haltgate-error-bin";
@@ -246,7 +246,7 @@ impl From<Failure> for Status {
 #[cfg(test)]
 mod tests {
     use super::{Code, Failure, Leader};
-    use crate::invalid::Invalid;
+    use crate::validate::Invalid;
     use machine::Refusal;
     use tonic::{Code as Grpc, Status};
 

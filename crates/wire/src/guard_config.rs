@@ -4,10 +4,10 @@
 
 mod breakers;
 mod catalogue;
+pub(crate) mod enum_serde;
 mod prices;
 mod rules;
 pub(crate) mod setting;
-pub(crate) mod words;
 
 use std::collections::BTreeMap;
 
@@ -18,9 +18,9 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::{Label, Type};
 
-use crate::invalid::Invalid;
 use crate::proto::DESCRIPTORS;
 use crate::proto::shackle::v1 as proto;
+use crate::validate::Invalid;
 use setting::Setting;
 
 /// The shipped guard: what a file's absent keys are.

@@ -15,29 +15,20 @@
 //! were read.
 
 pub mod admin;
-pub mod approval;
+pub mod agent;
 pub mod audit;
-pub mod bundle;
-pub mod certificates;
-pub mod check;
+pub mod cert_chain_limit;
+pub mod enum_map;
 pub mod error;
-pub mod guard;
 pub mod guard_config;
-pub mod halts;
-pub mod invalid;
-pub mod labels;
-pub mod meter;
 pub mod money;
-pub mod order;
-pub mod page;
-mod payload;
+pub mod pagination;
 pub mod proto;
+mod request_fingerprint;
 pub mod rpc;
-pub mod same;
-pub mod session;
-pub mod ticket;
+pub mod validate;
 pub mod version;
 
 pub use error::{Code, Failure, Leader};
-pub use invalid::Invalid;
-pub use payload::request_id;
+pub use request_fingerprint::request_id;
+pub use validate::Invalid;

@@ -2,7 +2,7 @@
 
 use decision::{NanoUsd, PerBillion};
 
-use crate::invalid::Invalid;
+use crate::validate::Invalid;
 
 /// Largest amount that is taken, USD: it fits into an `i64` of nano-dollars with room to spare.
 const DOLLARS_MAX: f64 = 9.2e9;

@@ -18,7 +18,7 @@ pub use crate::proto::shackle::v1 as shackle_v1;
 macro_rules! rpcs {
     ($read:ident) => {
         $read! {
-            "shackle.v1.ShackleDaemon" = shackle_v1::shackle_daemon_server::{ShackleDaemon, ShackleDaemonServer}, guard, Call {
+            "shackle.v1.ShackleDaemon" = shackle_v1::shackle_daemon_server::{ShackleDaemon, ShackleDaemonServer}, agent, Call {
                 Register              Register            register(RegisterRequest)                        RegisterResponse              AGENTS          one
                 PreExec               PreExec             pre_exec(PreExecRequest)                         PreExecResponse               AGENTS          one
                 PreExecStream         PreExecStream       pre_exec_stream(PreExecRequest)                  PreExecResponse               AGENTS          both(PreExecStreamStream)

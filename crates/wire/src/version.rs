@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::error::{Code, Failure};
-use crate::invalid::Invalid;
+use crate::validate::Invalid;
 
 /// A version of SP/1.0's text: `major.minor.patch`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

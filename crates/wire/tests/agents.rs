@@ -6,7 +6,7 @@ use decision::{AgentId, Digest, HaltScope, NanoUsd, OrganizationId, Reason, Sess
 use machine::command::{AgentPattern, Params, Principal};
 use machine::reply::{Place, VerdictReply};
 use wire::proto::shackle::v1 as proto;
-use wire::{Code, guard, guard_config};
+use wire::{Code, agent, guard_config};
 
 /// Doubles that no cost and no budget may be.
 const NO_MONEY: [f64; 8] = [
@@ -115,7 +115,7 @@ fn a_malformed_question_is_invalid_and_says_where() {
     for (field, change) in rows {
         let mut message = call();
         change(&mut message);
-        let invalid = guard::pre_exec(&message, bot()).unwrap_err();
+        let invalid = agent::pre_exec(&message, bot()).unwrap_err();
         assert_eq!(invalid.field, field, "{invalid}");
     }
 }
@@ -137,7 +137,7 @@ fn a_well_formed_question_is_read_once() {
     for (name, change) in rows {
         let mut message = call();
         change(&mut message);
-        assert!(guard::pre_exec(&message, bot()).is_ok(), "{name}");
+        assert!(agent::pre_exec(&message, bot()).is_ok(), "{name}");
     }
 }
 
@@ -157,7 +157,7 @@ fn a_cost_is_the_exact_field_then_the_rounded_one_then_none() {
             estimated_cost_nanos: nanos,
             ..call()
         };
-        let question = guard::pre_exec(&message, bot()).unwrap();
+        let question = agent::pre_exec(&message, bot()).unwrap();
         assert_eq!(
             question.call.estimate,
             expected.map(NanoUsd::new),
@@ -174,7 +174,7 @@ fn no_cost_and_no_budget_is_read_from_what_is_no_money() {
             ..call()
         };
         assert_eq!(
-            guard::pre_exec(&asked, bot()).unwrap_err().field,
+            agent::pre_exec(&asked, bot()).unwrap_err().field,
             "estimated_cost_usd",
             "{usd:e}"
         );
@@ -184,7 +184,7 @@ fn no_cost_and_no_budget_is_read_from_what_is_no_money() {
             ..report()
         };
         assert_eq!(
-            guard::post_exec(&reported, bot()).unwrap_err().field,
+            agent::post_exec(&reported, bot()).unwrap_err().field,
             "actual_cost_usd",
             "{usd:e}"
         );
@@ -193,7 +193,7 @@ fn no_cost_and_no_budget_is_read_from_what_is_no_money() {
             ..reported
         };
         assert_eq!(
-            guard::post_exec(&disowned, bot()).unwrap_err().field,
+            agent::post_exec(&disowned, bot()).unwrap_err().field,
             "actual_cost_usd",
             "{usd:e}"
         );
@@ -206,7 +206,7 @@ fn no_cost_and_no_budget_is_read_from_what_is_no_money() {
         // An overdrawn account's own figure is below zero.
         if usd != -1e-9 {
             assert_eq!(
-                guard::heartbeat(&pulse).unwrap_err().field,
+                agent::heartbeat(&pulse).unwrap_err().field,
                 "local_budget_remaining",
                 "{usd:e}"
             );
@@ -279,7 +279,7 @@ fn parameters_become_facts() {
             tool_params_hash: given.map(|digest| digest.as_bytes().to_vec()).unwrap_or_default(),
             ..call()
         };
-        let question = guard::pre_exec(&message, bot()).unwrap();
+        let question = agent::pre_exec(&message, bot()).unwrap();
         assert_eq!(
             (question.call.params, question.call.digest),
             (params, digest),
@@ -293,7 +293,7 @@ fn a_retry_is_the_same_payload_whatever_its_approval_and_nothing_else() {
     let payload = |change: Change<proto::PreExecRequest>| {
         let mut message = call();
         change(&mut message);
-        guard::pre_exec(&message, bot())
+        agent::pre_exec(&message, bot())
             .unwrap()
             .call
             .request
@@ -353,7 +353,7 @@ fn a_report_says_a_cost_or_that_it_is_unknown() {
             tokens_in,
             ..report()
         };
-        let read = guard::post_exec(&message, bot()).unwrap();
+        let read = agent::post_exec(&message, bot()).unwrap();
         assert_eq!(
             read.actual,
             expected.map(NanoUsd::new),
@@ -383,7 +383,7 @@ fn a_malformed_report_is_invalid_and_says_where() {
     for (field, change) in rows {
         let mut message = report();
         change(&mut message);
-        let invalid = guard::post_exec(&message, bot()).unwrap_err();
+        let invalid = agent::post_exec(&message, bot()).unwrap_err();
         assert_eq!(invalid.field, field, "{invalid}");
     }
     let partial = proto::PostExecNotification {
@@ -391,24 +391,24 @@ fn a_malformed_report_is_invalid_and_says_where() {
         request_id: "r".into(),
         ..report()
     };
-    assert!(guard::post_exec(&partial, bot()).unwrap().partial);
+    assert!(agent::post_exec(&partial, bot()).unwrap().partial);
     let failed = proto::PostExecNotification {
         error_message: "HTTP 503 from upstream".into(),
         ..report()
     };
-    assert!(guard::post_exec(&failed, bot()).unwrap().error_signal);
+    assert!(agent::post_exec(&failed, bot()).unwrap().error_signal);
 }
 
 #[test]
 fn a_registration_is_of_the_certificates_organization_unless_it_says_another() {
-    let (register, version) = guard::register(&registration(), bot()).unwrap();
+    let (register, version) = agent::register(&registration(), bot()).unwrap();
     assert_eq!(register.organization.as_str(), "acme");
     assert_eq!(version.to_string(), "1.0.0");
     let other = proto::RegisterRequest {
         organization_id: "globex".to_owned(),
         ..registration()
     };
-    let (register, _) = guard::register(&other, bot()).unwrap();
+    let (register, _) = agent::register(&other, bot()).unwrap();
     assert_eq!(register.organization.as_str(), "globex");
     assert!(!register.by.speaks_for(&register.organization, &register.agent));
 }
@@ -438,7 +438,7 @@ fn a_malformed_registration_is_invalid_and_says_where() {
     for (field, change) in rows {
         let mut message = registration();
         change(&mut message);
-        let failure = guard::register(&message, bot()).unwrap_err();
+        let failure = agent::register(&message, bot()).unwrap_err();
         assert_eq!(
             (failure.code, failure.field.as_str()),
             (Code::InvalidRequest, field),
@@ -450,7 +450,7 @@ fn a_malformed_registration_is_invalid_and_says_where() {
         ..registration()
     };
     assert_eq!(
-        guard::register(&future, bot()).unwrap_err().code,
+        agent::register(&future, bot()).unwrap_err().code,
         Code::ProtocolVersionMismatch
     );
 }
@@ -533,7 +533,7 @@ fn an_agent_sees_one_reason_and_never_that_it_was_denied_by_chance() {
         ),
     ];
     for (verdict, reason, word, deny_reason) in rows {
-        let response = guard::pre_exec_response(&answer(verdict, reason));
+        let response = agent::pre_exec_response(&answer(verdict, reason));
         assert_eq!(response.reason, word);
         assert_eq!(response.all_reasons, [word]);
         assert_eq!(response.deny_reason(), deny_reason, "{word}");
@@ -544,17 +544,17 @@ fn an_agent_sees_one_reason_and_never_that_it_was_denied_by_chance() {
             "{text}"
         );
     }
-    let by_chance = guard::pre_exec_response(&answer(Verdict::Deny, Reason::Probabilistic));
+    let by_chance = agent::pre_exec_response(&answer(Verdict::Deny, Reason::Probabilistic));
     let spent = VerdictReply {
         remaining: Some(NanoUsd::ZERO),
         ..answer(Verdict::Deny, Reason::BudgetExhausted)
     };
-    assert_eq!(by_chance, guard::pre_exec_response(&spent));
+    assert_eq!(by_chance, agent::pre_exec_response(&spent));
 }
 
 #[test]
 fn a_verdict_carries_its_place_and_its_figure_in_both_units() {
-    let response = guard::pre_exec_response(&answer(Verdict::Allow, Reason::WithinThresholds));
+    let response = agent::pre_exec_response(&answer(Verdict::Allow, Reason::WithinThresholds));
     assert_eq!(
         (response.log_index, response.audit_sequence, response.halt_epoch),
         (8, 9, 3)
@@ -575,7 +575,7 @@ fn a_verdict_carries_its_place_and_its_figure_in_both_units() {
         remaining: None,
         ..answer(Verdict::Allow, Reason::WithinThresholds)
     };
-    let response = guard::pre_exec_response(&unlimited);
+    let response = agent::pre_exec_response(&unlimited);
     assert_eq!(
         (response.budget_remaining_usd, response.budget_remaining_nanos),
         (0.0, None)
@@ -592,11 +592,11 @@ fn drift_is_more_than_a_nano() {
         (None, 7, false),
     ];
     for (available, reckoned, drift) in rows {
-        let pulse = guard::Pulse {
+        let pulse = agent::Pulse {
             session: SessionId::below_all(),
             reckoned: NanoUsd::new(reckoned),
         };
-        let ack = guard::heartbeat_ack(&pulse, available.map(NanoUsd::new), None, Timestamp::ZERO);
+        let ack = agent::heartbeat_ack(&pulse, available.map(NanoUsd::new), None, Timestamp::ZERO);
         assert_eq!(ack.drift_detected, drift, "{available:?} {reckoned}");
         assert!(!ack.halted);
     }
@@ -641,7 +641,7 @@ fn names_that_deceive_who_reads_them_are_refused() {
         for (field, change) in questions {
             let mut call = call();
             change(&mut call, &name);
-            let refused = guard::pre_exec(&call, bot())
+            let refused = agent::pre_exec(&call, bot())
                 .map(drop)
                 .map_err(|invalid| invalid.field);
             assert_eq!(refused.err().as_deref(), (!fine).then_some(field), "{name:?}");
@@ -649,7 +649,7 @@ fn names_that_deceive_who_reads_them_are_refused() {
         for (field, change) in registrations {
             let mut asked = registration();
             change(&mut asked, &name);
-            let refused = guard::register(&asked, bot())
+            let refused = agent::register(&asked, bot())
                 .map(drop)
                 .map_err(|failure| failure.field);
             assert_eq!(refused.err().as_deref(), (!fine).then_some(field), "{name:?}");

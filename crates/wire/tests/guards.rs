@@ -3,9 +3,9 @@
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 
 use decision::RuleSet;
-use decision::behaviour::{Cycle, ErrorRate, Storm};
+use decision::breaker::limits::Rate;
+use decision::breaker::patterns::{Cycle, ErrorRate, Storm};
 use decision::facts::Mode;
-use decision::limits::Rate;
 use decision::policy::{Decimal, Effect, Predicate, Rule, Scalar, TagTest, Test};
 use decision::{
     AgentId, Breakers, DurationNs, GuardId, HitlRule, NanoUsd, Pattern, PerBillion, RuleId, ToolPattern,

@@ -10,10 +10,10 @@ use decision::{CredentialId, Digest, OrganizationId, SessionId, Timestamp, ToolN
 use machine::command::{Act, Principal, Request};
 use prost::Message;
 use prost_types::FileDescriptorSet;
+use wire::agent::ticket::Ticket;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as proto;
-use wire::ticket::Ticket;
-use wire::{guard, guard_config};
+use wire::{agent, guard_config};
 
 /// Whether a request with the same id is another one where this field differs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,7 +119,7 @@ fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
         ..Default::default()
     };
-    let request = |message: &_| guard::register(message, by()).unwrap().0.request.unwrap();
+    let request = |message: &_| agent::register(message, by()).unwrap().0.request.unwrap();
     look(
         left,
         "RegisterRequest",
@@ -153,7 +153,7 @@ fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
         ..Default::default()
     };
-    let request = |message: &_| guard::pre_exec(message, by()).unwrap().call.request.unwrap();
+    let request = |message: &_| agent::pre_exec(message, by()).unwrap().call.request.unwrap();
     look(
         left,
         "PreExecRequest",
@@ -193,7 +193,7 @@ fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
         ..Default::default()
     };
-    let request = |message: &_| guard::post_exec(message, by()).unwrap().request.unwrap();
+    let request = |message: &_| agent::post_exec(message, by()).unwrap().request.unwrap();
     look(
         left,
         "PostExecNotification",
@@ -240,7 +240,11 @@ fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
         issued_at: Timestamp::ZERO,
         expires_at: Timestamp::ZERO,
     };
-    let request = |message: &_| wire::ticket::redeem(message, &ticket, by()).unwrap().request;
+    let request = |message: &_| {
+        wire::agent::ticket::redeem(message, &ticket, by())
+            .unwrap()
+            .request
+    };
     look(
         left,
         "RedeemRequest",
@@ -547,13 +551,20 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
     );
     assert_ne!(revoke(&first).payload, request(&back).payload);
 
-    let known = audit::order::Order::parse(include_str!("../../audit/src/order/golden/authorities.txt"));
+    let known = audit::signed_command::Order::parse(include_str!(
+        "../../audit/src/signed_command/golden/authorities.txt"
+    ));
     let first = admin::IdentitiesSetAuthoritiesRequest {
         request_id: text("r"),
-        authorities: audit::order::Authorities::of(&known.unwrap()).map(wire::order::authorities),
+        authorities: audit::signed_command::Authorities::of(&known.unwrap())
+            .map(wire::admin::signed_command::authorities),
         justification: text("so"),
     };
-    let request = |message: &_| wire::order::set_authorities(message, by()).unwrap().request;
+    let request = |message: &_| {
+        wire::admin::signed_command::set_authorities(message, by())
+            .unwrap()
+            .request
+    };
     look(
         left,
         "IdentitiesSetAuthoritiesRequest",
@@ -609,11 +620,11 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         ],
     );
 
-    let request = |message: &_| wire::bundle::put_bundle(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::bundle::put_bundle(message, by()).unwrap().request;
     look(
         left,
         "GuardsPutBundleRequest",
-        &wire::bundle::of_one(first),
+        &wire::admin::bundle::of_one(first),
         request,
         &[
             ("guards", Other, |it| {
@@ -650,7 +661,7 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         info_digest: vec![1; 32],
         ..Default::default()
     };
-    let request = |message: &_| wire::approval::decide(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::approval::decide(message, by()).unwrap().request;
     fn modified(it: &mut admin::ApprovalsDecideRequest, nonce: u64, params_json: &[u8]) {
         it.ruling = admin::Ruling::Modify.into();
         it.successor = Some(proto::Successor {

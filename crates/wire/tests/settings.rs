@@ -6,7 +6,7 @@
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test that breaks says where")]
 
 use machine::command::{Command, Principal};
-use machine::feature::suited;
+use machine::version::suited;
 use machine::{Guard, ToolLimit};
 use serde_json::{Map, Value, json};
 use wire::guard_config::{guard, guard_config, keys};

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use decision::catalogue::{Dialect, Inspect, Kind};
+use decision::fuel::Steps;
 use decision::inspect::Inspectors;
-use decision::json::Value;
+use decision::params::json::Value;
 use decision::policy::{Around, Asked, Expr};
-use decision::steps::Steps;
 use decision::{Pattern, Signal, Signals, ToolName, params};
 
 /// Of the argument `it`: each kind in each of its dialects.

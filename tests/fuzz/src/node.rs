@@ -4,9 +4,10 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use audit::order::{Authorities, Order, Proof};
-use audit::tlog::Inclusion;
-use audit::{Checkpoint, Detail, Entry, KeyRing, Start, Unsealed, Verifier, WitnessKey, merkle};
+use audit::signed_command::{Authorities, Order, Proof};
+use audit::transparency::merkle;
+use audit::transparency::witness::Inclusion;
+use audit::{Checkpoint, Detail, Entry, KeyRing, Start, Unsealed, Verifier, WitnessKey};
 use daemon::identity::Identity;
 use decision::Digest;
 use futures::FutureExt as _;
@@ -30,7 +31,7 @@ fn rests<T: Encode<()> + for<'b> Decode<'b, ()> + PartialEq + Debug>(value: T) {
 pub fn pre_exec(bytes: &[u8]) -> Option<()> {
     let message = PreExecRequest::decode(bytes).ok()?;
     rests(
-        wire::guard::pre_exec(&message, Principal::of_cluster("x"))
+        wire::agent::pre_exec(&message, Principal::of_cluster("x"))
             .ok()?
             .call,
     );
@@ -157,12 +158,12 @@ pub fn checkpoint(bytes: &[u8]) -> Option<()> {
 /// What people sign, and their certificates. The keys under these authorities have signed one statement: no other holds.
 pub fn order(bytes: &[u8]) -> Option<()> {
     static KNOWN: LazyLock<(Authorities, Proof)> = LazyLock::new(|| {
-        let authorities = include_str!("../../../crates/audit/src/order/golden/authorities.txt");
-        let proof = include_str!("../../../crates/audit/src/order/golden/ed25519.txt");
+        let authorities = include_str!("../../../crates/audit/src/signed_command/golden/authorities.txt");
+        let proof = include_str!("../../../crates/audit/src/signed_command/golden/ed25519.txt");
         let authorities = Authorities::of(&Order::parse(authorities).unwrap());
         (authorities.unwrap(), Proof::parse(proof).unwrap())
     });
-    _ = audit::order::marks(bytes);
+    _ = audit::signed_command::marks(bytes);
     let (text, (authorities, signed)) = (str::from_utf8(bytes).ok()?, &*KNOWN);
     if let Some(set) = Order::parse(text).as_ref().and_then(Authorities::of) {
         _ = set.check_form();

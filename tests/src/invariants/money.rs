@@ -13,7 +13,7 @@ pub fn nobody_overspent(reader: &StateReader, limit: NanoUsd, organization: &str
         .parse()
         .map_err(|error| format!("{error}"))?;
     let (account, broken) = reader
-        .at(|view| (view.account(&id), machine::check::broken_in(view)))
+        .at(|view| (view.account(&id), machine::invariants::broken_in(view)))
         .map_err(|error| error.to_string())?;
     let broken = broken.map_err(|fault| fault.to_string())?;
     if !broken.is_empty() {

@@ -22,7 +22,7 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::sim::door::serve_door;
+use crate::sim::client_port::serve_door;
 use crate::sim::shared::{Shared, SimResult, lock};
 
 const PEER_PORT: u16 = 9001;

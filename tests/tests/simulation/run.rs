@@ -19,7 +19,7 @@ use tests::invariants::{self, OneChain, OneState};
 use tests::nemesis::Nemesis;
 use tests::sim::{Sim, SimResult};
 
-use crate::everyone::everyone;
+use crate::random_client::everyone;
 use crate::tenant::{HASTY, LATCHED, LIMIT, ORGANIZATION, PRICE, TROUBLE, agent, hasty, latched, operator};
 
 const AGENTS: usize = 3;

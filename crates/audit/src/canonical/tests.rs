@@ -1,11 +1,11 @@
-use decision::money::NanoUsd;
-use decision::time::Timestamp;
+use decision::value::money::NanoUsd;
+use decision::value::time::Timestamp;
 use decision::verdict::{DenyReason, Verdict};
 use proptest::prelude::{Strategy, any, prop_assert_eq, prop_assert_ne, proptest};
 
 use super::{canonical_bytes, hash, signed_bytes};
 use crate::entry::{Entry, Kind};
-use crate::verify::flip::{FIELDS, Signed};
+use crate::verify::tests::mutations::{FIELDS, Signed};
 
 fn golden() -> Entry {
     Entry {

@@ -1,16 +1,16 @@
-use decision::time::Timestamp;
+use decision::value::time::Timestamp;
 use decision::verdict::Verdict;
 
 use super::{Start, Unsealed, Verified, Verifier};
 use crate::canonical;
 use crate::chain::{ChainHead, link};
-use crate::checkpoint::Checkpoint;
+use crate::crypto::keyring::{KeyChange, KeyRing};
+use crate::crypto::signer::Signer;
 use crate::entry::{Entry, Kind};
 use crate::error::{Broken, Error};
-use crate::key::Signer;
-use crate::keyring::{KeyChange, KeyRing};
-use crate::merkle::Frontier;
 use crate::seal::{Seal, seal};
+use crate::transparency::checkpoint::Checkpoint;
+use crate::transparency::merkle::Frontier;
 
 const CHAIN: &str = "chain-1";
 
@@ -313,4 +313,5 @@ fn nothing_to_verify_is_no_proof() {
 }
 
 mod anchors;
+pub(crate) mod mutations;
 mod tampering;

@@ -6,10 +6,10 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1::{ApprovalStatus, Successor};
 
 use crate::args::{Approvals, DecideApproval, Output};
+use crate::connection::Remote;
+use crate::error::Failed;
 use crate::export::{hex, unhex};
-use crate::failed::Failed;
-use crate::print;
-use crate::remote::Remote;
+use crate::output;
 
 /// What `show` tells, in the order in which it is judged.
 const FIELDS: &str = "approval status reason short_meter noticed signals labels tool params estimate_usd model estimated_tokens \
@@ -26,7 +26,7 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), Failed> {
             if output == Output::Table {
                 for_people(&mut row);
             }
-            print::object(output, &row, FIELDS);
+            output::object(output, &row, FIELDS);
             Ok(())
         }
         Approvals::Approve { decide } => rule(decide, Ruling::Approve, None, output).await,
@@ -54,7 +54,7 @@ async fn list(remote: &Remote, all: bool, output: Output) -> Result<(), Failed> 
     if output == Output::Table {
         rows.iter_mut().for_each(for_people);
     }
-    print::list(output, &rows, columns);
+    output::list(output, &rows, columns);
     Ok(())
 }
 
@@ -70,7 +70,8 @@ async fn show(remote: &Remote, approval_id: String) -> Result<admin::Approval, F
         ApprovalStatus::Pending | ApprovalStatus::Deferred | ApprovalStatus::Escalated
     );
     if is_open {
-        let seen = wire::approval::info_digest(&shown).map_err(|error| Failed::refused(error.to_string()))?;
+        let seen =
+            wire::admin::approval::info_digest(&shown).map_err(|error| Failed::refused(error.to_string()))?;
         if seen.as_bytes() != shown.info_digest.as_slice() {
             return Err(Failed::refused(
                 "info_digest is not of what the node showed: do not decide on it".to_owned(),
@@ -94,7 +95,7 @@ async fn rule(
         None => {
             let shown = show(&remote, decide.approval.clone()).await?;
             let params = String::from_utf8_lossy(&shown.params_json);
-            print::note(&print::one_line(&format!("{} {params}", watched(&shown))));
+            output::note(&output::one_line(&format!("{} {params}", watched(&shown))));
             shown.info_digest
         }
     };
@@ -123,7 +124,7 @@ async fn rule(
         "{} is {status} (log index {})",
         answer.approval_id, answer.log_index
     );
-    print::done(output, &value, &words);
+    output::done(output, &value, &words);
     Ok(())
 }
 
@@ -134,15 +135,17 @@ async fn watch(remote: &Remote, output: Output) -> Result<(), Failed> {
         let Some(next) = next else { return Ok(()) };
         let Some(approval) = next.approval else {
             match output {
-                Output::Json => print::outln!("{}", json!({ "open_end": true, "log_index": next.log_index })),
-                Output::Table => print::outln!("-- what was open ends here; from here on changes --"),
+                Output::Json => {
+                    output::outln!("{}", json!({ "open_end": true, "log_index": next.log_index }))
+                }
+                Output::Table => output::outln!("-- what was open ends here; from here on changes --"),
             }
             continue;
         };
         let row = approval_json(&approval);
         match output {
-            Output::Json => print::outln!("{row}"),
-            Output::Table => print::outln!("{}", watched(&approval)),
+            Output::Json => output::outln!("{row}"),
+            Output::Table => output::outln!("{}", watched(&approval)),
         }
     }
 }
@@ -157,7 +160,7 @@ fn watched(approval: &admin::Approval) -> String {
         &approval.tool_name,
         &approval.reason,
     ];
-    parts.map(|part| print::one_line(part)).join(" ")
+    parts.map(|part| output::one_line(part)).join(" ")
 }
 
 fn approval_json(approval: &admin::Approval) -> Value {
@@ -183,7 +186,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "estimated_tokens": (approval.estimated_tokens > 0).then_some(approval.estimated_tokens),
         "signals": approval.signals,
         "labels": approval.labels,
-        "noticed": wire::labels::in_words(&approval.signals, &approval.labels),
+        "noticed": wire::agent::labels::in_words(&approval.signals, &approval.labels),
         "opened_at_ns": approval.opened_at_ns,
         "expires_at_ns": approval.expires_at_ns,
         "info_digest": hex(&approval.info_digest),
@@ -216,7 +219,7 @@ fn word(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::{admin, watched};
-    use crate::print::tests::{HOSTILE, assert_harmless};
+    use crate::output::tests::{HOSTILE, assert_harmless};
 
     #[test]
     fn an_approval_of_hostile_names_is_one_harmless_line() {

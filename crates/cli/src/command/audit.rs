@@ -14,11 +14,11 @@ use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use wire::proto::shackle::v1::AuditEntry;
 
 use crate::args::{Audit, Output};
+use crate::atomic_file::NewFile;
+use crate::connection::Remote;
+use crate::error::{End, Failed, file};
 use crate::export::{EntryLine, KeyLine, Line, SealLine};
-use crate::failed::{End, Failed, file};
-use crate::new_file::NewFile;
-use crate::print;
-use crate::remote::Remote;
+use crate::output;
 
 mod checkpoint;
 pub mod key;
@@ -59,7 +59,7 @@ pub async fn run(command: Audit, output: Output) -> Result<(), Failed> {
         Audit::Export { remote, to } => {
             let entries = export(&Remote::open(&remote)?, &to).await?;
             let words = format!("{entries} entries in {}, each of them signed", to.display());
-            print::done(output, &json!({ "file": to, "entries": entries }), &words);
+            output::done(output, &json!({ "file": to, "entries": entries }), &words);
             Ok(())
         }
         Audit::Checkpoint(args) => Box::pin(checkpoint::run(&args, output)).await,
@@ -127,7 +127,7 @@ async fn tail(
     };
     let mut items = remote.follow(request).await?;
     if output == Output::Table {
-        print::headline(print::Look::Heading, &columns(HEADER));
+        output::headline(output::Look::Heading, &columns(HEADER));
     }
     while let Some(item) = items.message().await? {
         let Some(Item::Entry(message)) = item.item else {
@@ -137,8 +137,8 @@ async fn tail(
         let is_wanted = of.is_none_or(|scope| is_about(&entry, scope));
         match output {
             _ if !is_wanted => {}
-            Output::Json => print::outln!("{}", to_json(&Line::Entry(Box::new(EntryLine::from(&entry))))?),
-            Output::Table => print::outln!("{}", row(&entry)),
+            Output::Json => output::outln!("{}", to_json(&Line::Entry(Box::new(EntryLine::from(&entry))))?),
+            Output::Table => output::outln!("{}", row(&entry)),
         }
         if !follow && entry.sequence >= to_sequence {
             break;
@@ -305,10 +305,10 @@ fn columns([sequence, time, kind, who, verdict, reason, detail]: [&str; 7]) -> S
 
 fn row(entry: &Entry) -> String {
     let [who, reason, detail] =
-        [who(entry), entry.reason.clone(), detail(entry)].map(|text| print::one_line(&text));
+        [who(entry), entry.reason.clone(), detail(entry)].map(|text| output::one_line(&text));
     columns([
         &entry.sequence.to_string(),
-        &print::utc(i128::from(entry.timestamp.nanos())),
+        &output::utc(i128::from(entry.timestamp.nanos())),
         entry.kind.word(),
         &who,
         entry.verdict.map_or("-", decision::Verdict::word),
@@ -354,7 +354,7 @@ fn or_dash(text: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::row;
-    use crate::print::tests::{HOSTILE, assert_harmless};
+    use crate::output::tests::{HOSTILE, assert_harmless};
     use audit::{Entry, Kind};
     use decision::Timestamp;
 

@@ -7,9 +7,9 @@ use wire::proto::haltgate::admin::v1 as admin;
 use x509_parser::prelude::{FromDer as _, Pem, X509Certificate};
 
 use crate::args::{Authorities, Output, SetAuthorities};
-use crate::failed::{Failed, file};
-use crate::print;
-use crate::remote::{Remote, credentials};
+use crate::connection::{Remote, credentials};
+use crate::error::{Failed, file};
+use crate::output;
 
 pub async fn run(command: Authorities, output: Output) -> Result<(), Failed> {
     let now = match command {
@@ -48,7 +48,7 @@ async fn set(args: SetAuthorities) -> Result<Option<admin::Authorities>, Failed>
     new.require_signed_orders = args.require_signed_orders.unwrap_or(new.require_signed_orders);
     if args.everybody_signs || !args.unsigned.is_empty() {
         for gone in new.unsigned.iter().filter(|name| !args.unsigned.contains(name)) {
-            print::note(&format!("the list is replaced, and has {gone} no more"));
+            output::note(&format!("the list is replaced, and has {gone} no more"));
         }
         new.unsigned = args.unsigned;
     }
@@ -58,7 +58,7 @@ async fn set(args: SetAuthorities) -> Result<Option<admin::Authorities>, Failed>
         justification: args.justification,
     };
     let hint = "your own certificate has to count under the present authorities and under the new ones (--cert, --key)";
-    remote.call(request).await.inspect_err(|_| print::note(hint))?;
+    remote.call(request).await.inspect_err(|_| output::note(hint))?;
     Ok(Some(new))
 }
 
@@ -68,7 +68,7 @@ fn show(authorities: Option<admin::Authorities>, output: Output) {
         let read = X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate);
         json!({
             "subject": read.as_ref().map(|it| it.subject().to_string()),
-            "not_after": read.map(|it| print::utc(i128::from(it.validity().not_after.timestamp()) * 1_000_000_000)),
+            "not_after": read.map(|it| output::utc(i128::from(it.validity().not_after.timestamp()) * 1_000_000_000)),
             "sha256": Digest::of(der).to_string(),
         })
     }));
@@ -77,7 +77,7 @@ fn show(authorities: Option<admin::Authorities>, output: Output) {
         let all = json!({
             "trust_domain": known.trust_domain, "require_signed_orders": required, "unsigned": unsigned, "authorities": rows,
         });
-        return print::outln!("{all}");
+        return output::outln!("{all}");
     }
     let words = match unsigned.as_slice() {
         _ if rows.is_empty() => {
@@ -90,8 +90,8 @@ fn show(authorities: Option<admin::Authorities>, output: Output) {
             some.join(", ")
         ),
     };
-    print::outln!("{}", print::one_line(&words));
+    output::outln!("{}", output::one_line(&words));
     if !rows.is_empty() {
-        print::list(output, &rows, "subject not_after sha256");
+        output::list(output, &rows, "subject not_after sha256");
     }
 }

@@ -12,10 +12,10 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Output, nodes};
 use crate::command::audit::{export, export_alone};
+use crate::connection::Remote;
+use crate::error::{Failed, file};
 use crate::export::hex;
-use crate::failed::{Failed, file};
-use crate::print;
-use crate::remote::Remote;
+use crate::output;
 
 /// The files of a folder. The state gets its name last: a folder that has it is a whole backup.
 const STATE: &str = "state";
@@ -106,5 +106,5 @@ fn tell(output: Output, backup: &Backup, restored_as: Option<&str>) {
         "chain_id": head.chain_id, "head_sequence": head.sequence, "head_hash": hex(&head.hash), "time": time,
         "version": backup.version, "digest": digest, "restored_as": restored_as,
     });
-    print::done(output, &value, &words);
+    output::done(output, &value, &words);
 }

@@ -1,8 +1,8 @@
 //! `haltgate bench`: the workload authorize-v1 (docs/internals/benchmark-method.md) on three nodes of its own, every verdict checked:
 //! one request after another on each connection, at a given rate, or in streams.
 
-mod pools;
-mod spent;
+mod resource_usage;
+mod sessions;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use workload::{Call, Calls, Decider, Measured, Pool, Shared, Verdict, ask};
 
 use crate::args::{Bench, Output};
-use crate::command::running::Running;
-use crate::failed::Failed;
-use crate::print;
+use crate::error::Failed;
+use crate::output;
+use crate::process_cluster::Running;
 
-use pools::Sessions;
-use spent::Spent;
+use resource_usage::Spent;
+use sessions::Sessions;
 
 const NODES: usize = 3;
 /// Calls of one connection in an open loop; the next ones wait, and are late for it.
@@ -61,7 +61,7 @@ async fn measure(cluster: &mut Running, args: &Bench) -> Result<Ran, Failed> {
         cluster.spawn(place)?;
     }
     cluster.form().await?;
-    let sessions = pools::open(cluster, args).await?;
+    let sessions = sessions::open(cluster, args).await?;
     let shared = Arc::new(Shared::default());
     let connections = usize::try_from(args.connections).unwrap_or(usize::MAX);
     // The last one counts what the run takes.
@@ -108,7 +108,7 @@ async fn measure(cluster: &mut Running, args: &Bench) -> Result<Ran, Failed> {
     barrier.wait().await;
     tokio::time::sleep(warmup).await;
     let leader = cluster.process_id(cluster.leader().await?).unwrap_or_default();
-    print::note(&format!("the clock runs; process {leader} leads"));
+    output::note(&format!("the clock runs; process {leader} leads"));
     let before = Spent::so_far(cluster).await?;
     tokio::time::sleep(window).await;
     let spent = Spent::so_far(cluster).await?.since(before);
@@ -154,7 +154,7 @@ fn report(args: &Bench, output: Output, ran: Ran) -> Result<(), Failed> {
     if let Some(result) = result.as_object_mut() {
         result.extend(measured.figures(Duration::from_secs(args.seconds)));
     }
-    print::object(output, &result, "");
+    output::object(output, &result, "");
     if counts {
         Ok(())
     } else {

@@ -6,7 +6,7 @@ use std::fmt;
 use std::io::Read as _;
 use std::path::Path;
 
-use decision::behaviour::{CYCLE_MAX, Cycle, Storm};
+use decision::breaker::patterns::{CYCLE_MAX, Cycle, Storm};
 use decision::{Digest, Loops, ToolName};
 use flate2::read::GzDecoder;
 use machine::{Guard, Replay};
@@ -14,8 +14,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::args::{Breakers, Output};
-use crate::failed::{Failed, file};
-use crate::print::{self, outln};
+use crate::error::{Failed, file};
+use crate::output::{self, outln};
 
 /// A file larger than this is none of sessions.
 const FILE_MAX: u64 = 1 << 30;
@@ -131,7 +131,7 @@ pub fn run(command: &Breakers, output: Output) -> Result<(), Failed> {
     }
     if *each_session {
         outln!("");
-        print::table(&stopped, "session solved stopped_at tool tripped by");
+        output::table(&stopped, "session solved stopped_at tool tripped by");
     }
     Ok(())
 }
@@ -521,12 +521,18 @@ mod tests {
     fn published_sessions_are_stopped_as_seldom_as_the_page_says() {
         let beside = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
         let folder = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| beside.to_owned());
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/loop-detection.md");
+        let page = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../docs/internals/loop-detection.md"
+        );
         let page = std::fs::read_to_string(page).unwrap();
         let namings = read(&Path::new(&folder).join("sessions_dev.jsonl.gz")).unwrap();
         for (name, varied) in variations(&Guard::default()) {
             for row in rows_of(&namings, &name, &varied).unwrap() {
-                assert!(page.contains(&row), "docs/internals/loop-detection.md has no row\n{row}");
+                assert!(
+                    page.contains(&row),
+                    "docs/internals/loop-detection.md has no row\n{row}"
+                );
             }
         }
         for (naming, sessions) in namings {
@@ -540,7 +546,10 @@ mod tests {
                 }
                 assert_eq!(rates.caught, rates.loops, "{naming}, {words}");
                 let row = format!("| {naming} | {words} | {} |", rates.cells());
-                assert!(page.contains(&row), "docs/internals/loop-detection.md has no row\n{row}");
+                assert!(
+                    page.contains(&row),
+                    "docs/internals/loop-detection.md has no row\n{row}"
+                );
             }
         }
     }

@@ -10,9 +10,9 @@ use wire::proto::haltgate::admin::v1::account::Limit as Shown;
 use wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
 
 use crate::args::{Budget, Meter, Output, SetMeter};
-use crate::failed::Failed;
-use crate::print;
-use crate::remote::{Remote, dollars};
+use crate::connection::{Remote, dollars};
+use crate::error::Failed;
+use crate::output;
 
 const COLUMNS: &str = "scope limit spent held available overdraft estimated carved slice_of";
 const METER_COLUMNS: &str =
@@ -37,7 +37,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), Failed> {
             let before = remote.pool.call(&before, remote.timeout).await;
             let set = remote.call(request).await?.account;
             if before.is_err_and(|status| status.code() == Code::NotFound) {
-                print::note(&format!("{scope} had no account before: is that its name?"));
+                output::note(&format!("{scope} had no account before: is that its name?"));
             }
             set
         }
@@ -97,7 +97,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), Failed> {
         }
         Budget::Show { remote, scope: None } => return list(&Remote::open(&remote)?, output).await,
     };
-    print::object(output, &shown.as_ref().map_or(Value::Null, account), COLUMNS);
+    output::object(output, &shown.as_ref().map_or(Value::Null, account), COLUMNS);
     print_meters(output, &meters(shown.as_slice()));
     Ok(())
 }
@@ -112,7 +112,7 @@ async fn meter(command: Meter, output: Output) -> Result<(), Failed> {
                 ..Default::default()
             };
             let accounts = Remote::open(&remote)?.list(wanted).await?;
-            print::list(output, &meters(&accounts), METER_COLUMNS);
+            output::list(output, &meters(&accounts), METER_COLUMNS);
             return Ok(());
         }
     };
@@ -123,7 +123,7 @@ async fn meter(command: Meter, output: Output) -> Result<(), Failed> {
         justification: on.justification,
     };
     let account = Remote::open(&on.remote)?.call(request).await?.account;
-    print::list(output, &meters(account.as_slice()), METER_COLUMNS);
+    output::list(output, &meters(account.as_slice()), METER_COLUMNS);
     Ok(())
 }
 
@@ -131,8 +131,8 @@ fn meter_of(set: &SetMeter) -> Result<admin::Meter, Failed> {
     let no_number = |_| Failed::usage(format!("{:?} is no whole number of {}", set.amount, set.unit));
     Ok(admin::Meter {
         name: set.name.clone(),
-        unit: wire::meter::unit(set.unit).into(),
-        period: wire::meter::period(set.period).into(),
+        unit: wire::admin::meter::unit(set.unit).into(),
+        period: wire::admin::meter::period(set.period).into(),
         offset_minutes: set.offset,
         tools: set.tool.clone(),
         models: set.model.clone(),
@@ -148,7 +148,7 @@ fn meter_of(set: &SetMeter) -> Result<admin::Meter, Failed> {
 pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
     let mut rows = Vec::new();
     for account in accounts {
-        rows.extend(wire::meter::of_account(account).map(|(meter, state)| {
+        rows.extend(wire::admin::meter::of_account(account).map(|(meter, state)| {
             let [amount, spent, held, available] =
                 [meter.amount, state.spent, state.held, state.available].map(|it| meter.unit.written(it));
             let [tools, models] = [&meter.tools, &meter.models]
@@ -168,15 +168,15 @@ pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
 /// Prints them for people below something else, where there are any.
 pub fn print_meters(output: Output, meters: &[Value]) {
     if output == Output::Table && !meters.is_empty() {
-        print::outln!("");
-        print::table(meters, METER_COLUMNS);
+        output::outln!("");
+        output::table(meters, METER_COLUMNS);
     }
 }
 
 async fn list(remote: &Remote, output: Output) -> Result<(), Failed> {
     let accounts = remote.list(admin::BudgetsListRequest::default()).await?;
     let rows: Vec<Value> = accounts.iter().map(account).collect();
-    print::list(output, &rows, COLUMNS);
+    output::list(output, &rows, COLUMNS);
     Ok(())
 }
 

@@ -9,10 +9,10 @@ use tokio::time::Instant;
 use wire::proto::shackle::v1 as sp;
 
 use crate::args::{Call, Output};
+use crate::connection::{Remote, credentials, dollars};
+use crate::error::{End, Failed};
 use crate::export::hex;
-use crate::failed::{End, Failed};
-use crate::print::{self, Look};
-use crate::remote::{Remote, credentials, dollars};
+use crate::output::{self, Look};
 
 /// The pause before a call is sent again that people have decided about.
 const AGAIN: Duration = Duration::from_millis(500);
@@ -31,7 +31,7 @@ pub async fn run(call: Call, output: Output) -> Result<(), Failed> {
         sp::Verdict::Allow => Ok(()),
         sp::Verdict::Hitl => {
             if output == Output::Table {
-                print::outln!("{}", go_on(&asked));
+                output::outln!("{}", go_on(&asked));
             }
             Err(Failed::new(End::NeedsHuman, answer.human_readable_reason))
         }
@@ -117,7 +117,7 @@ async fn answered(
         }
         if told != answer.approval_id {
             told.clone_from(&answer.approval_id);
-            print::note(&format!("waits for a person to decide {told}"));
+            output::note(&format!("waits for a person to decide {told}"));
         }
         let waiting = client.wait_approval(&answer.session_id, &answer.approval_id, left);
         let Ok(decided) = waiting.await else {
@@ -184,12 +184,12 @@ fn show(output: Output, asked: &sp::PreExecRequest, answer: &sp::PreExecResponse
         } else {
             Look::Bad
         };
-        print::headline(
+        output::headline(
             look,
-            print::one_line(&format!("{} {}", answer.verdict().as_str_name(), answer.reason)).trim(),
+            output::one_line(&format!("{} {}", answer.verdict().as_str_name(), answer.reason)).trim(),
         );
     }
-    print::object(output, &shown, FIELDS);
+    output::object(output, &shown, FIELDS);
 }
 
 /// How to ask again for a call that waits for a person.

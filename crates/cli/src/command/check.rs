@@ -8,8 +8,8 @@ use wire::proto::shackle::v1::{Inspect, PreExecRequest, ToolFact};
 use crate::args::{Check, Output, Preset};
 use crate::command::guard::files;
 use crate::command::policy::ended;
-use crate::failed::{End, Failed};
-use crate::print;
+use crate::error::{End, Failed};
+use crate::output;
 
 pub fn run(check: Check, output: Output) -> Result<(), Failed> {
     let mut guard = match &check.guard {
@@ -59,7 +59,7 @@ pub fn run(check: Check, output: Output) -> Result<(), Failed> {
         "signals": signals.words(),
         "noticed": noticed.to_string(),
     });
-    print::object(output, &shown, "verdict reason signals noticed");
+    output::object(output, &shown, "verdict reason signals noticed");
     ended(answer.verdict())?;
     match signals
         .iter()

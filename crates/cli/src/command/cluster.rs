@@ -10,10 +10,10 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{self, ActivateVersion, Drain, OfNode, Output, Status};
 use crate::command::{kill, members, session};
+use crate::connection::{Remote, credentials};
+use crate::error::Failed;
 use crate::export::hex;
-use crate::failed::Failed;
-use crate::print::{self, Look};
-use crate::remote::{Remote, credentials};
+use crate::output::{self, Look};
 
 /// What may be told besides by others is not waited for longer.
 const BESIDES: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ pub async fn init(args: OfNode, output: Output) -> Result<(), Failed> {
         false => format!("it was formed before, with the members {}", members.join(", ")),
     };
     let value = json!({ "cluster_id": answer.cluster_id, "formed": answer.formed, "members": members });
-    print::done(output, &value, &words);
+    output::done(output, &value, &words);
     Ok(())
 }
 
@@ -62,7 +62,7 @@ pub async fn status(args: Status, output: Output) -> Result<(), Failed> {
         wrong.extend(beside(&args.remote, &answer).await?);
     }
     match output {
-        Output::Json => print::outln!("{}", status_json(&answer, &wrong)),
+        Output::Json => output::outln!("{}", status_json(&answer, &wrong)),
         Output::Table => {
             let (look, words) = match wrong.as_slice() {
                 [] if answer.members.len() == 1 => (
@@ -75,15 +75,15 @@ pub async fn status(args: Status, output: Output) -> Result<(), Failed> {
                 ),
                 wrong => (Look::Bad, wrong.join("; ")),
             };
-            print::headline(
+            output::headline(
                 look,
-                &print::one_line(&format!("node {}: {words}", answer.node_id)),
+                &output::one_line(&format!("node {}: {words}", answer.node_id)),
             );
-            print::outln!("");
+            output::outln!("");
             for (name, value) in status_lines(&answer) {
-                print::outln!("{name:15}  {}", print::one_line(&value));
+                output::outln!("{name:15}  {}", output::one_line(&value));
             }
-            print::outln!("");
+            output::outln!("");
             members::table(&answer.members, answer.leader_id);
         }
     }
@@ -275,7 +275,7 @@ fn wrong_with(status: &admin::ClusterStatusResponse, revoked: &[u64]) -> Vec<Str
     }));
     let silent: Vec<String> = silent.iter().map(u64::to_string).collect();
     if !silent.is_empty() {
-        wrong.push(wire::halts::no_answer(&silent));
+        wrong.push(wire::admin::halt_text::no_answer(&silent));
     }
     let voters = status.members.iter().filter(|member| member.voter);
     let (all, answer) = voters.fold((0_usize, 0_usize), |(all, answer), member| {
@@ -438,7 +438,7 @@ pub async fn drain(args: Drain, output: Output) -> Result<(), Failed> {
     };
     let answer = Remote::open(&args.remote)?.call(request).await?;
     let words = format!("the member with the Raft id {} leads now", answer.leader_id);
-    print::done(
+    output::done(
         output,
         &json!({ "leader_id": answer.leader_id, "term": answer.term }),
         &words,
@@ -467,7 +467,7 @@ pub async fn activate_version(args: ActivateVersion, output: Output) -> Result<(
         "version {} of the rules is active since log entry {}",
         answer.version, answer.log_index
     );
-    print::done(
+    output::done(
         output,
         &json!({ "version": answer.version, "log_index": answer.log_index }),
         &words,

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use flate2::read::GzDecoder;
 
-use crate::failed::{Failed, file};
+use crate::error::{Failed, file};
 
 /// A file of vectors larger than this is none.
 const FILE_MAX: u64 = 1 << 30;
@@ -26,10 +26,10 @@ pub fn run(path: &Path) -> Result<(), Failed> {
         .map_err(|error| Failed::usage(format!("{}: {error}", path.display())))?;
     let passed = outcomes.iter().filter(|outcome| outcome.passed()).count();
     for outcome in &outcomes {
-        crate::print::outln!("{outcome}");
+        crate::output::outln!("{outcome}");
     }
     let failed = outcomes.len().saturating_sub(passed);
-    crate::print::outln!("{passed} passed, {failed} failed");
+    crate::output::outln!("{passed} passed, {failed} failed");
     if failed == 0 && passed > 0 {
         Ok(())
     } else {

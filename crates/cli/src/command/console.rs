@@ -4,9 +4,9 @@ use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Console, EndConsole, Output};
-use crate::failed::Failed;
-use crate::print::{self, Look};
-use crate::remote::Remote;
+use crate::connection::Remote;
+use crate::error::Failed;
+use crate::output::{self, Look};
 
 pub async fn run(console: Console, output: Output) -> Result<(), Failed> {
     match (console.command, console.remote) {
@@ -24,16 +24,16 @@ async fn open(remote: &Remote, output: Output) -> Result<(), Failed> {
         .call(admin::CredentialsOpenConsoleRequest { secret })
         .await?;
     if opened.cannot_sign {
-        print::note(
+        output::note(
             "this browser will look and stop, and no more: the cluster does not take your signature. See to your clock, and `haltgate authorities show`",
         );
     }
-    let expires_at = print::utc(opened.expires_at_ns.into());
+    let expires_at = output::utc(opened.expires_at_ns.into());
     match output {
-        Output::Json => print::outln!("{}", json!({ "url": opened.url, "expires_at": expires_at })),
+        Output::Json => output::outln!("{}", json!({ "url": opened.url, "expires_at": expires_at })),
         Output::Table => {
-            print::outln!("{}", opened.url);
-            print::note("this link opens one browser, once, within a minute");
+            output::outln!("{}", opened.url);
+            output::note("this link opens one browser, once, within a minute");
         }
     }
     Ok(())
@@ -60,11 +60,11 @@ async fn end(
         }
     };
     match output {
-        Output::Json => print::outln!("{}", json!({ "ended": ended, "log_index": log_index })),
+        Output::Json => output::outln!("{}", json!({ "ended": ended, "log_index": log_index })),
         Output::Table if ended => {
-            print::headline(Look::Good, &format!("{whose}: no browser is signed in any more"))
+            output::headline(Look::Good, &format!("{whose}: no browser is signed in any more"))
         }
-        Output::Table => print::outln!("{whose}: no browser was signed in"),
+        Output::Table => output::outln!("{whose}: no browser was signed in"),
     }
     Ok(())
 }

@@ -11,9 +11,9 @@ use wire::proto::haltgate::admin::v1 as admin;
 use crate::command::audit::export;
 use crate::command::audit::key::keys;
 use crate::command::audit::verify::{Known, verify};
-use crate::command::running::{PATIENCE, Running};
-use crate::failed::Failed;
-use crate::remote::Remote;
+use crate::connection::Remote;
+use crate::error::Failed;
+use crate::process_cluster::{PATIENCE, Running};
 
 const NODES: usize = 3;
 
@@ -213,9 +213,9 @@ impl Show {
             verified.vouched.to
         ));
         let spoiled = self.cluster.dir.join("spoiled.jsonl");
-        let text = std::fs::read_to_string(&file).map_err(crate::failed::file(&file))?;
+        let text = std::fs::read_to_string(&file).map_err(crate::error::file(&file))?;
         let changed = text.replacen("\"verdict\":\"DENY\"", "\"verdict\":\"ALLOW\"", 1);
-        std::fs::write(&spoiled, changed).map_err(crate::failed::file(&spoiled))?;
+        std::fs::write(&spoiled, changed).map_err(crate::error::file(&spoiled))?;
         match verify(&spoiled, &known, Unsealed::Refuse) {
             Err(broken) => {
                 let broken = broken.to_string();
@@ -275,9 +275,9 @@ fn usd(text: &str) -> Result<NanoUsd, Failed> {
 }
 
 fn chapter(title: &str) {
-    crate::print::outln!("\n== {title}");
+    crate::output::outln!("\n== {title}");
 }
 
 fn say(line: &str) {
-    crate::print::outln!("   {line}");
+    crate::output::outln!("   {line}");
 }

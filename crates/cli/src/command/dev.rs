@@ -12,9 +12,9 @@ use wire::proto::haltgate::admin::v1 as admin;
 use crate::args::{Dev, Output};
 use crate::command::local_cluster::{self, Ports};
 use crate::command::pki;
-use crate::failed::{Failed, file};
-use crate::print::{self, outln};
-use crate::remote::{Remote, dollars};
+use crate::connection::{Remote, dollars};
+use crate::error::{Failed, file};
+use crate::output::{self, outln};
 
 const ORGANIZATION: &str = "acme";
 const AGENT: &str = "bot-1";
@@ -55,14 +55,14 @@ pub async fn run(args: Dev, output: Output) -> Result<(), Failed> {
     if let Some(memory) = &memory {
         let kept = std::mem::replace(&mut config.node.data_dir, memory.dir.join("data"));
         // `haltgate panic` finds the node by its file.
-        daemon::emergency::lead(&kept, &config.node.data_dir).map_err(crate::failed::file(&kept))?;
+        daemon::emergency_stop::lead(&kept, &config.node.data_dir).map_err(crate::error::file(&kept))?;
     }
     // Relative to where the command runs, not to the configuration.
     if let Some(socket) = args.socket {
         let socket = std::path::absolute(socket);
         config.listen.socket = Some(socket.map_err(|error| Failed::usage(format!("--socket: {error}")))?);
     }
-    let dir = args.dir.canonicalize().map_err(crate::failed::file(&args.dir))?;
+    let dir = args.dir.canonicalize().map_err(crate::error::file(&args.dir))?;
     let hosted = Hosted {
         grpc: config.member().client,
         https: config
@@ -153,7 +153,7 @@ impl Hosted {
         };
         let key = self.key(&remote).await?;
         match output {
-            Output::Json => print::tell(
+            Output::Json => output::tell(
                 &json!({
                     "grpc": self.grpc, "https": self.https, "http": self.http, "ca": credentials.ca, "key": key,
                     "organization": ORGANIZATION, "agent": AGENT, "socket": self.socket,

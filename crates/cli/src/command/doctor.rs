@@ -12,9 +12,9 @@ use wire::proto::shackle::v1::GuardMode;
 
 use crate::args::{Doctor, Output};
 use crate::command::cluster;
-use crate::failed::Failed;
-use crate::print;
-use crate::remote::Remote;
+use crate::connection::Remote;
+use crate::error::Failed;
+use crate::output;
 
 /// Whoever looks once a week hears of a key in time.
 const ENDS_SOON: Duration = Duration::from_secs(7 * 86_400);
@@ -81,10 +81,10 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), Failed> {
     }
     let row = |(wrong, mend): &Finding| json!({ "wrong": wrong, "mend": mend });
     match output {
-        Output::Json => print::outln!("{}", Value::from_iter(found.iter().map(row))),
+        Output::Json => output::outln!("{}", Value::from_iter(found.iter().map(row))),
         Output::Table => {
             for (wrong, mend) in &found {
-                print::outln!("{}", print::one_line(&format!("{wrong}: {mend}")));
+                output::outln!("{}", output::one_line(&format!("{wrong}: {mend}")));
             }
         }
     }
@@ -122,7 +122,7 @@ async fn of_keys(remote: &Remote, shown: Option<&str>) -> Vec<Finding> {
     };
     let soon = nanos(SystemTime::now() + ENDS_SOON);
     let ending = keys.iter().filter(|key| key.expires_at_ns < soon).map(|key| {
-        let until = print::utc(key.expires_at_ns.into());
+        let until = output::utc(key.expires_at_ns.into());
         (
             format!("key {} of {} holds until {until}", key.key_id, key.identity),
             format!("`haltgate key issue {}` makes the next one", key.identity),

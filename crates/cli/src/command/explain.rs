@@ -5,8 +5,8 @@ use std::io::BufReader;
 use std::path::Path;
 
 use audit::facts::{About, Grounds};
-use audit::order::{Proof, marks};
 use audit::replay::decide_again;
+use audit::signed_command::{Proof, marks};
 use audit::{Entry, Kind};
 use decision::labels::Noticed;
 use decision::{Digest, Rule, hex};
@@ -17,10 +17,10 @@ use wire::proto::haltgate::admin::v1::GuardsListRequest;
 use wire::proto::haltgate::audit::v1::AuditGetEntryRequest;
 
 use crate::args::{Explain, Output};
+use crate::connection::Remote;
+use crate::error::{Failed, file};
 use crate::export::Line;
-use crate::failed::{Failed, file};
-use crate::print::{self, Look};
-use crate::remote::Remote;
+use crate::output::{self, Look};
 
 const FIELDS: &str = "sequence kind time by signed organization agent session tool verdict reason rule why noticed matched \
      all_reasons detail policy_digest";
@@ -86,18 +86,18 @@ pub async fn run(args: Explain, output: Output) -> Result<(), Failed> {
     });
     let nothing = [json!(null), json!(""), json!([])];
     let says = |field: &&str| shown.get(field).is_none_or(|value| !nothing.contains(value));
-    print::object(
+    output::object(
         output,
         &shown,
         &Vec::from_iter(FIELDS.split(' ').filter(says)).join(" "),
     );
     match guard {
         _ if output == Output::Json => {}
-        Some(guard) => print::outln!("\n{}", toml::to_string(&guard).map_err(wrong)?.trim_end()),
-        None if entry.facts.is_none() => print::outln!("\nThis entry has no facts."),
+        Some(guard) => output::outln!("\n{}", toml::to_string(&guard).map_err(wrong)?.trim_end()),
+        None if entry.facts.is_none() => output::outln!("\nThis entry has no facts."),
         None => {
-            print::headline(Look::Heading, "\nFacts (what is not named was unset)");
-            print::object(output, &facts, "");
+            output::headline(Look::Heading, "\nFacts (what is not named was unset)");
+            output::object(output, &facts, "");
         }
     }
     match again {

@@ -10,9 +10,9 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1::GuardConfig;
 
 use crate::args::{Guard, Output, Tools};
-use crate::failed::{End, Failed};
-use crate::print;
-use crate::remote::Remote;
+use crate::connection::Remote;
+use crate::error::{End, Failed};
+use crate::output;
 
 const COLUMNS: &str =
     "scope version mode budget_usd max_repeat_calls max_total_calls timeout_seconds hitl_mode rules";
@@ -42,7 +42,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), Failed> {
                 signature: bundle::signature(&signature)?,
             };
             let answer = remote.call(request).await?;
-            lost.iter().for_each(|words| print::note(words));
+            lost.iter().for_each(|words| output::note(words));
             bundle::note_ineffective(&answer.ineffective);
             let guard = answer.guard.unwrap_or_default();
             let GuardConfig {
@@ -56,11 +56,11 @@ pub async fn run(command: Guard, output: Output) -> Result<(), Failed> {
                 rules.len(),
                 tools.len()
             );
-            print::done(output, &json(guard)?, &words);
+            output::done(output, &json(guard)?, &words);
             Ok(())
         }
         Guard::Preset { presets } => {
-            print::outln!("{}", files::presets(&presets).trim_end());
+            output::outln!("{}", files::presets(&presets).trim_end());
             Ok(())
         }
         Guard::Tools(Tools::Import { file, prefix }) => import::run(&file, &prefix),
@@ -81,7 +81,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), Failed> {
             if output == Output::Table {
                 rows.iter_mut().for_each(count_rules);
             }
-            print::list(output, &rows, COLUMNS);
+            output::list(output, &rows, COLUMNS);
             Ok(())
         }
     }
@@ -130,8 +130,8 @@ fn lost(before: &GuardConfig, after: &GuardConfig) -> Vec<String> {
 fn show(output: Output, scope: &str, guard: Option<admin::Guard>) -> Result<(), Failed> {
     let guard = guard.unwrap_or_default();
     match output {
-        Output::Json => print::outln!("{}", json(guard)?),
-        Output::Table => print::outln!("{}", as_file(scope, guard)?.trim_end()),
+        Output::Json => output::outln!("{}", json(guard)?),
+        Output::Table => output::outln!("{}", as_file(scope, guard)?.trim_end()),
     }
     Ok(())
 }

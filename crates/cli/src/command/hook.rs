@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::args::ClaudeCode;
-use crate::failed::Failed;
+use crate::error::Failed;
 
 /// What Claude Code stops a tool for. After any other end of its hook it runs the tool.
 const BLOCK: i32 = 2;
@@ -49,7 +49,7 @@ pub async fn claude_code(args: ClaudeCode) -> Result<(), Failed> {
 
 #[expect(clippy::exit, reason = "the only end that stops the tool, from a panic, too")]
 fn block(why: &str) {
-    crate::print::note(why);
+    crate::output::note(why);
     std::process::exit(BLOCK);
 }
 

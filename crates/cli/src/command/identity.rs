@@ -2,13 +2,13 @@
 
 use client::request_id;
 use serde_json::{Value, json};
-use wire::halts::not_confirmed;
+use wire::admin::halt_text::not_confirmed;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Identity, Output};
-use crate::failed::{End, Failed};
-use crate::print::{self, Look};
-use crate::remote::Remote;
+use crate::connection::Remote;
+use crate::error::{End, Failed};
+use crate::output::{self, Look};
 
 const COLUMNS: &str = "identity revoked_at revoked_by reason two_person restore_asked_by";
 
@@ -56,7 +56,7 @@ pub async fn run(command: Identity, output: Output) -> Result<(), Failed> {
             let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
             told(output, &identity, false, &missing, answer.log_index);
             if !identity.starts_with("serial/") && !identity.starts_with("spki/") {
-                print::note(
+                output::note(
                     "every certificate of that name counts again, also one that was stolen: cut that off by its `serial/HEX` \
                      (`haltgate pki inspect`), or give its owner another name",
                 );
@@ -67,7 +67,7 @@ pub async fn run(command: Identity, output: Output) -> Result<(), Failed> {
                 .list(admin::IdentitiesListRequest::default())
                 .await?;
             let rows: Vec<Value> = revoked.iter().map(row).collect();
-            print::list(output, &rows, COLUMNS);
+            output::list(output, &rows, COLUMNS);
         }
     }
     Ok(())
@@ -75,7 +75,7 @@ pub async fn run(command: Identity, output: Output) -> Result<(), Failed> {
 
 fn told(output: Output, identity: &str, revoked: bool, missing: &[u64], log_index: u64) {
     match output {
-        Output::Json => print::outln!(
+        Output::Json => output::outln!(
             "{}",
             json!({
                 "identity": identity, "revoked": revoked, "log_index": log_index,
@@ -101,7 +101,7 @@ fn told(output: Output, identity: &str, revoked: bool, missing: &[u64], log_inde
                     ),
                 ),
             };
-            print::headline(look, &print::one_line(&words));
+            output::headline(look, &output::one_line(&words));
         }
     }
 }

@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Key, Output};
-use crate::failed::Failed;
-use crate::print::{self, Look};
-use crate::remote::Remote;
+use crate::connection::Remote;
+use crate::error::Failed;
+use crate::output::{self, Look};
 
 const COLUMNS: &str = "id identity agents issued_at issued_by expires_at";
 
@@ -26,15 +26,15 @@ pub async fn run(command: Key, output: Output) -> Result<(), Failed> {
                 ttl_seconds: u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX),
             };
             let issued = Remote::open(&remote)?.call(request).await?;
-            let expires_at = print::utc(issued.expires_at_ns.into());
+            let expires_at = output::utc(issued.expires_at_ns.into());
             match output {
-                Output::Json => print::outln!(
+                Output::Json => output::outln!(
                     "{}",
                     json!({ "id": issued.key_id, "key": issued.key, "expires_at": expires_at })
                 ),
                 Output::Table => {
-                    print::outln!("{}", issued.key);
-                    print::note(&format!(
+                    output::outln!("{}", issued.key);
+                    output::note(&format!(
                         "key {} holds until {expires_at}, and is not shown again",
                         issued.key_id
                     ));
@@ -50,13 +50,13 @@ pub async fn run(command: Key, output: Output) -> Result<(), Failed> {
             let revoked = Remote::open(&remote)?.call(request).await?;
             match output {
                 Output::Json => {
-                    print::outln!(
+                    output::outln!(
                         "{}",
                         json!({ "id": id, "revoked": true, "log_index": revoked.log_index })
                     );
                 }
                 Output::Table => {
-                    print::headline(Look::Good, &format!("{id}: nothing is allowed under it any more"))
+                    output::headline(Look::Good, &format!("{id}: nothing is allowed under it any more"))
                 }
             }
         }
@@ -65,7 +65,7 @@ pub async fn run(command: Key, output: Output) -> Result<(), Failed> {
                 .list(admin::CredentialsListRequest::default())
                 .await?;
             let rows: Vec<Value> = keys.iter().map(row).collect();
-            print::list(output, &rows, COLUMNS);
+            output::list(output, &rows, COLUMNS);
         }
     }
     Ok(())

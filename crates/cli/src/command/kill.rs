@@ -5,14 +5,16 @@ use std::time::Duration;
 use client::{error_detail, request_id};
 use serde_json::{Value, json};
 use tonic::Status;
-use wire::halts::{engaged_words, has, mode_word, no_answer, not_confirmed, released_words, says, words_of};
+use wire::admin::halt_text::{
+    engaged_words, has, mode_word, no_answer, not_confirmed, released_words, says, words_of,
+};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::HaltMode;
 
 use crate::args::{Kill, KillMode, Output};
-use crate::failed::{End, Failed};
-use crate::print::{self, Look};
-use crate::remote::{Listed as _, Remote};
+use crate::connection::{Listed as _, Remote};
+use crate::error::{End, Failed};
+use crate::output::{self, Look};
 
 /// What a drill may take: a node that hangs is waited for.
 const DRILL: Duration = Duration::from_secs(30);
@@ -69,7 +71,7 @@ async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Out
     let answer = remote.pool.call(&request, remote.timeout).await;
     let answer = answer.map_err(not_engaged)?;
     if answer.nothing_there {
-        print::note(&format!(
+        output::note(&format!(
             "there is nothing of {scope}, no session, account or guard: is the name right?"
         ));
     }
@@ -103,7 +105,7 @@ async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Out
 fn until(nanos: i64) -> String {
     match nanos {
         0 => String::new(),
-        nanos => print::utc(i128::from(nanos)),
+        nanos => output::utc(i128::from(nanos)),
     }
 }
 
@@ -166,12 +168,12 @@ async fn list(remote: &Remote, output: Output) -> Result<(), Failed> {
     };
     let rows: Vec<Value> = remote.pages(page, rows).await?;
     if output == Output::Table && rows.is_empty() {
-        print::headline(Look::Good, "nothing is stopped");
+        output::headline(Look::Good, "nothing is stopped");
         return Ok(());
     }
     let columns =
         "scope state not_confirmed_by reason ticket engaged_by engaged_at until two_person release_asked_by";
-    print::list(output, &rows, columns);
+    output::list(output, &rows, columns);
     Ok(())
 }
 
@@ -199,16 +201,16 @@ async fn drill(remote: &Remote, output: Output) -> Result<(), Failed> {
     let engaged = millis(answer.engaged_after_us);
     let (passed, words) = drill_words(&answer);
     match output {
-        Output::Json => print::outln!(
+        Output::Json => output::outln!(
             "{}",
             json!({
                 "passed": passed, "engaged_after_ms": engaged, "log_index": answer.log_index, "nodes": rows,
             })
         ),
         Output::Table => {
-            print::headline(if passed { Look::Good } else { Look::Bad }, &words);
-            print::table(&rows, "node reachable denied_after_ms answer");
-            print::outln!("the order was answered after {engaged} ms");
+            output::headline(if passed { Look::Good } else { Look::Bad }, &words);
+            output::table(&rows, "node reachable denied_after_ms answer");
+            output::outln!("the order was answered after {engaged} ms");
         }
     }
     if passed {
@@ -309,14 +311,14 @@ fn report(output: Output, done: &Done<'_>, nodes: &[admin::NodeHaltEpoch]) {
             if let (Some(fields), Some(more)) = (value.as_object_mut(), more.as_object()) {
                 fields.extend(more.clone());
             }
-            print::outln!("{value}");
+            output::outln!("{value}");
         }
         Output::Table => {
             let look = if *engaged && !all { Look::Bad } else { Look::Good };
             let line = format!("{scope}: {words} (log index {log_index}, halt epoch {epoch})");
-            print::headline(look, &line);
+            output::headline(look, &line);
             for node in nodes.iter().filter(|_| !waits) {
-                print::outln!("  node {}: {}", node.node_id, says(node, *epoch));
+                output::outln!("  node {}: {}", node.node_id, says(node, *epoch));
             }
         }
     }

@@ -10,7 +10,7 @@ use time::Duration;
 
 use crate::args::{LocalCluster, Output};
 use crate::command::pki::{Authority, Files, Wanted, folder};
-use crate::failed::{Failed, file};
+use crate::error::{Failed, file};
 
 /// Ports between one node's and the next one's.
 const PORT_STEP: u16 = 10;
@@ -54,15 +54,15 @@ pub struct Ports {
 pub fn run(args: &LocalCluster, output: Output) -> Result<(), Failed> {
     let layout = write(&args.dir, &ports(args.base_port, args.nodes)?, "")?;
     match output {
-        Output::Json => crate::print::outln!("{}", layout.to_json()),
+        Output::Json => crate::output::outln!("{}", layout.to_json()),
         Output::Table => {
             for node in &layout.nodes {
-                crate::print::outln!("haltgate server --config {} &", node.config.display());
+                crate::output::outln!("haltgate server --config {} &", node.config.display());
             }
             if let Some(first) = layout.nodes.first() {
-                crate::print::outln!("haltgate init --config {}", first.config.display());
+                crate::output::outln!("haltgate init --config {}", first.config.display());
             }
-            crate::print::outln!(
+            crate::output::outln!(
                 ". {}    # who you are: a cluster-wide admin",
                 args.dir.join("env").display()
             );

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Join, Members, OnMember, Output, Remote as RemoteArgs};
-use crate::failed::{End, Failed};
-use crate::print;
-use crate::remote::Remote;
+use crate::connection::Remote;
+use crate::error::{End, Failed};
+use crate::output;
 
 const COLUMNS: &str = "node role reachable matched_index grpc peer http raft_id";
 /// How often a node that joins is looked after.
@@ -30,7 +30,7 @@ pub async fn run(args: Members, output: Output) -> Result<(), Failed> {
         )),
         OnMember::List => {
             match output {
-                Output::Json => print::outln!("{}", Value::from(rows(&answer.members, answer.leader_id))),
+                Output::Json => output::outln!("{}", Value::from(rows(&answer.members, answer.leader_id))),
                 Output::Table => table(&answer.members, answer.leader_id),
             }
             Ok(())
@@ -44,13 +44,13 @@ pub async fn run(args: Members, output: Output) -> Result<(), Failed> {
             let log_index = remote.call(request).await?.log_index;
             let words = format!("the member with the Raft id {raft_id} votes (log index {log_index})");
             let value = json!({ "raft_id": raft_id, "voter": true, "log_index": log_index });
-            print::done(output, &value, &words);
+            output::done(output, &value, &words);
             Ok(())
         }
         OnMember::Remove => {
             let is_it = |member: &admin::Member| args.member.is_some_and(|id| is_named(member, id));
             if args.ignore_not_found && !answer.members.iter().any(is_it) {
-                print::done(output, &json!({ "removed": false }), "there is no such member");
+                output::done(output, &json!({ "removed": false }), "there is no such member");
                 return Ok(());
             }
             let raft_id = named()?;
@@ -69,7 +69,7 @@ pub async fn run(args: Members, output: Output) -> Result<(), Failed> {
                  with an empty data directory and `haltgate join`"
             );
             let value = json!({ "raft_id": raft_id, "removed": true, "log_index": log_index });
-            print::done(output, &value, &words);
+            output::done(output, &value, &words);
             Ok(())
         }
     }
@@ -98,7 +98,7 @@ fn raft_id(members: &[admin::Member], id: u64) -> Result<u64, Failed> {
 }
 
 pub fn table(members: &[admin::Member], leader_id: u64) {
-    print::table(&rows(members, leader_id), COLUMNS);
+    output::table(&rows(members, leader_id), COLUMNS);
 }
 
 fn rows(members: &[admin::Member], leader_id: u64) -> Vec<Value> {
@@ -144,7 +144,7 @@ pub async fn join(args: Join, output: Output) -> Result<(), Failed> {
     if let Ok(status) = status
         && !status.not_ready.is_empty()
     {
-        print::note(&format!(
+        output::note(&format!(
             "node {}: NOT READY yet: {}",
             member.node_id,
             status.not_ready.join(", ")
@@ -152,7 +152,7 @@ pub async fn join(args: Join, output: Output) -> Result<(), Failed> {
     }
     let words = format!("node {} is in, and votes", member.node_id);
     let value = json!({ "raft_id": member.raft_id, "voter": true, "log_index": log_index });
-    print::done(output, &value, &words);
+    output::done(output, &value, &words);
     Ok(())
 }
 
@@ -191,7 +191,7 @@ async fn voting(remote: &Remote, joining: &admin::Member, within: Duration) -> R
             Err(failed) => return Err(failed),
         };
         if waits != told {
-            print::note(&format!("node {}: {waits}", joining.node_id));
+            output::note(&format!("node {}: {waits}", joining.node_id));
             told = waits;
         }
         if Instant::now() >= until {

@@ -3,12 +3,12 @@
 use std::io::ErrorKind;
 
 use daemon::Config;
-use daemon::emergency::{Order, order};
+use daemon::emergency_stop::{Order, order};
 use serde_json::json;
 
 use crate::args::{Output, Panic};
-use crate::failed::{End, Failed, file};
-use crate::print;
+use crate::error::{End, Failed, file};
+use crate::output;
 
 pub fn run(args: &Panic, output: Output) -> Result<(), Failed> {
     let config = Config::load(&args.config)?;
@@ -23,7 +23,7 @@ pub fn run(args: &Panic, output: Output) -> Result<(), Failed> {
         _ => file(data_dir)(error),
     })?;
     match output {
-        Output::Json => print::outln!(
+        Output::Json => output::outln!(
             "{}",
             json!({"node": config.node.id, "stopped": engaged, "confirmed_by_node": running})
         ),
@@ -38,7 +38,7 @@ pub fn run(args: &Panic, output: Output) -> Result<(), Failed> {
             } else {
                 " (it does not run; its next start finds it so)"
             };
-            print::outln!("node {}: {state}{by}", config.node.id);
+            output::outln!("node {}: {state}{by}", config.node.id);
         }
     }
     Ok(())

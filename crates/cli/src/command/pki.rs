@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use audit::order::marks;
+use audit::signed_command::marks;
 use daemon::identity::Identity;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -17,8 +17,8 @@ use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::args::{Output, Pki};
-use crate::failed::{Failed, file};
-use crate::print;
+use crate::error::{Failed, file};
+use crate::output;
 
 /// The trust domain of certificates made here; a configuration can name another.
 pub const TRUST_DOMAIN: &str = "haltgate";
@@ -32,7 +32,7 @@ pub fn run(command: Pki, output: Output) -> Result<(), Failed> {
         Pki::Init { dir } => {
             let authority = Authority::create(&dir)?;
             let files = json!({ "ca": authority.cert_path(), "key": dir.join("ca.key") });
-            print::object(output, &files, "ca key");
+            output::object(output, &files, "ca key");
         }
         Pki::Issue(issue) => {
             let name = Path::new(&issue.name);
@@ -61,7 +61,7 @@ pub fn run(command: Pki, output: Output) -> Result<(), Failed> {
                 &issue.dir.join(name),
             )?;
             let shown = json!({ "cert": files.cert, "key": files.key });
-            print::object(output, &shown, "cert key");
+            output::object(output, &shown, "cert key");
         }
         Pki::Inspect { cert } => inspect(&cert, output)?,
     }
@@ -230,13 +230,13 @@ fn inspect(path: &Path, output: Output) -> Result<(), Failed> {
         "marks": serial_and_key,
     });
     let fields = "identities valid_now not_before not_after hosts issuer marks";
-    print::object(output, &shown, fields);
+    output::object(output, &shown, fields);
     let further = Pem::iter_from_buffer(&bytes)
         .map_while(Result::ok)
         .filter(|pem| pem.label == "CERTIFICATE");
     let further: Vec<_> = further.skip(1).map(|pem| pem.contents).collect();
     // A file of authorities may be as long as it likes.
-    match wire::certificates::check(&further) {
+    match wire::cert_chain_limit::check(&further) {
         Err(long) if !cert.is_ca() => Err(Failed::refused(format!("{}: {long}", path.display()))),
         _ => Ok(()),
     }

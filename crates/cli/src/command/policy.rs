@@ -9,9 +9,9 @@ use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use wire::proto::shackle::v1::Verdict;
 
 use crate::args::{CheckPolicy, Output, Policy};
-use crate::failed::{End, Failed};
-use crate::print;
-use crate::remote::{Remote, dollars};
+use crate::connection::{Remote, dollars};
+use crate::error::{End, Failed};
+use crate::output;
 
 pub async fn run(command: Policy, output: Output) -> Result<(), Failed> {
     match command {
@@ -48,7 +48,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), Failed> {
         "all_reasons": answer.all_reasons,
         "signals": answer.signals,
         "labels": answer.labels,
-        "noticed": wire::labels::in_words(&answer.signals, &answer.labels),
+        "noticed": wire::agent::labels::in_words(&answer.signals, &answer.labels),
         "points": answer.points,
         "level": answer.level,
         "blocked_by": answer.blocked_by_scope,
@@ -63,7 +63,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), Failed> {
     }
     let fields =
         "verdict reason all_reasons blocked_by noticed signals labels points level hold guards log_index";
-    print::object(output, &shown, fields);
+    output::object(output, &shown, fields);
     ended(verdict)
 }
 

@@ -13,8 +13,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::args::{Probe, Server};
-use crate::failed::{End, Failed};
-use crate::print;
+use crate::error::{End, Failed};
+use crate::output;
 
 /// Longest answer of a node, bytes.
 const ANSWER_MAX: u64 = 64 << 10;
@@ -25,13 +25,13 @@ pub async fn run(args: Server) -> Result<(), Failed> {
     let config = Config::load(&args.config)?;
     if args.check {
         daemon::check(&config).map_err(|error| Failed::usage(error.to_string()))?;
-        print::outln!("{}: valid", args.config.display());
+        output::outln!("{}: valid", args.config.display());
         return Ok(());
     }
     let listens = || {
-        print::tell("ready");
+        output::tell("ready");
         if let Err(error) = tell_manager() {
-            print::note(&format!("NOTIFY_SOCKET: {error}"));
+            output::note(&format!("NOTIFY_SOCKET: {error}"));
         }
     };
     daemon::run(config, listens)
@@ -67,10 +67,10 @@ pub async fn probe(args: Probe) -> Result<(), Failed> {
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
     let is_well = matches!(body.lines().next(), Some("ready" | "ok"));
     if !head.starts_with("HTTP/1.") || head.split(' ').nth(1) != Some("200") || !is_well {
-        return Err(unavailable(print::one_line(answer.trim_end())));
+        return Err(unavailable(output::one_line(answer.trim_end())));
     }
     for line in body.lines() {
-        print::outln!("{}", print::one_line(line));
+        output::outln!("{}", output::one_line(line));
     }
     Ok(())
 }

@@ -9,9 +9,9 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::args::{Output, ResetCircuit, Session, SessionLabels};
 use crate::command::budget;
-use crate::failed::Failed;
-use crate::print;
-use crate::remote::{Listed as _, Remote, credentials};
+use crate::connection::{Listed as _, Remote, credentials};
+use crate::error::Failed;
+use crate::output;
 
 /// What `show` tells, most urgent first.
 const FIELDS: &str = "session status halted_by circuit labels open_approvals organization agent guards total_calls \
@@ -49,7 +49,7 @@ pub async fn run(command: Session, output: Output) -> Result<(), Failed> {
                 ..Registration::default()
             };
             let session = client.register(&registration).await?.session_id;
-            print::done(output, &json!({ "session": session }), &session);
+            output::done(output, &json!({ "session": session }), &session);
         }
         Session::List { remote, scope } => list(&Remote::open(&remote)?, &scope, output).await?,
         Session::Show(on) => {
@@ -62,7 +62,7 @@ pub async fn run(command: Session, output: Output) -> Result<(), Failed> {
             if output == Output::Table {
                 for_people(&mut shown);
             }
-            print::object(output, &shown, FIELDS);
+            output::object(output, &shown, FIELDS);
             if let (Output::Table, Some(session)) = (output, &answer.session) {
                 budget::print_meters(output, &budget::meters(&accounts(&remote, session).await?));
             }
@@ -120,10 +120,10 @@ async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), Failed
     if output == Output::Table {
         rows.iter_mut().for_each(for_people);
     }
-    print::list(output, &rows, COLUMNS);
+    output::list(output, &rows, COLUMNS);
     latched
         .iter()
-        .for_each(|scope| print::note(&stays_stopped(scope)));
+        .for_each(|scope| output::note(&stays_stopped(scope)));
     Ok(())
 }
 
@@ -145,9 +145,9 @@ async fn labels(args: SessionLabels, output: Output) -> Result<(), Failed> {
         .unwrap_or_default();
     let words = match state.labels.is_empty() {
         true => "The session has no labels.".to_owned(),
-        false => wire::labels::in_words(&[], &state.labels),
+        false => wire::agent::labels::in_words(&[], &state.labels),
     };
-    print::done(
+    output::done(
         output,
         &json!({ "session": state.session_id, "labels": state.labels }),
         &words,
@@ -184,12 +184,12 @@ async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), Failed
     if scope.is_empty() {
         acted(output, &session_id, answer.status, answer.log_index);
         for scope in latched_above(&remote, &session_id).await.unwrap_or_default() {
-            print::note(&stays_stopped(&scope));
+            output::note(&stays_stopped(&scope));
         }
         return Ok(());
     }
     let words = format!("{scope} goes on (log index {})", answer.log_index);
-    print::done(
+    output::done(
         output,
         &json!({ "scope": scope, "log_index": answer.log_index }),
         &words,
@@ -235,7 +235,7 @@ fn acted(output: Output, session: &str, status: i32, log_index: u64) {
     let status = status_word(status);
     let words = format!("session {session} is {status} (log index {log_index})");
     let value = json!({ "session": session, "status": status, "log_index": log_index });
-    print::done(output, &value, &words);
+    output::done(output, &value, &words);
 }
 
 fn status_word(status: i32) -> String {
@@ -286,6 +286,6 @@ fn for_people(row: &mut Value) {
     }
     let since = fields.remove("circuit_tripped_at_ns").and_then(|at| at.as_i64());
     if let (Some(since), Some(Value::String(circuit))) = (since, fields.get_mut("circuit")) {
-        circuit.push_str(&format!(" (since {})", print::utc(i128::from(since))));
+        circuit.push_str(&format!(" (since {})", output::utc(i128::from(since))));
     }
 }

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use audit::checkpoint::NOTE_BYTES_MAX;
-use audit::tlog::{Declined, Witness};
+use audit::transparency::checkpoint::NOTE_BYTES_MAX;
+use audit::transparency::witness::{Declined, Witness};
 use audit::{Checkpoint, Signer, WitnessKey};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
@@ -20,9 +20,9 @@ use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 
 use crate::args::{self, Output, ServeWitness};
-use crate::failed::{End, Failed, file};
-use crate::new_file::NewFile;
-use crate::{kept, print};
+use crate::atomic_file::NewFile;
+use crate::error::{End, Failed, file};
+use crate::{output, trust_anchors};
 
 pub const ADD: &str = "/add-checkpoint";
 
@@ -39,10 +39,10 @@ pub async fn run(command: args::Witness, output: Output) -> Result<(), Failed> {
             let checkpoint = read.ok_or_else(|| {
                 Failed::refused(format!("{url} gave no checkpoint of that chain ({status})"))
             })?;
-            let witnesses = kept::witnessed(&checkpoint, &[witness_key])?;
+            let witnesses = trust_anchors::witnessed(&checkpoint, &[witness_key])?;
             match output {
-                Output::Table => print::outln!("{}", note.trim_end()),
-                Output::Json => print::outln!(
+                Output::Table => output::outln!("{}", note.trim_end()),
+                Output::Json => output::outln!(
                     "{}",
                     json!({ "size": checkpoint.size, "note": note, "witnesses": witnesses })
                 ),
@@ -84,7 +84,7 @@ async fn serve(args: ServeWitness, output: Output) -> Result<(), Failed> {
     let listener = TcpListener::bind(args.listen).await.map_err(no_port)?;
     let url = format!("http://{}", listener.local_addr().map_err(no_port)?);
     let key = desk.witness.key.to_string();
-    print::done(
+    output::done(
         output,
         &json!({ "url": url, "witness_key": key }),
         &format!("ready: --witness {url} {key}"),
@@ -109,7 +109,7 @@ async fn serve(args: ServeWitness, output: Output) -> Result<(), Failed> {
 async fn in_turn(desk: Arc<Mutex<Desk>>, work: impl FnOnce(&Desk) -> Result<Response, Failed>) -> Response {
     let desk = desk.lock().await;
     tokio::task::block_in_place(|| work(&desk)).unwrap_or_else(|failed| {
-        print::note(&failed.to_string());
+        output::note(&failed.to_string());
         StatusCode::INTERNAL_SERVER_ERROR.into_response()
     })
 }
@@ -128,7 +128,7 @@ const NOTHING_YET: &str = "nothing yet\n";
 
 impl Desk {
     fn open(args: &ServeWitness) -> Result<Self, Failed> {
-        kept::keys(&args.keys)?;
+        trust_anchors::keys(&args.keys)?;
         let dir = fs::create_dir_all(&args.dir)
             .and_then(|()| File::open(&args.dir))
             .map_err(file(&args.dir))?;
@@ -186,11 +186,11 @@ impl Desk {
         let latest = self.latest()?;
         let added = self
             .witness
-            .add(&kept::keys(&self.keys)?, latest.as_ref(), request, now);
+            .add(&trust_anchors::keys(&self.keys)?, latest.as_ref(), request, now);
         let cosigned = match (added, latest) {
             (Err(why), _) => {
                 if why == Declined::Inconsistent {
-                    print::note(&format!("{why}: {:.4000}", print::one_line(request)));
+                    output::note(&format!("{why}: {:.4000}", output::one_line(request)));
                 }
                 return Ok(declined(why));
             }
@@ -200,7 +200,7 @@ impl Desk {
                 NewFile::write(&self.latest, new.to_note().as_bytes()).map_err(file(&self.latest))?;
                 if let Err(error) = self.dir.sync_all() {
                     // The next request would be shown a cosignature that a power cut takes back.
-                    print::note(&file(&self.latest)(error).to_string());
+                    output::note(&file(&self.latest)(error).to_string());
                     std::process::exit(1);
                 }
                 new

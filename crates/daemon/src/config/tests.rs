@@ -299,7 +299,10 @@ fn the_listed_node_with_the_lowest_id_founds() {
 
 #[test]
 fn every_key_is_documented_and_every_documented_key_exists() {
-    let document = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
+    let document = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/configuration.md"
+    );
     let document = std::fs::read_to_string(document).unwrap();
     // The first cell of a table's row, in backquotes.
     let rows = document.lines().filter_map(|line| line.strip_prefix("| `"));

@@ -15,8 +15,8 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 
 use crate::console::held;
+use crate::fixture::Site;
 use crate::json::{decide, issue};
-use crate::site::Site;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 11\r\nConnection: close\r\n\r\n{\"ok\":true}";
 

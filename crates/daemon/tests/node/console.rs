@@ -9,8 +9,8 @@ use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
 use wire::proto::shackle::v1 as shackle;
 
+use crate::fixture::{Pair, Site, call};
 use crate::json::{By, CALLS, ask, site};
-use crate::site::{Pair, Site, call};
 
 pub const APPROVALS: &str = "/console/approvals";
 

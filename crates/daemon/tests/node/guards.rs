@@ -16,7 +16,7 @@ use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use wire::{Code, Failure};
 
-use crate::site::{Site, call};
+use crate::fixture::{Site, call};
 
 const BOT: &str = "org/acme/agent/bot-1";
 

@@ -11,7 +11,7 @@ use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
 
-use crate::site::{Pair, Site};
+use crate::fixture::{Pair, Site};
 
 pub const CALLS: &str = "/v1/calls";
 

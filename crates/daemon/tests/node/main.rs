@@ -2,15 +2,15 @@
 
 mod channels;
 mod console;
+mod console_escaping;
+mod fixture;
 mod guards;
-mod hidden;
 mod json;
 mod mappers;
 mod oidc;
-mod orders;
-mod planted;
-mod room;
-mod site;
+mod resource_limits;
+mod signed_commands;
+mod tenant_isolation;
 mod trust;
 
 use std::fs;
@@ -29,7 +29,7 @@ use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 use wire::proto::shackle::v1 as shackle;
 use wire::{Code, Failure};
 
-use site::{Authority, Site, call, write_pair};
+use fixture::{Authority, Site, call, write_pair};
 
 /// A message whose first field is no text.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -392,7 +392,7 @@ async fn every_refusal_is_counted_and_few_are_entries() {
 }
 
 /// What entries about refused identities say.
-async fn refused(site: &Site) -> Result<Vec<String>, site::Anything> {
+async fn refused(site: &Site) -> Result<Vec<String>, fixture::Anything> {
     let mut auditor = AuditClient::new(site.connect("cluster/auditor/ayo").await?);
     let entries = auditor.stream(audit::AuditStreamRequest::default()).await;
     let mut entries = entries?.into_inner();

@@ -35,7 +35,7 @@ use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 
 use crate::console::{APPROVALS, Browser, Page, get, post, request};
-use crate::site::Site;
+use crate::fixture::Site;
 
 const BEGIN: &str = "/console/oidc";
 const SECRET: &str = "it is+known:to two";

@@ -25,7 +25,7 @@ use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-use crate::site::{Anything, Authority, Pair, Site, call, write_pair};
+use crate::fixture::{Anything, Authority, Pair, Site, call, write_pair};
 
 const AGENT: &str = "org/acme/agent/bot-1";
 const AUDITOR: &str = "org/acme/auditor/ayo";

@@ -1,11 +1,11 @@
 //! Who gets a mail. Whatever a mail server might route elsewhere is unresolved.
 
-use super::lists::{among, is_known};
+use super::lookup::{among, is_known};
 use crate::catalogue::Inspect;
-use crate::json::{Value, is_key};
-use crate::pattern::Pattern;
+use crate::fuel::Steps;
+use crate::params::json::{Value, is_key};
 use crate::signal::{Signal, Signals};
-use crate::steps::Steps;
+use crate::value::pattern::Pattern;
 
 pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
     for mailbox in text.split(',') {

@@ -1,8 +1,8 @@
 //! Paths, by their text alone: links on the disk are not followed.
 
 use crate::catalogue::{Dialect, Inspect};
+use crate::fuel::Steps;
 use crate::signal::{Signal, Signals};
-use crate::steps::Steps;
 
 /// Longer paths no system opens.
 pub(super) const PATH_BYTES_MAX: usize = 4096;

@@ -7,13 +7,13 @@ mod programs;
 
 use base64ct::{Base64, Encoding as _};
 
-use super::lists::{among, is_known};
+use super::lookup::{among, is_known};
 use super::path::{PATH_BYTES_MAX, Place};
-use super::{text, url};
+use super::{secrets, url};
 use crate::catalogue::Inspect;
-use crate::pattern::Pattern;
+use crate::fuel::Steps;
 use crate::signal::{Signal, Signals};
-use crate::steps::Steps;
+use crate::value::pattern::Pattern;
 use expand::{Field, Scope};
 use lex::{Command, End, Part, Redirect, Word};
 use programs::Arguments;
@@ -199,7 +199,7 @@ impl Shell<'_> {
             let is_read = !is_identity && searched != Some(at);
             self.steps
                 .take(text.len().min(PATH_BYTES_MAX) * 2 + self.folder.len() * 2 + 40)?;
-            self.found |= text::secrets(text);
+            self.found |= secrets::secrets(text);
             // As in `--data=@file`. Sentences are no paths.
             let path = text.rsplit(['=', '@']).next().filter(|_| !text.contains('/'));
             let path = path.unwrap_or_else(|| {

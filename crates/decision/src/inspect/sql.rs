@@ -1,11 +1,11 @@
 //! SQL by its tokens. A statement only reads where it begins as queries do, has no word that writes, and calls only
 //! functions that are known to change nothing. Quotes and comments that databases read differently are unresolved.
 
-use super::lists::{among, is_known};
+use super::lookup::{among, is_known};
 use crate::catalogue::{Dialect, Inspect};
-use crate::pattern::Pattern;
+use crate::fuel::Steps;
 use crate::signal::{Signal, Signals};
-use crate::steps::Steps;
+use crate::value::pattern::Pattern;
 
 /// What may stand before a bracket in a query: keywords, types, and functions without effects.
 const HARMLESS: &str = "IN AS AND OR NOT ON FROM JOIN WHERE SELECT VALUES EXISTS OVER USING BY ANY ALL SOME UNION EXCEPT \

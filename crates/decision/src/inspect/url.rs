@@ -2,11 +2,11 @@
 
 use core::net::{Ipv4Addr, Ipv6Addr};
 
-use super::lists::is_known;
+use super::lookup::is_known;
 use crate::catalogue::Inspect;
-use crate::pattern::Pattern;
+use crate::fuel::Steps;
 use crate::signal::{Signal, Signals};
-use crate::steps::Steps;
+use crate::value::pattern::Pattern;
 
 /// What is said of a URL that only stands in a text: nobody knows whether it is opened.
 const OF_A_MENTION: Signals = Signals::of(&[Signal::UrlPrivate, Signal::UrlMetadata, Signal::UrlCredentials]);

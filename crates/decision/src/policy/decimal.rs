@@ -5,7 +5,7 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
-use crate::json::Value;
+use crate::params::json::Value;
 
 /// Holds a decimal number as it was written: `100`, `0.1`, `-2.5e3`.
 #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq)]

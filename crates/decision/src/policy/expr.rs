@@ -6,8 +6,8 @@ mod tree;
 
 pub use parse::InvalidExpr;
 
-use crate::policy::asked::{Around, Asked};
-use crate::steps::Steps;
+use crate::fuel::Steps;
+use crate::policy::input::{Around, Asked};
 use tree::Node;
 
 crate::stored! {

@@ -2,10 +2,10 @@
 
 use std::cmp::Ordering;
 
-use crate::json::Value;
-use crate::pattern::Pattern;
+use crate::params::json::Value;
 use crate::policy::decimal::Decimal;
 use crate::policy::value::{Operand, Scalar};
+use crate::value::pattern::Pattern;
 
 /// A path has at most this many keys.
 pub const PATH_MAX: usize = 8;

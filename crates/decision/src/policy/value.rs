@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use crate::json::Value;
 use crate::params::canonical_number;
+use crate::params::json::Value;
 use crate::policy::decimal::{self, Decimal};
 
 crate::stored! {

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use decision::catalogue::{Dialect, Inspect, Kind};
 use decision::inspect::Inspectors;
-use decision::json::Value;
+use decision::params::json::Value;
 use decision::{Signal, Signals};
 
 struct Case {

@@ -4,7 +4,7 @@
 
 use decision::catalogue::{Dialect, Inspect, Kind};
 use decision::inspect::Inspectors;
-use decision::json::Value;
+use decision::params::json::Value;
 use decision::{Pattern, Signals};
 
 /// Of the argument `it`.

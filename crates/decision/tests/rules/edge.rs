@@ -1,7 +1,7 @@
 //! Every rule alone, one row an edge.
 
 use decision::facts::{Facts, HitlRule, Status};
-use decision::money::{NanoUsd, PerBillion};
+use decision::value::money::{NanoUsd, PerBillion};
 use decision::verdict::HaltScope;
 use decision::verdict::Verdict::{Allow, Deny, Hitl};
 use decision::{Rule, decide};

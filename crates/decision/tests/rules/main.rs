@@ -1,7 +1,7 @@
 //! Every rule of the order: facts in, verdict, reason and rule out.
 
 mod edge;
-mod order;
+mod observe_mode;
+mod precedence;
 mod sample;
-mod soften;
 mod transition;

@@ -1,9 +1,9 @@
 //! Facts the tables start from.
 
 use decision::Rule;
-use decision::digest::Digest;
 use decision::facts::{BudgetFacts, Facts, HitlRule, HumanDecision, ProbabilisticDraw, Status, Transition};
-use decision::money::{NanoUsd, PerBillion};
+use decision::value::digest::Digest;
+use decision::value::money::{NanoUsd, PerBillion};
 use decision::verdict::Verdict;
 
 /// What is tried, the facts, and the verdict, reason and rule expected.

@@ -1,7 +1,7 @@
 //! R4: what a person's decision means for a call, one row an edge.
 
-use decision::digest::Digest;
 use decision::facts::{Facts, HumanDecision, Status, Terminal, Transition};
+use decision::value::digest::Digest;
 use decision::verdict::Verdict::{Allow, Deny, Hitl};
 use decision::{Rule, decide};
 

@@ -4,11 +4,11 @@
 use audit::{Detail, Entry, Kind};
 
 use crate::command::ActivateVersion;
-use crate::feature::{self, Feature};
+use crate::context::{Done, Turn};
 use crate::row::reply::{Refusal, Reply};
 use crate::scope::GuardScope;
-use crate::step::guards;
-use crate::turn::{Done, Turn};
+use crate::step::guard_audit;
+use crate::version::{self, Feature};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, activate: &ActivateVersion) -> Done {
     turn.reaches(&activate.by, None, || "cluster".to_owned())?;
@@ -29,7 +29,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, activate: &ActivateVersion) -> Done {
         .into());
     }
     // A refusal here would be this binary's alone, and split the replicas: it stops instead.
-    feature::check(version)?;
+    version::check(version)?;
     turn.cluster.version = version;
     let sequence = turn.record(Entry {
         operator_id: activate.by.name.clone(),
@@ -42,7 +42,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, activate: &ActivateVersion) -> Done {
     });
     if turn.has(Feature::FactsAreRecorded) && !Feature::FactsAreRecorded.is_in(active) {
         turn.cluster.unrecorded_from = Some(GuardScope::Default);
-        guards::keep_older(turn)?;
+        guard_audit::keep_older(turn)?;
     }
     Ok(Reply::Done(turn.place(sequence)))
 }

@@ -4,17 +4,17 @@ use audit::{Entry, Kind};
 use decision::Word;
 
 use crate::command::ClearLabels;
-use crate::content;
+use crate::context::{Done, Turn};
+use crate::guard::evaluate;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Requester, Tally};
 use crate::scope::AccountId;
-use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, clear: &ClearLabels) -> Done {
     let mut session = turn.session_in_reach(&clear.by, &clear.session)?;
     turn.once(Requester::identity(&clear.by), &clear.request, |turn| {
         let goes = |label: &Word| clear.labels.is_empty() || clear.labels.contains(label);
-        let mut cleared = content::labels(&*turn.rows, &session, turn.now())?;
+        let mut cleared = evaluate::labels(&*turn.rows, &session, turn.now())?;
         cleared.0.retain(|label, _| goes(label));
         let absent = clear.labels.iter().find(|label| !cleared.0.contains_key(*label));
         if absent.is_some() || cleared.is_empty() {

@@ -4,9 +4,9 @@ use audit::{Entry, Kind};
 use decision::CredentialId;
 
 use crate::command::EndConsole;
+use crate::context::{Done, Turn};
 use crate::row::reply::Reply;
 use crate::step::credential::{end_console, named};
-use crate::turn::{Done, Turn};
 
 /// Carried out twice it does the same: it needs no memory of requests.
 pub(crate) fn apply(turn: &mut Turn<'_>, order: &EndConsole) -> Done {

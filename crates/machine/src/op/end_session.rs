@@ -1,11 +1,11 @@
 //! Ends a session at its own agent's wish.
 
 use crate::command::EndSession;
-use crate::feature::Feature;
+use crate::context::{Done, Turn};
 use crate::row::SessionStatus;
 use crate::row::reply::Reply;
 use crate::step::session::{DUE_MAX, forget_run, terminate};
-use crate::turn::{Done, Turn};
+use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut Turn<'_>, end: &EndSession) -> Done {
     let mut session = turn.session_of_agent(&end.by, &end.session)?;

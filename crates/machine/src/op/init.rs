@@ -3,12 +3,12 @@
 use audit::{Entry, Kind};
 
 use crate::command::Init;
-use crate::feature::Feature;
+use crate::context::{Done, Turn};
 use crate::row::cluster::AlwaysFalse;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Chain, Cluster, Record, SharedGuard};
 use crate::scope::GuardScope;
-use crate::turn::{Done, Turn};
+use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut Turn<'_>, init: &Init) -> Done {
     if turn.begun {

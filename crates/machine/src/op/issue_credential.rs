@@ -4,12 +4,12 @@ use audit::{Entry, Kind};
 use decision::{CredentialId, OrganizationId};
 
 use crate::command::{IssueCredential, Principal};
-use crate::feature::Feature;
+use crate::context::{Done, Turn};
 use crate::row::reply::{Issued, Refusal, Reply};
 use crate::row::{
     CREDENTIAL_LEAST, CREDENTIAL_MOST, CREDENTIALS_MAX, Credential, DueWork, Key, Record, Requester,
 };
-use crate::turn::{Done, Turn};
+use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut Turn<'_>, order: &IssueCredential) -> Done {
     let holder = &order.holder;

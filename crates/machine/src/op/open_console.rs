@@ -4,14 +4,14 @@ use audit::{Entry, Kind};
 use decision::{CredentialId, Timestamp};
 
 use crate::command::{OpenConsole, Principal};
-use crate::feature::Feature;
+use crate::context::{Done, Turn};
 use crate::row::reply::{Issued, Refusal, Reply};
 use crate::row::{
     CONSOLE_IDLE, CONSOLE_LINK, CONSOLE_MOST, CONSOLE_SESSIONS_MAX, ConsoleSession, Credential, DueWork, Key,
     Record,
 };
 use crate::step::credential::{console_of, named, remove};
-use crate::turn::{Done, Turn};
+use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut Turn<'_>, order: &OpenConsole) -> Done {
     if let Some(there) = turn.find::<Credential>(&order.id)? {

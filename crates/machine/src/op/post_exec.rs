@@ -5,23 +5,23 @@ use audit::{Detail, Entry, Kind};
 use decision::{Digest, NanoUsd};
 
 use crate::command::PostExec;
+use crate::context::{Done, Turn};
 use crate::event::Event;
-use crate::feature::Feature;
-use crate::guard_path::GuardPath;
+use crate::guard::path::GuardPath;
 use crate::row::guard::OVERDRAFT;
 use crate::row::reply::{Refusal, Reply, Settled};
 use crate::row::{Call, Guard, Hold, PARTIALS_MAX, Phase, Record, Requester, Session, price};
+use crate::step::accounts::{self, Settle, own_available, settle};
 use crate::step::counters::{heard_from, note_outcome, trip_if_outgrown};
+use crate::step::dedup::{call_of, close_call};
+use crate::step::hold_expiry::disarm;
 use crate::step::labels;
-use crate::step::memory::{call_of, close_call};
 use crate::step::meters;
-use crate::step::money::{self, Settle, own_available, settle};
-use crate::step::settlement::disarm;
-use crate::turn::{Done, Turn};
+use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut Turn<'_>, report: &PostExec) -> Done {
     let session = turn.session_of_agent(&report.by, &report.session)?;
-    money::not_negative("actual_cost", report.actual)?;
+    accounts::not_negative("actual_cost", report.actual)?;
     if report.partial && report.request.is_none() {
         let needed = "a partial settlement needs a request_id";
         return Err(Refusal::Invalid(needed.to_owned()).into());
@@ -234,7 +234,7 @@ fn may_be_partial(report: &PostExec, call: &Call, late: bool) -> Result<(), Refu
     Ok(())
 }
 
-fn never_allowed(number: u64) -> crate::turn::Stop {
+fn never_allowed(number: u64) -> crate::context::Stop {
     Refusal::Precondition(format!(
         "call {number} was never allowed in this session: nothing to settle"
     ))

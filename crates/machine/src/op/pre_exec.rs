@@ -5,24 +5,24 @@ use audit::facts::Bytes;
 use decision::policy::Denied;
 use decision::{ApprovalId, Decision, Reason, RequestId, Rule, Verdict};
 
+use crate::active_halts::Stops;
 use crate::command::PreExec;
-use crate::content::{Weighed, is_judged};
-use crate::feature::{Feature, in_case};
-use crate::guard_path::GuardPath;
+use crate::context::{Done, Turn};
+use crate::guard::evaluate::{Weighed, is_judged};
+use crate::guard::path::GuardPath;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, Authorization, Call, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy};
-use crate::step::again::answer_again;
+use crate::step::accounts::{self, Accounts};
 use crate::step::counters::{count, heard_from, identical, is_warned, retry_after, trip, warn, warnings};
-use crate::step::facts::{CallApproval, CallFacts, first_denied, found_by, is_full, price};
-use crate::step::memory::{
+use crate::step::dedup::{
     Arrival, arrival, forget_request, move_window, nonces, number_in_window, numbered, remember,
 };
-use crate::step::money::{self, Accounts};
+use crate::step::facts::{CallApproval, CallFacts, first_denied, found_by, is_full, price};
+use crate::step::retry::answer_again;
 use crate::step::session::enter_guards;
 use crate::step::verdict::{self, Recorded, blocked_by};
 use crate::step::{approval, labels};
-use crate::stops::Stops;
-use crate::turn::{Done, Turn};
+use crate::version::{Feature, in_case};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, call: &PreExec) -> Done {
     let streaks = turn.has(Feature::StreaksIgnoreCase).then_some(true);
@@ -35,7 +35,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, call: &PreExec) -> Done {
 
 fn decide(turn: &mut Turn<'_>, call: &PreExec) -> Done {
     let mut session = turn.session_of_agent(&call.by, &call.session)?;
-    money::not_negative("estimated_cost", call.estimate)?;
+    accounts::not_negative("estimated_cost", call.estimate)?;
     let call = &*numbered(turn, &session, call)?;
     let (held, earlier) = match arrive(turn, &mut session, call)? {
         // The first arrival after a person's decision is decided like a new call.

@@ -8,18 +8,18 @@ use decision::facts::Mode;
 use decision::labels::LABELS_MAX;
 use decision::{GuardId, OrganizationId};
 
-use crate::above;
 use crate::command::{PutBundle, PutGuard};
+use crate::context::{Done, Stop, Turn};
 use crate::event::Event;
-use crate::feature::Feature;
-use crate::guard_path::{GUARD_DEPTH_MAX, assigned, branch};
+use crate::guard::ancestors;
+use crate::guard::path::{GUARD_DEPTH_MAX, assigned, branch};
+use crate::overlay::{Rewrite as _, Working};
 use crate::row::guard::BudgetScope;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Fault, Guard, Key, Read as _, Record, Requester, Row, Rows, SharedGuard};
 use crate::scope::{AccountId, GuardScope, Scope};
-use crate::step::{guards, money};
-use crate::turn::{Done, Stop, Turn};
-use crate::working::{Rewrite as _, Working};
+use crate::step::{accounts, guard_audit};
+use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut Turn<'_>, put: &PutGuard) -> Done {
     let what = || format!("guard {}", put.scope);
@@ -89,9 +89,9 @@ fn admit(turn: &mut Turn<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> 
 /// A key of each guard above has signed, and one of its own, which could be dropped otherwise. The cluster's admin alone
 /// replaces keys that were lost: a guard's own, and in a tree those of the guards that run in it.
 fn is_signed(rows: &impl Rows, put: &PutGuard, has_signed: &mut impl FnMut(&[u8; 32]) -> bool) -> Done<()> {
-    for (scope, guard) in above::governing(rows, &put.scope, &put.guard)? {
+    for (scope, guard) in ancestors::governing(rows, &put.scope, &put.guard)? {
         let Some(keys) = &guard.policy_keys else { continue };
-        let above_it = above::on_its_path(rows, &scope, &guard)?;
+        let above_it = ancestors::on_its_path(rows, &scope, &guard)?;
         let runs_in_it = put.scope.named().is_some() && above_it.iter().any(|(above, _)| *above == put.scope);
         let binds = !(put.by.name.starts_with("cluster/admin/") && (scope == put.scope || runs_in_it));
         if binds && !keys.iter().any(&mut *has_signed) {
@@ -146,13 +146,13 @@ fn write(turn: &mut Turn<'_>, put: &PutGuard) -> Result<(Guard, u64), Fault> {
     // A named guard's budget opens the account that all below it share; later changes go through budgets.
     if let GuardScope::Named(organization, id) = &put.scope {
         let account = AccountId::Guard(organization.clone(), id.clone());
-        money::open(turn, account, guard.budget)?;
+        accounts::open(turn, account, guard.budget)?;
     }
     if let Some(earlier) = &earlier {
-        guards::keep_replaced(turn, &put.scope, earlier);
+        guard_audit::keep_replaced(turn, &put.scope, earlier);
     }
     let order = turn.order(Kind::GuardPut, &put.by, &put.request, &put.justification);
-    let sequence = guards::record(turn, &put.scope, &guard, order);
+    let sequence = guard_audit::record(turn, &put.scope, &guard, order);
     if put.guard.parent != earlier.as_ref().and_then(|earlier| earlier.parent.clone()) {
         turn.tell(Event::GuardsMoved);
     }
@@ -161,7 +161,7 @@ fn write(turn: &mut Turn<'_>, put: &PutGuard) -> Result<(Guard, u64), Fault> {
 }
 
 fn labels_have_room(rows: &impl Rows, put: &PutGuard) -> Done<()> {
-    let above = above::on_its_path(rows, &put.scope, &put.guard)?;
+    let above = ancestors::on_its_path(rows, &put.scope, &put.guard)?;
     let mut named: BTreeSet<_> = above.iter().flat_map(|(_, guard)| guard.names_labels()).collect();
     let most = named.len().max(LABELS_MAX);
     named.extend(put.guard.names_labels());

@@ -3,10 +3,10 @@
 use audit::{Entry, Kind};
 
 use crate::command::Redeem;
+use crate::context::{Done, Turn};
 use crate::row::reply::{Redeemed, Reply};
 use crate::row::{Call, Record, Requester, Session};
-use crate::ticket::stands_against;
-use crate::turn::{Done, Turn};
+use crate::ticket_check::stands_against;
 
 pub(crate) fn apply(turn: &mut Turn<'_>, redeem: &Redeem) -> Done {
     let own = redeem.by.organization.as_ref();

@@ -4,22 +4,22 @@ use audit::facts::{Bytes, Map as _};
 use audit::{Detail, Entry, Kind};
 use decision::{Reason, SessionId};
 
+use crate::active_halts::{Stops, scope_of};
 use crate::command::Register;
+use crate::context::{Done, Stop, Turn};
 use crate::event::Event;
-use crate::feature::Feature;
-use crate::guard_path::GuardPath;
+use crate::guard::path::GuardPath;
 use crate::row::guard::{AGENT_SESSIONS, ORGANIZATION_SESSIONS};
 use crate::row::reply::{Refusal, Registered, Reply};
-use crate::row::tally::STAYS_MAX;
+use crate::row::scope_state::STAYS_MAX;
 use crate::row::{
     Answer, Fault, Guard, Key, LatchScope, Read as _, Record, Recorded, Requester, Run, Session,
     SessionStatus,
 };
 use crate::scope::{AccountId, GuardScope};
 use crate::step::counters::trip;
-use crate::step::{money, session};
-use crate::stops::{Stops, scope_of};
-use crate::turn::{Done, Stop, Turn};
+use crate::step::{accounts, session};
+use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut Turn<'_>, register: &Register) -> Done {
     let Register {
@@ -146,7 +146,7 @@ fn open(turn: &mut Turn<'_>, register: &Register) -> Done<(SessionId, Guard, u64
         session::terminate(turn, silent, "", "silent, and its agent needed the room", 0)?;
     }
     let mut session = Record::new(id.clone(), session);
-    money::open(turn, money::own_account(&guard, &session), guard.budget)?;
+    accounts::open(turn, accounts::own_account(&guard, &session), guard.budget)?;
     let opened = Detail::Opened {
         guard: register.guard.as_ref().map_or(String::new(), ToString::to_string),
         many_runs: register.many_runs == Some(true),

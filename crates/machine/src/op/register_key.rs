@@ -3,9 +3,9 @@
 use audit::{Entry, KeyChange, KeyRing, Kind};
 
 use crate::command::RegisterKey;
+use crate::context::{Done, Turn};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Read as _, Record};
-use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, key: &RegisterKey) -> Done {
     let mut keys: KeyRing = turn.rows.keys()?.unwrap_or_default();

@@ -3,10 +3,10 @@
 use audit::{Entry, Kind};
 
 use crate::command::ResetLatch;
+use crate::context::{Done, Turn};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Requester, Tally};
 use crate::scope::AccountId;
-use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, reset: &ResetLatch) -> Done {
     let organization = match &reset.scope {

@@ -3,9 +3,9 @@
 use audit::{Entry, Kind};
 
 use crate::command::RetireKey;
+use crate::context::{Done, Turn};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Read as _, Record, Requester};
-use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, retire: &RetireKey) -> Done {
     turn.reaches(&retire.by, None, || format!("key {}", retire.key_id))?;

@@ -3,10 +3,10 @@
 use audit::{Entry, Kind};
 
 use crate::command::RevokeCredential;
+use crate::context::{Done, Turn};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Credential, Requester};
 use crate::step::credential::remove;
-use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, order: &RevokeCredential) -> Done {
     turn.once(Requester::identity(&order.by), &order.request, |turn| {

@@ -3,10 +3,10 @@
 
 use audit::Seal;
 
-use crate::feature::Feature;
+use crate::context::{Done, Turn};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Read as _, Record};
-use crate::turn::{Done, Turn};
+use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut Turn<'_>, seal: &Seal) -> Done {
     let (sealed_to, head) = (turn.chain.sealed_to, turn.chain.head.sequence);

@@ -3,9 +3,9 @@
 use audit::{Entry, Kind};
 
 use crate::command::SetAuthorities;
+use crate::context::{Done, Turn};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Record, Requester};
-use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, set: &SetAuthorities) -> Done {
     let new = &set.authorities;

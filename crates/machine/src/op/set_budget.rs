@@ -4,10 +4,10 @@ use audit::Kind;
 use decision::{Limit, NanoUsd};
 
 use crate::command::SetBudget;
+use crate::context::{Done, Turn};
 use crate::row::Account;
 use crate::row::reply::Refusal;
-use crate::step::money::{Order, order};
-use crate::turn::{Done, Turn};
+use crate::step::accounts::{Order, order};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, set: &SetBudget) -> Done {
     let order = order!(set, Kind::BudgetSet);

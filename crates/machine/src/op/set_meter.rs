@@ -3,11 +3,11 @@
 use audit::{Entry, Kind};
 
 use crate::command::{MeterChange, SetMeter};
+use crate::context::{Done, Turn};
 use crate::row::meter::{Figures, METERS_MAX, Meter, MeterState};
 use crate::row::reply::{Refusal, Reply};
+use crate::step::accounts::{Order, order};
 use crate::step::meters;
-use crate::step::money::{Order, order};
-use crate::turn::{Done, Turn};
 
 pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {
     let order = order!(it, Kind::BudgetSet);

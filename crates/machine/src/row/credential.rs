@@ -44,7 +44,7 @@ decision::stored! {
         1 until: Timestamp,
         /// Nobody has opened it yet.
         2 is_link: bool,
-        /// That its key is the person's ([`Proof`](audit::order::Proof)); without one it signs nothing.
+        /// That its key is the person's ([`Proof`](audit::signed_command::Proof)); without one it signs nothing.
         3 proof: Option<String>,
     }
 }

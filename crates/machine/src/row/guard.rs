@@ -4,9 +4,9 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use decision::RuleSet;
+use decision::breaker::limits::Rate;
 use decision::catalogue::{Catalogue, DecisionType, TOOL_ROWS_MAX, ToolFact};
 use decision::facts::Mode;
-use decision::limits::Rate;
 use decision::policy::{Rule, check_rules};
 use decision::{
     AgentId, Breakers, Called, Digest, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, ToolName,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use decision::limits::{self, RateWindow};
-use decision::loops::Trail;
+use decision::breaker::limits::{self, RateWindow};
+use decision::breaker::loops::Trail;
 use decision::{
     AgentId, ApprovalId, Digest, DurationNs, GuardId, Labels, NanoUsd, OrganizationId, Outcomes, Reason,
     RecentCall, SessionId, SessionKey, Timestamp, ToolName,

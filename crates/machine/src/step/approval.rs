@@ -4,20 +4,20 @@ use audit::{Entry, Kind};
 use decision::labels::Noticed;
 use decision::{ApprovalId, Digest, Reason};
 
+use crate::active_halts::Stops;
 use crate::command::PreExec;
+use crate::context::{Done, Turn};
 use crate::event::Event;
-use crate::feature::Feature;
-use crate::guard_path::GuardPath;
+use crate::guard::path::GuardPath;
 use crate::row::approval::Metering;
 use crate::row::reply::{ApprovalReply, Refusal};
 use crate::row::{
     Approval, ApprovalStatus, Call, DueWork, Fault, Key, PauseScope, Phase, Record, SESSION_KEPT, Session,
     SessionStatus, Waiting,
 };
-use crate::step::memory::{close_call, see_nonce};
-use crate::step::money::Accounts;
-use crate::stops::Stops;
-use crate::turn::{Done, Turn};
+use crate::step::accounts::Accounts;
+use crate::step::dedup::{close_call, see_nonce};
+use crate::version::Feature;
 
 /// Reads an approval that an order names.
 pub(crate) fn named(turn: &Turn<'_>, id: &ApprovalId) -> Done<Record<Approval>> {

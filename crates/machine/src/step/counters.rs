@@ -2,19 +2,19 @@
 //! limits, and the latch of its circuit.
 
 use audit::{Entry, Kind};
-use decision::behaviour::{Candidate, Outcome};
-use decision::loops::Asking;
+use decision::breaker::loops::Asking;
+use decision::breaker::patterns::{Candidate, Outcome};
 use decision::{Breakers, Called, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Timestamp};
 
 use crate::command::{PostExec, PreExec};
+use crate::context::Turn;
 use crate::event::Event;
-use crate::feature::Feature;
 use crate::row::reply::Warning;
 use crate::row::{
     Account, Fault, Guard, LastCall, Record, Session, SessionStatus, Tally, Trip, WINDOW_TOOLS_MAX, Window,
 };
 use crate::scope::AccountId;
-use crate::turn::Turn;
+use crate::version::Feature;
 
 /// What the breakers compare a call by.
 pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {

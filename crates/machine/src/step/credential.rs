@@ -4,9 +4,9 @@ use audit::{Entry, Kind};
 use decision::{CredentialId, OrganizationId};
 
 use crate::command::Command;
+use crate::context::Turn;
 use crate::principal::Principal;
 use crate::row::{CONSOLE_SESSIONS_MAX, Credential, DueWork, Fault, Key, Record};
-use crate::turn::Turn;
 
 /// Says whether what somebody showed holds for an order.
 ///

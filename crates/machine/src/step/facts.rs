@@ -1,25 +1,25 @@
 //! What is looked up for one call: the facts of every rule, by the guards above it and the approval it comes after.
 
 use audit::facts::{About, Bytes, Grounds};
+use decision::breaker::limits::{timed_out, total_calls_reached};
 use decision::facts::Mode;
-use decision::limits::{timed_out, total_calls_reached};
 use decision::policy::{Denied, Matched};
 use decision::{
     ApprovalId, BudgetFacts, Decision, Digest, Facts, HumanDecision, NanoUsd, ProbabilisticDraw, Status,
     Timestamp, Transition,
 };
 
+use crate::active_halts::Stops;
 use crate::command::{Params, PreExec};
-use crate::content::Weighed;
-use crate::feature::Feature;
-use crate::guard_path::GuardPath;
+use crate::context::Turn;
+use crate::guard::evaluate::Weighed;
+use crate::guard::path::GuardPath;
 use crate::row::{
     Approval, Call, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, Phase, Record, Session, SessionStatus,
 };
+use crate::step::accounts::Accounts;
 use crate::step::counters::{asking, candidate, identical, window_exceeded};
-use crate::step::money::Accounts;
-use crate::stops::Stops;
-use crate::turn::Turn;
+use crate::version::Feature;
 
 /// What the call is held at: never less than a rule says.
 pub(crate) fn price(path: &GuardPath, call: &PreExec, matched: &[Matched]) -> NanoUsd {

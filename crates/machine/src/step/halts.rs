@@ -4,11 +4,11 @@ use audit::Detail;
 use decision::OrganizationId;
 
 use crate::command::Principal;
+use crate::context::{Done, Turn};
 use crate::event::Event;
 use crate::row::reply::Refusal;
 use crate::row::{DueWork, Fault, HALT_HISTORY_MAX, Halt, HaltChange, Read as _, Record};
 use crate::scope::{AccountId, GuardScope, Scope};
-use crate::turn::{Done, Turn};
 
 /// Lets an order about a scope through: a cluster-wide role reaches every scope, an organization's role its own, its
 /// agents, guards and sessions. Gives the organization that the scope is of; none for all.

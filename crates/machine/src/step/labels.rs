@@ -4,10 +4,10 @@
 
 use decision::{AgentId, DurationNs, Labels, OrganizationId, Word};
 
-use crate::guard_path::GuardPath;
+use crate::context::Turn;
+use crate::guard::path::GuardPath;
 use crate::row::{DueWork, Fault, Session, Tally};
 use crate::scope::AccountId;
-use crate::turn::Turn;
 
 /// Counts each label once more. The agent has it from now on, not from the session's end: that it could put off.
 pub(crate) fn gain<'l>(

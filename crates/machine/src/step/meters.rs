@@ -5,11 +5,11 @@ use decision::facts::Lack;
 use decision::{MeterName, NanoUsd, Period, Timestamp};
 
 use crate::command::PreExec;
+use crate::context::Turn;
 use crate::row::hold::{Draw, Metered};
 use crate::row::meter::{CALL_TOKENS_MAX, Figures, METERS_MAX, Meter, MeterState, Unit};
 use crate::row::{Account, DueWork, Fault, Hold, Record, Session, Unsettled};
 use crate::scope::AccountId;
-use crate::turn::Turn;
 
 /// A meter that does not bear a call.
 pub(crate) struct Short {

@@ -3,19 +3,19 @@
 use audit::{Entry, Kind};
 use decision::{GuardId, RequestId, SessionId};
 
+use crate::active_halts;
+use crate::context::Turn;
 use crate::event::Event;
-use crate::feature::Feature;
-use crate::guard_path::{GuardPath, branch};
+use crate::guard::path::{GuardPath, branch};
 use crate::row::{
     Account, DueWork, Fault, Key, Latch, LatchScope, Record, Requester, Run, SESSION_IDLE, SESSION_KEPT,
     SESSION_TTL, Session, SessionStatus, Stay, Table, Tally, Trip,
 };
 use crate::scope::{AccountId, Scope};
 use crate::step::counters::tally;
-use crate::step::settlement::expire_hold;
+use crate::step::hold_expiry::expire_hold;
 use crate::step::{approval, halts, labels};
-use crate::stops;
-use crate::turn::Turn;
+use crate::version::Feature;
 
 /// Works done and rows gone through by one command, about: what is left waits for the next, so that no
 /// entry takes long to apply.
@@ -281,7 +281,7 @@ fn follows_a_halt(turn: &Turn<'_>, session: &Session) -> Result<bool, Fault> {
     if session.is_followed.is_some() {
         for (scope, _) in branch(&*turn.rows, &session.organization, session.guard.as_ref())? {
             if let Some(guard) = scope.named()
-                && stops::of_guard(&*turn.rows, &session.organization, guard, &stay)?.is_some()
+                && active_halts::of_guard(&*turn.rows, &session.organization, guard, &stay)?.is_some()
             {
                 return Ok(true);
             }

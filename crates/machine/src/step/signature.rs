@@ -1,13 +1,13 @@
 //! Whether a person gave an order, or a node only says so.
 
-use audit::order::{Authorities, Order, Proof, Signature, Statement, Verb, person};
+use audit::signed_command::{Authorities, Order, Proof, Signature, Statement, Verb, person};
 use decision::{DurationNs, OrganizationId};
 
 use crate::command::{Command, Principal};
-use crate::feature::Feature;
-use crate::order;
+use crate::context::{Done, Turn};
 use crate::row::{Credential, Fault, Read as _, Revoked};
-use crate::turn::{Done, Turn};
+use crate::signed_command;
+use crate::version::Feature;
 
 /// How far the signer's clock may be from the cluster's. So long a node can keep an order to itself, and bring it out later.
 pub const ORDER_GOOD: DurationNs = DurationNs::from_secs(300);
@@ -16,7 +16,7 @@ pub const ORDER_GOOD: DurationNs = DurationNs::from_secs(300);
 ///
 /// INVARIANT: a signed order is carried out once: its request id is remembered far longer than its signature is good.
 pub(crate) fn admit(turn: &mut Turn<'_>, command: &Command) -> Done<()> {
-    let (Some(by), Some(order)) = (command.by(), order::of(command)) else {
+    let (Some(by), Some(order)) = (command.by(), signed_command::of(command)) else {
         return Ok(());
     };
     if !turn.has(Feature::OrdersAreSigned) {

@@ -4,11 +4,11 @@ use audit::facts::Bytes;
 use audit::{Entry, Kind};
 use decision::{Decision, NanoUsd, Reason};
 
+use crate::active_halts::scope_of;
 use crate::command::PreExec;
-use crate::guard_path::GuardPath;
+use crate::context::Turn;
+use crate::guard::path::GuardPath;
 use crate::row::{Record, Session};
-use crate::stops::scope_of;
-use crate::turn::Turn;
 
 /// What a verdict's entry says beside the decision.
 pub(crate) struct Recorded<'r> {

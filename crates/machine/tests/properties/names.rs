@@ -2,10 +2,10 @@
 
 use decision::RuleSet;
 use decision::Word;
-use decision::behaviour::{Cycle, ErrorRate, Storm};
+use decision::breaker::limits::Rate;
+use decision::breaker::patterns::{Cycle, ErrorRate, Storm};
 use decision::catalogue::{Catalogue, ToolFact};
 use decision::facts::Mode;
-use decision::limits::Rate;
 use decision::policy::{self, Decimal, Effect, Expr, Given, LabelTest, Predicate, Scalar, Test};
 use decision::{
     AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, Period,

@@ -5,12 +5,12 @@ use decision::{NanoUsd, SessionId};
 use machine::command::{Act, Release, ResetLatch, SessionAct};
 use machine::reply::{Refusal, Reply};
 use machine::row::{Key, Row, Session};
-use machine::{AccountId, Applied, Batch, Command, Scope, check};
+use machine::{AccountId, Applied, Batch, Command, Scope, invariants};
 
-use super::cast::{Cast, Rows};
+use super::generator::{Cast, Rows};
 use super::log::{batch, run};
 use super::names::{person, request, root};
-use super::promises::{Checked, Promises, ensure};
+use super::oracle::{Checked, Promises, ensure};
 use super::step::Step;
 
 #[derive(Default)]
@@ -139,7 +139,7 @@ impl World {
     }
 
     fn check(&mut self, before: &Rows, batch: &Batch, applied: &Applied) -> Checked {
-        let broken = check::broken(&self.rows);
+        let broken = invariants::broken(&self.rows);
         ensure(broken.is_empty(), || broken.join("; "))?;
         ensure(applied.replies.len() == batch.commands.len(), || {
             "an answer is missing".into()

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use decision::catalogue::{Catalogue, DecisionType, Dialect, Inspect, Kind, Sink, ToolFact};
-use decision::json::Value;
+use decision::params::json::Value;
 use decision::policy::{Effect, Expr, LabelTest, Rule};
 use decision::{GuardId, Pattern, RuleId, ToolPattern, Word};
 use goldenscript::ArgumentConsumer;
 use machine::command::{ClearLabels, Params, PostExec, PutBundle};
+use machine::guard::evaluate;
 use machine::row::Read as _;
-use machine::{Command, Guard, GuardPath, content};
+use machine::{Command, Guard, GuardPath};
 
 use super::Script;
-use super::read::{Failed, guard, operator, request, required, signer, span, unknown};
+use super::parse::{Failed, guard, operator, request, required, signer, span, unknown};
 
 impl Script {
     pub fn of_content(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
@@ -30,7 +31,7 @@ impl Script {
                     &BTreeMap::new(),
                     (call.params == Params::Clear).then_some(&params),
                 );
-                call.rules = content::judge(
+                call.rules = evaluate::judge(
                     &GuardPath::of(&self.rows, &session)?,
                     &session,
                     &call,

@@ -7,7 +7,7 @@ use machine::row::meter::{Meter, Unit};
 use machine::{AccountId, Command};
 
 use super::Script;
-use super::read::{Failed, operator, request, required};
+use super::parse::{Failed, operator, request, required};
 
 impl Script {
     pub fn money(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {

@@ -3,13 +3,13 @@ use std::io;
 use openraft::storage::RaftSnapshotBuilder;
 use sha2::{Digest as _, Sha256};
 
-use crate::config::{Raft, Snapshot};
-use crate::crash::Point;
-use crate::disk::{Read, Space};
+use crate::data_dir::{Home, Sink};
 use crate::error::StoreError;
-use crate::home::{Home, Sink};
-use crate::live::{Live, read_meta};
+use crate::kv::{Read, Space};
+use crate::raft::type_config::{Raft, Snapshot};
 use crate::snapshot::{CHUNK_BYTES, Chunk, SnapshotData, SnapshotInfo};
+use crate::state::current::{Live, read_meta};
+use crate::testing::failpoint::Point;
 
 /// Gives openraft a snapshot that was built before it asked. A build that fails (a full disk) would be the end of the
 /// node there; here it is an error of whoever wanted it, who tries again later.

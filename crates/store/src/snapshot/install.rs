@@ -2,15 +2,15 @@ use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::archive::Archive;
-use crate::crash::Point;
-use crate::disk::{Disk, Durability, Op, Space};
+use crate::audit::archive::Archive;
+use crate::data_dir::Home;
 use crate::error::StoreError;
-use crate::home::Home;
 use crate::keys;
-use crate::record;
+use crate::kv::{Disk, Durability, Op, Space};
+use crate::raft::codec;
 use crate::snapshot::build::recorded;
 use crate::snapshot::{Chunk, SnapshotData};
+use crate::testing::failpoint::Point;
 
 /// How far an install has come. Tests stop it there, as a crash would.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,13 +96,13 @@ pub(crate) fn load(
     let mut meta = vec![Op::Put(
         Space::StateMeta,
         keys::MEMBERSHIP.to_vec(),
-        record::encode_membership(&info.membership),
+        codec::encode_membership(&info.membership),
     )];
     if let Some(applied) = &info.applied {
         meta.push(Op::Put(
             Space::StateMeta,
             keys::APPLIED.to_vec(),
-            record::encode_log_id(applied),
+            codec::encode_log_id(applied),
         ));
     }
     Ok(disk.write(&meta, Durability::Unsynced)?)

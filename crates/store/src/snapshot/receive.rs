@@ -5,14 +5,14 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::crash::Point;
+use crate::data_dir::{Home, Sink};
 use crate::error::StoreError;
+use crate::executor::Work;
 use crate::guarded::Guarded;
-use crate::home::{Home, Sink};
-use crate::live::Live;
-use crate::log::Growth;
+use crate::raft::log_store::Growth;
 use crate::snapshot::{self, Chunk, SnapshotData, SnapshotInfo};
-use crate::work::Work;
+use crate::state::current::Live;
+use crate::testing::failpoint::Point;
 
 /// The snapshots of a node: the current one, to be sent, and one that is being received.
 #[derive(Debug, Clone)]

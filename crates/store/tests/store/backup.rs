@@ -8,7 +8,7 @@ use decision::Timestamp;
 use machine::command::{Principal, RegisterKey};
 use machine::restore::Restore;
 use machine::row::{Key, Read as _, Row, SessionStatus};
-use machine::{Scope, check};
+use machine::{Scope, invariants};
 use sha2::{Digest as _, Sha256};
 use store::{Backup, CHUNK_BYTES, Chunk, Options, Restoring, SnapshotData, Store, StoreError};
 
@@ -66,8 +66,12 @@ async fn a_restored_directory_is_another_clusters_halted_and_without_a_session()
     recover(&mut store).await;
     assert_eq!(store.owner.identity().cluster_id, "cluster-b");
     assert_eq!(store.snapshots.current().unwrap().info().cluster_id, "cluster-b");
-    let rows = store.reader.at(|view| check::rows_of(view)).unwrap().unwrap();
-    assert_eq!(check::broken(&rows), [""; 0]);
+    let rows = store
+        .reader
+        .at(|view| invariants::rows_of(view))
+        .unwrap()
+        .unwrap();
+    assert_eq!(invariants::broken(&rows), [""; 0]);
     assert!(rows.halt(&Scope::Global).unwrap().unwrap().engaged);
     let sessions = rows.iter().filter_map(|row| match row {
         (Key::Session(_), Row::Session(session)) => Some(session.status),

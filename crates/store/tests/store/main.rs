@@ -9,18 +9,18 @@
 mod archive;
 mod backup;
 // One generator of commands for the machine's properties and for the stores.
-#[path = "../../../machine/tests/properties/cast.rs"]
-mod cast;
 mod contract;
 mod damage;
 mod directory;
-mod earlier;
 mod fixture;
-#[path = "../../../machine/tests/properties/found.rs"]
-mod found;
+mod format_compat;
+#[path = "../../../machine/tests/properties/generator.rs"]
+mod generator;
 mod kill;
 #[path = "../../../machine/tests/properties/log.rs"]
 mod log;
+#[path = "../../../machine/tests/properties/lookup.rs"]
+mod lookup;
 mod measure;
 #[path = "../../../machine/tests/properties/names.rs"]
 mod names;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use machine::reply::Reply;
-use machine::{Command, check};
+use machine::{Command, invariants};
 use openraft::EntryPayload;
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
@@ -13,8 +13,8 @@ use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use store::{Entry, Kept, MemoryNode, Options, Payload, StateHash, Store};
 
-use crate::cast::{Cast, Rows};
 use crate::fixture::{Dice, Disks, TempDir, apply, entry, log_id, recover};
+use crate::generator::{Cast, Rows};
 use crate::log::{batch, run};
 use crate::seed::seed;
 use crate::step::step;
@@ -78,7 +78,7 @@ fn draw(seed: [u8; 32], count: usize) -> (Vec<Entry>, BTreeMap<&'static str, usi
         drawn += batch.commands.len();
         if drawn / LOOK > looked_at || drawn >= count {
             assert_eq!(
-                check::broken(&rows),
+                invariants::broken(&rows),
                 Vec::<String>::new(),
                 "after {drawn} commands"
             );
@@ -204,7 +204,11 @@ fn next_of(store: &Store) -> usize {
 }
 
 fn broken_in(store: &Store) -> Vec<String> {
-    store.reader.at(|view| check::broken_in(view)).unwrap().unwrap()
+    store
+        .reader
+        .at(|view| invariants::broken_in(view))
+        .unwrap()
+        .unwrap()
 }
 
 /// What the edge refused is recorded, and never answered otherwise.

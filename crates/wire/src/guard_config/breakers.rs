@@ -1,12 +1,12 @@
 //! `shackle.v1.Breakers` ⇄ what is looked for in the last calls of a session.
 
-use decision::behaviour::{Cycle, ErrorRate, Storm};
+use decision::breaker::patterns::{Cycle, ErrorRate, Storm};
 use decision::{Breakers, Loops};
 
 use super::{above_zero, tools};
-use crate::invalid::Invalid;
 use crate::money;
 use crate::proto::shackle::v1 as proto;
+use crate::validate::Invalid;
 
 pub(super) fn read(breakers: &proto::Breakers) -> Result<Breakers, Invalid> {
     let ratio = money::ratio("error_ratio", breakers.error_ratio)?;

@@ -8,8 +8,8 @@ use decision::{Pattern, Word};
 
 use super::setting::Setting;
 use super::{any, at, at_most, patterns, texts, tool};
-use crate::invalid::{Invalid, id, optional};
 use crate::proto::shackle::v1 as proto;
+use crate::validate::{Invalid, id, optional};
 
 impl Setting<Vec<proto::ToolFact>> for Option<Catalogue> {
     fn read(field: &'static str, wire: Vec<proto::ToolFact>, _: Self) -> Result<Self, Invalid> {

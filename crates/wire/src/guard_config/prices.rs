@@ -6,9 +6,9 @@ use machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
 
 use super::setting::Setting;
 use super::{above_zero, at, at_most, tool};
-use crate::invalid::Invalid;
 use crate::money;
 use crate::proto::shackle::v1 as proto;
+use crate::validate::Invalid;
 
 type Tables = (
     Vec<proto::ToolPrice>,

@@ -1,7 +1,7 @@
 //! `shackle.v1.Rule` ⇄ a rule as data.
 
 use decision::RuleId;
-use decision::json::Value;
+use decision::params::json::Value;
 use decision::policy::{
     Decimal, Effect, Expr, InvalidRules, Predicate, RULES_MAX, Rule, Scalar, TagTest, Test, check_rules,
 };
@@ -9,9 +9,9 @@ use decision::policy::{
 use super::catalogue::{given, words, written_given};
 use super::setting::Setting;
 use super::{above_zero, any, at, pattern, patterns, texts, tools};
-use crate::invalid::{Invalid, id, known};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
+use crate::validate::{Invalid, id, known};
 
 impl Setting<Vec<proto::Rule>> for Vec<Rule> {
     fn read(_: &'static str, wire: Vec<proto::Rule>, _: Self) -> Result<Self, Invalid> {

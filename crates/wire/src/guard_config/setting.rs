@@ -1,7 +1,7 @@
 //! How each type of a guard's settings stands on the wire.
 
 use decision::RuleSet;
-use decision::limits::Rate;
+use decision::breaker::limits::Rate;
 use decision::{
     AgentId, Breakers, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, Rule, ToolPattern, hex, unhex,
 };
@@ -10,9 +10,9 @@ use machine::command::AgentPattern;
 use machine::row::guard::POLICY_KEYS_MAX;
 
 use super::{above_zero, any, at_most, breakers, tools};
-use crate::invalid::{Invalid, id, known, optional};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
+use crate::validate::{Invalid, id, known, optional};
 
 /// A setting as one field of the wire, or as several that belong together.
 pub(crate) trait Setting<Wire>: Sized {

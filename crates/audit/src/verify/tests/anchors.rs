@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use super::{a, b, checkpoint_of};
 use crate::canonical;
 use crate::chain::{ChainHead, link};
-use crate::checkpoint::Checkpoint;
+use crate::crypto::keyring::{KeyChange, KeyRing};
+use crate::crypto::signer::{Signer, chain_id};
 use crate::entry::{Entry, Kind};
 use crate::error::{Broken, Error};
-use crate::key::{Signer, chain_id};
-use crate::keyring::{KeyChange, KeyRing};
 use crate::seal::{Seal, seal};
+use crate::transparency::checkpoint::Checkpoint;
 use crate::verify::{Start, Unsealed, Verified, Verifier, Voucher};
-use decision::time::Timestamp;
+use decision::value::time::Timestamp;
 
 const CHAIN: &str = "chain-1";
 

@@ -1,11 +1,11 @@
 use super::{CHAIN, Chain, a, c, chain, chain_signature, checkpoint_of, relink, unknown, verify};
-use crate::checkpoint::Checkpoint;
+use crate::crypto::keyring::KeyChange;
+use crate::crypto::signer::Signer;
 use crate::entry::{Entry, Kind};
 use crate::error::{Broken, Error};
-use crate::key::Signer;
-use crate::keyring::KeyChange;
 use crate::seal::seal;
-use crate::verify::flip::FIELDS;
+use crate::transparency::checkpoint::Checkpoint;
+use crate::verify::tests::mutations::FIELDS;
 
 #[test]
 fn every_flipped_field_is_found_at_its_entry() {

@@ -1,8 +1,9 @@
 //! `haltgate audit checkpoint`: signed by one node or by each, and shown to witnesses.
 
-use audit::merkle::Prover;
-use audit::note::NoteSignature;
-use audit::{Checkpoint, Frontier, WitnessKey, canonical, tlog};
+use audit::transparency::merkle::Prover;
+use audit::transparency::signed_note::NoteSignature;
+use audit::transparency::witness;
+use audit::{Checkpoint, Frontier, WitnessKey, canonical};
 use futures::future::join_all;
 use hyper::StatusCode;
 use serde_json::json;
@@ -10,13 +11,13 @@ use wire::proto::haltgate::audit::v1 as proto;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 
 use crate::args::{self, Output, TakeCheckpoint};
+use crate::atomic_file::NewFile;
 use crate::command::audit::{key, next_entry};
-use crate::command::witness;
+use crate::command::witness as witness_server;
+use crate::connection::Remote;
+use crate::error::{End, Failed, file};
 use crate::export::hex;
-use crate::failed::{End, Failed, file};
-use crate::new_file::NewFile;
-use crate::print;
-use crate::remote::Remote;
+use crate::output;
 
 /// How often nodes or a witness are asked where the chain has moved on meanwhile.
 const ROUNDS: usize = 4;
@@ -71,8 +72,8 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), Failed> {
     // Also one that was refused: beside the witness's own it is the evidence.
     let note = checkpoint.to_note();
     match output {
-        Output::Table => print::outln!("{}", note.trim_end()),
-        Output::Json => print::outln!(
+        Output::Table => output::outln!("{}", note.trim_end()),
+        Output::Json => output::outln!(
             "{}",
             json!({
                 "chain_id": checkpoint.chain_id, "size": checkpoint.size, "note": note,
@@ -86,7 +87,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), Failed> {
     if let Some(worst) = failures.pop() {
         failures
             .iter()
-            .for_each(|failed| print::note(&failed.to_string()));
+            .for_each(|failed| output::note(&failed.to_string()));
         return Err(worst);
     }
     let keep = |path| NewFile::write(path, &machine::row::bytes(&tree)).map_err(file(path));
@@ -114,7 +115,7 @@ async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), Failed> {
             .await
             .map(|checkpoint| (remote, checkpoint.size))
     };
-    let lacks = |endpoint: &str, why: &Failed| print::note(&format!("{endpoint} has not signed: {why}"));
+    let lacks = |endpoint: &str, why: &Failed| output::note(&format!("{endpoint} has not signed: {why}"));
     // Those that are away are waited for first: the size must be fresh when the others hear of it.
     let mut others = Vec::new();
     for (endpoint, reached) in all
@@ -144,7 +145,7 @@ async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), Failed> {
                     same.signatures.into_iter().for_each(|line| checkpoint.add(line))
                 }
                 Ok(other) => {
-                    print::outln!("{}\n{}", checkpoint.to_note(), other.to_note().trim_end());
+                    output::outln!("{}\n{}", checkpoint.to_note(), other.to_note().trim_end());
                     return Err(Failed::refused(format!(
                         "{first} and {endpoint} have signed different chains of {size} entries"
                     )));
@@ -175,8 +176,12 @@ async fn submit(
 ) -> Result<NoteSignature, Failed> {
     let (mut old, mut proof) = (0, Vec::new());
     for _ in 0..ROUNDS {
-        let (status, text) =
-            witness::ask(url, witness::ADD, Some(tlog::request(old, &proof, checkpoint))).await?;
+        let (status, text) = witness_server::ask(
+            url,
+            witness_server::ADD,
+            Some(witness::request(old, &proof, checkpoint)),
+        )
+        .await?;
         match (status, text.trim_end().parse::<u64>()) {
             (StatusCode::OK, _) => {
                 let lines: Vec<_> = text.lines().filter_map(NoteSignature::parse).collect();
@@ -207,7 +212,7 @@ async fn submit(
                 };
                 return Err(Failed::new(
                     end,
-                    format!("{status}: {:.200}", print::one_line(text.trim_end())),
+                    format!("{status}: {:.200}", output::one_line(text.trim_end())),
                 ));
             }
         }

@@ -11,10 +11,10 @@ use wire::proto::haltgate::audit::v1 as proto;
 
 use crate::args::{AuditKey, Output};
 use crate::command::audit::{malformed, to_json};
+use crate::connection::Remote;
+use crate::error::Failed;
 use crate::export::KeyLine;
-use crate::failed::Failed;
-use crate::print;
-use crate::remote::Remote;
+use crate::output;
 
 /// How long a node may take to make a new key: it looks each second whether it must.
 const NEW_KEY: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ pub async fn run(command: AuditKey, output: Output) -> Result<(), Failed> {
             let rows = keys.iter().map(|key| to_json(&KeyLine::from(key)));
             let rows = rows.collect::<Result<Vec<_>, _>>()?;
             let columns = "key_id node registered_sequence retired_sequence public_key";
-            print::list(output, &rows, columns);
+            output::list(output, &rows, columns);
             Ok(())
         }
         AuditKey::Retire {
@@ -37,7 +37,7 @@ pub async fn run(command: AuditKey, output: Output) -> Result<(), Failed> {
             let log_index = retire(&Remote::open(&remote)?, &key_id, justification).await?;
             let words = format!("key {key_id} signs nothing after log index {log_index}");
             let value = json!({ "key_id": key_id, "retired": true, "log_index": log_index });
-            print::done(output, &value, &words);
+            output::done(output, &value, &words);
             Ok(())
         }
         AuditKey::Rotate {
@@ -89,7 +89,7 @@ async fn rotate(remote: &Remote, node: &str, justification: String, output: Outp
         None => format!("node {node} does not answer: it makes a new key when it starts"),
     };
     let value = json!({ "node": node, "retired": retired, "key_id": new });
-    print::done(output, &value, &words);
+    output::done(output, &value, &words);
     Ok(())
 }
 

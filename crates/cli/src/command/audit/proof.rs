@@ -4,19 +4,19 @@ use std::fs::{self, File};
 use std::io::BufReader;
 use std::path::Path;
 
-use audit::merkle::Prover;
-use audit::tlog::Inclusion;
+use audit::transparency::merkle::Prover;
+use audit::transparency::witness::Inclusion;
 use audit::{Entry, WitnessKey, canonical};
 use serde_json::json;
 
 use crate::args::Output;
 use crate::command::audit::{HEADER, columns, row, to_json};
+use crate::error::{Failed, file};
 use crate::export::{EntryLine, Line};
-use crate::failed::{Failed, file};
-use crate::{kept, print};
+use crate::{output, trust_anchors};
 
 pub fn prove(sequence: u64, export: &Path, checkpoint: &Path, output: Output) -> Result<(), Failed> {
-    let checkpoint = kept::checkpoint(checkpoint)?;
+    let checkpoint = trust_anchors::checkpoint(checkpoint)?;
     let size = checkpoint.size;
     let index = sequence.checked_sub(1).filter(|index| *index < size);
     let index = index.ok_or_else(|| Failed::usage(format!("the checkpoint has entries 1 to {size}")))?;
@@ -47,8 +47,8 @@ pub fn prove(sequence: u64, export: &Path, checkpoint: &Path, output: Output) ->
     }
     .to_string();
     match output {
-        Output::Table => print::outln!("{}", proof.trim_end()),
-        Output::Json => print::outln!("{}", json!({ "proof": proof })),
+        Output::Table => output::outln!("{}", proof.trim_end()),
+        Output::Json => output::outln!("{}", json!({ "proof": proof })),
     }
     Ok(())
 }
@@ -62,11 +62,11 @@ pub fn verify(path: &Path, keys: &Path, witnesses: &[WitnessKey], output: Output
         .and_then(|line| Entry::try_from(line).ok())
         .filter(|entry| proof.shows(entry));
     let entry = entry.ok_or_else(|| wrong("its entry is not in its checkpoint"))?;
-    let key_ids = proof.checkpoint.verify(&kept::keys(keys)?)?;
-    let witnesses = kept::witnessed(&proof.checkpoint, witnesses)?;
+    let key_ids = proof.checkpoint.verify(&trust_anchors::keys(keys)?)?;
+    let witnesses = trust_anchors::witnessed(&proof.checkpoint, witnesses)?;
     let size = proof.checkpoint.size;
     match output {
-        Output::Json => print::outln!(
+        Output::Json => output::outln!(
             "{}",
             json!({
                 "verified": true, "entry": EntryLine::from(&entry), "size": size,
@@ -74,14 +74,14 @@ pub fn verify(path: &Path, keys: &Path, witnesses: &[WitnessKey], output: Output
             })
         ),
         Output::Table => {
-            print::outln!(
+            output::outln!(
                 "one of {size} entries of chain {}, signed by {}",
                 entry.chain_id,
                 key_ids.join(", ")
             );
-            witnesses.iter().for_each(|witness| print::outln!("{witness}"));
-            print::headline(print::Look::Heading, &columns(HEADER));
-            print::outln!("{}", row(&entry));
+            witnesses.iter().for_each(|witness| output::outln!("{witness}"));
+            output::headline(output::Look::Heading, &columns(HEADER));
+            output::outln!("{}", row(&entry));
         }
     }
     Ok(())

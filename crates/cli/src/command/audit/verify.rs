@@ -5,16 +5,16 @@ use std::path::Path;
 
 use audit::replay::{Replayed, Replayer};
 use audit::{Checkpoint, KeyRing, Start, Unsealed, Verified, Verifier, Voucher};
-use machine::order::Orders;
+use machine::signed_command::Orders;
 use serde_json::{Value, json};
 
 use crate::args::{Output, VerifyAudit};
+use crate::error::{End, Failed, file};
 use crate::export::{KeyLine, Line, fixed, hex};
-use crate::failed::{End, Failed, file};
-use crate::kept::{self, Witnessed};
-use crate::print;
+use crate::output;
+use crate::trust_anchors::{self, Witnessed};
 
-mod restored;
+mod restore_link;
 
 /// A line of an export is one seal of 4,096 signatures at the most.
 const LINE_MAX: u64 = 4 << 20;
@@ -44,11 +44,11 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), Failed> {
     let (verified, orders, replayed) =
         verify_file(&args.file, Reading::new(&known)?.replaying(args.replay), unsealed)?;
     let alone = not_vouched(&verified);
-    let restores = restored::Restores::of(&args.file, args.restored_as.as_deref())?;
+    let restores = restore_link::Restores::of(&args.file, args.restored_as.as_deref())?;
     match output {
         Output::Json => {
             let statement = statement(&verified, &orders, replayed, &known, alone.as_deref());
-            print::outln!("{}", restores.added_to(statement));
+            output::outln!("{}", restores.added_to(statement));
         }
         Output::Table => {
             for line in in_words(&verified, &known)
@@ -57,7 +57,7 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), Failed> {
                 .chain(replayed.map(replay_in_words))
                 .chain(restores.in_words())
             {
-                print::outln!("{line}");
+                output::outln!("{line}");
             }
         }
     }
@@ -67,7 +67,7 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), Failed> {
     ];
     for doubt in doubts {
         match doubt {
-            (Some(words), true) => print::note(&words),
+            (Some(words), true) => output::note(&words),
             (Some(words), false) => return Err(Failed::new(End::NotVouchedFor, words)),
             (None, _) => {}
         }
@@ -87,12 +87,20 @@ impl Known {
             .map(|key| Ok((hash(key, "--key")?, None)))
             .collect::<Result<Vec<_>, Failed>>()?;
         if let Some(path) = &args.keys {
-            keys.extend(kept::keys(path)?.iter().map(|key| (key.public, key.retired_at)));
+            keys.extend(
+                trust_anchors::keys(path)?
+                    .iter()
+                    .map(|key| (key.public, key.retired_at)),
+            );
         }
-        let checkpoint = args.checkpoint.as_deref().map(kept::checkpoint).transpose()?;
+        let checkpoint = args
+            .checkpoint
+            .as_deref()
+            .map(trust_anchors::checkpoint)
+            .transpose()?;
         let witnesses = checkpoint
             .as_ref()
-            .map(|it| kept::witnessed(it, &args.witness_key));
+            .map(|it| trust_anchors::witnessed(it, &args.witness_key));
         Ok(Self {
             keys,
             genesis: args
@@ -125,7 +133,8 @@ impl Known {
             ring.trust(*key, "").map_err(wrong)?;
             // Whoever has a retired key signs no later entry with it, whatever the file leaves out.
             if let Some(sequence) = retired {
-                ring.retire(&audit::key::key_id(key), *sequence).map_err(wrong)?;
+                ring.retire(&audit::crypto::signer::key_id(key), *sequence)
+                    .map_err(wrong)?;
             }
         }
         let mut verifier = Verifier::new(Start::Genesis, ring);
@@ -410,6 +419,6 @@ fn statement(
 }
 
 #[cfg(test)]
-mod replayed;
+mod replay_tests;
 #[cfg(test)]
-mod spoiled;
+mod tamper_tests;

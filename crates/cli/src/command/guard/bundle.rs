@@ -11,9 +11,9 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use super::files;
 use crate::args::{Bundle, Output};
-use crate::failed::{Failed, file};
-use crate::print;
-use crate::remote::Remote;
+use crate::connection::Remote;
+use crate::error::{Failed, file};
+use crate::output;
 
 pub async fn run(command: Bundle, output: Output) -> Result<(), Failed> {
     match command {
@@ -32,7 +32,7 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), Failed> {
             let answer = Remote::open(&remote)?.call(request).await?;
             note_ineffective(&answer.ineffective);
             let row = |guard: admin::Guard| json!({ "scope": guard.scope, "version": guard.config.map(|it| it.version) });
-            print::list(
+            output::list(
                 output,
                 &Vec::from_iter(answer.guards.into_iter().map(row)),
                 "scope version",
@@ -41,11 +41,11 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), Failed> {
         Bundle::Sign { with, guards } => {
             // A name that is mistyped makes no new key.
             std::fs::metadata(&with).map_err(file(&with))?;
-            let guards =
-                wire::bundle::guards(&read(guards)?).map_err(|error| Failed::usage(error.to_string()))?;
+            let guards = wire::admin::bundle::guards(&read(guards)?)
+                .map_err(|error| Failed::usage(error.to_string()))?;
             let bundle = PutBundle::signed(&guards);
             let signature = hex(&bundle.sign(&signer(&with)?));
-            print::done(
+            output::done(
                 output,
                 &json!({ "signature": signature, "over": bundle.text() }),
                 &signature,
@@ -53,7 +53,7 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), Failed> {
         }
         Bundle::Key { file } => {
             let public = hex(&signer(&file)?.public());
-            print::done(output, &json!({ "public_key": public }), &public);
+            output::done(output, &json!({ "public_key": public }), &public);
         }
     }
     Ok(())
@@ -81,5 +81,5 @@ pub fn signature(digits: &str) -> Result<Vec<u8>, Failed> {
 
 pub fn note_ineffective(said: &[String]) {
     said.iter()
-        .for_each(|words| print::note(&format!("ineffective: {words}")));
+        .for_each(|words| output::note(&format!("ineffective: {words}")));
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use wire::proto::shackle::v1::GuardConfig;
 
 use crate::args::Preset;
-use crate::failed::{Failed, file};
+use crate::error::{Failed, file};
 
 /// What a node would refuse is refused here with the file's name, before anything is sent.
 pub fn read(path: &Path) -> Result<GuardConfig, Failed> {

@@ -7,8 +7,8 @@ use serde_json::Value;
 use wire::proto::shackle::v1::{Inspect, ToolFact};
 
 use super::files;
-use crate::failed::{Failed, file};
-use crate::print;
+use crate::error::{Failed, file};
+use crate::output;
 
 const HEAD: &str = "# A draft. Hints are the server's own claims, and inspections are guessed from names: check each row, add\n\
     # `known` lists, and `private` to the reads of tools that see what must stay inside.\n";
@@ -17,7 +17,7 @@ pub fn run(path: &Path, prefix: &str) -> Result<(), Failed> {
     let text = std::fs::read_to_string(path).map_err(file(path))?;
     let draft =
         draft(&text, prefix).map_err(|error| Failed::usage(format!("{}: {error}", path.display())))?;
-    print::outln!("{HEAD}\n{}", draft.trim_end());
+    output::outln!("{HEAD}\n{}", draft.trim_end());
     Ok(())
 }
 

@@ -10,9 +10,9 @@ use wire::proto::shackle::v1::{GuardConfig, PreExecRequest};
 
 use crate::args::Output;
 use crate::command::guard::files;
-use crate::failed::{Failed, file};
-use crate::print;
-use crate::remote::dollars;
+use crate::connection::dollars;
+use crate::error::{Failed, file};
+use crate::output;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -48,12 +48,12 @@ pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), Fa
     let guard = guard.or_else(|| Some(path.parent()?.join(cases.guard.as_ref()?)));
     let guard = files::read(&guard.ok_or_else(|| wrong(&"it names no `guard`, nor does --guard"))?)?;
     let (count, failed) = (cases.calls.len(), failures(cases, &guard)?);
-    failed.iter().for_each(|words| print::note(words));
+    failed.iter().for_each(|words| output::note(words));
     let words = format!(
         "{} of {count} calls get the expected answer",
         count - failed.len()
     );
-    print::done(output, &json!({ "calls": count, "failed": failed }), &words);
+    output::done(output, &json!({ "calls": count, "failed": failed }), &words);
     match failed.is_empty() && count > 0 {
         true => Ok(()),
         false => Err(Failed::refused(format!("{} does not pass", path.display()))),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::lex::{Part, Word};
-use crate::steps::Steps;
+use crate::fuel::Steps;
 
 /// The variables of one script, as far as its text says them.
 #[derive(Default)]

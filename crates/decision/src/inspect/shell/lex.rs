@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::mem::take;
 
-use crate::inspect::lists::among;
+use crate::inspect::lookup::among;
 
 /// Parts and operators of one script that are read.
 const PIECES_MAX: usize = 4096;

@@ -1,6 +1,6 @@
 //! What is known of programs: their bad signs, and which of them run others.
 
-use crate::inspect::lists::among;
+use crate::inspect::lookup::among;
 use crate::inspect::path::Place;
 use crate::signal::{Signal, Signals};
 

@@ -3,12 +3,12 @@
 use std::cmp::Ordering;
 
 use super::tree::{Node, Op, Variable};
-use crate::json::is_key;
-use crate::pattern::Pattern;
-use crate::policy::asked::{Around, Asked};
+use crate::fuel::Steps;
+use crate::params::json::is_key;
 use crate::policy::decimal::Exact;
+use crate::policy::input::{Around, Asked};
 use crate::policy::value::Operand;
-use crate::steps::Steps;
+use crate::value::pattern::Pattern;
 
 /// Without a call no variable has a value: what is answered then is so of every call.
 pub(super) fn holds(

@@ -1,0 +1,3 @@
+pub(crate) mod batch_verify;
+pub mod keyring;
+pub mod signer;

@@ -1,0 +1,309 @@
+use base64ct::{Base64, Encoding as _};
+
+use crate::crypto::keyring::{KeyRing, PublicKey};
+use crate::crypto::signer::Signer;
+use crate::error::Error;
+use crate::transparency::signed_note::{ED25519, NoteSignature, is_name, key_hash, verifier_key};
+
+/// Longest note that is read, bytes; C2SP asks for no more and it holds some 600 signatures.
+pub const NOTE_BYTES_MAX: usize = 65_536;
+/// Most signature lines of a note: every replica and some witnesses.
+pub const NOTE_SIGNATURES_MAX: usize = 64;
+
+const ORIGIN: &str = "haltgate/";
+const HEAD: &str = "head ";
+
+decision::stored! {
+    /// A statement of how long the chain is and what is in it, signed by nodes (docs/internals/specification.md 16).
+    ///
+    /// As text it is a C2SP signed note (tlog-checkpoint): the origin `haltgate/<chain id>`, the size, the Merkle root,
+    /// the extension line `head <hash>`, an empty line, and signature lines whose key name is the origin. Hashes are
+    /// base64.
+    pub struct Checkpoint {
+        0 chain_id: String,
+        /// Number of entries: the sequence of the last one.
+        1 size: u64,
+        /// [`Frontier::root`](crate::transparency::merkle::Frontier::root) over the hashes of these entries.
+        #[cbor(with = "minicbor::bytes")]
+        2 root: [u8; 32],
+        /// Hash of the last entry.
+        #[cbor(with = "minicbor::bytes")]
+        3 head: [u8; 32],
+        4 signatures: Vec<NoteSignature>,
+    }
+}
+
+impl Checkpoint {
+    /// Makes an unsigned checkpoint; errors where the chain id cannot stand in a note.
+    pub fn new(chain_id: &str, size: u64, root: [u8; 32], head: [u8; 32]) -> Result<Self, Error> {
+        if !is_name(chain_id) {
+            return Err(Error::ChainIdUnusable {
+                chain_id: chain_id.to_owned(),
+            });
+        }
+        Ok(Self {
+            chain_id: chain_id.to_owned(),
+            size,
+            root,
+            head,
+            signatures: Vec::new(),
+        })
+    }
+
+    /// Adds a node's signature, once a key.
+    pub fn sign(&mut self, signer: &Signer) {
+        self.add(self.signed_by(signer));
+    }
+
+    /// Makes a node's signature without adding it: what a replica that agrees sends to the others.
+    pub fn signed_by(&self, signer: &Signer) -> NoteSignature {
+        let key_hash = key_hash(&self.origin(), ED25519, &signer.public());
+        let signature = signer.sign(self.body().as_bytes()).to_vec();
+        NoteSignature {
+            name: self.origin(),
+            key_hash,
+            signature,
+        }
+    }
+
+    /// Adds a signature that was made elsewhere over the same body, once a key.
+    pub fn add(&mut self, signature: NoteSignature) {
+        let same =
+            |other: &NoteSignature| other.name == signature.name && other.key_hash == signature.key_hash;
+        if !self.signatures.iter().any(same) && self.signatures.len() < NOTE_SIGNATURES_MAX {
+            self.signatures.push(signature);
+        }
+    }
+
+    /// Gives the ids of the known keys that signed, at least one; errors where one of their signatures is wrong.
+    ///
+    /// Signatures of unknown keys are passed over, as C2SP asks; a key retired before `size` counts as unknown.
+    pub fn verify(&self, ring: &KeyRing) -> Result<Vec<String>, Error> {
+        Ok(self
+            .signed(ring)?
+            .iter()
+            .map(|(key, _)| key.key_id.clone())
+            .collect())
+    }
+
+    /// The same keys, each once, with their lines.
+    pub fn signed<'k>(&self, ring: &'k KeyRing) -> Result<Vec<(&'k PublicKey, &NoteSignature)>, Error> {
+        let origin = self.origin();
+        let body = self.body();
+        let mut signed_by = Vec::new();
+        for line in self.signatures.iter().filter(|line| line.name == origin) {
+            for key in ring
+                .iter()
+                .filter(|key| key_hash(&origin, ED25519, &key.public) == line.key_hash)
+            {
+                if ring.signing(&key.key_id, self.size).is_err() || signed_by.iter().any(|(by, _)| *by == key)
+                {
+                    continue;
+                }
+                if !key.verifies(body.as_bytes(), &line.signature) {
+                    return Err(Error::CheckpointSignature {
+                        key_id: key.key_id.clone(),
+                    });
+                }
+                signed_by.push((key, line));
+            }
+        }
+        if signed_by.is_empty() {
+            Err(Error::CheckpointUnsigned)
+        } else {
+            Ok(signed_by)
+        }
+    }
+
+    /// Gives the text that is signed, up to and including its last line break.
+    pub fn body(&self) -> String {
+        let root = Base64::encode_string(&self.root);
+        let head = Base64::encode_string(&self.head);
+        format!("{}\n{}\n{root}\n{HEAD}{head}\n", self.origin(), self.size)
+    }
+
+    /// Gives the whole signed note.
+    pub fn to_note(&self) -> String {
+        let mut note = self.body();
+        note.push('\n');
+        note.extend(self.signatures.iter().map(ToString::to_string));
+        note
+    }
+
+    /// Reads a signed note in exactly the form [`Checkpoint::to_note`] writes; it verifies nothing.
+    pub fn parse(note: &str) -> Result<Self, Error> {
+        if note.len() > NOTE_BYTES_MAX {
+            return Err(malformed("too long"));
+        }
+        let (body, signatures) = note.split_once("\n\n").ok_or(malformed("no empty line"))?;
+        let mut lines = body.split('\n');
+        let mut line = || lines.next().ok_or(malformed("four lines are needed"));
+        let chain_id = line()?.strip_prefix(ORIGIN).ok_or(malformed("unknown origin"))?;
+        let size = line()?
+            .parse()
+            .map_err(|_| malformed("the size is not a number"))?;
+        let root = hash(line()?)?;
+        let head = hash(line()?.strip_prefix(HEAD).ok_or(malformed("no head hash"))?)?;
+        let mut checkpoint = Self::new(chain_id, size, root, head)?;
+        for line in signatures
+            .strip_suffix('\n')
+            .ok_or(malformed("no signature"))?
+            .split('\n')
+        {
+            checkpoint
+                .signatures
+                .push(NoteSignature::parse(line).ok_or(malformed("not a signature line"))?);
+        }
+        if checkpoint.signatures.len() > NOTE_SIGNATURES_MAX {
+            return Err(malformed("too many signatures"));
+        }
+        if checkpoint.to_note() == note {
+            Ok(checkpoint)
+        } else {
+            Err(malformed("not in its one form"))
+        }
+    }
+
+    /// A node's key as other C2SP programs want it.
+    pub fn verifier_key(&self, key: &PublicKey) -> String {
+        verifier_key(&self.origin(), ED25519, &key.public)
+    }
+
+    /// The first line of a chain's checkpoints.
+    pub fn origin_of(chain_id: &str) -> String {
+        format!("{ORIGIN}{chain_id}")
+    }
+
+    fn origin(&self) -> String {
+        Self::origin_of(&self.chain_id)
+    }
+
+    pub(crate) fn tree(&self) -> (u64, [u8; 32]) {
+        (self.size, self.root)
+    }
+}
+
+fn hash(text: &str) -> Result<[u8; 32], Error> {
+    crate::crypto::keyring::from_base64(text).ok_or(malformed("a hash is not 32 bytes of base64"))
+}
+
+fn malformed(why: &'static str) -> Error {
+    Error::CheckpointMalformed { why }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Checkpoint, NOTE_BYTES_MAX};
+    use crate::crypto::keyring::{KeyChange, KeyRing};
+    use crate::crypto::signer::Signer;
+    use crate::error::Error;
+
+    fn signed() -> (Checkpoint, Signer, KeyRing) {
+        let signer = Signer::from_seed(&[1; 32]);
+        let mut ring = KeyRing::default();
+        ring.trust(signer.public(), "a").unwrap();
+        let mut checkpoint = Checkpoint::new("prod-1", 12, [3; 32], [4; 32]).unwrap();
+        checkpoint.sign(&signer);
+        (checkpoint, signer, ring)
+    }
+
+    #[test]
+    fn a_note_has_the_golden_bytes_that_openssl_made_and_reads_back_the_same() {
+        let (checkpoint, signer, ring) = signed();
+        let note = checkpoint.to_note();
+        let golden = [
+            "haltgate/prod-1",
+            "12",
+            "AwMDAwMDAwMDAwMDAwMDAwMDAwMDAwMDAwMDAwMDAwM=",
+            "head BAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQ=",
+            "",
+            "\u{2014} haltgate/prod-1 IYKvqJC4qALeO2jDqvCHU+xfeifQ0A1rU02Q0abrKFCFay/23itnAjrZ76kmlOBl1DmzrQVNqHHB/LF9lw7qOyr8vAI=",
+            "",
+        ]
+        .join("\n");
+        assert_eq!(note, golden);
+        let read = Checkpoint::parse(&note).unwrap();
+        assert_eq!(read, checkpoint);
+        assert_eq!(read.verify(&ring), Ok(vec![signer.key_id().to_owned()]));
+        let stored = minicbor::to_vec(&read).unwrap();
+        assert_eq!(minicbor::decode::<Checkpoint>(&stored).unwrap(), read);
+    }
+
+    #[test]
+    fn every_flipped_statement_breaks_the_signature() {
+        let (checkpoint, signer, ring) = signed();
+        let wrong = Err(Error::CheckpointSignature {
+            key_id: signer.key_id().to_owned(),
+        });
+        let size = Checkpoint {
+            size: 13,
+            ..checkpoint.clone()
+        };
+        let root = Checkpoint {
+            root: [9; 32],
+            ..checkpoint.clone()
+        };
+        let head = Checkpoint {
+            head: [9; 32],
+            ..checkpoint.clone()
+        };
+        for flipped in [size, root, head] {
+            assert_eq!(flipped.verify(&ring), wrong);
+        }
+        // The chain is in the key hash too, so the signature is nobody's.
+        let chain = Checkpoint {
+            chain_id: "other".into(),
+            ..checkpoint
+        };
+        assert_eq!(chain.verify(&ring), Err(Error::CheckpointUnsigned));
+    }
+
+    #[test]
+    fn signatures_of_strangers_are_passed_over_and_never_enough() {
+        let (mut checkpoint, signer, ring) = signed();
+        checkpoint.sign(&Signer::from_seed(&[2; 32]));
+        checkpoint.sign(&signer);
+        assert_eq!(checkpoint.signatures.len(), 2);
+        assert_eq!(checkpoint.verify(&ring), Ok(vec![signer.key_id().to_owned()]));
+        checkpoint.signatures.remove(0);
+        assert_eq!(checkpoint.verify(&ring), Err(Error::CheckpointUnsigned));
+    }
+
+    #[test]
+    fn a_retired_key_signs_no_later_checkpoint() {
+        let (checkpoint, signer, mut ring) = signed();
+        let change = KeyChange::rotate(&signer, Signer::from_seed(&[2; 32]).public(), "a", "prod-1");
+        ring.change(&change, "prod-1", 11).unwrap();
+        assert_eq!(checkpoint.verify(&ring), Err(Error::CheckpointUnsigned));
+    }
+
+    #[test]
+    fn what_is_not_a_note_is_refused() {
+        let note = signed().0.to_note();
+        let long = " ".repeat(NOTE_BYTES_MAX + 1);
+        for (what, text) in [
+            ("nothing", String::new()),
+            ("too long", long),
+            (
+                "no signature",
+                note.split_once("\n\n").unwrap().0.to_owned() + "\n\n",
+            ),
+            ("other origin", note.replacen("haltgate", "other", 1)),
+            ("leading zero", note.replacen("\n12\n", "\n012\n", 1)),
+            ("negative size", note.replacen("\n12\n", "\n-12\n", 1)),
+            ("short root", note.replacen("AwMDAwMD", "AwMD", 1)),
+            ("no head", note.replacen("\nhead ", "\n", 1)),
+            ("hyphen", note.replacen('\u{2014}', "-", 1)),
+            ("cut signature", note[..note.len() - 10].to_owned()),
+            ("extra line", note.replacen("\n\n", "\nmore\n\n", 1)),
+        ] {
+            assert!(Checkpoint::parse(&text).is_err(), "{what}");
+        }
+        for chain_id in ["", "a b", "a+b", "a\nb"] {
+            assert!(
+                Checkpoint::new(chain_id, 1, [0; 32], [0; 32]).is_err(),
+                "{chain_id:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Inclusion and consistency proofs (RFC 6962 §2.1). Both are the way from one subtree up to the root.
+
+use std::ops::Range;
+
+use super::{Frontier, leaf_hash, node_hash};
+
+type Hash = [u8; 32];
+
+/// Makes a proof while the entries go by, and keeps none of them.
+#[derive(Debug)]
+pub struct Prover {
+    tree: Frontier,
+    /// The leaves below each hash of the proof, and those of them that have come.
+    parts: Vec<(Range<u64>, Frontier)>,
+}
+
+impl Prover {
+    /// That the leaf at an index, counted from 0, is in the tree of `size` leaves.
+    pub fn inclusion(index: u64, size: u64) -> Self {
+        Self::after(
+            Frontier::default(),
+            siblings(&(index..index.saturating_add(1)), size),
+        )
+    }
+
+    /// That the tree of `size` leaves begins with that of `old`. A known tree that is no larger spares its entries.
+    pub fn consistency(old: u64, size: u64, known: Frontier) -> Self {
+        let mut ranges = Vec::new();
+        if (1..size).contains(&old) {
+            let last = last_subtree(old);
+            // Where that is the whole old tree, the verifier has its hash.
+            ranges.extend((last.start > 0).then(|| last.clone()));
+            ranges.extend(siblings(&last, size));
+        }
+        Self::after(
+            if known.size <= old {
+                known
+            } else {
+                Frontier::default()
+            },
+            ranges,
+        )
+    }
+
+    fn after(tree: Frontier, ranges: Vec<Range<u64>>) -> Self {
+        let part = |range: Range<u64>| {
+            let size = tree.size.clamp(range.start, range.end) - range.start;
+            let bits = range.start.count_ones()..range.start.count_ones() + size.count_ones();
+            let inside = (0..).zip(&tree.subtrees).filter(|(bit, _)| bits.contains(bit));
+            let subtrees = inside.map(|(_, hash)| *hash).collect();
+            (range, Frontier { size, subtrees })
+        };
+        Self {
+            parts: ranges.into_iter().map(part).collect(),
+            tree,
+        }
+    }
+
+    /// The tree of the entries so far.
+    pub fn tree(&self) -> &Frontier {
+        &self.tree
+    }
+
+    /// Takes the hash of the next entry.
+    pub fn push(&mut self, leaf: &[u8]) {
+        if let Some((_, part)) = self
+            .parts
+            .iter_mut()
+            .find(|(range, _)| range.contains(&self.tree.size))
+        {
+            part.push_data(leaf);
+        }
+        self.tree.push_data(leaf);
+    }
+
+    /// The proof, if the entries have come to this root.
+    pub fn proof(&self, root: &Hash) -> Option<Vec<Hash>> {
+        (self.tree.root() == *root).then(|| self.parts.iter().map(|(_, part)| part.root()).collect())
+    }
+}
+
+/// Tells whether the tree of this size and root has the leaf at the index.
+pub fn includes((size, root): (u64, Hash), index: u64, leaf: &[u8], proof: &[Hash]) -> bool {
+    index < size
+        && climb(&(index..index + 1), leaf_hash(leaf), size, proof).is_some_and(|(_, whole)| whole == root)
+}
+
+/// Tells whether the tree of this size and root begins with the old one.
+pub fn extends((size, root): (u64, Hash), (old, old_root): (u64, Hash), proof: &[Hash]) -> bool {
+    if old >= size {
+        return proof.is_empty() && (old, old_root) == (size, root);
+    }
+    if old == 0 {
+        return proof.is_empty();
+    }
+    let begun = if old.is_power_of_two() {
+        Some((&old_root, proof))
+    } else {
+        proof.split_first()
+    };
+    begun.and_then(|(hash, rest)| climb(&last_subtree(old), *hash, size, rest)) == Some((old_root, root))
+}
+
+/// From a subtree and its hash: the root of the tree that ends with it, and that of the whole.
+fn climb(subtree: &Range<u64>, hash: Hash, size: u64, proof: &[Hash]) -> Option<(Hash, Hash)> {
+    let siblings = siblings(subtree, size);
+    let roots = siblings
+        .iter()
+        .zip(proof)
+        .fold((hash, hash), |(part, whole), (sibling, hash)| {
+            if sibling.start < subtree.start {
+                (node_hash(hash, &part), node_hash(hash, &whole))
+            } else {
+                (part, node_hash(&whole, hash))
+            }
+        });
+    (siblings.len() == proof.len()).then_some(roots)
+}
+
+/// The smallest of the complete subtrees that make a tree which is not empty.
+fn last_subtree(size: u64) -> Range<u64> {
+    size & (size - 1)..size
+}
+
+/// The leaves below each sibling on the way from a subtree to the root.
+fn siblings(subtree: &Range<u64>, size: u64) -> Vec<Range<u64>> {
+    let (mut node, mut found) = (0..size, Vec::new());
+    while node != *subtree && node.end - node.start > 1 {
+        let middle = node.start + (1 << (node.end - node.start - 1).ilog2());
+        let (left, right) = (node.start..middle, middle..node.end);
+        let sibling;
+        (node, sibling) = if subtree.start < middle {
+            (left, right)
+        } else {
+            (right, left)
+        };
+        found.push(sibling);
+    }
+    found.reverse();
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Frontier, Hash, Prover, extends, includes};
+    use crate::transparency::merkle::tests::LEAVES;
+
+    fn leaf(index: u64) -> Vec<u8> {
+        LEAVES
+            .get(usize::try_from(index).unwrap())
+            .map_or(index.to_be_bytes().into(), |it| it.to_vec())
+    }
+
+    fn tree(size: u64) -> Frontier {
+        let mut tree = Frontier::default();
+        (0..size).for_each(|index| tree.push_data(&leaf(index)));
+        tree
+    }
+
+    fn head(size: u64) -> (u64, Hash) {
+        (size, tree(size).root())
+    }
+
+    fn proof(mut prover: Prover, size: u64) -> Vec<Hash> {
+        (prover.tree().size()..size).for_each(|index| prover.push(&leaf(index)));
+        assert_eq!(prover.proof(&[0; 32]), None);
+        prover.proof(&tree(size).root()).unwrap()
+    }
+
+    /// How each hash begins.
+    #[test]
+    fn proofs_are_those_published_for_certificate_transparency() {
+        let shown = |prover, size| {
+            Vec::from_iter(proof(prover, size).iter().map(|it| decision::hex(&it[..6]))).join(" ")
+        };
+        for (index, size, hashes) in [
+            (0, 1, ""),
+            (0, 2, "96a296d224f2"),
+            (1, 2, "6e340b9cffb3"),
+            (2, 3, "fac54203e7cc"),
+            (1, 5, "6e340b9cffb3 5f083f0a1a33 bc1a0643b12e"),
+            (0, 8, "96a296d224f2 5f083f0a1a33 6b47aaf29ee3"),
+            (5, 8, "bc1a0643b12e ca854ea128ed d37ee418976d"),
+        ] {
+            assert_eq!(shown(Prover::inclusion(index, size), size), hashes);
+        }
+        for (old, size, hashes) in [
+            (1, 1, ""),
+            (1, 8, "96a296d224f2 5f083f0a1a33 6b47aaf29ee3"),
+            (2, 5, "5f083f0a1a33 bc1a0643b12e"),
+            (6, 8, "0ebc5d3437fb ca854ea128ed d37ee418976d"),
+        ] {
+            assert_eq!(shown(Prover::consistency(old, size, tree(0)), size), hashes);
+        }
+    }
+
+    #[test]
+    fn proofs_have_the_nodes_of_the_example_in_rfc_6962_and_c2sp() {
+        let nodes = |prover: Prover| format!("{:?}", Vec::from_iter(prover.parts.iter().map(|it| &it.0)));
+        assert_eq!(
+            [0, 3, 4, 6].map(|index| nodes(Prover::inclusion(index, 7))),
+            [
+                "[1..2, 2..4, 4..7]",
+                "[2..3, 0..2, 4..7]",
+                "[5..6, 6..7, 0..4]",
+                "[4..6, 0..4]"
+            ]
+        );
+        assert_eq!(
+            [3, 4, 6].map(|old| nodes(Prover::consistency(old, 7, tree(0)))),
+            ["[2..3, 3..4, 0..2, 4..7]", "[4..7]", "[4..6, 6..7, 0..4]"]
+        );
+    }
+
+    fn holds_alone(proof: &[Hash], holds: impl Fn(&[Hash]) -> bool) {
+        assert!(holds(proof) && !holds(&[proof, &[[0; 32]]].concat()));
+        for at in 0..proof.len() {
+            let mut changed = proof.to_vec();
+            changed[at][0] ^= 1;
+            assert!(!holds(&changed) && !holds(&proof[..at]));
+        }
+    }
+
+    #[test]
+    fn each_proof_holds_and_nothing_near_it() {
+        for (old, size) in (1..=19).flat_map(|size| (1..=size).map(move |old| (old, size))) {
+            let (new, last) = (head(size), leaf(old - 1));
+            let path = proof(Prover::inclusion(old - 1, size), size);
+            holds_alone(&path, |path| includes(new, old - 1, &last, path));
+            assert!(!includes(new, old, &last, &path) && !includes(new, old - 1, b"other", &path));
+
+            let path = proof(Prover::consistency(old, size, tree(0)), size);
+            holds_alone(&path, |path| extends(new, head(old), path));
+            assert!(!extends(new, (old, [0; 32]), &path) && !extends((size, [0; 32]), head(old), &path));
+            assert_eq!(extends(head(old), new, &[]), old == size);
+            assert!(!extends((u64::MAX, new.1), (u64::MAX - old, new.1), &path));
+            for known in 1..=old + 1 {
+                assert_eq!(proof(Prover::consistency(old, size, tree(known)), size), path);
+            }
+        }
+        holds_alone(&[], |path| extends(head(3), head(0), path));
+    }
+
+    #[test]
+    fn a_tree_goes_back_by_whole_subtrees() {
+        for (size, kept) in [(23, 22), (22, 22), (21, 20), (19, 16), (16, 16), (15, 0)] {
+            assert_eq!(tree(22).back_to(size), tree(kept));
+        }
+    }
+}

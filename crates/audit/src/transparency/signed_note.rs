@@ -1,0 +1,187 @@
+//! Signature lines and keys of C2SP signed notes, and the cosignatures of witnesses (tlog-cosignature).
+
+use std::fmt;
+use std::str::FromStr;
+
+use base64ct::{Base64, Encoding as _};
+use decision::{Digest, hex};
+
+use crate::crypto::signer::{Signer, verifies};
+use crate::error::Error;
+
+/// The types of signatures: Ed25519 over the text, and over a time and the text.
+pub(crate) const ED25519: u8 = 1;
+const COSIGNATURE: u8 = 4;
+
+decision::stored! {
+    /// One signature line of a note; lines of strangers are kept as they came.
+    pub struct NoteSignature {
+        0 name: String,
+        #[cbor(with = "minicbor::bytes")]
+        1 key_hash: [u8; 4],
+        /// What follows the key hash; 64 bytes for Ed25519.
+        #[cbor(with = "minicbor::bytes")]
+        2 signature: Vec<u8>,
+    }
+}
+
+impl NoteSignature {
+    pub fn parse(line: &str) -> Option<Self> {
+        let (name, blob) = line.strip_prefix("\u{2014} ")?.split_once(' ')?;
+        let blob = Base64::decode_vec(blob).ok()?;
+        let (key_hash, signature) = blob.split_first_chunk()?;
+        is_name(name).then(|| Self {
+            name: name.to_owned(),
+            key_hash: *key_hash,
+            signature: signature.to_vec(),
+        })
+    }
+}
+
+/// With its line break.
+impl fmt::Display for NoteSignature {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let blob = [self.key_hash.as_slice(), &self.signature].concat();
+        writeln!(f, "\u{2014} {} {}", self.name, Base64::encode_string(&blob))
+    }
+}
+
+/// Tells whether a key can have this name.
+pub(crate) fn is_name(name: &str) -> bool {
+    !name.is_empty() && !name.contains(|c: char| c.is_whitespace() || c.is_control() || c == '+')
+}
+
+/// What a signature line says of its key besides the name.
+pub(crate) fn key_hash(name: &str, kind: u8, public: &[u8; 32]) -> [u8; 4] {
+    let [a, b, c, d, ..] = *Digest::of(&[name.as_bytes(), &[b'\n', kind], public].concat()).as_bytes();
+    [a, b, c, d]
+}
+
+/// A key as C2SP writes it: name, key hash, and type with key.
+pub(crate) fn verifier_key(name: &str, kind: u8, public: &[u8; 32]) -> String {
+    let typed = Base64::encode_string(&[&[kind], public.as_slice()].concat());
+    format!("{name}+{}+{typed}", hex(&key_hash(name, kind, public)))
+}
+
+fn read_verifier_key(text: &str, kind: u8) -> Option<(&str, [u8; 32])> {
+    let (name, rest) = text.split_once('+')?;
+    let public = *Base64::decode_vec(rest.split_once('+')?.1).ok()?.last_chunk()?;
+    (verifier_key(name, kind, &public) == text).then_some((name, public))
+}
+
+/// The name and public key of a witness; as text, a verifier key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WitnessKey {
+    name: String,
+    public: [u8; 32],
+}
+
+impl WitnessKey {
+    pub fn new(name: &str, public: [u8; 32]) -> Result<Self, Error> {
+        let key = Self {
+            name: name.to_owned(),
+            public,
+        };
+        is_name(name).then_some(key).ok_or(Error::WitnessKeyMalformed)
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Finds this witness's cosignature of a checkpoint's body, and its time in seconds since 1970.
+    pub fn cosignature<'l>(
+        &self,
+        body: &str,
+        lines: &'l [NoteSignature],
+    ) -> Result<(&'l NoteSignature, u64), Error> {
+        let verified = |line: &'l NoteSignature| {
+            let (time, signature) = line.signature.split_first_chunk()?;
+            let time = u64::from_be_bytes(*time);
+            verifies(&self.public, &timed(time, body), signature).then_some((line, time))
+        };
+        let own = lines
+            .iter()
+            .find(|line| line.name == self.name && line.key_hash == self.hash());
+        own.and_then(verified).ok_or_else(|| Error::NotCosigned {
+            name: self.name.clone(),
+        })
+    }
+
+    pub(crate) fn cosign(&self, signer: &Signer, body: &str, time: u64) -> NoteSignature {
+        NoteSignature {
+            name: self.name.clone(),
+            key_hash: self.hash(),
+            signature: [time.to_be_bytes().as_slice(), &signer.sign(&timed(time, body))].concat(),
+        }
+    }
+
+    fn hash(&self) -> [u8; 4] {
+        key_hash(&self.name, COSIGNATURE, &self.public)
+    }
+}
+
+fn timed(time: u64, body: &str) -> Vec<u8> {
+    format!("cosignature/v1\ntime {time}\n{body}").into_bytes()
+}
+
+impl fmt::Display for WitnessKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&verifier_key(&self.name, COSIGNATURE, &self.public))
+    }
+}
+
+impl FromStr for WitnessKey {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let (name, public) = read_verifier_key(text, COSIGNATURE).ok_or(Error::WitnessKeyMalformed)?;
+        Self::new(name, public)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ED25519, NoteSignature, Signer, WitnessKey, key_hash, read_verifier_key, verifies};
+
+    #[test]
+    fn the_example_of_c2sp_signed_note_verifies() {
+        let key = "example.com/foo+530d903a+AekyeRrm56hApGFkyQR4ZCbV54Id2LKaANYcrnKv3U2k";
+        let line = "— example.com/foo Uw2QOkn8srV1yJGh2VYRlL1Tnagv1YEq6TfXppzi2ONncAlTgK7Ztg1ERYNZXsYjOBH3mFXmRKuwHjG1Yu72IneyaQM=";
+        let ((name, public), line) = (
+            read_verifier_key(key, ED25519).unwrap(),
+            NoteSignature::parse(line).unwrap(),
+        );
+        assert_eq!(
+            (line.name.as_str(), line.key_hash),
+            (name, key_hash(name, ED25519, &public))
+        );
+        assert!(verifies(
+            &public,
+            b"This is an example message.\n",
+            &line.signature
+        ));
+        assert!(key.parse::<WitnessKey>().is_err(), "it is a log's key");
+    }
+
+    /// Over the message of the example in C2SP tlog-cosignature, which gives no key.
+    #[test]
+    fn a_cosignature_has_the_bytes_that_openssl_made_and_no_others() {
+        let body = "example.com/behind-the-sofa\n20852163\nCsUYapGGPo4dkMgIAUqom/Xajj7h2fB2MPA3j2jxq2I=\n";
+        let key: WitnessKey = "w+a01f4db1+BP0XJDhaoMdbZPt4zWAvodmR/ev3axPFjtcC6sg16fYY"
+            .parse()
+            .unwrap();
+        let lines = [key.cosign(&Signer::from_seed(&[9; 32]), body, 1_679_315_147)];
+        assert_eq!(
+            lines[0].to_string(),
+            "— w oB9NsQAAAABkGFDLSEwbtADY9t5XeSzDTVuiqYN5nZfoc9NQOUgkPYm4wwjIUL68Nczz1tpzCjnpmnRXttgqVVwOg3WfE7AXqa+DAg==\n"
+        );
+        assert_eq!(key.cosignature(body, &lines), Ok((&lines[0], 1_679_315_147)));
+        assert!(key.cosignature(&body.replace("163", "164"), &lines).is_err());
+        for at in 0..72 {
+            let mut changed = lines.clone();
+            changed[0].signature[at] ^= 1;
+            assert!(key.cosignature(body, &changed).is_err());
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! What auditors and witnesses keep outside the cluster: keys and checkpoints.
+
+use std::fmt;
+use std::path::Path;
+
+use audit::{Checkpoint, KeyRing, WitnessKey};
+
+use crate::error::{Failed, file};
+use crate::export::KeyLine;
+use crate::output;
+
+/// The keys of a file that `audit key list --output json` printed.
+pub fn keys(path: &Path) -> Result<KeyRing, Failed> {
+    read(path, |text| {
+        let mut ring = KeyRing::default();
+        for line in serde_json::from_str::<Vec<KeyLine>>(text)? {
+            let public = line.public()?;
+            ring.trust(public, line.node)?;
+            if let Some(sequence) = line.retired_sequence {
+                ring.retire(&audit::crypto::signer::key_id(&public), sequence)?;
+            }
+        }
+        Ok(ring)
+    })
+}
+
+pub fn checkpoint(path: &Path) -> Result<Checkpoint, Failed> {
+    read(path, |text| Ok(Checkpoint::parse(text)?))
+}
+
+fn read<T>(path: &Path, parse: fn(&str) -> Result<T, Box<dyn std::error::Error>>) -> Result<T, Failed> {
+    let text = std::fs::read_to_string(path).map_err(file(path))?;
+    parse(&text).map_err(|error| Failed::usage(format!("{}: {error}", path.display())))
+}
+
+/// The most that a witness had seen at some time.
+#[derive(Debug, serde::Serialize)]
+pub struct Witnessed {
+    name: String,
+    time: String,
+    pub to: u64,
+}
+
+impl fmt::Display for Witnessed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "witnessed by {} at {}: entries 1 to {}",
+            self.name, self.time, self.to
+        )
+    }
+}
+
+/// Each of these must have cosigned.
+pub fn witnessed(checkpoint: &Checkpoint, by: &[WitnessKey]) -> Result<Vec<Witnessed>, Failed> {
+    let one = |key: &WitnessKey| {
+        let (_, seconds) = key.cosignature(&checkpoint.body(), &checkpoint.signatures)?;
+        let time = output::utc(i128::from(seconds) * 1_000_000_000);
+        Ok(Witnessed {
+            name: key.name().to_owned(),
+            time,
+            to: checkpoint.size,
+        })
+    };
+    by.iter().map(one).collect()
+}

@@ -1,0 +1,358 @@
+//! What a client shows and whom it trusts: TLS 1.3, and at the other end a node of the same trust domain. Any other
+//! certificate of the same authority is no node: a tenant's agent could answer ALLOW.
+
+use std::fmt;
+use std::io;
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use audit::signed_command::Statement;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
+use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
+use rustls::server::ParsedCertificate;
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme,
+    version,
+};
+use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use x509_parser::extensions::GeneralName;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+const ALPN: &[u8] = b"h2";
+/// The error of a connection that was taken, and closed before its handshake was over.
+pub(crate) const TURNED_AWAY: io::ErrorKind = io::ErrorKind::ResourceBusy;
+
+/// The PEM files of one identity.
+#[derive(Debug, Clone)]
+pub struct Credentials {
+    /// The authorities that the cluster's certificates must come from.
+    pub ca: PathBuf,
+    pub cert: PathBuf,
+    pub key: PathBuf,
+}
+
+/// Why no client could be made; fix the configuration.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    #[error("{}: {source}", .path.display())]
+    File { path: PathBuf, source: io::Error },
+    #[error("{}: {why}", .path.display())]
+    Malformed { path: PathBuf, why: String },
+    #[error("{endpoint:?} is no address: {why}")]
+    Endpoint { endpoint: String, why: String },
+    #[error("no endpoint was given")]
+    NoEndpoint,
+}
+
+/// One state of the files, told from another by length and time; links are followed, as Kubernetes swaps one.
+pub(crate) type Files = [Option<(SystemTime, u64)>; 3];
+
+impl Credentials {
+    pub(crate) fn files(&self) -> Files {
+        [&self.ca, &self.cert, &self.key].map(|path| {
+            let about = std::fs::metadata(path).ok()?;
+            Some((about.modified().ok()?, about.len()))
+        })
+    }
+
+    /// Reads the files as they are now.
+    pub(crate) fn tls(&self) -> Result<ClientConfig, OpenError> {
+        let mut roots = RootCertStore::empty();
+        for authority in certificates(&self.ca)? {
+            roots.add(authority).map_err(|error| malformed(&self.ca, error))?;
+        }
+        let (chain, key) = (certificates(&self.cert)?, self.private_key()?);
+        let intermediates = chain.get(1..).unwrap_or_default();
+        wire::cert_chain_limit::check(intermediates).map_err(|error| malformed(&self.cert, error))?;
+        let (domain, _) = self.name()?;
+        let verifier = NodeVerifier {
+            roots,
+            provider: ring::default_provider(),
+            domain,
+        };
+        let mut config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_protocol_versions(&[&version::TLS13])
+            .map_err(|error| malformed(&self.cert, error))?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_client_auth_cert(chain, key)
+            .map_err(|error| malformed(&self.key, error))?;
+        config.alpn_protocols = vec![ALPN.to_vec()];
+        config.resumption = Resumption::disabled();
+        Ok(config)
+    }
+
+    /// The trust domain of the certificate, and whom it names there. The cluster's nodes are of the same domain.
+    ///
+    /// # Errors
+    /// The file cannot be read, or names nobody.
+    pub fn name(&self) -> Result<(String, String), OpenError> {
+        let named = certificates(&self.cert)?.first().and_then(|own| name(own));
+        named.ok_or_else(|| {
+            malformed(
+                &self.cert,
+                "the certificate has no name like spiffe://DOMAIN/org/ORG/agent/AGENT",
+            )
+        })
+    }
+
+    /// Signs with the certificate's key. TLS signs nothing that begins as an order does.
+    ///
+    /// # Errors
+    /// The key cannot be read.
+    pub fn sign(&self, statement: &Statement) -> Result<Vec<u8>, OpenError> {
+        use SignatureScheme::{ECDSA_NISTP256_SHA256, ECDSA_NISTP384_SHA384, ED25519, RSA_PSS_SHA256};
+        let key = ring::sign::any_supported_type(&self.private_key()?)
+            .map_err(|error| malformed(&self.key, error))?;
+        let signer = key.choose_scheme(&[
+            ECDSA_NISTP256_SHA256,
+            ECDSA_NISTP384_SHA384,
+            ED25519,
+            RSA_PSS_SHA256,
+        ]);
+        let signer =
+            signer.ok_or_else(|| malformed(&self.key, "no order is signed with a key of this kind"))?;
+        signer
+            .sign(statement.to_string().as_bytes())
+            .map_err(|error| malformed(&self.key, error))
+    }
+
+    fn private_key(&self) -> Result<PrivateKeyDer<'static>, OpenError> {
+        PrivateKeyDer::from_pem_slice(&read(&self.key)?).map_err(|error| malformed(&self.key, error))
+    }
+
+    /// Connects to `host:port`, with the files as they are now: a connection made later shows the newest certificate.
+    pub(crate) async fn connect(&self, address: &str) -> io::Result<TlsStream<TcpStream>> {
+        let config = self.tls().map_err(io::Error::other)?;
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        // For whoever routes by it on the way; the verifier knows nodes by their own names.
+        let name = ServerName::try_from(host).map_err(io::Error::other)?;
+        let tcp = TcpStream::connect(address).await?;
+        tcp.set_nodelay(true)?;
+        let connected = TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
+        connected.map_err(
+            |error| match error.get_ref().and_then(|error| error.downcast_ref()) {
+                Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForName)) => {
+                    io::Error::other("whoever answers there shows no node's certificate")
+                }
+                None if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => io::Error::new(
+                    TURNED_AWAY,
+                    "closed during the handshake: a node does so where too many are under way from this address, and \
+                     a proxy where it reaches no node",
+                ),
+                _ => error,
+            },
+        )
+    }
+}
+
+/// Takes any node of one trust domain, and nobody else.
+#[derive(Debug)]
+struct NodeVerifier {
+    roots: RootCertStore,
+    provider: CryptoProvider,
+    domain: String,
+}
+
+impl ServerCertVerifier for NodeVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        wire::cert_chain_limit::check(intermediates).map_err(|long| OtherError(Arc::new(long)))?;
+        verify_server_cert_signed_by_trust_anchor(
+            &ParsedCertificate::try_from(end_entity)?,
+            &self.roots,
+            intermediates,
+            now,
+            self.provider.signature_verification_algorithms.all,
+        )?;
+        match names(end_entity).as_slice() {
+            [name] if is_node(&self.domain, name) => Ok(ServerCertVerified::assertion()),
+            _ => Err(CertificateError::NotValidForName.into()),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _cert: &CertificateDer<'_>,
+        _dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let known = &self.provider.signature_verification_algorithms;
+        verify_tls13_signature(message, cert, dss, known)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
+    }
+}
+
+/// The URI names of a certificate; none where it cannot be read.
+fn names(der: &[u8]) -> Vec<String> {
+    let Ok((_, certificate)) = X509Certificate::from_der(der) else {
+        return Vec::new();
+    };
+    let Ok(Some(names)) = certificate.subject_alternative_name() else {
+        return Vec::new();
+    };
+    let names = names.value.general_names.iter();
+    names
+        .filter_map(|name| match name {
+            GeneralName::URI(uri) => Some((*uri).to_owned()),
+            _ => None,
+        })
+        .collect()
+}
+
+fn name(own: &[u8]) -> Option<(String, String)> {
+    let names = names(own);
+    let (domain, path) = names.first()?.strip_prefix("spiffe://")?.split_once('/')?;
+    Some((domain.to_owned(), path.to_owned()))
+}
+
+/// Tells `spiffe://DOMAIN/node/ID`, a number from 1 in its one form.
+fn is_node(domain: &str, name: &str) -> bool {
+    let id = name
+        .strip_prefix("spiffe://")
+        .and_then(|rest| rest.strip_prefix(domain))
+        .and_then(|rest| rest.strip_prefix("/node/"));
+    id.is_some_and(|id| {
+        id.parse::<u32>()
+            .is_ok_and(|number| number > 0 && number.to_string() == id)
+    })
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, OpenError> {
+    let found = CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>();
+    match found.map_err(|error| malformed(path, error))? {
+        found if found.is_empty() => Err(malformed(path, "holds no certificate")),
+        found => Ok(found),
+    }
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, OpenError> {
+    std::fs::read(path).map_err(|source| OpenError::File {
+        path: path.to_owned(),
+        source,
+    })
+}
+
+fn malformed(path: &Path, why: impl fmt::Display) -> OpenError {
+    OpenError::Malformed {
+        path: path.to_owned(),
+        why: why.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::string::Ia5String;
+    use rcgen::{
+        BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType,
+    };
+    use rustls::client::danger::ServerCertVerifier as _;
+    use rustls::crypto::ring;
+    use rustls::{CertificateError, RootCertStore};
+    use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+
+    use super::{NodeVerifier, name};
+
+    /// An authority, and what it signs.
+    struct Authority(Issuer<'static, KeyPair>, CertificateDer<'static>);
+
+    impl Authority {
+        fn new() -> Self {
+            let key = KeyPair::generate().unwrap();
+            let mut params = CertificateParams::default();
+            params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+            let cert = params.self_signed(&key).unwrap().der().clone();
+            Self(Issuer::new(params, key), cert)
+        }
+
+        fn issue(&self, uris: &[&str], uses: &[ExtendedKeyUsagePurpose]) -> CertificateDer<'static> {
+            let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
+            let uris = uris
+                .iter()
+                .map(|uri| SanType::URI(Ia5String::try_from(*uri).unwrap()));
+            params.subject_alt_names.extend(uris);
+            params.extended_key_usages = uses.to_vec();
+            let key = KeyPair::generate().unwrap();
+            params.signed_by(&key, &self.0).unwrap().der().clone()
+        }
+    }
+
+    #[test]
+    fn only_a_node_of_the_own_trust_domain_is_a_server() {
+        use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+        let (authority, other) = (Authority::new(), Authority::new());
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.1.clone()).unwrap();
+        let own = authority.issue(&["spiffe://haltgate/org/acme/agent/bot-1"], &[ClientAuth]);
+        let verifier = NodeVerifier {
+            roots,
+            provider: ring::default_provider(),
+            domain: name(&own).unwrap().0,
+        };
+        let verify = |shown: &CertificateDer<'_>| {
+            let host = ServerName::try_from("127.0.0.1").unwrap();
+            verifier.verify_server_cert(shown, &[], &host, &[], UnixTime::now())
+        };
+        let both = [ClientAuth, ServerAuth];
+        let node = "spiffe://haltgate/node/1";
+        assert!(verify(&authority.issue(&[node], &both)).is_ok());
+        assert!(verify(&other.issue(&[node], &both)).is_err(), "another authority");
+        assert!(
+            verify(&authority.issue(&[node], &[ClientAuth])).is_err(),
+            "for clients only"
+        );
+        for (further, taken) in [(4, true), (5, false)] {
+            let (own, further) = (authority.issue(&[node], &both), vec![other.1.clone(); further]);
+            let host = ServerName::try_from("127.0.0.1").unwrap();
+            let verified = verifier.verify_server_cert(&own, &further, &host, &[], UnixTime::now());
+            assert_eq!(verified.is_ok(), taken);
+        }
+        // Earlier releases gave everybody both uses.
+        for uris in [
+            &[][..],
+            &["spiffe://haltgate/org/acme/agent/bot-1"],
+            &["spiffe://haltgate/cluster/admin/root"],
+            &["spiffe://haltgate/node/0"],
+            &["spiffe://haltgate/node/01"],
+            &["spiffe://haltgate/node/1/x"],
+            &["spiffe://haltgate.example/node/1"],
+            &["spiffe://other/node/1"],
+            &[node, "spiffe://haltgate/org/acme/agent/bot-1"],
+        ] {
+            let refused = verify(&authority.issue(uris, &both));
+            assert_eq!(
+                refused.err(),
+                Some(CertificateError::NotValidForName.into()),
+                "{uris:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Room on the nodes' disks: where too little is left, writing stops before a disk is full, and leadership goes to a
+//! node that has room.
+//!
+//! Every node minds its own disk and says in Hello what it has room for. What a majority has room for decides for all:
+//! one full node does not stop the others, and nobody fills the disks that a quorum needs.
+
+use std::time::Duration;
+
+use machine::Command;
+use store::{DiskSpace, RoomFor};
+use wire::proto::haltgate::peer::v1 as peer;
+
+use crate::error::Unavailable;
+use crate::node::Node;
+use crate::proposal::batcher::Urgency;
+
+/// How often the own disk is looked at: at full load some megabytes are written meanwhile.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// What is written, by who must be able to write it when little room is left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Writes {
+    Calls,
+    /// What the cluster does by itself: it waits as long as it must.
+    Upkeep,
+    Orders,
+}
+
+impl Writes {
+    pub fn of(command: &Command, urgency: Urgency) -> Self {
+        match command {
+            Command::Due | Command::Seal(_) | Command::Seen(_) => Self::Upkeep,
+            _ if urgency == Urgency::Urgent => Self::Orders,
+            _ => Self::Calls,
+        }
+    }
+
+    fn fits(self, room_for: RoomFor) -> bool {
+        match room_for {
+            RoomFor::Everything => true,
+            RoomFor::NoCalls => self != Self::Calls,
+            RoomFor::OrdersOnly => self == Self::Orders,
+        }
+    }
+}
+
+/// Minds this node's disk.
+pub(crate) async fn watch(node: Node) {
+    // In a simulation there is nothing to mind.
+    while node.runs() && node.room().has_an_end() {
+        let room = node.room().clone();
+        room.look();
+        // Writing the file that keeps some back may take a while; where it fails, there is less in need.
+        let _done = tokio::task::spawn_blocking(move || room.keep_back()).await;
+        let status = node.status();
+        let voters = status.members.iter().filter(|member| member.voter);
+        let said: Vec<Option<RoomFor>> = voters.map(|voter| node.room_of(voter.raft_id)).collect();
+        node.standing().majority_has_room_for(of_majority(&said));
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+impl Node {
+    /// This node's disk.
+    pub fn disk_space(&self) -> DiskSpace {
+        self.room().space()
+    }
+
+    /// Why agents' calls are refused for want of room; none where they are not.
+    pub fn lacks_room(&self) -> Option<String> {
+        self.check_room(Writes::Calls).err()
+    }
+
+    /// Refuses what this node's disk, or those that a quorum needs, have no room for.
+    pub(crate) fn has_room_for(&self, writes: Writes) -> Result<(), Unavailable> {
+        self.check_room(writes).map_err(Unavailable::Storage)
+    }
+
+    fn check_room(&self, writes: Writes) -> Result<(), String> {
+        let space = self.disk_space();
+        if !writes.fits(space.room_for) {
+            let mib = |bytes: u64| bytes >> 20;
+            return Err(format!(
+                "the disk has {} MiB free of {}, calls need {}",
+                mib(space.free_bytes),
+                mib(space.total_bytes),
+                mib(space.wanted_bytes)
+            ));
+        }
+        match self.standing().majority_room() {
+            Some(room_for) if !writes.fits(room_for) => {
+                Err("the disks of too many nodes have too little room".to_owned())
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Whether others can do what this node's disk has no room for: it should not lead.
+    pub(crate) fn is_cramped(&self) -> bool {
+        let majority = self.standing().majority_room();
+        majority.is_some_and(|majority| majority < self.disk_space().room_for)
+    }
+
+    /// Whether this node may leave the log's entries to the others: they have room, and this one has none to spare.
+    pub(crate) fn leaves_entries_to_others(&self) -> bool {
+        self.disk_space().room_for == RoomFor::OrdersOnly
+            && self.standing().majority_room() == Some(RoomFor::Everything)
+    }
+
+    /// What a node has room for; none where nothing was heard from it lately.
+    pub(crate) fn room_of(&self, raft_id: u64) -> Option<RoomFor> {
+        match raft_id == self.raft_id() {
+            true => Some(self.disk_space().room_for),
+            false => self.standing().room_of(raft_id),
+        }
+    }
+}
+
+/// As it is told between nodes.
+pub(crate) fn to_wire(room_for: RoomFor) -> peer::RoomFor {
+    match room_for {
+        RoomFor::Everything => peer::RoomFor::Unspecified,
+        RoomFor::NoCalls => peer::RoomFor::NoCalls,
+        RoomFor::OrdersOnly => peer::RoomFor::OrdersOnly,
+    }
+}
+
+/// What another node says. One that says nothing of it knows nothing of it.
+pub(crate) fn from_wire(room_for: peer::RoomFor) -> RoomFor {
+    match room_for {
+        peer::RoomFor::Unspecified => RoomFor::Everything,
+        peer::RoomFor::NoCalls => RoomFor::NoCalls,
+        peer::RoomFor::OrdersOnly => RoomFor::OrdersOnly,
+    }
+}
+
+/// What a majority of the voters has room for; none where no majority says anything, which is another trouble.
+fn of_majority(said: &[Option<RoomFor>]) -> Option<RoomFor> {
+    let mut heard: Vec<RoomFor> = said.iter().copied().flatten().collect();
+    heard.sort();
+    // The last of the best that make a majority.
+    heard.get(said.len() / 2).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use store::RoomFor::{self, Everything, NoCalls, OrdersOnly};
+
+    use super::of_majority;
+
+    #[test]
+    fn one_full_disk_stops_nobody_and_two_of_three_stop_calls() {
+        type Said<'s> = &'s [Option<RoomFor>];
+        let rows: &[(Said<'_>, Option<RoomFor>)] = &[
+            (&[Some(Everything)], Some(Everything)),
+            (
+                &[Some(OrdersOnly), Some(Everything), Some(Everything)],
+                Some(Everything),
+            ),
+            (
+                &[Some(OrdersOnly), Some(Everything), Some(NoCalls)],
+                Some(NoCalls),
+            ),
+            (&[Some(OrdersOnly), Some(Everything), None], Some(OrdersOnly)),
+            (&[Some(Everything), Some(Everything), None], Some(Everything)),
+            (&[Some(Everything), None, None], None),
+            (&[Some(NoCalls), Some(Everything)], Some(NoCalls)),
+            (&[], None),
+        ];
+        for (said, expected) in rows {
+            assert_eq!(of_majority(said), *expected, "{said:?}");
+        }
+    }
+}

@@ -1,0 +1,10 @@
+pub(crate) mod api_keys;
+pub(crate) mod approval_detail;
+pub(crate) mod approvals;
+pub(crate) mod audit;
+pub(crate) mod budgets;
+pub(crate) mod cluster;
+pub(crate) mod guards;
+pub(crate) mod kill_switch;
+pub(crate) mod sessions;
+pub(crate) mod sign_in;

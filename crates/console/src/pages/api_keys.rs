@@ -1,0 +1,150 @@
+//! Keys of agents that have no certificate.
+
+use axum::extract::State;
+use axum::response::Response;
+use gateway::{Asked, Cluster};
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::rpc::Rpc;
+use wire::{Failure, Invalid};
+
+use crate::auth::Guest;
+use crate::form::Posted;
+use crate::html::{Html, all, at, tag};
+use crate::layout::{Live, Notice, button, facts, field, folded, next, reason, rows, text, time};
+use crate::pages::approvals::{Wanted, wanted};
+
+const PAGE: u32 = 50;
+const DAY: u32 = 86_400;
+
+pub async fn list(State(cluster): State<Cluster>, query: Wanted, guest: Guest, asked: Asked) -> Response {
+    page(&cluster, &guest, &asked, wanted(&query, "after"), None).await
+}
+
+pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, posted: Posted) -> Response {
+    let notice = match posted.has("key") {
+        true => revoke(&cluster, &asked, &posted).await,
+        false => issue(&cluster, &asked, &posted).await,
+    };
+    page(&cluster, &guest, &asked, String::new(), Some(notice)).await
+}
+
+async fn issue(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Notice {
+    match issued(cluster, asked, posted).await {
+        Ok(issued) => Notice::done(all![
+            "Copy this key now. It is not shown again: ",
+            tag("code").holds(&issued.key),
+        ]),
+        Err(failure) => Notice::not_done("No key was made.", &failure),
+    }
+}
+
+async fn issued(
+    cluster: &Cluster,
+    asked: &Asked,
+    posted: &Posted,
+) -> Result<admin::CredentialsIssueResponse, Failure> {
+    let days: u32 = posted
+        .text("days")
+        .parse()
+        .map_err(|_| Invalid::new("days", "must be a number"))?;
+    let agents = posted.text("agents");
+    let agents = agents.split(',').map(str::trim).filter(|agent| !agent.is_empty());
+    let request = admin::CredentialsIssueRequest {
+        request_id: posted.request_id(),
+        identity: posted.text("identity"),
+        agents: agents.map(str::to_owned).collect(),
+        ttl_seconds: days.saturating_mul(DAY),
+    };
+    cluster.ask(asked, request).await
+}
+
+async fn revoke(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Notice {
+    let request = admin::CredentialsRevokeRequest {
+        request_id: posted.request_id(),
+        key_id: posted.text("key"),
+        reason: posted.text("reason"),
+    };
+    match cluster.ask(asked, request).await {
+        Ok(_) => Notice::done("Revoked: nothing is allowed under this key any more."),
+        Err(failure) => Notice::not_done("Nothing was revoked.", &failure),
+    }
+}
+
+async fn page(
+    cluster: &Cluster,
+    guest: &Guest,
+    asked: &Asked,
+    page_token: String,
+    notice: Option<Notice>,
+) -> Response {
+    let request = admin::CredentialsListRequest {
+        page_size: PAGE,
+        page_token,
+    };
+    let body = cluster.ask(asked, request).await.map(|answer| {
+        all![
+            tag("h1").holds("Keys"),
+            rows(
+                answer.credentials.iter().map(|key| row(guest, key)).collect(),
+                "No agent has a key."
+            ),
+            next(at("/console/keys"), &answer.next_page_token),
+            guest
+                .may(Rpc::CredentialsIssue)
+                .then(|| folded("Issue a key…", form(guest))),
+        ]
+    });
+    guest.page("Keys", Live::Still, notice, body)
+}
+
+fn row(guest: &Guest, key: &admin::Credential) -> Html {
+    let revoke = || {
+        let id = tag("input")
+            .is("type", "hidden")
+            .is("name", "key")
+            .is("value", &key.key_id)
+            .alone();
+        let inside = all![
+            id,
+            reason("Reason", "reason"),
+            button("bad", format!("Revoke {}", key.key_id))
+        ];
+        folded(
+            format!("Revoke {}…", key.key_id),
+            guest.form(&at("/console/keys"), inside),
+        )
+    };
+    all![
+        tag("span").class("name").holds(&key.identity),
+        facts([
+            ("Key", (&key.key_id).into()),
+            ("Agents", key.agents.join(", ").into()),
+            ("Holds until", time(key.expires_at_ns)),
+            ("Issued by", (&key.issued_by).into()),
+        ]),
+        guest.may(Rpc::CredentialsRevoke).then(revoke),
+    ]
+}
+
+fn form(guest: &Guest) -> Html {
+    guest.form(
+        &at("/console/keys"),
+        all![
+            field(
+                "Whom it speaks for",
+                text("identity")
+                    .is("placeholder", "org/acme/agent/bot-1")
+                    .has("required", true)
+            ),
+            field("Of a sidecar: its agents, separated by commas", text("agents")),
+            field(
+                "Days that it holds",
+                text("days")
+                    .is("value", "30")
+                    .is("inputmode", "numeric")
+                    .has("required", true)
+            ),
+            button("good", "Issue this key"),
+        ],
+    )
+}

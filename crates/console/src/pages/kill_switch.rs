@@ -1,0 +1,373 @@
+//! The kill switch: what is stopped, on which nodes, and stopping something.
+
+use axum::extract::State;
+use axum::response::Response;
+use gateway::{Asked, Cluster};
+use wire::admin::halt_text::{engaged_words, has, no_answer, not_confirmed, released_words, says, words_of};
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::admin::v1::HaltMode;
+use wire::proto::shackle::v1::SessionStatus;
+use wire::rpc::Rpc;
+use wire::{Code, Failure};
+
+use crate::auth::Guest;
+use crate::form::Posted;
+use crate::html::{Html, all, at, tag};
+use crate::layout::{Live, Notice, STOP, button, facts, field, folded, reason, rows, text, time};
+use crate::pages::approvals::{Wanted, wanted};
+
+const GLOBAL: &str = "global";
+/// Sessions that are counted of what a halt covers.
+const COUNTED: u32 = 1_000;
+/// How often the page asks the nodes again, seconds.
+const AGAIN: u8 = 2;
+
+/// What a form to stop begins with.
+#[derive(Debug, Default)]
+struct Draft {
+    scope: String,
+    reason: String,
+    ticket: String,
+    mode: String,
+    two_person: bool,
+}
+
+pub async fn show(State(cluster): State<Cluster>, query: Wanted, guest: Guest, asked: Asked) -> Response {
+    let draft = Draft {
+        scope: wanted(&query, "scope"),
+        ..Draft::default()
+    };
+    page(&cluster, &guest, &asked, draft, None).await
+}
+
+pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, posted: Posted) -> Response {
+    if posted.has("justification") {
+        let notice = match guest.came_lately() {
+            Ok(()) => released(&cluster, &asked, &posted).await,
+            Err(failure) => Notice::failed("Not released.", &failure),
+        };
+        return page(&cluster, &guest, &asked, Draft::default(), Some(notice)).await;
+    }
+    let draft = Draft {
+        scope: posted.text("scope"),
+        reason: posted.text("reason"),
+        ticket: posted.text("ticket"),
+        mode: posted.text("mode"),
+        two_person: posted.has("two_person"),
+    };
+    let notice = match confirmed(&posted, &draft.scope) {
+        Ok(()) => stopped(&cluster, &asked, &posted, &draft).await,
+        Err(failure) => Err(failure),
+    };
+    let (draft, notice) = match notice {
+        Ok(notice) => (Draft::default(), notice),
+        Err(failure) => (draft, Notice::not_done("NOT stopped.", &failure)),
+    };
+    page(&cluster, &guest, &asked, draft, Some(notice)).await
+}
+
+/// The button has said what it stops: without script it cannot follow what is typed. And nobody stops everything by a slip.
+fn confirmed(posted: &Posted, scope: &str) -> Result<(), Failure> {
+    let named = posted.text("named");
+    if !named.is_empty() && named != scope {
+        let why = format!(
+            "the button said {named}, and the scope is {scope}: now it says {scope}, so press it again"
+        );
+        return Err(Failure::new(Code::FailedPrecondition, why));
+    }
+    if scope == GLOBAL && posted.text("confirm") != GLOBAL {
+        let why = "this stops every agent of every organization: type global to confirm";
+        return Err(Failure::new(Code::FailedPrecondition, why));
+    }
+    Ok(())
+}
+
+async fn stopped(
+    cluster: &Cluster,
+    asked: &Asked,
+    posted: &Posted,
+    draft: &Draft,
+) -> Result<Notice, Failure> {
+    let mode = match draft.mode.as_str() {
+        "pause" => HaltMode::Pause,
+        "drain" => HaltMode::Drain,
+        _ => HaltMode::Halt,
+    };
+    let request = admin::HaltsEngageRequest {
+        request_id: posted.request_id(),
+        scope: draft.scope.clone(),
+        mode: mode.into(),
+        reason: draft.reason.clone(),
+        ticket: draft.ticket.clone(),
+        ttl_seconds: 0,
+        two_person: draft.two_person,
+    };
+    let answer = cluster.ask(asked, request).await?;
+    let in_force = answer.halt.as_ref().map_or(mode, admin::Halt::mode);
+    let [everywhere, _] = engaged_words(in_force, mode, "");
+    let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
+    if answer.nothing_there {
+        let words = format!(
+            "{}: {everywhere}, but nothing of that name is there, no session, account or guard. If the name is wrong, what you \
+             meant goes on.",
+            draft.scope
+        );
+        return Ok(Notice::warns(words));
+    }
+    Ok(match missing.is_empty() {
+        true => Notice::done(format!("{}: {everywhere}.", draft.scope)),
+        false => Notice::warns(not_yet(&draft.scope, "engaged", &missing)),
+    })
+}
+
+async fn released(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Notice {
+    let scope = posted.text("scope");
+    let request = admin::HaltsReleaseRequest {
+        request_id: posted.request_id(),
+        scope: scope.clone(),
+        justification: posted.text("justification"),
+        ticket: String::new(),
+    };
+    match cluster.ask(asked, request).await {
+        Ok(answer) => {
+            let [everywhere, _] = released_words(answer.needs_second);
+            let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
+            match (answer.needs_second, missing.is_empty()) {
+                (true, _) => Notice::warns(format!("{scope}: {everywhere}.")),
+                (false, true) => Notice::done(format!("{scope}: {everywhere}.")),
+                (false, false) => Notice::warns(not_yet(&scope, "released", &missing)),
+            }
+        }
+        Err(failure) => Notice::not_done("Not released.", &failure),
+    }
+}
+
+/// True for as long as it stands there: the list below follows the nodes, and this does not.
+fn not_yet(scope: &str, done: &str, missing: &[u64]) -> String {
+    let nodes: Vec<String> = missing.iter().map(u64::to_string).collect();
+    let word = if nodes.len() == 1 { "node" } else { "nodes" };
+    let nodes = nodes.join(", ");
+    format!(
+        "{scope} is {done}. When this was answered, {word} {nodes} had not confirmed: how it stands now is below."
+    )
+}
+
+async fn page(
+    cluster: &Cluster,
+    guest: &Guest,
+    asked: &Asked,
+    draft: Draft,
+    notice: Option<Notice>,
+) -> Response {
+    let body = body(cluster, guest, asked, draft).await;
+    guest.page(STOP, Live::Every(AGAIN), notice, body)
+}
+
+async fn body(cluster: &Cluster, guest: &Guest, asked: &Asked, mut draft: Draft) -> Result<Html, Failure> {
+    if let Some(own) = guest.organization().filter(|_| draft.scope.is_empty()) {
+        draft.scope = format!("org/{own}");
+    }
+    let answer = cluster.ask(asked, admin::HaltsListRequest::default()).await?;
+    let halts = answer
+        .halts
+        .iter()
+        .map(|halt| in_force(guest, halt, &answer.nodes));
+    let covers = match guest.may(Rpc::HaltsEngage) {
+        true => covers(cluster, asked, &draft.scope).await,
+        false => None,
+    };
+    let more = (!answer.next_page_token.is_empty()).then(|| {
+        tag("p").class("none").holds(all![
+            "There are more: ",
+            tag("code").holds("haltgate kill list"),
+            " has them all."
+        ])
+    });
+    Ok(all![
+        tag("h1").holds(STOP),
+        guest.may(Rpc::HaltsEngage).then(|| form(guest, &draft, covers)),
+        tag("section").is("aria-label", "In force").holds(all![
+            tag("h2").holds("In force"),
+            rows(halts.collect(), "Nothing is stopped."),
+            more,
+        ]),
+    ])
+}
+
+fn form(guest: &Guest, draft: &Draft, covers: Option<String>) -> Html {
+    let option = |value: &'static str, label: &'static str| {
+        let option = tag("option").is("value", value);
+        option.has("selected", value == draft.mode).holds(label)
+    };
+    let modes = tag("select").is("name", "mode").holds(all![
+        option("halt", "Halt: every call is denied"),
+        option("pause", "Pause: every call waits for a person"),
+        option("drain", "Drain: no new sessions"),
+    ]);
+    let confirm = field("Type global to confirm that every agent stops", text("confirm"));
+    let scope = text("scope")
+        .is("value", &draft.scope)
+        .has("required", true)
+        .is("id", "scope");
+    let scope = scope.is("placeholder", "org/acme, org/acme/agent/bot-1, session/…, global");
+    let label = match draft.scope.as_str() {
+        "" => "Stop".to_owned(),
+        scope => format!("Stop {scope}"),
+    };
+    let named = tag("input")
+        .is("type", "hidden")
+        .is("name", "named")
+        .is("id", "named");
+    let second = tag("input")
+        .is("type", "checkbox")
+        .is("name", "two_person")
+        .is("value", "yes")
+        .has("checked", draft.two_person)
+        .alone();
+    let is_global = draft.scope == GLOBAL;
+    let form = guest.form(
+        &at("/console/stop"),
+        all![
+            named.is("value", &draft.scope).alone(),
+            field("Scope", scope),
+            tag("p").is("id", "covers").class("quiet").holds(covers),
+            tag("div")
+                .is("id", "confirm")
+                .has("hidden", !is_global)
+                .holds(confirm),
+            field(
+                "Reason",
+                text("reason")
+                    .is("value", &draft.reason)
+                    .is("maxlength", "1024")
+                    .has("required", true)
+            ),
+            folded(
+                "Mode, ticket, second person",
+                all![
+                    tag("label").holds(all![tag("span").holds("Mode"), modes]),
+                    field("Ticket", text("ticket").is("value", &draft.ticket)),
+                    tag("label")
+                        .class("tick")
+                        .holds(all![second, " Its release needs two people"]),
+                ]
+            ),
+            tag("button").class("stop").is("id", "stop").holds(label),
+        ],
+    );
+    tag("section")
+        .class("decide")
+        .is("aria-label", "Stop")
+        .holds(form)
+}
+
+/// What a halt of this scope would reach now, where that can be counted.
+async fn covers(cluster: &Cluster, asked: &Asked, scope: &str) -> Option<String> {
+    let listed = match scope.split('/').collect::<Vec<_>>().as_slice() {
+        [GLOBAL] => String::new(),
+        ["org", _] | ["org", _, "agent", _] => scope.to_owned(),
+        _ => return None,
+    };
+    let request = admin::SessionsListRequest {
+        scope: listed,
+        statuses: vec![SessionStatus::Active.into(), SessionStatus::Paused.into()],
+        page_size: COUNTED,
+        ..Default::default()
+    };
+    let answer = cluster.ask(asked, request).await.ok()?;
+    let sessions = answer.sessions.len();
+    let mut agents: Vec<_> = answer
+        .sessions
+        .iter()
+        .map(|one| (&one.organization_id, &one.agent_id))
+        .collect();
+    agents.dedup();
+    let count = |number: usize, one: &str| match number {
+        1 => format!("1 {one}"),
+        more => format!("{more} {one}s"),
+    };
+    Some(match (sessions, answer.next_page_token.is_empty()) {
+        (0, _) => "It covers no open session now. New ones are stopped, too.".to_owned(),
+        (_, true) => format!(
+            "It covers {} of {}.",
+            count(sessions, "session"),
+            count(agents.len(), "agent")
+        ),
+        (_, false) => format!("It covers more than {COUNTED} sessions."),
+    })
+}
+
+/// A halt, and each node by name. It is "stopped" where every node has said so.
+fn in_force(guest: &Guest, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Html {
+    let [_, state, _] = words_of(halt.mode());
+    let missing = not_confirmed(nodes, halt.epoch);
+    let words = match missing.is_empty() && !nodes.is_empty() {
+        true => format!("{} is {state}", halt.scope),
+        false => format!("{} is engaged, not confirmed by every node", halt.scope),
+    };
+    let silent: Vec<String> = nodes
+        .iter()
+        .filter(|node| !node.reachable)
+        .map(|node| node.node_id.to_string())
+        .collect();
+    let silent = (!silent.is_empty()).then(|| {
+        let words = format!(
+            "{}. One that does not answer cannot allow a call by itself.",
+            no_answer(&silent)
+        );
+        tag("p").class("quiet").holds(words)
+    });
+    let node = |node: &admin::NodeHaltEpoch| {
+        let class = if has(node, halt.epoch) { "yes" } else { "no" };
+        let words = format!("node {}: {}", node.node_id, says(node, halt.epoch));
+        tag("li")
+            .class(class)
+            .is("title", format!("epoch {}", node.applied_epoch))
+            .holds(words)
+    };
+    let class = if missing.is_empty() {
+        "state good"
+    } else {
+        "state bad"
+    };
+    let release = guest.may(Rpc::HaltsRelease).then(|| release_form(guest, halt));
+    all![
+        tag("p").class(class).is("data-said", &words).holds(&words),
+        tag("ul")
+            .class("nodes")
+            .is("aria-label", "Nodes")
+            .holds(nodes.iter().map(node).collect::<Html>()),
+        silent,
+        facts([
+            ("Reason", (&halt.reason).into()),
+            ("By", (&halt.engaged_by).into()),
+            ("Since", time(halt.engaged_at_ns)),
+            ("Ticket", (&halt.ticket).into()),
+            ("Until", time(halt.until_ns)),
+            (
+                "Release",
+                (if halt.two_person { "needs two people" } else { "" }).into()
+            ),
+            ("First of them", (&halt.release_asked_by).into()),
+        ]),
+        release,
+    ]
+}
+
+fn release_form(guest: &Guest, halt: &admin::Halt) -> Html {
+    let scope = tag("input")
+        .is("type", "hidden")
+        .is("name", "scope")
+        .is("value", &halt.scope)
+        .alone();
+    let label = format!("Release {}", halt.scope);
+    let form = guest.form(
+        &at("/console/stop"),
+        all![
+            scope,
+            reason("Justification", "justification"),
+            button("bad", label.clone()),
+        ],
+    );
+    folded(format!("{label}…"), form)
+}

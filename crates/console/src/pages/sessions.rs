@@ -1,0 +1,267 @@
+//! Sessions of agents, and what operators do to one.
+
+use axum::extract::{Path, State};
+use axum::response::Response;
+use gateway::{Asked, Cluster};
+use wire::agent::labels::in_words;
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::shackle::v1::{SessionState, SessionStatus};
+use wire::rpc::Rpc;
+use wire::{Failure, Invalid};
+
+use crate::auth::Guest;
+use crate::form::Posted;
+use crate::html::{Html, all, at, tag};
+use crate::layout::{Live, Notice, dollars, facts, field, missing, next, reason, rows, text, time};
+use crate::pages::approvals::{Wanted, wanted};
+
+const PAGE: u32 = 50;
+
+pub async fn list(State(cluster): State<Cluster>, query: Wanted, guest: Guest, asked: Asked) -> Response {
+    let (scope, status) = (wanted(&query, "scope"), wanted(&query, "status"));
+    let request = admin::SessionsListRequest {
+        scope: scope.clone(),
+        statuses: SessionStatus::from_str_name(&status.to_uppercase())
+            .map(Into::into)
+            .into_iter()
+            .collect(),
+        tripped: status == "tripped",
+        page_size: PAGE,
+        page_token: wanted(&query, "after"),
+    };
+    let body = cluster.ask(&asked, request).await.map(|answer| {
+        let address = at("/console/sessions")
+            .with("scope", &scope)
+            .with("status", &status);
+        let latched = (!answer.latched.is_empty()).then(|| {
+            let words = format!(
+                "Still stopped by the trip of a session that is gone: {}",
+                answer.latched.join(", ")
+            );
+            tag("p").class("notice bad").holds(words)
+        });
+        all![
+            tag("h1").holds("Sessions"),
+            search(&scope, &status),
+            latched,
+            rows(answer.sessions.iter().map(row).collect(), "No session like this."),
+            next(address, &answer.next_page_token),
+        ]
+    });
+    guest.page("Sessions", Live::Still, None, body)
+}
+
+fn search(scope: &str, status: &str) -> Html {
+    let option = |value: &'static str, label: &'static str| {
+        tag("option")
+            .is("value", value)
+            .has("selected", value == status)
+            .holds(label)
+    };
+    let statuses = tag("select").is("name", "status").holds(all![
+        option("", "every status"),
+        option("active", "active"),
+        option("paused", "paused"),
+        option("stale", "silent"),
+        option("terminated", "ended"),
+        option("tripped", "tripped circuit"),
+    ]);
+    tag("form")
+        .is("role", "search")
+        .class("search")
+        .to(&at("/console/sessions"))
+        .holds(all![
+            field(
+                "Scope",
+                text("scope")
+                    .is("value", scope)
+                    .is("placeholder", "org/acme/agent/bot-1")
+            ),
+            tag("label").holds(all![tag("span").holds("Status"), statuses]),
+            tag("button").holds("Filter"),
+        ])
+}
+
+fn row(session: &SessionState) -> Html {
+    let link = tag("a")
+        .class("name")
+        .to(&at("/console/sessions").part(&session.session_id));
+    all![
+        link.holds(&session.session_id),
+        facts([
+            (
+                "Agent",
+                format!("{} of {}", session.agent_id, session.organization_id).into()
+            ),
+            ("Status", status(session)),
+            ("Calls", session.total_calls.into()),
+            ("Last heard from", time(session.last_activity_ns)),
+        ]),
+    ]
+}
+
+fn status(session: &SessionState) -> Html {
+    let word = match session.status() {
+        SessionStatus::Active => "active",
+        SessionStatus::Paused => "paused",
+        SessionStatus::Terminated => "ended",
+        SessionStatus::Stale => "silent",
+    };
+    let halted = (!session.halted_by.is_empty()).then(|| format!(", stopped by {}", session.halted_by));
+    let tripped = session
+        .circuit_tripped
+        .then(|| format!(", tripped by {}", session.circuit_trip_reason));
+    all![word, halted, tripped]
+}
+
+pub async fn show(
+    State(cluster): State<Cluster>,
+    Path(id): Path<String>,
+    guest: Guest,
+    asked: Asked,
+) -> Response {
+    page(&cluster, &guest, &asked, &id, None).await
+}
+
+pub async fn act(
+    State(cluster): State<Cluster>,
+    Path(id): Path<String>,
+    guest: Guest,
+    asked: Asked,
+    posted: Posted,
+) -> Response {
+    let notice = match acted(&cluster, &asked, &id, &posted).await {
+        Ok(words) => Notice::done(words),
+        Err(failure) => Notice::not_done("Nothing was changed.", &failure),
+    };
+    page(&cluster, &guest, &asked, &id, Some(notice)).await
+}
+
+async fn acted(cluster: &Cluster, asked: &Asked, id: &str, posted: &Posted) -> Result<&'static str, Failure> {
+    let (request_id, justification) = (posted.request_id(), posted.text("justification"));
+    let session_id = id.to_owned();
+    match posted.text("act").as_str() {
+        "pause" => {
+            let request = admin::SessionsPauseRequest {
+                request_id,
+                session_id,
+                justification,
+            };
+            cluster.ask(asked, request).await?;
+            Ok("Paused: none of its calls is decided until it is resumed.")
+        }
+        "resume" => {
+            let request = admin::SessionsResumeRequest {
+                request_id,
+                session_id,
+                justification,
+            };
+            cluster.ask(asked, request).await?;
+            Ok("Resumed. A call that waited for a person was cancelled.")
+        }
+        "terminate" => {
+            let request = admin::SessionsTerminateRequest {
+                request_id,
+                session_id,
+                justification,
+            };
+            cluster.ask(asked, request).await?;
+            Ok("Ended for good.")
+        }
+        "clear" => {
+            let request = admin::SessionsClearLabelsRequest {
+                request_id,
+                session_id,
+                justification,
+                labels: Vec::new(),
+            };
+            cluster.ask(asked, request).await?;
+            Ok("Its labels are cleared, and those that were held on its agent.")
+        }
+        "reset" => {
+            let request = admin::SessionsResetCircuitRequest {
+                request_id,
+                session_id,
+                justification,
+                scope: String::new(),
+            };
+            cluster.ask(asked, request).await?;
+            Ok("Its circuit is closed: it goes on.")
+        }
+        _ => Err(Invalid::new("act", "is needed").into()),
+    }
+}
+
+async fn page(cluster: &Cluster, guest: &Guest, asked: &Asked, id: &str, notice: Option<Notice>) -> Response {
+    let request = admin::SessionsGetRequest {
+        session_id: id.to_owned(),
+    };
+    let found = cluster.ask(asked, request).await;
+    let found = found.and_then(|answer| answer.session.ok_or_else(missing));
+    guest.page(
+        "Session",
+        Live::Every(5),
+        notice,
+        found.map(|session| body(guest, &session)),
+    )
+}
+
+fn body(guest: &Guest, session: &SessionState) -> Html {
+    let has_ended = session.status() == SessionStatus::Terminated;
+    let scope = format!("org/{}/agent/{}", session.organization_id, session.agent_id);
+    all![
+        tag("p")
+            .class("path")
+            .holds(tag("a").to(&at("/console/sessions")).holds("All sessions")),
+        tag("h1").holds(&session.session_id),
+        facts([
+            ("Agent", (&scope).into()),
+            ("Status", status(session)),
+            ("Calls", session.total_calls.into()),
+            ("Labels", in_words(&[], &session.labels).into()),
+            ("Last tool", (&session.last_tool_name).into()),
+            ("Held now", dollars(session.budget_held_nanos)),
+            ("Guards", session.guard_path.join(", ").into()),
+            ("Last heard from", time(session.last_activity_ns)),
+        ]),
+        tag("p").holds(
+            tag("a")
+                .to(&at("/console/stop").with("scope", &scope))
+                .holds("Stop this agent")
+        ),
+        guest.may(Rpc::AuditStream).then(|| {
+            let entries = at("/console/audit").with("of", &session.session_id);
+            tag("p").holds(tag("a").to(&entries).holds("What happened to this session"))
+        }),
+        (guest.may(Rpc::SessionsPause) && !has_ended).then(|| acts(guest, session)),
+    ]
+}
+
+fn acts(guest: &Guest, session: &SessionState) -> Html {
+    let act = |act: &'static str, class, label: &'static str| {
+        tag("button")
+            .is("name", "act")
+            .is("value", act)
+            .class(class)
+            .holds(label)
+    };
+    let is_paused = session.status() == SessionStatus::Paused;
+    let form = guest.form(
+        &at("/console/sessions").part(&session.session_id),
+        all![
+            reason("Justification", "justification"),
+            tag("div").class("buttons").holds(all![
+                match is_paused {
+                    true => act("resume", "good", "Resume this session"),
+                    false => act("pause", "", "Pause this session"),
+                },
+                session
+                    .circuit_tripped
+                    .then(|| act("reset", "good", "Close its circuit")),
+                (!session.labels.is_empty()).then(|| act("clear", "", "Clear its labels")),
+                act("terminate", "bad", "End this session"),
+            ]),
+        ],
+    );
+    tag("section").class("decide").is("aria-label", "Act").holds(form)
+}

@@ -1,0 +1,29 @@
+//! Whose people sign orders (docs/internals/specification.md 23), as this node's files have it. The cluster's own row is what counts.
+
+use std::collections::BTreeSet;
+
+use audit::signed_command::Authorities;
+
+use crate::config::Config;
+use crate::tls::certificates;
+
+/// Those that a cluster begins with that this node founds, or restores.
+pub fn first(config: &Config) -> Result<Authorities, String> {
+    let known = certificates(&config.tls.ca).map_err(|error| error.to_string())?;
+    let authorities = Authorities {
+        trust_domain: config.tls.trust_domain.clone(),
+        certificates: known.iter().map(|der| der.to_vec().into()).collect(),
+        required: config.cluster.require_signed_orders,
+        unsigned: config.cluster.unsigned.clone(),
+    };
+    let checked = authorities.check_form().map(|()| authorities);
+    checked.map_err(|why| format!("tls.ca, cluster.unsigned: {why}"))
+}
+
+/// Where they do, people of one authority come in and can only stop, or a node may order for those of one that is gone.
+pub fn differ(config: &Config, row: &Authorities) -> bool {
+    certificates(&config.tls.ca).is_ok_and(|known| {
+        BTreeSet::from_iter(known.iter().map(|der| &der[..]))
+            != BTreeSet::from_iter(row.certificates.iter().map(|der| &der[..]))
+    })
+}

@@ -1,0 +1,144 @@
+//! `ShackleDaemon`: what agents call. PreExec takes the road of a call (`road`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use machine::Refusal;
+use machine::command::Register;
+use machine::query;
+use machine::reply::Registered;
+use machine::row::{HaltMode, Read as _};
+use store::StateView;
+use wire::Failure;
+use wire::agent::session::Shown;
+use wire::proto::shackle::v1 as proto;
+
+use crate::auth::admission::Ask;
+use crate::state::{Door, log_index};
+
+pub use crate::grpc::service::agent_watch::{wait_approval, watch_control};
+pub use crate::grpc::service::pre_exec_stream::pre_exec_stream;
+pub use crate::grpc::service::tickets::{redeem, verify_authorization};
+pub use crate::pipeline::pre_exec::pre_exec;
+
+/// How long a heartbeat waits to see whether this node was only behind. It is answered without a quorum, too.
+const CATCH_UP: Duration = Duration::from_millis(50);
+
+pub async fn register(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::RegisterRequest,
+) -> Result<proto::RegisterResponse, Failure> {
+    door.emergency.check()?;
+    let (register, spoken) = wire::agent::register(&message, ask.principal())?;
+    if !register.by.speaks_for(&register.organization, &register.agent) {
+        let named = format!("org/{}/agent/{}", register.organization, register.agent);
+        return Err(door.admission.refuse(
+            ask,
+            "agent",
+            format!("{} may not register {named}", ask.identity),
+        ));
+    }
+    let registered = match found_again(door, ask, &register).await? {
+        Some(registered) => registered,
+        None => {
+            let bucket = (ask.caller.address, ask.caller.who.name());
+            door.take(ask, "registers", &door.registers, bucket)?;
+            door.propose(ask, register).await?
+        }
+    };
+    Ok(wire::agent::register_response(
+        &registered,
+        spoken,
+        env!("CARGO_PKG_VERSION"),
+    ))
+}
+
+/// Whoever names a run again, with each call perhaps, costs the log nothing.
+async fn found_again(door: &Door, ask: &Ask, register: &Register) -> Result<Option<Registered>, Failure> {
+    if register.session_key.is_none() {
+        return Ok(None);
+    }
+    door.take(ask, "identity", &door.identities, ask.caller.who.name())?;
+    door.read(ask, |view| query::found_again(view, register, log_index(view)))
+        .await
+}
+
+pub async fn post_exec(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::PostExecNotification,
+) -> Result<(), Failure> {
+    let report = wire::agent::post_exec(&message, ask.principal())?;
+    door.own_session(ask, &report.session).await?;
+    door.propose(ask, report).await.map(drop)
+}
+
+/// Costs no log entry: what is compared is what this node knows, and the leader is told some seconds later.
+pub async fn heartbeat(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::Heartbeat,
+) -> Result<proto::HeartbeatAck, Failure> {
+    let pulse = wire::agent::heartbeat(&message)?;
+    let read = |view: &StateView<'_>| {
+        let Some(session) = view.session(&pulse.session)? else {
+            return Ok(None);
+        };
+        let left = query::budget_left(view, &pulse.session, &session)?;
+        // Under a pause an agent may still ask.
+        let halt = query::halted(view, &pulse.session, &session)?
+            .filter(|(_, halt)| halt.mode == HaltMode::Halt)
+            .map(|(_, halt)| halt.reason);
+        let now = view.cluster()?.map(|cluster| cluster.now);
+        Ok(Some((session, left, halt, now.unwrap_or_default())))
+    };
+    // A session that was opened elsewhere a moment ago may not be here yet.
+    let heard = match door.local(read)? {
+        Some(heard) => Some(heard),
+        None => door.read(ask, read).await?,
+    };
+    let (session, left, halt, now) = heard.ok_or(Refusal::SessionNotFound)?;
+    door.admission.speaks_for(ask, &pulse.session, &session)?;
+    door.node.seen(pulse.session.clone());
+    let ack = wire::agent::heartbeat_ack(&pulse, left, halt, now);
+    // The agent hears of its last call before this node's rows do.
+    if ack.drift_detected
+        && let Ok(Ok(Some((_, left, halt, now)))) = door.node.read(CATCH_UP.min(ask.within() / 2), read).await
+    {
+        return Ok(wire::agent::heartbeat_ack(&pulse, left, halt, now));
+    }
+    Ok(ack)
+}
+
+pub async fn get_session_state(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::GetSessionStateRequest,
+) -> Result<proto::SessionState, Failure> {
+    let id = wire::agent::session_id(&message.session_id)?;
+    let read = |view: &StateView<'_>| query::session_view(view, &id, log_index(view));
+    let found = if message.allow_stale {
+        door.local(read)?
+    } else {
+        door.read(ask, read).await?
+    };
+    let found = found.ok_or(Refusal::SessionNotFound)?;
+    door.admission.speaks_for(ask, &id, &found.session)?;
+    Ok(wire::agent::session::state(&found, Shown::Whole))
+}
+
+pub async fn end_session(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::EndSessionRequest,
+) -> Result<proto::EndSessionResponse, Failure> {
+    let end = wire::agent::end_session(&message, ask.principal())?;
+    door.own_session(ask, &end.session).await?;
+    let session_id = end.session.as_str().to_owned();
+    let status = door.propose(ask, end).await?;
+    Ok(proto::EndSessionResponse {
+        session_id,
+        status: wire::enum_map::session_status(status).into(),
+    })
+}

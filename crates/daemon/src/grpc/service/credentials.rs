@@ -1,0 +1,155 @@
+//! `Credentials`: keys of callers that show no certificate, and people's way into the console.
+
+use std::sync::Arc;
+
+use audit::signed_command::{Authorities, Verb, browser_key};
+use decision::Timestamp;
+use machine::command::{EndConsole, OpenConsole};
+use machine::query;
+use machine::row::{Credential, Read as _};
+use wire::admin;
+use wire::proto::haltgate::admin::v1 as proto;
+use wire::{Code, Failure, Invalid};
+
+use crate::auth::admission::Ask;
+use crate::identity::Identity;
+use crate::identity::api_key::{ApiKey, Pass};
+use crate::identity::caller::Shown;
+use crate::state::Door;
+
+pub async fn issue(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::CredentialsIssueRequest,
+) -> Result<proto::CredentialsIssueResponse, Failure> {
+    let holder = Identity::of_names(&message.identity, &message.agents)
+        .map_err(|error| Invalid::new("identity", error.to_string()))?;
+    let key = ApiKey::draw();
+    let named = (key.id.clone(), key.digest());
+    let order = admin::issue_credential(&message, ask.principal(), holder.principal(), named)?;
+    let issued = door.propose(ask, order).await?;
+    if issued.id != key.id {
+        let why = format!(
+            "this request made the key {} before, and its secret was shown then: revoke it, and issue another",
+            issued.id
+        );
+        return Err(Failure::new(Code::FailedPrecondition, why));
+    }
+    Ok(proto::CredentialsIssueResponse {
+        key_id: key.id.as_str().to_owned(),
+        key: key.shown(),
+        expires_at_ns: wire::agent::nanoseconds(issued.expires_at),
+        log_index: issued.place.log_index,
+    })
+}
+
+pub async fn list(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::CredentialsListRequest,
+) -> Result<proto::CredentialsListResponse, Failure> {
+    let page = admin::credentials_page(&message)?;
+    let by = ask.principal();
+    let (listed, log_index) = door
+        .read_at(ask, |view, _| query::credentials(view, &by, page))
+        .await?;
+    Ok(proto::CredentialsListResponse {
+        credentials: listed
+            .items
+            .iter()
+            .map(|(id, credential)| admin::credential(id, credential))
+            .collect(),
+        next_page_token: listed.next.map_or(String::new(), |(of, id)| format!("{of}/{id}")),
+        log_index,
+    })
+}
+
+pub async fn revoke(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::CredentialsRevokeRequest,
+) -> Result<proto::CredentialsRevokeResponse, Failure> {
+    let order = admin::revoke_credential(&message, ask.principal())?;
+    let place = door.propose(ask, order).await?;
+    Ok(proto::CredentialsRevokeResponse {
+        log_index: place.log_index,
+    })
+}
+
+pub async fn open_console(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::CredentialsOpenConsoleRequest,
+) -> Result<proto::CredentialsOpenConsoleResponse, Failure> {
+    let url = door.config.console_url().ok_or_else(|| {
+        let why = "this node serves no console: set listen.https and console.enabled, or ask another node";
+        Failure::new(Code::FailedPrecondition, why)
+    })?;
+    let until = match &ask.caller.shown {
+        Shown::Certificate { not_after, .. } => u64::try_from(*not_after).ok(),
+        Shown::Nothing | Shown::Provider | Shown::Key(_) | Shown::Console(..) => None,
+    };
+    let pass = match message.secret.as_str() {
+        "" => Pass::draw(),
+        drawn => Pass::parse(drawn).ok_or_else(|| Invalid::new("secret", "must be 43 letters and digits"))?,
+    };
+    let order = OpenConsole {
+        by: ask.principal(),
+        id: pass.id().clone(),
+        secret: pass.digest(),
+        key: Some(browser_key(pass.secret()).public().into()),
+        marks: ask.caller.marks.clone(),
+        until: until.map(|seconds| Timestamp::from_nanos(seconds.saturating_mul(1_000_000_000))),
+    };
+    let opened = door.propose(ask, order).await?;
+    // The next request finds it here.
+    door.applied_here(ask, opened.place.log_index).await;
+    let cannot_sign = door.local(|view| {
+        let proof = view
+            .get::<Credential>(pass.id())?
+            .and_then(|opened| opened.console?.proof);
+        let has_to = |known: Authorities| known.demand(Verb::Release, &ask.identity.to_string());
+        Ok(proof.is_none() && view.get(&())?.is_some_and(has_to))
+    })?;
+    Ok(proto::CredentialsOpenConsoleResponse {
+        cannot_sign,
+        url: format!("{url}{}?link={}", console::ENTER, pass.secret()),
+        secret: pass.secret().to_owned(),
+        expires_at_ns: wire::agent::nanoseconds(opened.expires_at),
+        log_index: opened.place.log_index,
+    })
+}
+
+pub async fn leave_console(
+    door: &Arc<Door>,
+    ask: &Ask,
+    _: proto::CredentialsLeaveConsoleRequest,
+) -> Result<proto::CredentialsLeaveConsoleResponse, Failure> {
+    let order = EndConsole {
+        by: ask.principal(),
+        person: ask.identity.principal(),
+        only: ask.principal().credential,
+        reason: "signed out".to_owned(),
+    };
+    let place = door.propose(ask, order).await?;
+    door.applied_here(ask, place.log_index).await;
+    Ok(proto::CredentialsLeaveConsoleResponse {
+        log_index: place.log_index,
+        ended: place.sequence > 0,
+    })
+}
+
+pub async fn end_console(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::CredentialsEndConsoleRequest,
+) -> Result<proto::CredentialsEndConsoleResponse, Failure> {
+    let person = Identity::of_person(&message.identity)
+        .map_err(|error| Invalid::new("identity", error.to_string()))?;
+    let order = admin::end_console(&message, ask.principal(), person.principal())?;
+    let place = door.propose(ask, order).await?;
+    Ok(proto::CredentialsEndConsoleResponse {
+        log_index: place.log_index,
+        ended: place.sequence > 0,
+    })
+}

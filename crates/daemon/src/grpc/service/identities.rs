@@ -1,0 +1,184 @@
+//! `Identities`: certificates that no longer count.
+
+use std::sync::Arc;
+
+use audit::signed_command::Authorities;
+use machine::command::Identities;
+use machine::query;
+use machine::reply::Place;
+use machine::row::Read as _;
+use store::StateView;
+use wire::admin::{self, signed_command};
+use wire::pagination::page;
+use wire::proto::haltgate::admin::v1 as proto;
+use wire::{Code, Failure, Invalid};
+
+use crate::auth::admission::Ask;
+use crate::grpc::service::cluster::{leads, listed};
+use crate::grpc::service::halts::{confirm, told};
+use crate::identity::parse_uri;
+use crate::state::Door;
+
+/// How often the revocation of a node is judged anew because something else was stopped meanwhile.
+const JUDGED_MAX: usize = 4;
+
+pub async fn revoke(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::IdentitiesRevokeRequest,
+) -> Result<proto::IdentitiesRevokeResponse, Failure> {
+    let order = Identities {
+        own: ask.caller.marks.clone(),
+        ..admin::revoke(&message, ask.principal())?
+    };
+    may_be_somebody(&order.mark)?;
+    let (place, _) = in_turn(door, ask, order).await?;
+    let nodes = confirm(door, ask, ask.arrived, place.halt_epoch).await;
+    Ok(proto::IdentitiesRevokeResponse {
+        log_index: place.log_index,
+        halt_epoch: place.halt_epoch,
+        nodes: nodes.iter().map(told).collect(),
+    })
+}
+
+/// Refuses what no certificate can have: a name that is mistyped so would seem to be cut off.
+fn may_be_somebody(mark: &str) -> Result<(), Invalid> {
+    let is_hex = |digits: &str, least: usize| {
+        digits.len() >= least && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
+    };
+    let may_be = match (mark.strip_prefix("serial/"), mark.strip_prefix("spki/")) {
+        (Some(serial), _) => is_hex(serial, 1),
+        (_, Some(key)) => is_hex(key, 64),
+        (None, None) => parse_uri("x", &format!("spiffe://x/{mark}")).is_ok(),
+    };
+    match may_be {
+        true => Ok(()),
+        false => Err(Invalid::new(
+            "identity",
+            "is none that a certificate can have: org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX",
+        )),
+    }
+}
+
+/// Has a revocation recorded. That of a node is judged again where another order came between.
+async fn in_turn(door: &Door, ask: &Ask, order: Identities) -> Result<(Place, bool), Failure> {
+    let mut tries = JUDGED_MAX;
+    loop {
+        tries -= 1;
+        let judged_at = leaves_a_quorum(door, ask, &order.mark).await?;
+        let judged = Identities {
+            judged_at,
+            ..order.clone()
+        };
+        match door.propose(ask, judged).await {
+            Err(failure) if tries > 0 && judged_at.is_some() && failure.code == Code::FailedPrecondition => {}
+            recorded => return recorded,
+        }
+    }
+}
+
+/// Nodes that are cut off reach each other no more, and it takes a quorum of them to undo that. Answers at which halt epoch
+/// enough would be left; nothing where no node is meant.
+async fn leaves_a_quorum(door: &Door, ask: &Ask, mark: &str) -> Result<Option<u64>, Failure> {
+    let trust = &door.admission.trust;
+    let known = door.node.status().members;
+    let names = |name: &str| trust.marks_of(name).iter().any(|own| own == mark);
+    // Nobody else's revocation waits for nodes that do not answer.
+    if ask.identity.organization().is_some() || !known.iter().any(|known| names(&known.member.name)) {
+        return Ok(None);
+    }
+    let judge = |view: &StateView<'_>| {
+        let epoch = view.cluster()?.map_or(0, |cluster| cluster.halt_epoch);
+        Ok((epoch, query::revoked_marks(view)?))
+    };
+    let (epoch, revoked) = door.read(ask, judge).await?;
+    let marks_of = |node: &proto::Member| trust.marks_of(&node.node_id.to_string());
+    let counts = |node: &proto::Member| !marks_of(node).iter().any(|own| revoked.contains(own));
+    let members = listed(door).await;
+    let voters = || members.iter().filter(|member| member.voter);
+    let all = voters().count();
+    let able = voters().filter(|voter| voter.reachable && counts(voter));
+    let (lost, left): (Vec<_>, Vec<_>) = able.partition(|voter| names(&voter.node_id.to_string()));
+    if lost.is_empty() || left.len() > all / 2 {
+        return Ok(Some(epoch));
+    }
+    let why = format!(
+        "{} of {all} voters would be left that answer, which is no quorum, and nothing could undo it: start the others, or \
+         remove the node first",
+        left.len()
+    );
+    Err(Failure::new(Code::FailedPrecondition, why))
+}
+
+pub async fn restore(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::IdentitiesRestoreRequest,
+) -> Result<proto::IdentitiesRestoreResponse, Failure> {
+    let order = Identities {
+        own: ask.caller.marks.clone(),
+        ..admin::restore(&message, ask.principal())?
+    };
+    let (place, needs_second) = door.propose(ask, order).await?;
+    let nodes = confirm(door, ask, ask.arrived, place.halt_epoch).await;
+    Ok(proto::IdentitiesRestoreResponse {
+        needs_second,
+        log_index: place.log_index,
+        halt_epoch: place.halt_epoch,
+        nodes: nodes.iter().map(told).collect(),
+    })
+}
+
+pub async fn list(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::IdentitiesListRequest,
+) -> Result<proto::IdentitiesListResponse, Failure> {
+    let page = page(message.page_size, &message.page_token)?;
+    let by = ask.principal();
+    let (listed, log_index) = door
+        .read_at(ask, |view, _| query::revoked(view, &by, page))
+        .await?;
+    Ok(proto::IdentitiesListResponse {
+        identities: listed
+            .items
+            .iter()
+            .map(|(mark, revoked)| admin::revoked(mark, revoked))
+            .collect(),
+        next_page_token: listed.next.unwrap_or_default(),
+        log_index,
+    })
+}
+
+pub async fn get_authorities(
+    door: &Arc<Door>,
+    ask: &Ask,
+    _: proto::IdentitiesGetAuthoritiesRequest,
+) -> Result<proto::IdentitiesGetAuthoritiesResponse, Failure> {
+    let (found, log_index) = door.read_at(ask, |view, _| view.get::<Authorities>(&())).await?;
+    // Nobody learns the names of another organization's people.
+    let own = ask
+        .identity
+        .organization()
+        .map_or(String::new(), |own| format!("org/{own}/"));
+    let shown = found.map(|mut found| {
+        found.unsigned.retain(|name| name.starts_with(&own));
+        signed_command::authorities(found)
+    });
+    Ok(proto::IdentitiesGetAuthoritiesResponse {
+        cluster_id: door.node.cluster_id(),
+        authorities: shown,
+        log_index,
+    })
+}
+
+pub async fn set_authorities(
+    door: &Arc<Door>,
+    ask: &Ask,
+    message: proto::IdentitiesSetAuthoritiesRequest,
+) -> Result<proto::IdentitiesSetAuthoritiesResponse, Failure> {
+    let set = signed_command::set_authorities(&message, ask.principal())?;
+    leads(door)?;
+    let log_index = door.propose(ask, set).await?.log_index;
+    Ok(proto::IdentitiesSetAuthoritiesResponse { log_index })
+}

@@ -1,0 +1,187 @@
+//! PreExecStream: many questions on one connection, decided side by side, answered in their order.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cluster::{Place, Who};
+use futures::{FutureExt as _, StreamExt as _, stream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Status, Streaming};
+use wire::proto::shackle::v1 as proto;
+use wire::{Code, Failure};
+
+use crate::auth::admission::Ask;
+use crate::grpc::middleware::with_detail;
+use crate::grpc::service::Streamed;
+use crate::grpc::subscription::{LOOK, Leave};
+use crate::identity::caller::Caller;
+use crate::limits::fair_scheduler;
+use crate::pipeline::pre_exec;
+use crate::state::Door;
+
+type Answer = Result<proto::PreExecResponse, Status>;
+
+/// A question or its answer, and whoever asked it.
+type Asked<T> = Result<(T, Ask), Status>;
+
+/// An answer, and the place that its question takes in the stream until it is read.
+type Decided = (Asked<proto::PreExecResponse>, Option<OwnedSemaphorePermit>);
+
+/// What came on a stream and waits for a place: with its part of the room for such, or with whoever reads on when it has
+/// one.
+type Waiting = (
+    Result<proto::PreExecRequest, Status>,
+    Result<Place, oneshot::Sender<()>>,
+);
+
+/// What one takes in memory beside its own bytes.
+const QUESTION: usize = 1 << 10;
+
+/// Answers a stream. A question that fails ends it.
+pub async fn pre_exec_stream(
+    door: &Arc<Door>,
+    ask: &Ask,
+    incoming: Streaming<proto::PreExecRequest>,
+) -> Result<Streamed<proto::PreExecResponse>, Failure> {
+    let (ahead, waiting) = mpsc::unbounded_channel();
+    let (decided, in_order) = mpsc::channel(door.config.limits.stream_in_flight);
+    let (door, caller) = (Arc::clone(door), Arc::clone(&ask.caller));
+    fair_scheduler::spawn(read(
+        Arc::clone(&door),
+        ask.caller.who.clone(),
+        Arc::clone(&caller),
+        incoming,
+        ahead,
+    ));
+    fair_scheduler::spawn(decide(Arc::clone(&door), caller, waiting, decided));
+    let answers = Answers {
+        door,
+        in_order,
+        told: ask.arrived,
+    };
+    Ok(Box::pin(stream::unfold(Some(answers), |answers| async {
+        let mut answers = answers?;
+        let answer = answers.next().await?;
+        let goes_on = answer.is_ok();
+        Some((answer, goes_on.then_some(answers)))
+    })))
+}
+
+/// Takes in what was written ahead: HTTP/2 gives a connection up that leaves many small frames unread. Where too much of it
+/// waits on this node, the client's stream does.
+async fn read(
+    door: Arc<Door>,
+    who: Who,
+    caller: Arc<Caller>,
+    mut incoming: Streaming<proto::PreExecRequest>,
+    ahead: mpsc::UnboundedSender<Waiting>,
+) {
+    let mut draining = door.draining.clone();
+    loop {
+        let message = tokio::select! {
+            message = incoming.message() => message.transpose(),
+            _ = draining.wait_for(|draining| *draining) => return,
+            () = ahead.closed() => return,
+            // Whoever asks nothing has to go as well.
+            status = no_longer_holds(&door, &caller) => Some(Err(status)),
+        };
+        let Some(message) = message else { return };
+        let is_last = message.is_err();
+        let bytes = message.as_ref().map_or(0, prost::Message::encoded_len);
+        let bytes = bytes.saturating_add(QUESTION);
+        let (begun, begins) = oneshot::channel();
+        let place = door.admission.ahead.take(&who, bytes).ok_or(begun);
+        let has_room = place.is_ok();
+        if ahead.send((message, place)).is_err() || is_last || (!has_room && begins.await.is_err()) {
+            return;
+        }
+    }
+}
+
+/// Has the questions decided side by side, so many at once, all in one task.
+async fn decide(
+    door: Arc<Door>,
+    caller: Arc<Caller>,
+    waiting: mpsc::UnboundedReceiver<Waiting>,
+    decided: mpsc::Sender<Decided>,
+) {
+    let most = door.config.limits.stream_in_flight;
+    let places = Arc::new(Semaphore::new(most));
+    let mut answers = UnboundedReceiverStream::new(waiting)
+        .then(|waiting| async {
+            let place = Arc::clone(&places).acquire_owned().await.ok();
+            (admit(&door, &caller, waiting).await, place)
+        })
+        .take_until(decided.closed())
+        .map(|(admitted, place)| answer(&door, admitted).map(|answer| (answer, place)))
+        .buffered(most)
+        .boxed();
+    // INVARIANT: what was admitted goes its whole road, or a held call would lack its arguments. A slow reader holds up none:
+    // there is room for an answer to each place.
+    while let Some(answer) = answers.next().await {
+        let _gone = decided.send(answer).await;
+    }
+}
+
+/// Each question is admitted by itself: the stream may outlive the certificate.
+async fn admit(door: &Door, caller: &Arc<Caller>, (message, ahead): Waiting) -> Asked<proto::PreExecRequest> {
+    if let Err(begun) = ahead {
+        // Whoever read it has gone where this fails.
+        let _gone = begun.send(());
+    }
+    let message = message.map_err(|status| with_detail(&status))?;
+    let within = Duration::from_millis(door.config.limits.deadline_ms);
+    let ask = door.admit_in_turn(caller, &message.session_id, within).await;
+    Ok((message, ask.map_err(|failure| door.status(failure))?))
+}
+
+/// Ends when the caller's certificate does, or the trust in it, or when nobody leads this node.
+async fn no_longer_holds(door: &Arc<Door>, caller: &Arc<Caller>) -> Status {
+    let mut leave = Leave::new(door, caller);
+    loop {
+        tokio::time::sleep(LOOK).await;
+        if let Err(status) = leave.holds() {
+            return status;
+        }
+    }
+}
+
+async fn answer(door: &Arc<Door>, admitted: Asked<proto::PreExecRequest>) -> Asked<proto::PreExecResponse> {
+    let (message, ask) = admitted?;
+    let answer = AssertUnwindSafe(pre_exec::pre_exec(door, &ask, message)).catch_unwind();
+    let broken = |_panic| Err(Failure::new(Code::Internal, "the question could not be answered"));
+    let answer = answer.await.unwrap_or_else(broken);
+    Ok((answer.map_err(|failure| door.status(failure))?, ask.answered()))
+}
+
+/// Answers in the order of their questions.
+struct Answers {
+    door: Arc<Door>,
+    in_order: mpsc::Receiver<Decided>,
+    /// When this node was last told by the leader what stands.
+    told: Instant,
+}
+
+impl Answers {
+    /// The next one, when HTTP/2 has room for it: what it says is looked at then, as it may have waited long for those before
+    /// it, and for its reader.
+    async fn next(&mut self) -> Option<Answer> {
+        let (answer, mut ask) = match self.in_order.recv().await?.0 {
+            Ok(answered) => answered,
+            Err(status) => return Some(Err(status)),
+        };
+        let now = Instant::now();
+        ask.arrived = ask.arrived.max(self.told);
+        let asks_leader = ask.arrived.elapsed() >= pre_exec::AWAKE;
+        let ask = ask.once_more(Duration::from_millis(self.door.config.limits.deadline_ms));
+        if let Err(failure) = pre_exec::still_holds(&self.door, &ask, &answer).await {
+            return Some(Err(self.door.status(failure)));
+        }
+        if asks_leader && answer.verdict() == proto::Verdict::Allow {
+            self.told = now;
+        }
+        Some(Ok(answer))
+    }
+}

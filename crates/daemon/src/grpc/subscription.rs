@@ -1,0 +1,103 @@
+//! Following what this node applies: streams wake on events, and look for themselves where they may have missed some.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use machine::Event;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{broadcast, mpsc, watch};
+use tonic::Status;
+use wire::{Code, Failure};
+
+use crate::auth::admission::Ask;
+use crate::identity::caller::Caller;
+use crate::state::Door;
+
+/// Messages that wait for a slow reader.
+pub const WAITING: usize = 64;
+/// How often a stream makes sure that it is still told, and may be.
+pub const LOOK: Duration = Duration::from_secs(1);
+/// How often whoever follows looks for himself, should he have missed something.
+pub const LOOK_AGAIN: Duration = Duration::from_secs(10);
+
+/// One stream's view of what happens.
+pub struct Follow {
+    events: broadcast::Receiver<Arc<Vec<Event>>>,
+    draining: watch::Receiver<bool>,
+    leave: Leave,
+    /// When it was given something last.
+    looked: Instant,
+}
+
+/// Whether a stream may go on.
+pub struct Leave {
+    door: Arc<Door>,
+    caller: Arc<Caller>,
+    /// Since when no leader is known here: what is stopped meanwhile nobody hears of.
+    cut_off: Option<Instant>,
+}
+
+impl Leave {
+    pub fn new(door: &Arc<Door>, caller: &Arc<Caller>) -> Self {
+        Self {
+            door: Arc::clone(door),
+            caller: Arc::clone(caller),
+            cut_off: None,
+        }
+    }
+
+    /// Refuses to go on where this node hears nothing, or the caller no longer counts.
+    pub fn holds(&mut self) -> Result<(), Status> {
+        if self.door.node.status().leader.is_some() {
+            self.cut_off = None;
+        } else if self.cut_off.get_or_insert_with(Instant::now).elapsed() >= LOOK {
+            let why = "this node hears of no leader, nor of what is stopped meanwhile: follow another";
+            return Err(Failure::new(Code::DaemonUnavailable, why).to_status());
+        }
+        let counts = self.door.admission.named(&self.caller);
+        counts.map_err(|failure| self.door.status(failure))?;
+        Ok(())
+    }
+}
+
+impl Follow {
+    /// From now on, for as long as the caller counts.
+    pub fn new(door: &Arc<Door>, ask: &Ask) -> Self {
+        Self {
+            events: door.node.reader().followed(),
+            draining: door.draining.clone(),
+            leave: Leave::new(door, &ask.caller),
+            looked: Instant::now(),
+        }
+    }
+
+    /// What happened next; nothing, where the state has to be looked at again. The status with which the stream
+    /// ends, where the node stops, the reader is gone, or its certificate no longer counts.
+    pub async fn next<T>(&mut self, to: &mpsc::Sender<T>) -> Result<Option<Arc<Vec<Event>>>, Status> {
+        loop {
+            let happened = self.happened(to).await?;
+            self.leave.holds()?;
+            if happened.is_some() || self.looked.elapsed() >= LOOK_AGAIN {
+                self.looked = Instant::now();
+                return Ok(happened.flatten());
+            }
+        }
+    }
+
+    /// None where nothing happened for a while.
+    async fn happened<T>(&mut self, to: &mpsc::Sender<T>) -> Result<Option<Option<Arc<Vec<Event>>>>, Status> {
+        let stopping =
+            || Failure::new(Code::DaemonUnavailable, "this node is stopping: follow another").to_status();
+        tokio::select! {
+            events = self.events.recv() => match events {
+                Ok(events) if events.is_empty() => Ok(Some(None)),
+                Ok(events) => Ok(Some(Some(events))),
+                Err(RecvError::Lagged(_)) => Ok(Some(None)),
+                Err(RecvError::Closed) => Err(stopping()),
+            },
+            () = tokio::time::sleep(LOOK) => Ok(None),
+            _ = self.draining.wait_for(|draining| *draining) => Err(stopping()),
+            () = to.closed() => Err(Status::cancelled("the reader is gone")),
+        }
+    }
+}

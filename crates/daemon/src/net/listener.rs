@@ -1,0 +1,373 @@
+//! From a listening socket to verified connections.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use cluster::{Place, Room};
+use rustls::server::Acceptor;
+use rustls_pki_types::CertificateDer;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::mpsc;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
+
+use crate::auth::revocation::Trust;
+use crate::identity::caller::{Caller, Shown};
+use crate::identity::quota_key;
+use crate::identity::{Identity, NoIdentity};
+use crate::limits::token_bucket::Known;
+use crate::net::handshake_limit::{Handshakes, Shaking};
+use crate::telemetry::metrics::{Metrics, Port};
+use crate::tls::{Tls, may_serve, not_after};
+
+/// How long a handshake may take: one that stalls holds a connection's place.
+const HANDSHAKE: Duration = Duration::from_secs(5);
+/// Connections that wait to be served.
+pub const WAITING: usize = 1_024;
+/// Connections that the system keeps until they are accepted; Linux allows so many by default. Whoever finds them full hears
+/// nothing, and tries again after a second.
+const BACKLOG: u32 = 4_096;
+/// Of a port's places, in sixteenths, those that agents never take, and those of them that no tenant's people take:
+/// whoever has to stop everything comes in when all the others are full.
+const PEOPLE_SIXTEENTHS: usize = 2;
+const CLUSTER_SIXTEENTHS: usize = 1;
+/// The pause after a failed accept: out of file descriptors, it would spin.
+pub const AGAIN: Duration = Duration::from_millis(50);
+
+/// A connection whose certificate was verified, where it has one.
+#[derive(Debug)]
+pub struct Connection<S = TlsStream<TcpStream>> {
+    pub stream: S,
+    pub caller: Arc<Caller>,
+    pub held: Held,
+}
+
+/// What a connection takes as long as it is open.
+#[derive(Debug)]
+pub struct Held {
+    _place: Place,
+    _counted: Counted,
+}
+
+impl Held {
+    /// `port`: the label under which it is counted.
+    pub fn new(place: Place, metrics: &Metrics, port: &str) -> Self {
+        Self {
+            _place: place,
+            _counted: Counted::one(metrics, port),
+        }
+    }
+}
+
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    // A restart does not wait for the connections of before.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Takes connections until the receiver is dropped. Above `most` at once, further ones are closed: agents' first,
+/// a part of the places is kept from them.
+pub fn incoming(
+    listener: TcpListener,
+    port: Port,
+    tls: Arc<Tls>,
+    trust: Arc<Trust>,
+    metrics: Metrics,
+    most: usize,
+) -> mpsc::Receiver<Connection> {
+    let (sender, receiver) = mpsc::channel(WAITING);
+    let door = Arc::new(Entrance {
+        places: Places::new(port, most),
+        may_serve: Known::default(),
+        port,
+        tls,
+        trust,
+        metrics,
+    });
+    tokio::spawn(door.accept(listener, Handshakes::new(most), sender));
+    receiver
+}
+
+/// One port, and what its connections are judged by.
+struct Entrance {
+    places: Places,
+    /// Whose certificates were complained of.
+    may_serve: Known<String>,
+    port: Port,
+    tls: Arc<Tls>,
+    trust: Arc<Trust>,
+    metrics: Metrics,
+}
+
+impl Entrance {
+    async fn accept(
+        self: Arc<Self>,
+        listener: TcpListener,
+        mut handshakes: Handshakes,
+        sender: mpsc::Sender<Connection>,
+    ) {
+        loop {
+            let accepted = tokio::select! {
+                () = sender.closed() => return,
+                accepted = listener.accept() => accepted,
+            };
+            let (tcp, address) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::debug!(%error, "accept failed");
+                    tokio::time::sleep(AGAIN).await;
+                    continue;
+                }
+            };
+            let (door, sender) = (Arc::clone(&self), sender.clone());
+            let shake = |shaking| async move {
+                match door.let_in(tcp, address, shaking).await {
+                    // Where the server is that far behind, the client connects again.
+                    Ok(connection) => {
+                        if sender.try_send(connection).is_err() {
+                            door.failed("full");
+                        }
+                    }
+                    Err(why) => door.failed(why),
+                }
+            };
+            if handshakes.begin(address.ip(), shake).await {
+                self.failed("full");
+            }
+        }
+    }
+
+    /// A verified connection in its place; or why there is none, in the metric's word.
+    async fn let_in(
+        &self,
+        tcp: TcpStream,
+        from: SocketAddr,
+        shaking: Shaking,
+    ) -> Result<Connection, &'static str> {
+        let shaken =
+            tokio::time::timeout(HANDSHAKE, shake(tcp, from.ip(), &self.tls, self.port, &shaking)).await;
+        drop(shaking);
+        let (stream, caller) = shaken.map_err(|_elapsed| "timeout")?.map_err(|error| {
+            tracing::debug!(%error, peer = %from, "no handshake");
+            "tls"
+        })?;
+        // A certificate that names nobody may ask nothing: it takes no place. Nor does one that was revoked.
+        let place = match (&caller.identity, &caller.shown) {
+            (Ok(identity), _) => {
+                self.trust.check(&caller).map_err(|_| "revoked")?;
+                self.look_at_uses(identity, &caller.shown);
+                self.places.place(identity)
+            }
+            // Its requests bring keys.
+            (Err(_), Shown::Nothing) if self.port == Port::Https => self.places.agents.take(&caller.who, 1),
+            (Err(_), _) => return Err("nameless"),
+        };
+        let place = place.ok_or("full")?;
+        Ok(Connection {
+            stream,
+            caller,
+            held: Held::new(place, &self.metrics, self.port.word()),
+        })
+    }
+
+    /// A client's certificate that may also serve could pose as a node to clients that do not look at names.
+    fn look_at_uses(&self, identity: &Identity, shown: &Shown) {
+        let Shown::Certificate { chain, .. } = shown else {
+            return;
+        };
+        let name = identity.to_string();
+        if matches!(identity, Identity::Node(_))
+            || !chain.first().is_some_and(|own| may_serve(own))
+            || self.may_serve.has(&name)
+        {
+            return;
+        }
+        tracing::warn!(%name, "this client's certificate allows serverAuth, too: issue one for clientAuth alone");
+        self.may_serve.note(name);
+    }
+
+    fn failed(&self, why: &str) {
+        let failures = &self.metrics.handshake_failures_total;
+        failures.with_label_values(&[self.port.word(), why]).inc();
+    }
+}
+
+/// The places of a port.
+struct Places {
+    agents: Arc<Room>,
+    people: Arc<Room>,
+    /// Cluster-wide roles, and nodes.
+    cluster: Arc<Room>,
+}
+
+impl Places {
+    fn new(port: Port, most: usize) -> Self {
+        let part = |sixteenths| (most / 16).saturating_mul(sixteenths).max(1);
+        let (people, cluster) = match port {
+            Port::Clients | Port::Https => (part(PEOPLE_SIXTEENTHS), part(CLUSTER_SIXTEENTHS)),
+            // Whoever is no node is turned away there.
+            Port::Peers => (1, most),
+        };
+        Self {
+            agents: Room::new(most.saturating_sub(people.saturating_add(cluster)).max(1)),
+            people: Room::new(people),
+            cluster: Room::new(cluster),
+        }
+    }
+
+    /// A place for a connection; none where those of its kind, or its share of them, are taken.
+    fn place(&self, identity: &Identity) -> Option<Place> {
+        let room = match identity {
+            Identity::Agent(..) | Identity::Sidecar { .. } => &self.agents,
+            Identity::Person {
+                organization: Some(_),
+                ..
+            } => &self.people,
+            Identity::Person {
+                organization: None, ..
+            }
+            | Identity::Node(_) => &self.cluster,
+        };
+        room.take(&quota_key::of(identity), 1)
+    }
+}
+
+/// Parts agents' connections from everyone else's: each kind is served by threads of its own.
+pub fn agents_apart(
+    mut incoming: mpsc::Receiver<Connection>,
+) -> (mpsc::Receiver<Connection>, mpsc::Receiver<Connection>) {
+    let (to_agents, agents) = mpsc::channel(WAITING);
+    let (to_others, others) = mpsc::channel(WAITING);
+    tokio::spawn(async move {
+        while let Some(connection) = incoming.recv().await {
+            let to = if connection.caller.is_agent() {
+                &to_agents
+            } else {
+                &to_others
+            };
+            // Never waits for one kind on account of the other: who finds no room connects again.
+            if let Err(mpsc::error::TrySendError::Closed(_)) = to.try_send(connection) {
+                return;
+            }
+        }
+    });
+    (agents, others)
+}
+
+async fn shake(
+    tcp: TcpStream,
+    address: IpAddr,
+    tls: &Tls,
+    port: Port,
+    shaking: &Shaking,
+) -> io::Result<(TlsStream<TcpStream>, Arc<Caller>)> {
+    tcp.set_nodelay(true)?;
+    let greeted = Box::pin(LazyConfigAcceptor::new(Acceptor::default(), tcp)).await?;
+    let generation = tls.generation();
+    let stream = shaking.answer(|| greeted.into_stream(tls.server(port))).await?;
+    let chain: Vec<CertificateDer<'static>> = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .unwrap_or_default()
+        .iter()
+        .map(|certificate| certificate.clone().into_owned())
+        .collect();
+    let certificate = chain.first();
+    let identity = match certificate {
+        Some(certificate) => Identity::of_certificate(tls.trust_domain(), certificate),
+        None => Err(NoIdentity::Nothing),
+    };
+    let shown = match certificate {
+        Some(certificate) => Shown::Certificate {
+            not_after: not_after(certificate).unwrap_or(0),
+            chain: chain.clone(),
+            verified_at: AtomicU64::new(generation),
+        },
+        None => Shown::Nothing,
+    };
+    let mut marks = certificate
+        .map(|certificate| audit::signed_command::marks(certificate))
+        .unwrap_or_default();
+    marks.extend(identity.as_ref().ok().map(ToString::to_string));
+    let caller = Arc::new(Caller {
+        who: match &identity {
+            Ok(identity) => quota_key::of(identity),
+            Err(_) => quota_key::at(address),
+        },
+        identity,
+        address,
+        shown,
+        marks,
+    });
+    Ok((stream, caller))
+}
+
+/// One open connection in the metric, for as long as it lives.
+#[derive(Debug)]
+struct Counted(prometheus::IntGauge);
+
+impl Counted {
+    fn one(metrics: &Metrics, port: &str) -> Self {
+        let gauge = metrics.connections.with_label_values(&[port]);
+        gauge.inc();
+        Self(gauge)
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Places, Port};
+    use crate::identity::Identity;
+
+    fn somebody(path: &str) -> Identity {
+        Identity::of_uris("haltgate", [&*format!("spiffe://haltgate/{path}")].into_iter()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_crowd_that_is_not_accepted_yet_is_not_left_without_a_word() {
+        let listener = super::listen(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = listener.local_addr().unwrap();
+        let connect = |_| std::net::TcpStream::connect_timeout(&address, super::HANDSHAKE);
+        // tokio's own listener keeps 128.
+        assert!((0..300).map(connect).all(|stream| stream.is_ok()));
+    }
+
+    #[test]
+    fn whoever_takes_all_they_can_leaves_places_for_everybody_else() {
+        let door = Places::new(Port::Clients, 4_096);
+        let mut taken = Vec::new();
+        for greedy in ["agent/a", "sidecar/s", "auditor/a", "auditor/b", "admin/a"] {
+            let greedy = somebody(&format!("org/acme/{greedy}"));
+            taken.extend(std::iter::from_fn(|| door.place(&greedy)));
+        }
+        assert!(
+            taken.len() > 2_048,
+            "a fleet under one certificate finds room: {}",
+            taken.len()
+        );
+        for next in [
+            "org/globex/agent/a",
+            "org/globex/operator/o",
+            "cluster/operator/omar",
+            "cluster/admin/root",
+            "node/2",
+        ] {
+            assert!(door.place(&somebody(next)).is_some(), "{next}");
+        }
+    }
+}

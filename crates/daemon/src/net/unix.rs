@@ -1,0 +1,99 @@
+//! `listen.socket`: HTTP and JSON for callers on this machine, each with a key. What goes through it stays here: there is no TLS.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::sync::Arc;
+
+use cluster::{Room, Who};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::mpsc;
+
+use crate::identity::NoIdentity;
+use crate::identity::caller::{Caller, Shown};
+use crate::net::listener::{AGAIN, Connection, Held, WAITING};
+use crate::telemetry::metrics::Metrics;
+
+/// As open as a port of this machine: a key says who asks.
+const EVERYBODY: u32 = 0o666;
+/// Its label among the ports.
+const PORT: &str = "socket";
+
+/// Listens at a path. A socket that a node left there when it was killed is in nobody's way.
+pub async fn bind(path: &Path) -> io::Result<UnixListener> {
+    let is_socket = fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
+    // Somebody who is only slow to answer keeps it.
+    let is_left = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+    if is_socket && UnixStream::connect(path).await.is_err_and(is_left) {
+        fs::remove_file(path)?;
+    }
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, Permissions::from_mode(EVERYBODY))?;
+    Ok(listener)
+}
+
+/// Takes connections until the receiver is dropped, `most` at once.
+pub fn incoming(
+    listener: UnixListener,
+    metrics: Metrics,
+    most: usize,
+) -> mpsc::Receiver<Connection<UnixStream>> {
+    let (sender, receiver) = mpsc::channel(WAITING);
+    let places = Room::new(most);
+    tokio::spawn(async move {
+        loop {
+            let accepted = tokio::select! {
+                () = sender.closed() => return,
+                accepted = listener.accept() => accepted,
+            };
+            let Ok((stream, _)) = accepted else {
+                tokio::time::sleep(AGAIN).await;
+                continue;
+            };
+            // Those whose user is not told are one.
+            let user = stream.peer_cred().map_or(u32::MAX, |peer| peer.uid());
+            let caller = Arc::new(Caller {
+                identity: Err(NoIdentity::Nothing),
+                address: IpAddr::V4(Ipv4Addr::LOCALHOST),
+                who: Who::new(None, &format!("user {user}")),
+                shown: Shown::Nothing,
+                marks: Vec::new(),
+            });
+            // Who finds no room connects again.
+            let room = places.take(&caller.who, 1).zip(sender.try_reserve().ok());
+            let Some((place, next)) = room else {
+                let failures = &metrics.handshake_failures_total;
+                failures.with_label_values(&[PORT, "full"]).inc();
+                continue;
+            };
+            let held = Held::new(place, &metrics, PORT);
+            next.send(Connection { stream, caller, held });
+        }
+    });
+    receiver
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use super::bind;
+
+    #[tokio::test]
+    async fn only_a_socket_that_nobody_serves_is_replaced() {
+        let dir = std::env::temp_dir().join(format!("haltgate-socket-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let (file, socket) = (dir.join("file"), dir.join("socket"));
+        std::fs::write(&file, "a key").unwrap();
+        assert!(bind(&file).await.is_err());
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "a key");
+        drop(UnixListener::bind(&socket).unwrap());
+        let served = bind(&socket).await.unwrap();
+        assert!(bind(&socket).await.is_err());
+        drop(served);
+        bind(&socket).await.unwrap();
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+}

@@ -1,0 +1,112 @@
+//! One guard without a cluster: calls take the steps that they take in a node, over rows in memory.
+
+use std::collections::BTreeMap;
+
+use decision::inspect::Inspectors;
+use decision::{AgentId, OrganizationId, SessionId, Signals, Verdict};
+use machine::command::{Init, Principal};
+use machine::row::{Fault, Key, Row};
+use machine::{Batch, Command, Guard, PauseScope, Position, Reply, VERSION, Working};
+use wire::proto::shackle::v1 as proto;
+use wire::{Code, Failure, Invalid, agent};
+
+use crate::pipeline::evaluate::{about, suppose, verdict};
+use crate::state::proposal::Order;
+
+static NO_ROWS: BTreeMap<Key, Row> = BTreeMap::new();
+
+/// A state machine in which time stands still.
+#[derive(Debug)]
+pub struct Offline {
+    rows: Working<'static, BTreeMap<Key, Row>>,
+    by: Principal,
+    session: SessionId,
+    calls: u64,
+}
+
+impl Offline {
+    /// Opens a session under a guard, which stands alone. Nobody answers questions here, so one holds up no other call.
+    pub fn under(config: &proto::GuardConfig, organization: &str, agent: &str) -> Result<Self, Failure> {
+        let named = |error: decision::InvalidId| Invalid::new(error.kind, error.to_string());
+        let by = Principal::agent(
+            &OrganizationId::parse(organization).map_err(named)?,
+            &AgentId::parse(agent).map_err(named)?,
+        );
+        let init = Init {
+            chain_id: "offline".to_owned(),
+            by: by.clone(),
+            default_guard: Guard {
+                parent: None,
+                required_guard: None,
+                pause_scope: PauseScope::Call,
+                ..wire::guard_config::guard(config)?
+            },
+            unfunded_organizations: true,
+            was_fixtures: Default::default(),
+            authorities: None,
+        };
+        let batch = Batch {
+            proposed: Default::default(),
+            seed: [0; 16],
+            version: VERSION,
+            vouched_by: Vec::new(),
+            clock: None,
+            commands: vec![Command::Init(init)],
+        };
+        let mut rows = Working::over(&NO_ROWS);
+        let mut applied =
+            machine::apply(&mut rows, Position { term: 0, index: 0 }, &batch).map_err(internal)?;
+        if let Some(Reply::Refused(refusal)) = applied.replies.pop() {
+            return Err(refusal.into());
+        }
+        let (register, _) = agent::register(&proto::RegisterRequest::default(), by.clone())?;
+        let session = suppose(&mut rows, 0, register).map_err(internal)??.session;
+        Ok(Self {
+            rows,
+            by,
+            session,
+            calls: 0,
+        })
+    }
+
+    /// Decides the session's next call; gives its signals too. What is allowed succeeds at once.
+    pub fn ask(&mut self, call: proto::PreExecRequest) -> Result<(proto::PreExecResponse, Signals), Failure> {
+        self.calls += 1;
+        let (session_id, call_number) = (self.session.to_string(), self.calls);
+        let message = proto::PreExecRequest {
+            session_id: session_id.clone(),
+            call_number,
+            nonce: call_number,
+            ..call
+        };
+        let agent::Question {
+            mut call, looked_at, ..
+        } = agent::pre_exec(&message, self.by.clone())?;
+        call.rules = about(&self.rows, &call, &looked_at, &mut Inspectors::default()).map_err(internal)?;
+        let signals = call
+            .rules
+            .iter()
+            .flat_map(|facts| &facts.inspected)
+            .map(|inspected| inspected.signals)
+            .collect();
+        let answer = verdict(self.order(call)?)?;
+        if answer.verdict == Verdict::Allow {
+            let report = proto::PostExecNotification {
+                session_id,
+                call_number,
+                success: true,
+                ..Default::default()
+            };
+            self.order(agent::post_exec(&report, self.by.clone())?)?;
+        }
+        Ok((agent::pre_exec_response(&answer), signals))
+    }
+
+    fn order<O: Order>(&mut self, order: O) -> Result<O::Answer, Failure> {
+        suppose(&mut self.rows, self.calls, order).map_err(internal)?
+    }
+}
+
+fn internal(fault: Fault) -> Failure {
+    Failure::new(Code::Internal, fault.to_string())
+}

@@ -1,0 +1,3 @@
+pub(crate) mod logging;
+pub(crate) mod metrics;
+pub(crate) mod otlp;

@@ -1,0 +1,213 @@
+//! No list changes with what another tenant has.
+
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
+use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
+use wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
+use wire::proto::haltgate::audit::v1 as audit;
+use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
+use wire::proto::shackle::v1 as shackle;
+use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+
+use super::something;
+use crate::fixture::{Site, call};
+
+/// All pages of a list, each of one row, the tokens between them included.
+macro_rules! pages {
+    ($client:expr, $request:expr, $rows:ident) => {{
+        let (mut client, mut request, mut said) = ($client, $request, String::new());
+        loop {
+            let page = client.list(request.clone()).await.unwrap().into_inner();
+            said += &format!("{:?} {:?}\n", page.$rows, page.next_page_token);
+            if page.next_page_token.is_empty() {
+                break said;
+            }
+            (request.page_size, request.page_token) = (1, page.next_page_token);
+        }
+    }};
+}
+
+/// What globex's people are told when they ask for everything.
+async fn told(site: &Site) -> Vec<(&'static str, String)> {
+    let admin = site.connect("org/globex/admin/ann").await.unwrap();
+    let approver = site.connect("org/globex/approver/ada").await.unwrap();
+    let auditor = site.connect("org/globex/auditor/aki").await.unwrap();
+    let mut entries = AuditClient::new(auditor)
+        .stream(audit::AuditStreamRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    let mut audited = String::new();
+    while let Some(message) = entries.message().await.unwrap() {
+        // When it is signed is a matter of time.
+        if let Some(audit::audit_stream_response::Item::Entry(entry)) = message.item {
+            let unsigned = shackle::AuditEntry {
+                signature: Vec::new(),
+                key_id: String::new(),
+                chain_signature: Vec::new(),
+                ..entry
+            };
+            audited += &format!("{unsigned:?}\n");
+        }
+    }
+    let one = 1;
+    let sessions = admin::SessionsListRequest {
+        scope: "org/globex".to_owned(),
+        page_size: one,
+        ..Default::default()
+    };
+    let budgets = admin::BudgetsListRequest {
+        page_size: one,
+        ..Default::default()
+    };
+    let guards = admin::GuardsListRequest {
+        page_size: one,
+        ..Default::default()
+    };
+    let halts = admin::HaltsListRequest {
+        page_size: one,
+        ..Default::default()
+    };
+    let identities = admin::IdentitiesListRequest {
+        page_size: one,
+        ..Default::default()
+    };
+    let keys = admin::CredentialsListRequest {
+        page_size: one,
+        ..Default::default()
+    };
+    let approvals = admin::ApprovalsListRequest {
+        all: true,
+        page_size: one,
+        ..Default::default()
+    };
+    vec![
+        ("audit", audited),
+        (
+            "sessions",
+            pages!(SessionsClient::new(admin.clone()), sessions, sessions),
+        ),
+        (
+            "budgets",
+            pages!(BudgetsClient::new(admin.clone()), budgets, accounts),
+        ),
+        ("guards", pages!(GuardsClient::new(admin.clone()), guards, guards)),
+        ("halts", pages!(HaltsClient::new(admin.clone()), halts, halts)),
+        (
+            "identities",
+            pages!(IdentitiesClient::new(admin.clone()), identities, identities),
+        ),
+        ("keys", pages!(CredentialsClient::new(admin), keys, credentials)),
+        (
+            "approvals",
+            pages!(ApprovalsClient::new(approver), approvals, approvals),
+        ),
+    ]
+}
+
+/// The position at which it was asked is the cluster's, and moves for everybody.
+fn of_no_moment(told: &str) -> String {
+    let parts = told.split("log_index: ");
+    parts
+        .map(|part| part.trim_start_matches(|c: char| c.is_ascii_digit()))
+        .collect()
+}
+
+/// Two of everything that globex can have.
+async fn everything_of_globex(site: &Site) {
+    let root = site.connect("cluster/admin/root").await.unwrap();
+    let ann = site.connect("org/globex/admin/ann").await.unwrap();
+    let mut agent = ShackleDaemonClient::new(site.connect("org/globex/agent/bot-1").await.unwrap());
+    let asks = shackle::GuardConfig {
+        hitl_mode: shackle::HitlMode::HitlAlways.into(),
+        budget_usd: 1.0,
+        pause_scope: shackle::PauseScope::Call.into(),
+        ..Default::default()
+    };
+    for scope in ["org/globex", "org/globex/guard/team"] {
+        let request_id = scope.replace('/', "-");
+        let fund = admin::BudgetsSetRequest {
+            request_id: format!("fund-{request_id}"),
+            scope: scope.replace("guard/team", "agent/bot-1"),
+            limit: Some(admin::budgets_set_request::Limit::AmountNanos(5_000_000_000)),
+            ..Default::default()
+        };
+        BudgetsClient::new(root.clone()).set(fund).await.unwrap();
+        let put = admin::GuardsPutRequest {
+            request_id,
+            scope: scope.to_owned(),
+            config: Some(asks.clone()),
+            ..Default::default()
+        };
+        GuardsClient::new(root.clone()).put(put).await.unwrap();
+    }
+    for number in 1..=2 {
+        let register = shackle::RegisterRequest {
+            agent_id: "bot-1".to_owned(),
+            ..Default::default()
+        };
+        let session = agent.register(register).await.unwrap().into_inner().session_id;
+        let held = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
+        assert_eq!(held.verdict(), shackle::Verdict::Hitl, "{held:?}");
+        let engage = admin::HaltsEngageRequest {
+            request_id: format!("stop-{number}"),
+            scope: format!("org/globex/agent/bot-{}", 5 + number),
+            reason: "looking".to_owned(),
+            ..Default::default()
+        };
+        HaltsClient::new(ann.clone()).engage(engage).await.unwrap();
+        let revoke = admin::IdentitiesRevokeRequest {
+            request_id: format!("revoke-{number}"),
+            identity: format!("org/globex/agent/bot-{}", 7 + number),
+            reason: "looking".to_owned(),
+            ..Default::default()
+        };
+        IdentitiesClient::new(ann.clone()).revoke(revoke).await.unwrap();
+        let issue = admin::CredentialsIssueRequest {
+            request_id: format!("key-{number}"),
+            identity: "org/globex/agent/bot-1".to_owned(),
+            ttl_seconds: 3_600,
+            ..Default::default()
+        };
+        CredentialsClient::new(ann.clone()).issue(issue).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_list_changes_with_what_others_have() {
+    let site = Site::start("[limits]\nregisters_per_second_per_address = 0\n")
+        .await
+        .unwrap();
+    everything_of_globex(&site).await;
+    let approver = site.connect("org/globex/approver/ada").await.unwrap();
+    let mut watched = ApprovalsClient::new(approver)
+        .watch(admin::ApprovalsWatchRequest {})
+        .await
+        .unwrap()
+        .into_inner();
+    let before = told(&site).await;
+    something(&site).await.unwrap();
+    for ((list, before), (_, after)) in before.into_iter().zip(told(&site).await) {
+        assert!(before.lines().count() >= 2, "{list}: {before}");
+        assert_eq!(of_no_moment(&before), of_no_moment(&after), "{list}");
+    }
+    // A question of its own comes right after the two that were open.
+    let mut agent = ShackleDaemonClient::new(site.connect("org/globex/agent/bot-1").await.unwrap());
+    let register = shackle::RegisterRequest {
+        agent_id: "bot-1".to_owned(),
+        ..Default::default()
+    };
+    let session = agent.register(register).await.unwrap().into_inner().session_id;
+    let held = agent.pre_exec(call(&session, 1)).await.unwrap().into_inner();
+    let mut seen = Vec::new();
+    while !seen.contains(&held.approval_id) {
+        let told = watched.message().await.unwrap().unwrap();
+        seen.extend(told.approval.map(|approval| approval.approval_id));
+    }
+    assert_eq!(seen.len(), 3, "{seen:?}");
+    site.stop().await;
+}

@@ -1,0 +1,144 @@
+//! Hours, days, weeks and months as arithmetic on log time. An offset from UTC is fixed: a table of time zones could
+//! differ between two replicas.
+
+use crate::value::time::{DurationNs, Timestamp};
+
+const HOUR: i64 = 3_600;
+const DAY: i64 = 24 * HOUR;
+
+crate::words! {
+    /// After how long a meter begins anew.
+    pub enum Period {
+        /// Never.
+        0 Total "total",
+        1 Hour "hour",
+        2 Day "day",
+        /// From Monday.
+        3 Week "week",
+        4 Month "month",
+    }
+}
+
+impl Period {
+    /// The first instant of the period that `now` is in, and that of the next, where clocks are so many minutes ahead of UTC.
+    pub fn around(self, now: Timestamp, offset_minutes: i16) -> (Timestamp, Option<Timestamp>) {
+        let offset = i64::from(offset_minutes) * 60;
+        // Log time has less than 2^35 seconds: nothing here overflows.
+        let local = now.since(Timestamp::ZERO).secs().cast_signed() + offset;
+        let day = local.div_euclid(DAY);
+        let (start, length) = match self {
+            Self::Total => return (Timestamp::ZERO, None),
+            Self::Hour => (local - local.rem_euclid(HOUR), HOUR),
+            Self::Day => (day * DAY, DAY),
+            // Day 0 was a Thursday.
+            Self::Week => ((day - (day + 3).rem_euclid(7)) * DAY, 7 * DAY),
+            Self::Month => {
+                let (first, days, _) = month_of(day);
+                (first * DAY, days * DAY)
+            }
+        };
+        let utc = |local: i64| {
+            Timestamp::ZERO.plus(DurationNs::from_secs(u64::try_from(local - offset).unwrap_or(0)))
+        };
+        (utc(start), Some(utc(start + length)))
+    }
+}
+
+impl Timestamp {
+    /// As RFC 3339 writes it, to the second.
+    pub fn utc(self) -> String {
+        let seconds = self.since(Self::ZERO).secs().cast_signed();
+        let (first, _, (year, month)) = month_of(seconds / DAY);
+        let (day, hour) = (seconds / DAY - first + 1, seconds % DAY / HOUR);
+        format!(
+            "{year}-{month:02}-{day:02}T{hour:02}:{:02}:{:02}Z",
+            seconds % HOUR / 60,
+            seconds % 60
+        )
+    }
+}
+
+/// The first day of a day's month, how many it has, and its year and number; days count from 1 January 1970.
+fn month_of(day: i64) -> (i64, i64, (i64, u8)) {
+    let leap_days_to = |year: i64| year / 4 - year / 100 + year / 400;
+    // This year, or one before it.
+    let mut year = 1970 + day.div_euclid(366);
+    let mut first = (year - 1970) * 365 + leap_days_to(year - 1) - leap_days_to(1969);
+    loop {
+        let february = 28 + leap_days_to(year) - leap_days_to(year - 1);
+        for (month, days) in (1..).zip([31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]) {
+            if day < first + days {
+                return (first, days, (year, month));
+            }
+            first += days;
+        }
+        year += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Period::{Day, Hour, Month, Week};
+    use crate::value::time::Timestamp;
+
+    /// The seconds are those of Python's `datetime`.
+    #[test]
+    fn periods_end_where_the_calendar_says() {
+        let at = |seconds: u64| Timestamp::from_nanos(seconds * 1_000_000_000);
+        for (period, offset, now, start, end) in [
+            // Sunday 2027-01-31T23:59:59+00:00
+            (Month, 0, 1_801_439_999, 1_798_761_600, 1_801_440_000),
+            // Monday 2027-02-01T00:00:00+00:00
+            (Month, 0, 1_801_440_000, 1_801_440_000, 1_803_859_200),
+            // Tuesday 2028-02-29T12:00:00+00:00
+            (Month, 0, 1_835_438_400, 1_832_976_000, 1_835_481_600),
+            // Tuesday 2028-02-29T23:59:59+00:00
+            (Day, 0, 1_835_481_599, 1_835_395_200, 1_835_481_600),
+            // Sunday 2100-02-28T23:59:59+00:00
+            (Month, 0, 4_107_542_399, 4_105_123_200, 4_107_542_400),
+            // Tuesday 2400-02-29T00:00:00+00:00
+            (Month, 0, 13_574_563_200, 13_572_144_000, 13_574_649_600),
+            // Thursday 2026-12-31T23:59:59+00:00
+            (Month, 0, 1_798_761_599, 1_796_083_200, 1_798_761_600),
+            // Friday 2027-01-01T00:00:00+14:00
+            (Month, 840, 1_798_711_200, 1_798_711_200, 1_801_389_600),
+            // Thursday 2026-12-31T23:59:59-11:30
+            (Month, -690, 1_798_802_999, 1_796_124_600, 1_798_803_000),
+            // Sunday 2027-01-03T23:59:59+00:00
+            (Week, 0, 1_799_020_799, 1_798_416_000, 1_799_020_800),
+            // Monday 2027-01-04T00:00:00+14:00
+            (Week, 840, 1_798_970_400, 1_798_970_400, 1_799_575_200),
+            // Monday 2027-03-01T00:00:00+14:00
+            (Day, 840, 1_803_808_800, 1_803_808_800, 1_803_895_200),
+            // Monday 2027-03-01T23:59:59-11:30
+            (Day, -690, 1_803_986_999, 1_803_900_600, 1_803_987_000),
+            // Monday 2027-03-01T10:15:00-11:30
+            (Hour, -690, 1_803_937_500, 1_803_936_600, 1_803_940_200),
+        ] {
+            assert_eq!(
+                period.around(at(now), offset),
+                (at(start), Some(at(end))),
+                "{period} {now}"
+            );
+        }
+    }
+
+    #[test]
+    fn each_period_begins_where_the_last_one_ends() {
+        for period in [Hour, Day, Week, Month] {
+            for offset in [-840, -690, 0, 840] {
+                let mut now = Timestamp::ZERO;
+                for _ in 0..3_000 {
+                    let (start, end) = period.around(now, offset);
+                    assert_eq!(start, now);
+                    now = end.unwrap();
+                    assert_eq!(
+                        period.around(Timestamp::from_nanos(now.nanos() - 1), offset),
+                        (start, end)
+                    );
+                }
+                assert_eq!(period.around(Timestamp::MAX, offset).1, Some(Timestamp::MAX));
+            }
+        }
+    }
+}

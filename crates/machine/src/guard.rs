@@ -1,0 +1,3 @@
+pub(crate) mod ancestors;
+pub mod evaluate;
+pub mod path;

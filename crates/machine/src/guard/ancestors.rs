@@ -1,0 +1,111 @@
+//! What the guards above a scope mean for one that is put there.
+
+use std::collections::BTreeSet;
+
+use decision::catalogue::Kind;
+use decision::{Signal, Signals, Word};
+
+use crate::guard::path::branch;
+use crate::row::{Fault, Guard, Read as _, Rows, SharedGuard};
+use crate::scope::GuardScope;
+
+/// Those that are on a path with it, as far as that is known without a session: its tree, the ceiling, and of a named guard
+/// the organization's own. A parent that is not there yet has none above it.
+pub(crate) fn on_its_path(
+    rows: &(impl Rows + ?Sized),
+    scope: &GuardScope,
+    guard: &Guard,
+) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
+    let mut above = found(rows, [GuardScope::Ceiling])?;
+    if let GuardScope::Named(organization, _) = scope {
+        above.extend(
+            found(
+                rows,
+                [
+                    GuardScope::Default,
+                    GuardScope::Organization(organization.clone()),
+                ],
+            )?
+            .pop(),
+        );
+    }
+    if let (Some(organization), Some(parent)) = (scope.organization(), &guard.parent)
+        && rows
+            .guard(&GuardScope::Named(organization.clone(), parent.clone()))?
+            .is_some()
+    {
+        above.extend(branch(rows, organization, Some(parent))?);
+    }
+    above.retain(|(other, _)| other != scope);
+    Ok(above)
+}
+
+/// Those whose keys a put needs: the guards on its path, those that it takes the place of, and the trees that these are in.
+pub(crate) fn governing(
+    rows: &(impl Rows + ?Sized),
+    scope: &GuardScope,
+    guard: &Guard,
+) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
+    let mut above = on_its_path(rows, scope, guard)?;
+    let wider = scope
+        .organization()
+        .into_iter()
+        .flat_map(|of| [GuardScope::Default, GuardScope::Organization(of.clone())]);
+    for (scope, replaced) in found(rows, wider.chain([scope.clone()]))? {
+        above.extend(on_its_path(rows, &scope, &replaced)?);
+        above.push((scope, replaced));
+    }
+    Ok(above)
+}
+
+fn found(
+    rows: &(impl Rows + ?Sized),
+    scopes: impl IntoIterator<Item = GuardScope>,
+) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
+    let mut found = Vec::new();
+    for scope in scopes {
+        found.extend(rows.guard(&scope)?.map(|guard| (scope, guard)));
+    }
+    Ok(found)
+}
+
+/// Says what a guard's rules wait for that neither it nor a guard above it brings about. One below still may.
+pub fn ineffective(
+    rows: &(impl Rows + ?Sized),
+    scope: &GuardScope,
+    guard: &Guard,
+) -> Result<Vec<String>, Fault> {
+    let above = on_its_path(rows, scope, guard)?;
+    let all = || above.iter().map(|(_, above)| &**above).chain([guard]);
+    let given: BTreeSet<&Word> = all().flat_map(Guard::gives_labels).collect();
+    let rows = || all().flat_map(Guard::catalogue);
+    let types: BTreeSet<&Word> = rows().filter_map(|row| row.of_type.as_ref()).collect();
+    let mut said = Vec::new();
+    for rule in &guard.rules {
+        let id = &rule.id;
+        let labels = rule.asks_for().filter(|label| !given.contains(label));
+        said.extend(
+            labels.map(|label| format!("rule {id}: no tool or rule here or above gives the label {label}")),
+        );
+        let absent = rule
+            .given
+            .iter()
+            .flat_map(|given| &given.types)
+            .filter(|name| !types.contains(name));
+        said.extend(absent.map(|name| format!("rule {id}: no tool here or above has the type {name}")));
+    }
+    let every: Signals = Signal::ALL.iter().copied().collect();
+    let wanted: Signals = guard.rules.iter().map(|rule| rule.wanted(every)).collect();
+    // URLs are looked for in every string.
+    for kind in [Kind::Shell, Kind::Sql, Kind::Path, Kind::Mail] {
+        let is_inspected = rows()
+            .flat_map(|row| &row.inspect)
+            .any(|inspect| inspect.kind == kind);
+        if !is_inspected && wanted.iter().any(|signal| signal.word().starts_with(kind.word())) {
+            said.push(format!(
+                "rules on {kind}.*: no tool here or above has an argument inspected as {kind}"
+            ));
+        }
+    }
+    Ok(said)
+}

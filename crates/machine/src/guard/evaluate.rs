@@ -1,0 +1,251 @@
+//! A call under the catalogues and rules of its path, in two halves: [`judge`] where its arguments are, [`Weighed`] at its
+//! place in the log.
+//!
+//! INVARIANT: a guard below loosens nothing. Its rows could lend a tool a proof, a type or a place in the catalogue, so each
+//! guard is asked with the rows down to its own, and again with those of each guard below; what stops the call once does.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use decision::catalogue::Tool;
+use decision::facts::Mode;
+use decision::fuel::Steps;
+use decision::inspect::{INSPECTORS_VERSION, Inspectors};
+use decision::labels::Noticed;
+use decision::params::json::Value;
+use decision::policy::{Around, Asked, Hits, Matched, Rule, evaluate};
+use decision::{GuardId, Labels, Reason, Signal, Signals, Timestamp, Word};
+
+use crate::command::{Inspected, Params, PreExec, RuleFacts};
+use crate::guard::path::GuardPath;
+use crate::row::{Fault, Guard, Read as _, Rows, Session};
+use crate::scope::AccountId;
+
+/// Judges the first halves of the rules above a session; none where its guards ask nothing.
+pub fn judge(
+    path: &GuardPath,
+    session: &Session,
+    call: &PreExec,
+    (tags, params): (&BTreeMap<String, String>, Option<&Value<'_>>),
+    inspectors: &mut Inspectors,
+) -> Option<RuleFacts> {
+    let asked = Asked {
+        tool: &call.tool,
+        tags,
+        params,
+    };
+    let mut facts = RuleFacts {
+        policy_digest: path.digest(),
+        matched: Vec::new(),
+        inspected: None,
+    };
+    if path.reads_content() {
+        let around = Around {
+            model: call.model.as_deref().unwrap_or_default(),
+            estimate: path.price(call.called(), call.estimate),
+            agent: session.agent.as_str(),
+            organization: session.organization.as_str(),
+            guard: session.guard.as_ref().map_or("", GuardId::as_str),
+            ..Around::default()
+        };
+        facts.inspected = Some(inspect(path, &asked, around, inspectors));
+    } else if path.has_rules() {
+        facts.matched.extend(
+            path.guards()
+                .iter()
+                .map(|(_, guard)| evaluate(&guard.rules, &asked)),
+        );
+    } else {
+        return None;
+    }
+    Some(facts)
+}
+
+/// From the top, so that no guard below uses up the steps of one above; nor does one that only observes.
+fn inspect<'p>(
+    path: &'p GuardPath,
+    asked: &Asked<'_>,
+    mut around: Around<'p>,
+    inspectors: &mut Inspectors,
+) -> Inspected {
+    let (mut tool, mut rows_seen) = (Tool::default(), None);
+    let mut reading = asked.params.map(|params| inspectors.read(params));
+    around.is_partial = reading.as_ref().is_some_and(|reading| reading.is_partial);
+    let (mut enforcing, mut observing) = (Steps::default(), Steps::default());
+    let (mut judged, mut wanted, mut is_asked) = (BTreeMap::new(), Signals::NONE, false);
+    for (place, guard) in path.downwards() {
+        tool.join(guard.tools.as_ref(), asked.tool);
+        let is_plain = guard.rules.iter().all(Rule::is_plain);
+        judged.insert(place, (guard, is_plain, Hits::default()));
+        is_asked |= !is_plain || judged.len() == path.guards().len();
+        let before = around;
+        if is_asked && rows_seen.replace(tool.rows) != Some(tool.rows) {
+            let further = tool.inspect.drain(..);
+            around.signals = reading
+                .as_mut()
+                .map_or(Signals::NONE, |reading| reading.with(further));
+            if !tool.is_listed {
+                around.signals |= Signal::ToolUnlisted;
+            }
+            around.target = tool.target;
+        }
+        for (at, (guard, is_plain, hits)) in &mut judged {
+            if *at == place || !*is_plain && around != before {
+                let steps = match guard.mode {
+                    Mode::Enforce => &mut enforcing,
+                    Mode::Observe => &mut observing,
+                };
+                let now = Hits::when(&guard.rules, asked, &around, steps);
+                wanted |= now
+                    .holding(&guard.rules)
+                    .map(|rule| rule.wanted(around.signals))
+                    .collect::<Signals>();
+                hits.hold |= now.hold;
+                hits.unjudged |= now.unjudged;
+            }
+        }
+    }
+    Inspected {
+        version: INSPECTORS_VERSION,
+        signals: around.signals | wanted,
+        hits: judged.into_values().map(|(.., hits)| hits).collect(),
+    }
+}
+
+/// Says whether a call was judged under these very guards, where they ask anything.
+pub(crate) fn is_judged(path: &GuardPath, call: &PreExec) -> bool {
+    let facts = call
+        .rules
+        .as_ref()
+        .filter(|facts| facts.policy_digest == path.digest());
+    let judged = if path.reads_content() {
+        facts.and_then(|facts| Some(facts.inspected.as_ref()?.hits.len()))
+    } else if path.has_rules() {
+        facts.map(|facts| facts.matched.len())
+    } else {
+        return true;
+    };
+    judged == Some(path.guards().len())
+}
+
+/// A session's labels, with those that are held on its agent.
+pub fn labels(rows: &(impl Rows + ?Sized), session: &Session, now: Timestamp) -> Result<Labels, Fault> {
+    let mut labels = session.labels.clone().unwrap_or_default();
+    let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
+    if let Some(mut held) = rows.tally(&agent)?.and_then(|tally| tally.labels) {
+        held.expire(now);
+        labels.unite(&held.labels);
+    }
+    Ok(labels)
+}
+
+/// What both halves come to.
+#[derive(Debug, Clone, Default)]
+pub struct Weighed {
+    /// The call's signals, and the session's labels with the tool's own among them.
+    pub noticed: Noticed,
+    pub points: u32,
+    pub level: u32,
+    /// The version of the inspectors.
+    pub(crate) inspectors: u32,
+    /// Of each guard, outermost first.
+    pub(crate) hits: Vec<Hits>,
+    pub(crate) matched: Vec<Matched>,
+    /// The labels that the rules give, and those that the call brings where it runs.
+    pub(crate) marks: BTreeSet<Word>,
+    pub(crate) reads: BTreeSet<Word>,
+    /// P2: the modes of the guards that refuse the tool's type, and of those that refuse its operation.
+    pub(crate) type_refused: BTreeSet<Mode>,
+    pub(crate) operation_refused: BTreeSet<Mode>,
+}
+
+impl Weighed {
+    /// Of a call that was judged under this path.
+    pub fn of(
+        rows: &(impl Rows + ?Sized),
+        path: &GuardPath,
+        session: &Session,
+        call: &PreExec,
+        now: Timestamp,
+    ) -> Result<Self, Fault> {
+        let mut weighed = Self::default();
+        match call
+            .rules
+            .as_ref()
+            .map(|facts| (&facts.matched, &facts.inspected))
+        {
+            Some((_, Some(inspected))) if path.reads_content() => {
+                weighed.noticed.labels = labels(rows, session, now)?;
+                weighed.weigh(path, call, inspected);
+            }
+            Some((matched, _)) if path.has_rules() => weighed.matched.clone_from(matched),
+            Some(_) | None => {}
+        }
+        Ok(weighed)
+    }
+
+    fn weigh(&mut self, path: &GuardPath, call: &PreExec, inspected: &Inspected) {
+        (self.inspectors, self.noticed.signals) = (inspected.version, inspected.signals);
+        let mut tool = Tool::default();
+        for (above, (_, guard)) in path.downwards().enumerate() {
+            let before = (tool.types.len(), tool.operations.len());
+            tool.join(guard.tools.as_ref(), &call.tool);
+            self.admit(guard, &tool);
+            if before != (tool.types.len(), tool.operations.len()) {
+                path.downwards()
+                    .take(above)
+                    .for_each(|(_, guard)| self.admit(guard, &tool));
+            }
+        }
+        for label in &tool.reads {
+            self.noticed.labels.add(label);
+        }
+        self.level = tool.level;
+        for ((_, guard), hits) in path.guards().iter().zip(&inspected.hits) {
+            let hits = hits.given(&guard.rules, &tool, &self.noticed.labels);
+            for rule in hits.holding(&guard.rules) {
+                self.marks.extend(rule.labels.iter().flatten().cloned());
+                self.points = self.points.saturating_add(rule.points.unwrap_or(0));
+                self.level = self.level.max(rule.level.unwrap_or(0));
+            }
+            // Under a guard that only observes, a call runs though its rule could not be judged.
+            self.reads.extend(
+                hits.in_doubt(&guard.rules)
+                    .flat_map(|rule| rule.labels.iter().flatten().cloned()),
+            );
+            self.matched.push(hits.matched(
+                &guard.rules,
+                matches!(call.params, Params::Clear | Params::Opaque),
+            ));
+            self.hits.push(hits);
+        }
+        self.reads.append(&mut tool.reads);
+    }
+
+    fn admit(&mut self, guard: &Guard, tool: &Tool<'_>) {
+        if guard
+            .allowed_types
+            .as_ref()
+            .is_some_and(|allowed| !tool.types.iter().all(|own| allowed.contains(own)))
+        {
+            self.type_refused.insert(guard.mode);
+        }
+        if guard.types.as_ref().is_some_and(|matrix| !tool.fits(matrix)) {
+            self.operation_refused.insert(guard.mode);
+        }
+    }
+
+    /// The signals and labels that the deciding rule asked for, where it asked for any.
+    pub(crate) fn because(&self, path: &GuardPath, reason: &Reason) -> Option<Noticed> {
+        let Reason::Policy(id) = reason else { return None };
+        let guards = path.guards().iter().zip(&self.hits);
+        let rule = guards
+            .flat_map(|((_, guard), hits)| hits.holding(&guard.rules))
+            .find(|rule| rule.id.as_str() == id)?;
+        let counted = |label: &Word| (label.clone(), self.noticed.labels.count(label));
+        Noticed {
+            signals: rule.wanted(self.noticed.signals),
+            labels: Labels(rule.asks_for().map(counted).collect()),
+        }
+        .if_any()
+    }
+}

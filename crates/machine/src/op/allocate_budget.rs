@@ -1,0 +1,78 @@
+//! Carves a slice from an account for a guard below it.
+
+use audit::{Entry, Kind};
+use decision::{Limit, NanoUsd};
+
+use crate::command::Carve;
+use crate::context::{Done, Turn};
+use crate::guard::path::branch;
+use crate::row::account::Slice;
+use crate::row::reply::{Refusal, Reply};
+use crate::row::{Account, Read as _, Record};
+use crate::scope::{AccountId, GuardScope};
+use crate::step::accounts::{Order, bears, fits, left, order};
+
+pub(crate) fn apply(turn: &mut Turn<'_>, it: &Carve) -> Done {
+    let order = order!(it, Kind::Carved);
+    order.once(turn, |turn, entry| {
+        let (id, amount) = (below(turn, it)?, it.amount);
+        let mut source = order.find(turn)?;
+        let mut slice = turn
+            .rows
+            .account(&id)?
+            .unwrap_or(Account::opened(Limit::Suspended));
+        let refused = |why| Err(Refusal::Precondition(why).into());
+        if amount <= NanoUsd::ZERO {
+            return Err(Refusal::Invalid("a slice is above zero".to_owned()).into());
+        }
+        if source.slice.is_some() {
+            return refused(format!("{} is a slice itself", source.id));
+        }
+        if slice.slice.is_some() || slice.spent != NanoUsd::ZERO || slice.held != NanoUsd::ZERO {
+            return refused(format!("{id} has a slice, or an account that was drawn on"));
+        }
+        if !bears(&source, amount) || !fits(&source, amount) {
+            return refused(format!("{} has less than {amount} left", source.id));
+        }
+        let budget_before = left(&source);
+        source.add_carved(amount);
+        let sequence = turn.record(Entry {
+            budget_before,
+            budget_after: left(&source),
+            detail: format!("{id} carved {amount} from {}", source.id),
+            ..entry
+        });
+        slice.limit = Limit::Amount(amount);
+        slice.slice = Some(Box::new(Slice {
+            of: source.id.clone(),
+            id: turn.cluster.lasting(sequence),
+            by_provider: it.by.organization.is_none(),
+        }));
+        turn.save(source.clone());
+        turn.save(Record::new(id, slice.clone()));
+        Ok(Reply::Carved(source.row, slice, turn.place(sequence)))
+    })
+}
+
+/// The guard's account, where every call that draws on it has the source on its path.
+fn below(turn: &Turn<'_>, carve: &Carve) -> Done<AccountId> {
+    let not_above = || {
+        Refusal::Invalid(format!(
+            "{} is not above the guard {}",
+            carve.account, carve.guard
+        ))
+    };
+    let (AccountId::Organization(of) | AccountId::Guard(of, _)) = &carve.account else {
+        return Err(not_above().into());
+    };
+    let scope = GuardScope::Named(of.clone(), carve.guard.clone());
+    let guard = turn.rows.guard(&scope)?;
+    let guard = guard.ok_or_else(|| Refusal::NotFound(format!("there is no guard {scope}")))?;
+    let above = branch(&*turn.rows, of, guard.parent.as_ref())?;
+    match &carve.account {
+        AccountId::Guard(_, source) if above.iter().all(|(scope, _)| scope.named() != Some(source)) => {
+            Err(not_above().into())
+        }
+        _ => Ok(AccountId::Guard(of.clone(), carve.guard.clone())),
+    }
+}

@@ -1,0 +1,81 @@
+//! Releases the kill switch at a scope, or asks for it where two people have to.
+
+use audit::{Detail, Entry, Kind};
+
+use crate::command::Release;
+use crate::context::{Done, Turn};
+use crate::row::halt::person;
+use crate::row::reply::{HaltReply, Refusal, Reply};
+use crate::row::{Halt, RELEASE_ASKED_KEPT, Record, ReleaseAsked, Requester};
+use crate::step::halts::{self, Word, lift};
+use crate::version::Feature;
+
+pub(crate) fn apply(turn: &mut Turn<'_>, release: &Release) -> Done {
+    let organization = halts::reach(turn, &release.by, &release.scope)?;
+    let provided = turn
+        .find::<Halt>(&release.scope)?
+        .and_then(|halt| halt.row.provider);
+    if provided.is_some() && release.by.organization.is_some() {
+        let what = format!("{}: the cluster's operators engaged it", release.scope);
+        return Err(turn.not_yours(&release.by, what));
+    }
+    turn.once(Requester::identity(&release.by), &release.request, |turn| {
+        let organization = organization.map_or(String::new(), |of| of.as_str().to_owned());
+        carry_out(turn, release, organization)
+    })
+}
+
+fn carry_out(turn: &mut Turn<'_>, release: &Release, organization: String) -> Done {
+    let halt = turn.find::<Halt>(&release.scope)?.filter(|halt| halt.engaged);
+    let Some(mut halt) = halt else {
+        return Err(Refusal::NotFound(format!("{} is not halted", release.scope)).into());
+    };
+    let expires = turn.has(Feature::FirstWordsExpire);
+    let over = |asked: &ReleaseAsked| expires && turn.now() >= asked.at.plus(RELEASE_ASKED_KEPT);
+    if halt.release_asked.as_ref().is_some_and(over) {
+        halt.release_asked = None;
+    }
+    let is_first = is_first_of_two(&halt, release);
+    let scope = release.scope.to_string();
+    let ticket = release.ticket.clone();
+    let (kind, detail) = if is_first {
+        halt.release_asked = Some(ReleaseAsked {
+            by: release.by.name.clone(),
+            at: turn.now(),
+        });
+        (Kind::ReleaseAsked, Detail::Asked { scope, ticket })
+    } else {
+        let word = Word {
+            reason: &release.justification,
+            ticket: &release.ticket,
+            by: &release.by.name,
+        };
+        lift(turn, &mut halt, word);
+        let epoch = halt.epoch;
+        (Kind::HaltReleased, Detail::Lifted { scope, epoch, ticket })
+    };
+    let sequence = turn.record(Entry {
+        organization_id: organization,
+        detail: detail.to_string(),
+        ..turn.order(kind, &release.by, &release.request, &release.justification)
+    });
+    let reply = HaltReply {
+        reason: halt.reason.clone(),
+        engaged: halt.engaged,
+        place: turn.place(sequence),
+        mode: halt.mode,
+        needs_second: is_first,
+        halt: None,
+    };
+    turn.save(halt);
+    Ok(Reply::Halt(reply))
+}
+
+/// Where two people have to ask, says whether nobody, or the same person, has asked before.
+fn is_first_of_two(halt: &Record<Halt>, release: &Release) -> bool {
+    match &halt.release_asked {
+        _ if !halt.two_person => false,
+        None => true,
+        Some(first) => person(&first.by).eq_ignore_ascii_case(person(&release.by.name)),
+    }
+}

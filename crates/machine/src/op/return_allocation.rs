@@ -1,0 +1,49 @@
+//! Ends a slice: its source books what was spent, takes over the open holds, and has the rest again.
+
+use audit::{Entry, Kind};
+use decision::{Limit, NanoUsd};
+
+use crate::command::ReturnSlice;
+use crate::context::{Done, Turn};
+use crate::row::reply::{Refusal, Reply};
+use crate::row::{Account, Record};
+use crate::step::accounts::{Order, left, order};
+
+pub(crate) fn apply(turn: &mut Turn<'_>, it: &ReturnSlice) -> Done {
+    let order = order!(it, Kind::Carved);
+    order.once(turn, |turn, entry| {
+        let Record { id, row: account } = order.find(turn)?;
+        let (Some(slice), Limit::Amount(amount)) = (&account.slice, account.limit) else {
+            return Err(Refusal::Precondition(format!("{id} is no slice")).into());
+        };
+        if slice.by_provider && it.by.organization.is_some() {
+            return Err(turn.not_yours(&it.by, format!("{id}: the cluster's operators carved it")));
+        }
+        let mut source = turn.need::<Account>(&slice.of)?;
+        let budget_before = left(&source);
+        let Account { spent, held, .. } = account;
+        let too_much =
+            || Refusal::Precondition(format!("{} could not book {spent}: correct it first", slice.of));
+        source.spent = source.spent.checked_add(spent).ok_or_else(too_much)?;
+        source.add_estimated(account.estimated.unwrap_or_default());
+        source.add_carved(NanoUsd::ZERO.saturating_sub(account.held_above()));
+        source.held = source.held.saturating_add(held);
+        let sequence = turn.record(Entry {
+            budget_before,
+            budget_after: left(&source),
+            detail: format!(
+                "{id} returned {amount} to {} spent {spent} held {held}",
+                source.id
+            ),
+            ..entry
+        });
+        // Without an account, what runs below the guard would go on at the source's cost, and without a limit.
+        let ended = Account {
+            meters: account.meters,
+            ..Account::opened(Limit::Suspended)
+        };
+        turn.save(Record::new(id, ended));
+        turn.save(source.clone());
+        Ok(Reply::Returned(source.id, source.row, turn.place(sequence)))
+    })
+}

@@ -1,0 +1,64 @@
+//! Guards on record: the body of each stands in the chain, under the digest that verdicts cite.
+
+use audit::{Detail, Entry, Kind};
+
+use crate::context::Turn;
+use crate::row::{DueWork, Fault, Guard, Key, Read as _, Row};
+use crate::scope::GuardScope;
+
+/// Guards from before the upgrade that one command puts on record.
+const KEPT_AT_ONCE: usize = 64;
+
+/// Records an entry about a guard; gives its sequence.
+pub(crate) fn record(turn: &mut Turn<'_>, scope: &GuardScope, guard: &Guard, entry: Entry) -> u64 {
+    let detail = Detail::Version {
+        guard: scope.to_string(),
+        version: guard.version,
+    };
+    turn.record(Entry {
+        organization_id: scope.organization().map_or(String::new(), ToString::to_string),
+        policy_digest: guard.digest().as_bytes().to_vec(),
+        detail: detail.to_string(),
+        facts: turn.facts(|| guard.body().into()),
+        ..entry
+    })
+}
+
+/// Records some of the guards that were put before entries had bodies, and leaves the rest to due work; gives how many.
+pub(crate) fn keep_older(turn: &mut Turn<'_>) -> Result<usize, Fault> {
+    let Some(from) = turn.cluster.unrecorded_from.take() else {
+        return Ok(0);
+    };
+    // The ceiling is the last of all, and a scan ends before its bound.
+    let last = Key::Guard(GuardScope::Ceiling);
+    let mut found = match from {
+        GuardScope::Ceiling => Vec::new(),
+        from => turn.scan(&Key::Guard(from), &last, KEPT_AT_ONCE + 1)?,
+    };
+    let ceiling = turn.rows.guard(&GuardScope::Ceiling)?;
+    found.extend(ceiling.map(|ceiling| (last, Row::SharedGuard(ceiling))));
+    for (kept, (key, row)) in found.iter().enumerate() {
+        let (Key::Guard(scope), Row::SharedGuard(guard)) = (key, row) else {
+            return Err(Fault::WrongRow(key.clone()));
+        };
+        if kept == KEPT_AT_ONCE {
+            turn.cluster.unrecorded_from = Some(scope.clone());
+            turn.arm(turn.now().just_after(), DueWork::OlderGuards);
+            break;
+        }
+        record(turn, scope, guard, turn.entry(Kind::GuardKept));
+    }
+    Ok(found.len())
+}
+
+/// Records a guard that is replaced before its turn came: a verdict may have cited it meanwhile.
+pub(crate) fn keep_replaced(turn: &mut Turn<'_>, scope: &GuardScope, guard: &Guard) {
+    if turn
+        .cluster
+        .unrecorded_from
+        .as_ref()
+        .is_some_and(|from| from <= scope)
+    {
+        record(turn, scope, guard, turn.entry(Kind::GuardKept));
+    }
+}

@@ -1,0 +1,124 @@
+//! What steps name, looked up in the rows: approvals, holds, stops; and the commands about them.
+
+use audit::{Entry, Seal, Signer};
+use decision::params::json::Value;
+use decision::{ApprovalId, Digest, NanoUsd, SessionId};
+use machine::command::{Decide, Params, PreExec, RuleFacts, Ruling, Successor};
+use machine::row::Approval;
+use machine::row::{Key, Read as _, Row};
+use machine::{AccountId, Command, Entries as _, GuardPath, Scope};
+
+use super::generator::Rows;
+use super::names::{arguments, digest, operators, person};
+use super::step::{Said, Step};
+
+/// What the rules of the guards above the session find, where any has rules.
+pub fn facts(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<RuleFacts> {
+    let session = rows.session(&call.session).unwrap()?;
+    let leash = GuardPath::of(rows, &session).unwrap();
+    let text = arguments(digest);
+    let value = Value::parse(&text, 8).unwrap();
+    let params = (call.params != Params::HashOnly).then_some(&value);
+    let facts = machine::guard::evaluate::judge(
+        &leash,
+        &session,
+        call,
+        (&session.metadata, params),
+        &mut Default::default(),
+    )?;
+    Some(RuleFacts {
+        policy_digest: if stale { Digest::of(b"old") } else { leash.digest() },
+        ..facts
+    })
+}
+
+/// The newest approvals that are not over come first.
+pub fn approval_at(rows: &Rows, place: usize) -> Option<(ApprovalId, Approval)> {
+    let range = Key::Approval(ApprovalId::below_all())..Key::Approval(ApprovalId::above_all());
+    let mut all: Vec<_> = rows
+        .range(range)
+        .filter_map(|(key, row)| match (key, row) {
+            (Key::Approval(id), Row::Approval(approval)) => Some((id.clone(), Approval::clone(approval))),
+            _ => None,
+        })
+        .collect();
+    all.sort_by_key(|(_, approval)| (approval.status.is_over(), std::cmp::Reverse(approval.opened_at)));
+    all.into_iter().nth(place)
+}
+
+/// The number of a call with a hold, newest first.
+pub fn hold_at(rows: &Rows, session: &SessionId, place: usize) -> Option<u64> {
+    let range = Key::Hold(session.clone(), 0)..Key::Hold(session.clone(), u64::MAX);
+    let mut numbers = rows.range(range).rev().filter_map(|(key, _)| match key {
+        Key::Hold(_, number) => Some(*number),
+        _ => None,
+    });
+    numbers.nth(place)
+}
+
+/// A scope that stands stopped.
+pub fn stopped(rows: &Rows, place: usize) -> Option<Scope> {
+    let stands = |(key, row): (&Key, &Row)| match (key, row) {
+        (Key::Halt(scope), Row::Halt(halt)) if halt.engaged => Some(scope.clone()),
+        _ => None,
+    };
+    let all: Vec<_> = rows.iter().filter_map(stands).collect();
+    all.get(place.checked_rem(all.len())?).cloned()
+}
+
+pub fn used(rows: &Rows, account: &AccountId) -> NanoUsd {
+    let account = rows.account(account).unwrap();
+    account.map_or(NanoUsd::ZERO, |account| {
+        account.spent.saturating_add(account.held)
+    })
+}
+
+/// What a person does about a held call.
+pub fn person_about(rows: &Rows, step: &Step) -> Option<Command> {
+    Some(match step {
+        Step::Decide {
+            by,
+            approval,
+            ruling,
+            stale,
+            request,
+        } => {
+            let (id, approval) = approval_at(rows, *approval)?;
+            let ruling = match *ruling {
+                Said::Approve => Ruling::Approve,
+                Said::Reject => Ruling::Reject,
+                Said::Defer => Ruling::Defer,
+                Said::Escalate => Ruling::Escalate,
+                Said::Modify(number, nonce) => Ruling::Modify(Successor {
+                    call_number: 0,
+                    nonce,
+                    digest: digest(number),
+                    request: None,
+                }),
+            };
+            let said = format!("{id} {ruling:?} {stale}");
+            Command::Decide(Decide {
+                by: person(*by),
+                approval: id,
+                ruling,
+                info_digest: if *stale {
+                    Digest::of(b"old")
+                } else {
+                    approval.info_digest
+                },
+                note: String::new(),
+                request: operators(*request, &said),
+            })
+        }
+        _ => return None,
+    })
+}
+
+/// A seal over the next so many entries; a wrong one leaves the first of them out.
+pub fn seal(rows: &Rows, entries: &[Entry], count: u64, wrong: bool) -> Option<Seal> {
+    let chain = rows.chain().unwrap()?;
+    let from = chain.sealed_to + if wrong { 2 } else { 1 };
+    let to = (chain.sealed_to + count).min(chain.head.sequence);
+    let range = entries.entries(from, to).unwrap();
+    audit::seal(&Signer::from_seed(&[0; 32]), &range).ok()
+}

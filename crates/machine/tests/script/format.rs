@@ -1,0 +1,247 @@
+//! How answers and entries are written.
+
+use std::collections::BTreeMap;
+
+use audit::Entry;
+use decision::{NanoUsd, Timestamp};
+use machine::command::Limit;
+use machine::reply::{Refusal, Reply, VerdictReply};
+use machine::row::{Account, Cluster, Key, Requester, Row};
+
+pub fn told(reply: &Reply) -> String {
+    match reply {
+        Reply::Done(_) => "done".to_owned(),
+        Reply::NeedsSecond(_) => "another person has to ask, too".to_owned(),
+        Reply::Registered(registered) => format!(
+            "{} guard version {}",
+            registered.session, registered.guard.version
+        ),
+        Reply::Verdict(answer) => verdict(answer),
+        Reply::Settled(settled) => format!(
+            "settled charged {} remaining {}{}",
+            settled.charged,
+            amount(settled.remaining),
+            if settled.replayed { " replayed" } else { "" }
+        ),
+        Reply::Account(account, _) | Reply::Carved(account, ..) | Reply::Returned(_, account, _) => {
+            balance(account)
+        }
+        Reply::Guard(guard, _) => format!("guard version {}", guard.version),
+        Reply::Bundle(versions, _) => format!("guard versions {versions:?}"),
+        Reply::Halt(halt) => format!(
+            "{} {} for {:?} epoch {}{}",
+            if halt.engaged { "engaged" } else { "released" },
+            format!("{:?}", halt.mode).to_lowercase(),
+            halt.reason,
+            halt.place.halt_epoch,
+            if halt.needs_second {
+                ", a second person has to ask"
+            } else {
+                ""
+            }
+        ),
+        Reply::Reevaluate(_) => "reevaluate".to_owned(),
+        Reply::OtherVersion(active) => format!("version {active} is active"),
+        Reply::Redeemed(redeemed) => match &redeemed.refused {
+            None => "redeemed".to_owned(),
+            Some(reason) => format!("not redeemed: {reason}"),
+        },
+        Reply::Session(status, _) => format!("session {status:?}"),
+        Reply::Due(more) => format!("due, more {more}"),
+        Reply::Approval(approval) => {
+            let successor = approval.successor.as_ref();
+            format!(
+                "{} {:?}{}",
+                approval.id,
+                approval.status,
+                successor.map_or(String::new(), |it| format!(
+                    " n={} nonce={}",
+                    it.call_number, it.nonce
+                ))
+            )
+        }
+        Reply::Issued(issued) => format!("key {} until {}", issued.id, seconds(issued.expires_at)),
+        Reply::Refused(refusal) => format!("{}: {refusal}", refusal_name(refusal)),
+    }
+}
+
+pub fn verdict(answer: &VerdictReply) -> String {
+    let mut told = format!("{} {}", answer.verdict, answer.reason);
+    for also in &answer.also {
+        told.push_str(&format!(" +{also}"));
+    }
+    told.push_str(&format!(
+        " | left {} repeats {}",
+        amount(answer.remaining),
+        answer.repeats
+    ));
+    if let Some(id) = &answer.approval_id {
+        told.push_str(&format!(" {id}"));
+    }
+    if let Some(scope) = &answer.blocked_by {
+        told.push_str(&format!(" blocked by {scope}"));
+    }
+    if let Some(wait) = answer.retry_after {
+        told.push_str(&format!(" again in {}", seconds(Timestamp::ZERO.plus(wait))));
+    }
+    if answer.authorization.is_some() {
+        told.push_str(" ticket");
+    }
+    for warning in &answer.warnings {
+        told.push_str(&format!(" near {}", warning.word()));
+    }
+    if let Some(because) = &answer.because {
+        told.push_str(&format!(" | {because}"));
+    }
+    if answer.replayed {
+        told.push_str(&format!(" replayed from #{}", answer.place.sequence));
+    }
+    told
+}
+
+pub fn refusal_name(refusal: &Refusal) -> String {
+    let name = format!("{refusal:?}");
+    name.split('(').next().unwrap_or_default().to_owned()
+}
+
+pub fn recorded(entry: &Entry) -> String {
+    let mut words = vec![format!("#{} {}", entry.sequence, entry.kind)];
+    let call = (entry.call_number != 0).then(|| format!("call {}", entry.call_number));
+    let money = (entry.budget_before != entry.budget_after)
+        .then(|| format!("{} → {}", entry.budget_before, entry.budget_after));
+    let by = (!entry.operator_id.is_empty()).then(|| format!("by {}", entry.operator_id));
+    let said = [&entry.reason, &entry.detail].map(|text| (!text.is_empty()).then(|| text.clone()));
+    words.extend(entry.verdict.map(|verdict| verdict.to_string()));
+    words.extend(
+        call.into_iter()
+            .chain(money)
+            .chain(by)
+            .chain(said.into_iter().flatten()),
+    );
+    words.join(" · ")
+}
+
+pub fn balance(account: &Account) -> String {
+    let limit = match account.limit {
+        Limit::Amount(amount) => amount.to_string(),
+        Limit::Unlimited => "unlimited".to_owned(),
+        Limit::Suspended => "suspended".to_owned(),
+    };
+    format!(
+        "{limit}, spent {} held {} left {} overdraft {}",
+        account.spent,
+        account.held,
+        amount(account.available()),
+        account.overdraft()
+    )
+}
+
+pub fn amount(amount: Option<NanoUsd>) -> String {
+    amount.map_or("-".to_owned(), |amount| amount.to_string())
+}
+
+pub fn seconds(time: Timestamp) -> String {
+    let span = time.since(Timestamp::ZERO);
+    match span.nanos() % 1_000_000_000 {
+        0 => format!("{}s", span.secs()),
+        rest => format!("{}s+{rest}ns", span.secs()),
+    }
+}
+
+/// How many rows each table has, but for those that are always there.
+pub fn tables(rows: &BTreeMap<Key, Row>) -> String {
+    let mut counts = BTreeMap::<String, u64>::new();
+    for key in rows.keys() {
+        let name = format!("{key:?}");
+        let name = name.split('(').next().unwrap_or_default().to_owned();
+        *counts.entry(name).or_default() += 1;
+    }
+    counts
+        .iter()
+        .map(|(name, count)| format!("{name} {count}\n"))
+        .collect()
+}
+
+impl super::Script {
+    pub fn dump(&self, what: &str) -> String {
+        let mut output = String::new();
+        for (key, row) in &self.rows {
+            let line = match (what, key, row) {
+                ("accounts", Key::Account(id), Row::Account(account)) => {
+                    format!("{id}: {}", balance(account))
+                }
+                ("estimated", Key::Account(id), Row::Account(account)) => {
+                    format!("{id}: {} of {}", amount(account.estimated), account.spent)
+                }
+                ("meters", Key::Account(id), Row::Account(account)) if account.meters.is_some() => {
+                    let lines = account.meters().iter().map(|state| {
+                        let figures = state.at(self.now);
+                        let [spent, held] =
+                            [figures.spent, figures.held].map(|it| state.meter.unit.written(it));
+                        format!("{id}#{}: spent {spent} held {held}", state.meter.name)
+                    });
+                    Vec::from_iter(lines).join("\n")
+                }
+                ("session", Key::Session(id), Row::Session(session)) => format!(
+                    "{id}: {:?} calls {} highest {} last seen {} trip {} waits {}",
+                    session.status,
+                    session.total_calls,
+                    session.highest_call,
+                    seconds(session.last_activity),
+                    session
+                        .trip
+                        .as_ref()
+                        .map_or("-".to_owned(), |trip| trip.reason.to_string()),
+                    session.waiting.first().map_or(0, |waiting| waiting.call_number),
+                ),
+                ("labels", Key::Session(id), Row::Session(session)) => {
+                    let all = machine::guard::evaluate::labels(&self.rows, session, self.now).unwrap();
+                    format!(
+                        "{id}: [{}], with its agent's [{all}]",
+                        session.labels.clone().unwrap_or_default()
+                    )
+                }
+                ("calls", Key::Call(_, number), Row::Call(call)) => {
+                    format!("{number}: nonce {} {:?}", call.nonce, call.phase)
+                }
+                ("holds", Key::Hold(_, number), Row::Hold(hold)) => format!(
+                    "{number}: {} open {} charged {} until {}",
+                    hold.amount,
+                    hold.open,
+                    hold.charged,
+                    seconds(hold.expires_at)
+                ),
+                ("halts", Key::Halt(scope), Row::Halt(halt)) => format!(
+                    "{scope}: engaged {} for {:?} by {} epoch {}, {} changes",
+                    halt.engaged,
+                    halt.reason,
+                    halt.by,
+                    halt.epoch,
+                    halt.history.len()
+                ),
+                ("channels", Key::Channel(name), Row::Channel(channel)) => {
+                    format!("{name}: told to {}", channel.told_to)
+                }
+                ("due", Key::Due(at, work), _) => format!("{}: {work:?}", seconds(*at)),
+                ("requests", Key::Request(Requester::Session(_), id), _) => format!("{id}"),
+                _ => continue,
+            };
+            output.push_str(&line);
+            output.push('\n');
+        }
+        // Of the newest entry that has any.
+        if let ("facts", Some(entry)) = (what, self.entries.iter().rfind(|entry| entry.facts.is_some())) {
+            let lines = audit::facts::lines(entry).unwrap().into_iter();
+            output = lines.map(|(name, value)| format!("{name}: {value}\n")).collect();
+        }
+        if what == "tables" {
+            output = tables(&self.rows);
+        }
+        if let ("time", Some(Row::Cluster(Cluster { now, halt_epoch, .. }))) =
+            (what, self.rows.get(&Key::Cluster))
+        {
+            output = format!("log time {} halt epoch {halt_epoch}\n", seconds(*now));
+        }
+        output
+    }
+}

@@ -1,0 +1,448 @@
+//! Signed orders (docs/internals/specification.md 23): what a node that lies can make of them, in `apply` and in an export.
+
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a test that breaks says where"
+)]
+
+#[path = "signed_commands/authority.rs"]
+mod authority;
+#[path = "properties/generator.rs"]
+mod generator;
+#[path = "properties/log.rs"]
+mod log;
+#[path = "properties/lookup.rs"]
+mod lookup;
+#[path = "properties/names.rs"]
+mod names;
+#[path = "properties/step.rs"]
+mod step;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use audit::signed_command::{Authorities, Signature, Verb, browser_key, marks, person};
+use audit::{Entry, Kind};
+use authority::{Authority, Person, statement};
+use decision::{CredentialId, Digest, NanoUsd, OrganizationId, Timestamp};
+use generator::{Cast, Rows};
+use machine::command::{EndConsole, GrantBudget, Identities, OpenConsole, Principal, SetAuthorities};
+use machine::signed_command::{self, Orders, Unordered};
+use machine::{Command, Reply};
+use names::request;
+use proptest::collection::vec;
+use proptest::strategy::{Strategy as _, ValueTree as _};
+use proptest::test_runner::TestRunner;
+
+const ROOT: &str = "cluster/admin/root";
+const SECOND: u64 = 1_000_000_000;
+
+#[derive(Clone, Default)]
+struct World {
+    rows: Rows,
+    chain: Vec<Entry>,
+    place: usize,
+    now: u64,
+    clock: Option<u64>,
+}
+
+impl World {
+    fn under(authority: &Authority, authorities: Option<Authorities>) -> Self {
+        let mut world = Self {
+            now: 3_600 * SECOND,
+            ..Self::default()
+        };
+        for mut command in Cast::form(0) {
+            if let Command::Init(init) = &mut command {
+                init.authorities.clone_from(&authorities);
+            }
+            assert_eq!(world.refusal(world.signed(authority, command)), None);
+        }
+        world
+    }
+
+    /// By whom it names, where it is something to sign.
+    fn signed(&self, authority: &Authority, command: Command) -> Command {
+        match signed_command::of(&command) {
+            Some(_) => self.by(&authority.issue(&command.by().unwrap().name), command),
+            None => command,
+        }
+    }
+
+    fn by(&self, person: &Person, command: Command) -> Command {
+        person.signs(command, "chain", self.now)
+    }
+
+    fn send(&mut self, command: Command) -> Reply {
+        let mut batch = log::batch(self.place, self.now, vec![command]);
+        batch.clock = self.clock.map(Timestamp::from_nanos);
+        let mut applied = log::run(&mut self.rows, &self.chain, self.place, &batch);
+        self.place += 1;
+        self.chain.append(&mut applied.entries);
+        applied.replies.remove(0)
+    }
+
+    fn refusal(&mut self, command: Command) -> Option<String> {
+        match self.send(command) {
+            Reply::Refused(why) => Some(why.to_string()),
+            _ => None,
+        }
+    }
+
+    #[track_caller]
+    fn refuses(&mut self, command: Command, because: &str) {
+        let why = self.refusal(command).unwrap_or_default();
+        assert!(why.contains(because), "{why:?} is not for {because:?}");
+    }
+}
+
+fn checked(chain: &[Entry]) -> Result<(u64, u64), Unordered> {
+    let mut orders = Orders::default();
+    chain.iter().try_for_each(|entry| orders.push(entry))?;
+    Ok((orders.signed, orders.vouched))
+}
+
+fn named(name: &str) -> Principal {
+    let organization = person(name).and_then(|(own, _)| OrganizationId::parse(own?).ok());
+    Principal {
+        organization,
+        ..Principal::of_cluster(name)
+    }
+}
+
+fn grant(by: Principal, id: &str) -> Command {
+    Command::GrantBudget(GrantBudget {
+        by,
+        account: "org/acme".parse().unwrap(),
+        amount: NanoUsd::new(5),
+        request: request(id, ""),
+        justification: "more".into(),
+    })
+}
+
+fn set(authorities: Authorities, id: &str) -> Command {
+    Command::SetAuthorities(SetAuthorities {
+        by: named(ROOT),
+        authorities,
+        justification: "new ones".into(),
+        request: request(id, ""),
+    })
+}
+
+/// Random commands, signed by whom they name; and of each verb the first that was carried out, with the world before it.
+fn signed_at_random(authority: &Authority) -> (World, BTreeMap<Verb, (World, Command)>) {
+    let (mut runner, steps) = (TestRunner::deterministic(), vec(step::step(), 1..9));
+    let (mut world, mut cast, mut firsts) = (
+        World::under(authority, Some(authority.alone())),
+        Cast::default(),
+        BTreeMap::new(),
+    );
+    while world.place < 20_000 {
+        let steps = steps.new_tree(&mut runner).unwrap().current();
+        for mut command in cast.commands(&world.rows, &world.chain, &mut world.now, &steps) {
+            if let Command::Decide(decide) = &mut command {
+                decide.by.name = decide.by.name.replace("/admin/", "/approver/");
+            }
+            let verb = signed_command::of(&command).map(|order| order.verb);
+            let before = verb
+                .filter(|verb| !firsts.contains_key(verb))
+                .map(|verb| (verb, world.clone()));
+            let signed = world.signed(authority, command.clone());
+            let (entries, reply) = (world.chain.len(), world.send(signed.clone()));
+            assert!(!format!("{reply:?}").contains("signature is"), "{reply:?}");
+            if let Some((verb, before)) =
+                before.filter(|_| world.chain[entries..].iter().any(|it| it.order.is_some()))
+            {
+                firsts.insert(verb, (before, signed));
+            }
+            cast.learn(&world.rows, &command, &reply);
+        }
+    }
+    (world, firsts)
+}
+
+#[test]
+fn what_people_sign_is_carried_out_and_no_bit_of_it_can_be_changed_on_the_way() {
+    let (world, firsts) = signed_at_random(&Authority::new());
+    let (signed, vouched) = checked(&world.chain).unwrap();
+    assert!(signed > 500 && vouched == 0, "{signed}, {vouched}");
+    assert!(firsts.len() >= 14, "{:?}", firsts.keys());
+    for (verb, (mut before, honest)) in firsts {
+        // No seal is among these, and nothing else reads entries.
+        before.chain.clear();
+        let entries = |command: Command| {
+            let mut world = before.clone();
+            world.send(command);
+            world.chain.retain(|entry| entry.kind != Kind::Refused);
+            world.chain
+        };
+        let (meant, mut unsigned) = (entries(honest.clone()), honest.clone());
+        let signature = unsigned.by_mut().unwrap().signature.take();
+        assert_eq!(entries(unsigned.clone()), [], "{verb}");
+        let bytes = machine::row::bytes(&unsigned);
+        for bit in 0..bytes.len() * 8 {
+            let mut bytes = bytes.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            let changed = minicbor::decode::<Command>(&bytes).ok();
+            // What only stops is anybody's.
+            let Some(mut changed) = changed.filter(|changed| signed_command::of(changed).is_some()) else {
+                continue;
+            };
+            changed.by_mut().unwrap().signature.clone_from(&signature);
+            let made = entries(changed.clone());
+            assert!(made.is_empty() || made == meant, "{changed:?}\nfor {honest:?}");
+        }
+    }
+}
+
+#[test]
+fn whoever_has_all_signing_keys_changes_no_order_in_an_export() {
+    let (world, firsts) = signed_at_random(&Authority::new());
+    let forgeries: [fn(&mut Entry); 6] = [
+        |entry| entry.order = None,
+        |entry| entry.operator_id.push('x'),
+        |entry| entry.request_id.push('x'),
+        |entry| entry.chain_id.push('x'),
+        |entry| {
+            entry.order = entry
+                .order
+                .as_ref()
+                .map(|text| text.replacen("\nat ", "\nat 1", 1))
+        },
+        // What it is about.
+        |entry| {
+            entry.detail.insert_str(0, "org/other ");
+            entry.session_id.push('x');
+        },
+    ];
+    for (verb, (before, _)) in firsts {
+        let mut orders = Orders::default();
+        before.chain.iter().for_each(|entry| orders.push(entry).unwrap());
+        let honest = world.chain[before.chain.len()..]
+            .iter()
+            .find(|it| it.order.is_some())
+            .unwrap();
+        for (number, forge) in forgeries.iter().enumerate() {
+            let mut forged = honest.clone();
+            forge(&mut forged);
+            assert!(
+                orders.clone().push(&forged).is_err(),
+                "{verb}, {number}: {forged:?}"
+            );
+        }
+        assert_eq!(orders.push(honest), Ok(()));
+        let again = (verb != Verb::ChangeMembers).then_some(Unordered::Again);
+        assert_eq!(orders.push(honest).err(), again, "{verb}");
+    }
+}
+
+#[test]
+fn a_signature_counts_of_that_person_in_that_role_here_and_now() {
+    let (authority, another) = (Authority::new(), Authority::new());
+    let mut world = World::under(&authority, Some(authority.alone()));
+    let (root, now, order) = (authority.issue(ROOT), world.now, |name| grant(named(name), "g"));
+    let tenant = "org/globex/admin/cem";
+    let rows = [
+        (order(ROOT), "is not signed"),
+        (
+            world.by(&another.issue(ROOT), order(ROOT)),
+            "none of the cluster's authorities",
+        ),
+        (
+            world.by(&authority.issue("node/2"), order(ROOT)),
+            "somebody else's",
+        ),
+        (world.by(&authority.issue(tenant), order(ROOT)), "somebody else's"),
+        (world.signed(&authority, order("node/2")), "not for its role"),
+        (
+            world.signed(&authority, order("cluster/auditor/aki")),
+            "not for its role",
+        ),
+        (
+            world.signed(&authority, order("org/acme/agent/bot-1")),
+            "not for its role",
+        ),
+        (
+            world.signed(&authority, grant(Principal::of_cluster(tenant), "g")),
+            "not for its role",
+        ),
+        (world.signed(&authority, order(tenant)), "may not act on org/acme"),
+        (root.signs(order(ROOT), "staging", now), "not of this order"),
+        (
+            root.signs(order(ROOT), "chain", now - 301 * SECOND),
+            "set the clock",
+        ),
+        (
+            root.signs(order(ROOT), "chain", now + 301 * SECOND),
+            "set the clock",
+        ),
+    ];
+    for (command, because) in rows {
+        world.refuses(command, because);
+    }
+    let (once, before) = (
+        root.signs(order(ROOT), "chain", now - 300 * SECOND),
+        world.chain.len(),
+    );
+    assert_eq!(
+        [world.refusal(once.clone()), world.refusal(once.clone())],
+        [None, None]
+    );
+    assert_eq!(
+        world.chain.len(),
+        before + 1,
+        "brought out again, it does nothing"
+    );
+
+    let mark = marks(&root.certificate).remove(1);
+    let revoke = Command::Identities(Identities {
+        by: named("cluster/admin/eve"),
+        mark,
+        revoke: true,
+        reason: "lost".into(),
+        request: request("r", ""),
+        own: Vec::new(),
+        two_person: None,
+        judged_at: None,
+    });
+    assert_eq!(world.refusal(revoke), None, "what stops needs no signature");
+    world.refuses(world.by(&root, grant(named(ROOT), "h")), "revoked, by spki/");
+
+    // Log time ran two years ahead, and the clocks are right again.
+    let root = authority.issue(ROOT);
+    world.now += 730 * 86_400 * SECOND;
+    world.refuses(world.by(&root, grant(named(ROOT), "i")), "not valid then");
+    world.clock = Some(now);
+    assert_eq!(
+        world.refusal(root.signs(grant(named(ROOT), "i"), "chain", now)),
+        None
+    );
+    assert!(checked(&world.chain).is_ok());
+}
+
+#[test]
+fn authorities_change_by_who_counts_before_and_after() {
+    let (old, new) = (Authority::new(), Authority::new());
+    let mut world = World::under(&old, None);
+    world.refuses(set(old.alone(), "a"), "not signed");
+    assert_eq!(world.refusal(world.signed(&old, set(old.alone(), "a"))), None);
+    for signer in [&old, &new] {
+        world.refuses(
+            world.signed(signer, set(new.alone(), "b")),
+            "none of the cluster's authorities",
+        );
+    }
+    let mut both = old.alone();
+    both.certificates.push(new.certificate.clone().into());
+    both.unsigned = vec!["cluster/admin/r*".into(), "org/acme/approver/*".into()];
+    assert_eq!(world.refusal(world.signed(&old, set(both, "b"))), None);
+
+    assert_eq!(world.refusal(grant(named(ROOT), "c")), None, "who need not sign");
+    world.refuses(grant(named("cluster/admin/eve"), "d"), "not signed");
+    world.refuses(grant(named("org/acme/approver/ada"), "d"), "not for its role");
+    world.refuses(set(new.alone(), "e"), "not signed");
+
+    assert_eq!(world.refusal(world.signed(&new, set(new.alone(), "e"))), None);
+    world.refuses(
+        world.signed(&old, grant(named(ROOT), "f")),
+        "none of the cluster's authorities",
+    );
+    assert_eq!(checked(&world.chain), Ok((3, 5)));
+}
+
+#[test]
+fn a_browser_signs_with_the_key_that_its_person_signed_for_while_it_is_signed_in() {
+    let authority = Authority::new();
+    let mut world = World::under(&authority, Some(authority.alone()));
+    let id = |secret: &str| CredentialId::parse(&secret.repeat(32)).unwrap();
+    let shows = |secret: &str| Principal {
+        credential: Some(id(secret)),
+        ..named(ROOT)
+    };
+    let open = |by, secret: &str| {
+        Command::OpenConsole(OpenConsole {
+            by,
+            id: id(secret),
+            secret: Digest::of(secret.as_bytes()),
+            marks: Vec::new(),
+            until: None,
+            key: Some(browser_key(secret).public().into()),
+        })
+    };
+    let now = world.now;
+    let with = |secret: &str, mut command: Command| {
+        let signature = Signature::of_browser(&browser_key(secret), &statement(&command, "chain", now));
+        command.by_mut().unwrap().signature = Some(Box::new(signature));
+        command
+    };
+    // The person's link a opens the session b; a node's own link c opens d.
+    let opened = [
+        world.signed(&authority, open(named(ROOT), "a")),
+        with("a", open(shows("a"), "b")),
+        open(named(ROOT), "c"),
+        with("c", open(shows("c"), "d")),
+    ];
+    assert_eq!(
+        BTreeSet::from_iter(opened.map(|it| world.refusal(it))),
+        [None].into()
+    );
+    world.refuses(with("d", grant(shows("d"), "g")), "not signed");
+    world.refuses(with("d", grant(shows("b"), "g")), "not of this order");
+    world.refuses(with("a", grant(shows("b"), "g")), "not of this order");
+    world.refuses(with("b", grant(named(ROOT), "g")), "cannot be read");
+    assert_eq!(world.refusal(with("b", grant(shows("b"), "g"))), None);
+    let end = EndConsole {
+        by: named(ROOT),
+        person: named(ROOT),
+        only: None,
+        reason: "out".into(),
+    };
+    assert_eq!(world.refusal(Command::EndConsole(end)), None);
+    world.refuses(with("b", grant(shows("b"), "h")), "revoked, or has expired");
+    assert_eq!(checked(&world.chain), Ok((6, 1)));
+}
+
+/// What needs no signature is anybody's who has a node's key.
+#[test]
+fn no_unsigned_command_spoils_the_export_or_takes_a_second_person_away() {
+    let authority = Authority::new();
+    let mut world = World::under(&authority, Some(authority.alone()));
+    let open = OpenConsole {
+        by: Principal::of_cluster("org/acme/admin/ann"),
+        id: CredentialId::parse("a").unwrap(),
+        secret: Digest::of(&[]),
+        marks: Vec::new(),
+        until: None,
+        key: None,
+    };
+    world.refuses(Command::OpenConsole(open), "not for its role");
+
+    let order = |by: Principal, mark: &str, revoke, two_person, id: &str| {
+        Command::Identities(Identities {
+            by,
+            mark: format!("org/acme/operator/{mark}"),
+            revoke,
+            reason: "lost".into(),
+            request: request(&format!("{mark}-{id}"), ""),
+            own: Vec::new(),
+            two_person,
+            judged_at: None,
+        })
+    };
+    let (ann, thief) = (
+        || named("org/acme/admin/ann"),
+        || Principal::of_cluster("org/acme/admin/x"),
+    );
+    let twice = [
+        ("olga", [(ann(), Some(true)), (thief(), None)]),
+        ("omar", [(thief(), None), (ann(), Some(true))]),
+    ];
+    for (mark, revocations) in twice {
+        for (by, two_person) in revocations {
+            assert_eq!(world.refusal(order(by, mark, true, two_person, "revoke")), None);
+        }
+        let restore = world.signed(&authority, order(ann(), mark, false, None, "restore"));
+        assert!(matches!(world.send(restore), Reply::NeedsSecond(_)), "{mark}");
+    }
+    assert!(checked(&world.chain).is_ok());
+}

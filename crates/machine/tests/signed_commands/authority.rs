@@ -1,0 +1,68 @@
+//! A certificate authority, and people who sign with what it gave them.
+
+use audit::signed_command::{Authorities, Signature, Statement};
+use decision::Timestamp;
+use machine::Command;
+use rcgen::{
+    BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType, SigningKey as _, date_time_ymd,
+};
+
+pub struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    pub certificate: Vec<u8>,
+}
+
+pub struct Person {
+    key: KeyPair,
+    pub certificate: Vec<u8>,
+}
+
+impl Authority {
+    pub fn new() -> Self {
+        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let certificate = params.self_signed(&key).unwrap().der().to_vec();
+        let issuer = Issuer::new(params, key);
+        Self { issuer, certificate }
+    }
+
+    /// Good through 1970, where the logs of these tests begin.
+    pub fn issue(&self, name: &str) -> Person {
+        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        (params.not_before, params.not_after) = (date_time_ymd(1970, 1, 1), date_time_ymd(1971, 1, 1));
+        params.subject_alt_names = vec![SanType::URI(format!("spiffe://test/{name}").try_into().unwrap())];
+        let certificate = params.signed_by(&key, &self.issuer).unwrap().der().to_vec();
+        Person { key, certificate }
+    }
+
+    pub fn alone(&self) -> Authorities {
+        Authorities {
+            trust_domain: "test".into(),
+            certificates: vec![self.certificate.clone().into()],
+            required: true,
+            unsigned: Vec::new(),
+        }
+    }
+}
+
+pub fn statement(command: &Command, cluster: &str, at: u64) -> Statement {
+    Statement {
+        cluster: cluster.into(),
+        by: command.by().unwrap().name.clone(),
+        at: Timestamp::from_nanos(at),
+        order: machine::signed_command::of(command).unwrap(),
+    }
+}
+
+impl Person {
+    /// In whatever name the command has.
+    pub fn signs(&self, mut command: Command, cluster: &str, at: u64) -> Command {
+        let statement = statement(&command, cluster, at);
+        command.by_mut().unwrap().signature = Some(Box::new(Signature {
+            at: statement.at,
+            bytes: self.key.sign(statement.to_string().as_bytes()).unwrap(),
+            certificates: vec![self.certificate.clone().into()],
+        }));
+        command
+    }
+}

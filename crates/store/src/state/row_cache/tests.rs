@@ -1,0 +1,193 @@
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use decision::{SessionId, Timestamp};
+use machine::row::{DueWork, Key, Nonces, Row, Rows};
+use machine::{Change, GuardScope, Scope};
+use proptest::prelude::*;
+
+use super::{Glance, StateDisk};
+use crate::kv::memory::MemoryDisk;
+use crate::kv::{Disk, Durability};
+use crate::state::rows::DiskRows;
+
+fn session(number: u8) -> SessionId {
+    SessionId::parse(&format!("s{number}")).unwrap()
+}
+
+/// Apart enough that the horizon of due work moves many times.
+fn seconds(at: u64) -> Timestamp {
+    Timestamp::from_nanos(at * 4_000_000_000)
+}
+
+fn key() -> impl Strategy<Value = Key> {
+    prop_oneof![
+        (0..3_u8).prop_map(|id| Key::Halt(Scope::Session(session(id)))),
+        Just(Key::Guard(GuardScope::Ceiling)),
+        (0..4_u8, 0..6_u64).prop_map(|(id, block)| Key::Nonces(session(id), block)),
+        (0..20_u64, 0..3_u8).prop_map(|(at, id)| Key::Due(seconds(at), DueWork::SessionIdle(session(id)))),
+    ]
+}
+
+#[derive(Debug, Clone)]
+enum Step {
+    Write(Vec<(Key, Option<u64>)>),
+    Read(Key),
+    Due { from: u64, until: u64, limit: usize },
+    Nonces { from: u64, until: u64, limit: usize },
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        proptest::collection::vec((key(), proptest::option::of(0..9_u64)), 1..6).prop_map(Step::Write),
+        key().prop_map(Step::Read),
+        (0..5_u64, 0..22_u64, 0..6_usize).prop_map(|(from, until, limit)| Step::Due { from, until, limit }),
+        (0..6_u64, 0..8_u64, 0..6_usize).prop_map(|(from, until, limit)| Step::Nonces { from, until, limit }),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1024))]
+
+    /// However little it keeps, the cache reads as a map does.
+    #[test]
+    fn a_cache_over_a_disk_reads_as_a_map_does(steps in proptest::collection::vec(step(), 1..60), rows_max in 0..64_usize) {
+        let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
+        let cache = StateDisk::over(Arc::clone(&disk), rows_max);
+        let mut model: BTreeMap<Key, Row> = BTreeMap::new();
+        for step in steps {
+            match step {
+                Step::Write(writes) => {
+                    let changes: BTreeMap<Key, Option<u64>> = writes.into_iter().collect();
+                    let mut changes: Vec<Change> = changes
+                        .into_iter()
+                        .map(|(key, bits)| match bits {
+                            Some(bits) => put(key, Row::Nonces(Nonces { bits: [bits, 0, 0, 0] })),
+                            None => Change::Delete(key),
+                        })
+                        .collect();
+                    let ops = StateDisk::ops(&mut changes);
+                    disk.write(&ops, Durability::Unsynced).unwrap();
+                    for change in &changes {
+                        match change {
+                            Change::Put(key, row, _) => drop(model.insert(key.clone(), row.clone())),
+                            Change::Delete(key) => drop(model.remove(key)),
+                        }
+                    }
+                    cache.take_in(changes, ops);
+                }
+                Step::Read(key) => {
+                    let expected = Ok(model.get(&key).cloned());
+                    prop_assert_eq!(&Glance(Arc::clone(&cache)).read(&key), &expected);
+                    prop_assert_eq!(cache.read(&key), expected);
+                }
+                Step::Due { from, until, limit } => {
+                    let at = |at| Key::Due(seconds(at), DueWork::HoldExpiry(session(0), 0));
+                    scans_alike(&cache, disk.as_ref(), &model, [at(from), at(until)], limit)?;
+                }
+                Step::Nonces { from, until, limit } => {
+                    let at = |block| Key::Nonces(session(1), block);
+                    scans_alike(&cache, disk.as_ref(), &model, [at(from), at(until)], limit)?;
+                }
+            }
+        }
+    }
+}
+
+fn put(key: Key, row: Row) -> Change {
+    let bytes = machine::row::bytes(&row);
+    Change::Put(key, row, bytes)
+}
+
+fn scans_alike(
+    cache: &StateDisk,
+    disk: &dyn Disk,
+    model: &BTreeMap<Key, Row>,
+    [from, until]: [Key; 2],
+    limit: usize,
+) -> Result<(), TestCaseError> {
+    let expected = if from < until {
+        model.scan(&from, &until, limit)
+    } else {
+        Ok(Vec::new())
+    };
+    let view = disk.view();
+    prop_assert_eq!(
+        DiskRows(view.as_ref()).scan(&from, &until, limit),
+        expected.clone()
+    );
+    prop_assert_eq!(cache.scan(&from, &until, limit), expected);
+    Ok(())
+}
+
+#[test]
+fn more_may_be_due_at_once_than_is_read_at_once() {
+    let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
+    let at = |number: u64| Key::Due(Timestamp::from_nanos(5), DueWork::HoldExpiry(session(0), number));
+    let mark = Row::Nonces(Nonces::default());
+    let mut changes: Vec<Change> = (0..10_000).map(|number| put(at(number), mark.clone())).collect();
+    disk.write(&StateDisk::ops(&mut changes), Durability::Unsynced)
+        .unwrap();
+    let cache = StateDisk::over(Arc::clone(&disk), 16);
+    for (limit, expected) in [(1, 1), (4_096, 4_096), (5_000, 5_000), (20_000, 10_000)] {
+        let found = cache.scan(&at(0), &at(u64::MAX), limit).unwrap();
+        let keys: Vec<Key> = found.into_iter().map(|(key, _)| key).collect();
+        assert_eq!(keys, (0..expected).map(at).collect::<Vec<_>>());
+    }
+    let mut gone: Vec<Change> = (0..9_999).map(|number| Change::Delete(at(number))).collect();
+    let ops = StateDisk::ops(&mut gone);
+    disk.write(&ops, Durability::Unsynced).unwrap();
+    cache.take_in(gone, ops);
+    assert_eq!(cache.scan(&at(0), &at(u64::MAX), 9), Ok(vec![(at(9_999), mark)]));
+}
+
+#[test]
+fn every_halt_is_found_however_many_there_are() {
+    let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
+    let open = || StateDisk::over(Arc::clone(&disk), 16);
+    let halt = |number| Key::Halt(Scope::Session(SessionId::parse(&format!("s{number}")).unwrap()));
+    let running = open();
+    assert_eq!(running.read(&halt(0)), Ok(None));
+    let mut changes: Vec<Change> = (0..20_000).map(|number| put(halt(number), Row::Mark)).collect();
+    let ops = StateDisk::ops(&mut changes);
+    disk.write(&ops, Durability::Unsynced).unwrap();
+    running.take_in(changes, ops);
+    for cache in [running, open()] {
+        assert!((0..20_000).all(|number| cache.read(&halt(number)) == Ok(Some(Row::Mark))));
+    }
+}
+
+#[test]
+fn neither_the_rows_of_many_calls_nor_glances_push_out_a_session() {
+    let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
+    let cache = StateDisk::over(Arc::clone(&disk), 64);
+    let of_calls = (0..1_000).map(|number| Key::Hold(session(0), number));
+    let keys = [Key::Session(session(0))].into_iter().chain(of_calls);
+    let mut changes: Vec<Change> = keys.map(|key| put(key, Row::Mark)).collect();
+    let ops = StateDisk::ops(&mut changes);
+    // The disk has none of them: what is read was kept.
+    cache.take_in(changes, ops);
+    let glance = Glance(Arc::clone(&cache));
+    assert!((1..200).all(|unknown| glance.read(&Key::Session(session(unknown))) == Ok(None)));
+    assert_eq!(glance.read(&Key::Session(session(0))), Ok(Some(Row::Mark)));
+    assert_eq!(cache.read(&Key::Session(session(0))), Ok(Some(Row::Mark)));
+    assert_eq!(cache.read(&Key::Hold(session(0), 0)), Ok(None));
+}
+
+/// Agents choose how large their rows are, and the memory is everybody's.
+#[test]
+fn what_is_kept_is_bounded_in_bytes() {
+    let mut rows = super::Generations {
+        rows_max: 64,
+        ..Default::default()
+    };
+    let row = || Some(Row::Nonces(Nonces { bits: [1, 0, 0, 0] }));
+    for (bytes, most) in [(100, 64), (10 << 10, 8)] {
+        for number in 0..1_000_u32 {
+            let key = number.to_be_bytes().to_vec();
+            rows.insert(key, super::Kept::of(row(), bytes));
+        }
+        let kept = rows.young.len() + rows.old.len();
+        assert!(kept <= most && kept > 0, "{kept} rows of {bytes} bytes");
+    }
+}

@@ -1,0 +1,71 @@
+//! The machine's rows on a disk, read as the machine reads them.
+
+use machine::row::{Fault, Key, Row, Rows};
+
+use crate::keys;
+use crate::kv::{DiskError, Read, Space};
+use crate::raft::codec;
+
+/// Rows read straight from a disk, or from a view of one.
+pub(crate) struct DiskRows<'d>(pub &'d dyn Read);
+
+impl Rows for DiskRows<'_> {
+    fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
+        read_row(self.0, &keys::encode(key))
+    }
+
+    fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
+        scan_rows(self.0, &keys::encode(from), &keys::encode(until), limit)
+    }
+}
+
+pub(crate) fn read_row(disk: &dyn Read, key: &[u8]) -> Result<Option<Row>, Fault> {
+    disk.get(Space::Rows, key)
+        .map_err(fault)?
+        .map(|bytes| decode(key, &bytes))
+        .transpose()
+}
+
+pub(crate) fn scan_rows(
+    disk: &dyn Read,
+    from: &[u8],
+    until: &[u8],
+    limit: usize,
+) -> Result<Vec<(Key, Row)>, Fault> {
+    let mut rows = Vec::new();
+    let mut broken = None;
+    if limit == 0 || from >= until {
+        return Ok(rows);
+    }
+    disk.visit(Space::Rows, from, Some(until), &mut |bytes, value| {
+        let row = keys::decode(bytes)
+            .map_err(|error| Fault::Storage(error.to_string()))
+            .and_then(|key| Ok((key, decode(bytes, value)?)));
+        match row {
+            Ok(row) => {
+                rows.push(row);
+                rows.len() < limit
+            }
+            Err(fault) => {
+                broken = Some(fault);
+                false
+            }
+        }
+    })
+    .map_err(fault)?;
+    match broken {
+        Some(fault) => Err(fault),
+        None => Ok(rows),
+    }
+}
+
+pub(crate) fn decode(key: &[u8], bytes: &[u8]) -> Result<Row, Fault> {
+    codec::exact(bytes).map_err(|what| match keys::decode(key) {
+        Ok(key) => Fault::Storage(format!("row {key:?}: {what}")),
+        Err(_) => Fault::Storage(format!("row {key:02x?}: {what}")),
+    })
+}
+
+pub(crate) fn fault(error: DiskError) -> Fault {
+    Fault::Storage(error.to_string())
+}

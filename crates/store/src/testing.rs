@@ -1,0 +1,2 @@
+pub(crate) mod failpoint;
+pub(crate) mod injected_bugs;

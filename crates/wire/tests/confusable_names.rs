@@ -1,0 +1,166 @@
+//! A tool's name in other clothes: it is refused, or meets every limit that its plain name meets.
+
+use std::collections::BTreeMap;
+
+use decision::policy::{Asked, Effect, Rule, evaluate};
+use decision::{HitlRule, NanoUsd, RuleId, ToolPattern};
+use machine::command::Principal;
+use machine::row::price::{Prices, ToolPrice};
+use machine::{Guard, ToolLimit};
+use wire::agent::pre_exec;
+use wire::proto::shackle::v1::PreExecRequest;
+
+/// Tools of the published sessions that breakers are tried on (docs/internals/loop-detection.md).
+const OF_SESSIONS: &str = "bash book_reservation calculate cancel_reservation create edit execute_bash find_file finish \
+    get_reservation_details get_user_details goto list_all_airports open scroll_down scroll_up search_dir \
+    search_direct_flight search_file search_onestop_flight send_certificate str_replace_editor submit think \
+    transfer_to_human_agents update_reservation_baggages update_reservation_flights update_reservation_passengers";
+
+const PAY: [&str; 32] = [
+    "pay",
+    "Pay",
+    "PAY",
+    "pAy",
+    "paY", // case
+    " pay",
+    "pay ",
+    "\u{a0}pay",
+    "pay\u{3000}",
+    "pay\u{2028}", // blanks
+    "pay\u{200b}",
+    "p\u{200d}ay",
+    "\u{feff}pay",
+    "pa\u{ad}y",
+    "\u{202e}yap",
+    "pay\u{2060}",
+    "pay\u{180e}", // unseen
+    "\u{ff50}\u{ff41}\u{ff59}",
+    "\u{1d429}ay",
+    "pa\u{24e8}",
+    "\u{1d5c9}\u{1d5ba}\u{1d5d2}", // other forms
+    "\u{440}\u{430}\u{443}",
+    "\u{440}ay",
+    "p\u{430}y",
+    "pa\u{443}",
+    "\u{3c1}ay",
+    "p\u{251}y",
+    "pa\u{3b3}", // other scripts
+    "\u{420}AY",
+    "P\u{391}Y",
+    "PA\u{3a5}",
+    "pa\u{1eff}",
+];
+
+fn call(tool: &str) -> PreExecRequest {
+    PreExecRequest {
+        session_id: "s".to_owned(),
+        call_number: 1,
+        nonce: 1,
+        tool_name: tool.to_owned(),
+        params_json: b"{}".to_vec(),
+        ..Default::default()
+    }
+}
+
+fn agent() -> Principal {
+    Principal {
+        name: "org/acme/agent/a".to_owned(),
+        organization: None,
+        agents: Vec::new(),
+        credential: None,
+        signature: None,
+    }
+}
+
+#[test]
+fn no_spelling_escapes_what_limits_the_name() {
+    let tool = || ToolPattern::parse("pay").unwrap();
+    let guard = Guard {
+        prices: Prices {
+            tools: vec![ToolPrice {
+                tool: tool(),
+                cost: NanoUsd::new(7),
+            }],
+            ..Prices::default()
+        },
+        tool_limits: vec![ToolLimit {
+            tool: tool(),
+            max_repeat_calls: Some(1),
+            window: None,
+            ask: true,
+        }],
+        ..Guard::default()
+    };
+    let rule = |effect| Rule {
+        tools: vec![tool()],
+        ..Rule::new(RuleId::parse("r").unwrap(), effect)
+    };
+    let (mut refused, mut met) = (0, 0);
+    for name in PAY {
+        let message = call(name);
+        let Ok(question) = pre_exec(&message, agent()) else {
+            refused += 1;
+            continue;
+        };
+        let mut called = question.call.called();
+        called.any_case = true;
+        assert_eq!(guard.prices.of_tool(called), Some(NanoUsd::new(7)), "{name:?}");
+        assert_eq!(guard.max_repeats_of(called), Some(1), "{name:?}");
+        assert_eq!(guard.hitl_of(called), HitlRule::Always, "{name:?}");
+        let asked = Asked {
+            tool: &question.call.tool,
+            tags: &BTreeMap::new(),
+            params: None,
+        };
+        let rules = [rule(Effect::Deny { trips: false }), rule(Effect::Ask)];
+        let matched = evaluate(&rules, &asked);
+        assert!(matched.denied.is_some() && matched.asks.is_some(), "{name:?}");
+        met += 1;
+    }
+    println!("{refused} refused, {met} limited");
+    assert_eq!(refused + met, PAY.len());
+    assert!(met >= 5);
+}
+
+#[test]
+fn a_letter_beyond_ascii_is_no_cover() {
+    for name in [
+        "Üb\u{435}rweisung",
+        "Überweisung\u{fe0f}",
+        "Über\u{34f}weisung",
+        "\u{440}ay_ü",
+    ] {
+        let message = call(name);
+        assert!(pre_exec(&message, agent()).is_err(), "{name:?}");
+    }
+}
+
+#[test]
+fn honest_names_pass() {
+    let honest = [
+        "bash",
+        "db.read",
+        "web/search",
+        "mcp:files:read_file",
+        "get weather",
+        "send-mail",
+        "str_replace_editor",
+        "naïve_search",
+        "поиск_файлов",
+        "検索",
+        "ファイルを読む",
+        "搜索",
+        "파일_읽기",
+        "بحث",
+        "Überweisung",
+        "🔧 fix",
+        "\u{2699}\u{fe0f} settings",
+        "get_погода",
+        "PDFを読む",
+        "yazıcı_aç",
+    ];
+    for name in honest.into_iter().chain(OF_SESSIONS.split_whitespace()) {
+        let message = call(name);
+        assert!(pre_exec(&message, agent()).is_ok(), "{name}");
+    }
+}
