@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster::{Force, Node, Options, Urgency};
+use cluster::{Force, Node, Options, Priority};
 use decision::{Digest, RequestId};
 use futures::future::join_all;
-use machine::command::{Principal, RefusedAtEdge, Release, Request};
+use machine::command::{Principal, RecordAuthFailure, Release, Request};
 use machine::{Command, Scope};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -297,13 +297,13 @@ impl Nemesis {
 
     /// Many commands of one sender at once, of up to 32 KiB.
     fn flood(&mut self, sim: &mut Sim, node: String) -> Option<()> {
-        let command = Command::Refused(RefusedAtEdge {
+        let command = Command::Refused(RecordAuthFailure {
             by: Principal::of_cluster("cluster/auditor/mallory"),
             rpc: "Halts.Release".to_owned(),
             why: "x".repeat(1 << self.rng.random_range(0..16)),
         });
         sim.on(&node, async move |node| {
-            join_all((0..64).map(|_| node.propose(command.clone(), Urgency::Call, PATIENCE))).await;
+            join_all((0..64).map(|_| node.propose(command.clone(), Priority::Call, PATIENCE))).await;
         });
         Some(())
     }
@@ -326,7 +326,7 @@ impl Nemesis {
             })
         };
         sim.on(&node, async move |node| {
-            join_all((0..10).map(|sender| node.propose(command(sender), Urgency::Call, PATIENCE))).await;
+            join_all((0..10).map(|sender| node.propose(command(sender), Priority::Call, PATIENCE))).await;
         });
         Some(())
     }

@@ -13,7 +13,7 @@ use cluster::{Node, Options, Status};
 use decision::Timestamp;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
-use store::{Kept, MemoryNode};
+use store::{CrashSurvival, MemoryNode};
 
 pub use client_port::Asker;
 pub use host::member;
@@ -148,9 +148,9 @@ impl Sim {
         lock(&self.shared.readers).remove(name);
         lock(&self.shared.nodes).remove(name);
         let kept = match self.rng.random_range(0..3_u32) {
-            0 => Kept::Nothing,
-            1 => Kept::Everything,
-            _ => Kept::Prefix(self.rng.next_u64()),
+            0 => CrashSurvival::Nothing,
+            1 => CrashSurvival::Everything,
+            _ => CrashSurvival::Prefix(self.rng.next_u64()),
         };
         if let Some(disk) = lock(&self.shared.disks).get(name) {
             disk.crash(kept);

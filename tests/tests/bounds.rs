@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use cluster::{Options, Urgency};
+use cluster::{Options, Priority};
 use decision::policy::{CHOICES_MAX, Effect, Predicate, Rule, Scalar, TEXT_MAX, Test};
 use decision::{Digest, GuardId, OrganizationId, RequestId, RuleId};
 use futures::future::join_all;
-use machine::command::{Engage, Principal, PutGuard, RefusedAtEdge, Request};
+use machine::command::{Engage, Principal, PutGuard, RecordAuthFailure, Request};
 use machine::row::HaltMode;
 use machine::{Command, Guard, GuardScope, Refusal, Reply, Scope};
 use rand::Rng as _;
@@ -52,7 +52,7 @@ fn signing_keeps_up_with_full_batches() {
     let leader = sim.leader().expect("a leader");
     sim.on(&leader, |node| async move {
         for _ in 0..60 {
-            let refused = (0..WAVE).map(|_| node.propose(refused(), Urgency::Call, END));
+            let refused = (0..WAVE).map(|_| node.propose(refused(), Priority::Call, END));
             assert!(join_all(refused).await.iter().all(Result::is_ok));
         }
     });
@@ -81,7 +81,7 @@ fn a_call_goes_at_once_and_those_that_come_meanwhile_go_together() {
     sim.on(&leader, |node| async move {
         for _ in 0..8 {
             let node = node.clone();
-            tokio::spawn(async move { node.propose(refused(), Urgency::Call, END).await });
+            tokio::spawn(async move { node.propose(refused(), Priority::Call, END).await });
             // The proposer has its turn, and no time passes.
             tokio::task::yield_now().await;
         }
@@ -107,8 +107,8 @@ fn a_queue_has_room_for_one_command_however_small_entries_are() {
     }
     let (told, answers) = std::sync::mpsc::channel();
     sim.on(&sim.leader().expect("a leader"), |node| async move {
-        for (urgency, bytes) in [(Urgency::Urgent, 40 << 10), (Urgency::Call, 400 << 10)] {
-            let command = Command::Refused(RefusedAtEdge {
+        for (urgency, bytes) in [(Priority::Urgent, 40 << 10), (Priority::Call, 400 << 10)] {
+            let command = Command::Refused(RecordAuthFailure {
                 by: by("org/acme/agent/bot-1"),
                 rpc: "Halts.Engage".to_owned(),
                 why: "x".repeat(bytes),
@@ -125,7 +125,7 @@ fn a_queue_has_room_for_one_command_however_small_entries_are() {
 
 /// What makes an audit entry, and nothing else.
 fn refused() -> Command {
-    Command::Refused(RefusedAtEdge {
+    Command::Refused(RecordAuthFailure {
         by: by("org/acme/agent/bot-1"),
         rpc: "Halts.Engage".to_owned(),
         why: "role".to_owned(),

@@ -70,7 +70,7 @@ async fn the_guide_s_examples_give_what_it_says() {
         .unwrap();
     for signal in decision::Signal::ALL {
         assert!(
-            guide.contains(&format!("{}`", signal.word().split_once('.').unwrap().1)),
+            guide.contains(&format!("{}`", signal.as_str().split_once('.').unwrap().1)),
             "{signal}"
         );
     }

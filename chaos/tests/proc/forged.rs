@@ -12,8 +12,8 @@ use chaos::grpc_ops::{put_guard, register, search};
 use client::{Credentials, request_id};
 use decision::{Digest, Limit, OrganizationId, RequestId};
 use machine::command::{
-    Decide, Engage, HaltMode, Members, Principal, PutGuard, Release, Request, Ruling, SetAuthorities,
-    SetBudget,
+    ApprovalDecision, Decide, Engage, HaltMode, Members, Principal, PutGuard, Release, Request,
+    SetAuthorities, SetBudget,
 };
 use machine::{Command, Guard, Reply};
 use serde_json::Value;
@@ -92,7 +92,7 @@ fn last<'c>(chain: &'c [Value], kind: &str) -> &'c Value {
 }
 
 /// Release, budget, approval, guard, members, authorities.
-fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::Authorities) -> [Command; 6] {
+fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::TrustStore) -> [Command; 6] {
     let (root, why) = (|| Principal::of_cluster(ROOT), || "forged".to_owned());
     let ada = Principal {
         organization: OrganizationId::parse("acme").ok(),
@@ -117,7 +117,7 @@ fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::Author
         Command::Decide(Decide {
             by: ada,
             approval: decision::ApprovalId::parse(held).unwrap(),
-            ruling: Ruling::Approve,
+            ruling: ApprovalDecision::Approve,
             info_digest: Digest::from_slice(&shown).unwrap(),
             note: why(),
             request: request(),
@@ -166,10 +166,10 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
 
     // It reads the log: it has the admin's certificate, and a signature of a moment ago.
     let seen = Proof::parse(last(&before, "budget_set")["order"].as_str().unwrap()).unwrap();
-    let first = audit::signed_command::Order::parse(before[0]["order"].as_str().unwrap()).unwrap();
-    let off = audit::signed_command::Authorities {
+    let first = audit::signed_command::AdminCommand::parse(before[0]["order"].as_str().unwrap()).unwrap();
+    let off = audit::signed_command::TrustStore {
         required: false,
-        ..audit::signed_command::Authorities::of(&first).unwrap()
+        ..audit::signed_command::TrustStore::of(&first).unwrap()
     };
     let (statement, signature) = seen.signed[0].clone();
     let mut thief = Thief::of_a_follower(&cluster);

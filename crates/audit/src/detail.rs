@@ -91,9 +91,9 @@ impl fmt::Display for Detail {
                 epoch,
                 ticket,
             } => {
-                write!(f, "{scope} {}", mode.word())?;
+                write!(f, "{scope} {}", mode.as_str())?;
                 if let Some(stays) = stays {
-                    write!(f, " (stays {})", stays.word())?;
+                    write!(f, " (stays {})", stays.as_str())?;
                 }
                 write!(f, " epoch {epoch}{}", Ticket(ticket))
             }

@@ -150,7 +150,7 @@ pub fn up_to_bytes(mut entries: Vec<Entry>, mut left: usize) -> Vec<Entry> {
     entries
 }
 
-decision::words! {
+decision::string_enum! {
     /// What an entry records. Numbers are hashed and stored: a number once given is never reused.
     pub enum Kind {
         /// The first entry of a chain.
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn numbers_words_and_stored_bytes_of_kinds_agree_and_are_unique() {
         for (place, kind) in Kind::ALL.iter().enumerate() {
-            assert_eq!(Kind::from_word(kind.word()), Some(*kind));
+            assert_eq!(Kind::from_word(kind.as_str()), Some(*kind));
             assert!(
                 Kind::ALL[..place]
                     .iter()

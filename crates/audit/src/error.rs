@@ -5,7 +5,7 @@ use crate::entry::Kind;
 /// Where a chain broke first, and how.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("entry {sequence}: {what}")]
-pub struct Broken {
+pub struct ChainError {
     /// Sequence of the entry that is wrong, or that should stand where another or none does.
     pub sequence: u64,
     pub what: Error,

@@ -24,8 +24,8 @@ const BYTES_TYPICAL: usize = 128;
 
 /// What a verdict was found on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Grounds<'f> {
-    pub about: About<'f>,
+pub struct DecisionInputs<'f> {
+    pub about: CallMetadata<'f>,
     /// By the guards that enforce.
     pub enforced: Facts<'f>,
     /// By all guards, where some only observe.
@@ -34,7 +34,7 @@ pub struct Grounds<'f> {
 
 /// What was known of a call besides what `decide` looks at.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct About<'f> {
+pub struct CallMetadata<'f> {
     /// Digests of the guards on the path, outermost first. Empty where it has one: that is the entry's `policy_digest`.
     pub guards: Vec<Digest>,
     pub model: Option<&'f str>,
@@ -54,8 +54,8 @@ pub struct About<'f> {
 
 /// What a call used, as its settlement has it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Used<'f> {
-    pub basis: Option<Basis>,
+pub struct Usage<'f> {
+    pub basis: Option<CostSource>,
     /// Of a final report.
     pub success: Option<bool>,
     pub model: &'f str,
@@ -69,9 +69,9 @@ pub struct Used<'f> {
     pub closed_periods: Vec<String>,
 }
 
-decision::words! {
+decision::string_enum! {
     /// Where the amount of a settlement comes from.
-    pub enum Basis {
+    pub enum CostSource {
         /// The agent named it.
         0 Reported "reported",
         /// Tokens, by the guards' prices.
@@ -154,7 +154,7 @@ macro_rules! maps {
 }
 
 maps! {
-    About<'f> {
+    CallMetadata<'f> {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
         16 short_meter,
     }
@@ -169,7 +169,7 @@ maps! {
         39 type_not_allowed, 40 operation_not_allowed,
         48 meter,
     }
-    Used<'f> {
+    Usage<'f> {
         0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods, 8 labels,
     }
     Software {
@@ -200,7 +200,7 @@ fn assumed<'f>(nonce: Option<u64>, digest: Option<Digest>) -> Facts<'f> {
     }
 }
 
-impl<'f> Grounds<'f> {
+impl<'f> DecisionInputs<'f> {
     /// Where some guards only observe, those that enforce decide first; what they allow is looked at once more, and
     /// the answer names what would have stopped it.
     pub fn decide(&self) -> Decision {
@@ -225,7 +225,7 @@ impl<'f> Grounds<'f> {
     pub fn of(entry: &'f Entry) -> Option<Self> {
         let digest = Digest::from_slice(&entry.tool_params_hash);
         let mut from = maps(entry)?;
-        let about = About::default().read(&mut from)?;
+        let about = CallMetadata::default().read(&mut from)?;
         let enforced = assumed(entry.nonce, digest).read(&mut from)?;
         let observed = enforced.clone().read(&mut from);
         let read = Self {
@@ -243,9 +243,9 @@ pub fn lines(entry: &Entry) -> Option<Vec<(String, String)>> {
     Some(match entry.kind {
         _ if entry.facts.is_none() => Vec::new(),
         Kind::Verdict => {
-            let grounds = Grounds::of(entry)?;
+            let grounds = DecisionInputs::of(entry)?;
             let assumed = assumed(entry.nonce, Digest::from_slice(&entry.tool_params_hash));
-            let mut lines = grounds.about.lines(&About::default());
+            let mut lines = grounds.about.lines(&CallMetadata::default());
             lines.extend(grounds.enforced.lines(&assumed));
             let observed = grounds
                 .observed
@@ -254,13 +254,13 @@ pub fn lines(entry: &Entry) -> Option<Vec<(String, String)>> {
             lines.extend(observed.map(|(name, value)| (format!("observed_{name}"), value)));
             lines
         }
-        Kind::Settlement | Kind::HoldExpired => Used::of(entry)?.lines(&Used::default()),
+        Kind::Settlement | Kind::HoldExpired => Usage::of(entry)?.lines(&Usage::default()),
         Kind::SessionRegistered | Kind::SessionResumed => Software::of(entry)?.lines(&Software::default()),
         _ => Vec::new(),
     })
 }
 
-impl display::Shown for Basis {
+impl display::Shown for CostSource {
     fn shown(&self) -> String {
         self.to_string()
     }

@@ -6,7 +6,7 @@ use decision::{Decision, Digest};
 
 use crate::detail::Detail;
 use crate::entry::{Entry, Kind};
-use crate::facts::Grounds;
+use crate::facts::DecisionInputs;
 
 /// The version of the rules from which entries have facts.
 const FACTS_SINCE: u32 = 10;
@@ -14,7 +14,7 @@ const FACTS_SINCE: u32 = 10;
 /// An entry that does not follow from what is on record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("entry {sequence}: {how}")]
-pub struct Differs {
+pub struct ReplayMismatch {
     pub sequence: u64,
     pub how: String,
 }
@@ -42,7 +42,7 @@ pub struct Replayer {
 impl Replayer {
     /// # Errors
     /// The entry says something else than its facts.
-    pub fn push(&mut self, entry: &Entry) -> Result<(), Differs> {
+    pub fn push(&mut self, entry: &Entry) -> Result<(), ReplayMismatch> {
         self.has_facts |= match entry.kind {
             Kind::Genesis => entry.facts.is_some(),
             Kind::VersionActivated => matches!(
@@ -63,21 +63,21 @@ impl Replayer {
             _ => Ok(()),
         };
         let sequence = entry.sequence;
-        checked.map_err(|how| Differs { sequence, how })
+        checked.map_err(|how| ReplayMismatch { sequence, how })
     }
 
     /// # Errors
     /// A verdict cites a guard whose body never came, or the chain has no facts at all.
-    pub fn finish(self) -> Result<Replayed, Differs> {
+    pub fn finish(self) -> Result<Replayed, ReplayMismatch> {
         if !self.has_facts {
             let how = format!(
                 "this chain has no facts to replay: they begin with version {FACTS_SINCE} of the rules"
             );
-            return Err(Differs { sequence: 1, how });
+            return Err(ReplayMismatch { sequence: 1, how });
         }
         match self.awaited.into_iter().min_by_key(|(_, sequence)| *sequence) {
             None => Ok(self.counts),
-            Some((digest, sequence)) => Err(Differs {
+            Some((digest, sequence)) => Err(ReplayMismatch {
                 sequence,
                 how: format!("it cites guard {digest}, whose body no entry has"),
             }),
@@ -115,12 +115,12 @@ impl Replayer {
 /// # Errors
 /// How the entry differs from what its facts give.
 pub fn decide_again(entry: &Entry) -> Result<(Decision, Vec<Digest>), String> {
-    let grounds = Grounds::of(entry).ok_or("its facts are missing, damaged, or of a newer release")?;
+    let grounds = DecisionInputs::of(entry).ok_or("its facts are missing, damaged, or of a newer release")?;
     let decision = grounds.decide();
     let again = entry.clone().decided(&decision);
     if again != *entry {
         let said = |it: &Entry| {
-            let verdict = it.verdict.map_or("nothing", decision::Verdict::word);
+            let verdict = it.verdict.map_or("nothing", decision::Verdict::as_str);
             let all = it.all_reasons.join(", ");
             format!(
                 "{verdict} {} (all reasons: {all}; deny_reason {})",

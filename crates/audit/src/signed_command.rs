@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   Order ─ for which cluster, by whom, when ─► Statement ─ signature, certificates ─► Proof ─► Entry::order
-//!                                                               Authorities::check ◄───┘  in `apply`, and offline
+//!                                                               TrustStore::check ◄───┘  in `apply`, and offline
 //! ```
 //!
 //! All of it is text, a name and its value on each line: what was signed can be read, and checked with `openssl`.
@@ -15,13 +15,13 @@ use std::fmt::{self, Write as _};
 use decision::Timestamp;
 
 pub use proof::{CHAIN_BYTES_MAX, Proof, Signature, browser_key};
-pub use trust_store::{AUTHORITIES_BYTES_MAX, Authorities, UNSIGNED_MAX, Unproven, marks, serial_mark};
+pub use trust_store::{AUTHORITIES_BYTES_MAX, SignatureError, TrustStore, UNSIGNED_MAX, marks, serial_mark};
 
 const LABEL: &str = "haltgate order v1\n";
 
-decision::words! {
+decision::string_enum! {
     /// What can be ordered that lets something go on, gives more, or changes who is believed. What only stops needs no signature.
-    pub enum Verb {
+    pub enum CommandKind {
         1 Release "release",
         2 SetBudget "set_budget",
         3 Grant "grant",
@@ -47,7 +47,7 @@ decision::words! {
     }
 }
 
-impl Verb {
+impl CommandKind {
     /// Says whether a person's role has it (docs/internals/specification.md 3). The node that is asked looks at that, too, but may lie.
     pub fn is_for(self, name: &str) -> bool {
         let Some((organization, role)) = person(name) else {
@@ -89,13 +89,13 @@ pub fn person(name: &str) -> Option<(Option<&str>, &str)> {
 
 /// What is ordered: a verb, and all that its effect depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Order {
-    pub verb: Verb,
+pub struct AdminCommand {
+    pub verb: CommandKind,
     pub fields: Vec<(String, String)>,
 }
 
-impl Order {
-    pub const fn new(verb: Verb) -> Self {
+impl AdminCommand {
+    pub const fn new(verb: CommandKind) -> Self {
         Self {
             verb,
             fields: Vec::new(),
@@ -130,15 +130,15 @@ impl Order {
         let ("order", verb) = lines.next()?? else {
             return None;
         };
-        let order = Self::new(Verb::from_word(verb)?);
+        let order = Self::new(CommandKind::from_word(verb)?);
         let order = lines.try_fold(order, |order, line| Some(order.with(line?.0, unescaped(line?.1))))?;
         (order.to_string() == text).then_some(order)
     }
 }
 
-impl fmt::Display for Order {
+impl fmt::Display for AdminCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        line(f, "order", self.verb.word())?;
+        line(f, "order", self.verb.as_str())?;
         self.fields
             .iter()
             .try_for_each(|(name, value)| line(f, name, value))
@@ -153,7 +153,7 @@ pub struct Statement {
     pub by: String,
     /// By the signer's clock.
     pub at: Timestamp,
-    pub order: Order,
+    pub order: AdminCommand,
 }
 
 impl Statement {
@@ -164,7 +164,7 @@ impl Statement {
             cluster: value("cluster ")?,
             by: value("by ")?,
             at: Timestamp::from_nanos(value("at ")?.parse().ok()?),
-            order: Order::parse(lines.next()?)?,
+            order: AdminCommand::parse(lines.next()?)?,
         })
     }
 }

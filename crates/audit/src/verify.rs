@@ -5,7 +5,7 @@ use crate::chain::ChainHead;
 use crate::crypto::keyring::{KeyChange, KeyRing};
 use crate::crypto::signer::{is_founder, key_id};
 use crate::entry::{Entry, Kind, entry_id};
-use crate::error::{Broken, Error};
+use crate::error::{ChainError, Error};
 use crate::seal::Seal;
 use crate::transparency::checkpoint::Checkpoint;
 use crate::transparency::merkle::Frontier;
@@ -31,10 +31,10 @@ pub struct Verifier {
     named: Option<String>,
     pinned: Option<[u8; 32]>,
     genesis: Option<[u8; 32]>,
-    vouched: Vouched,
+    vouched: AnchoredRange,
     /// Seals that came before the entry that registers the chain's first key.
     early: Vec<Seal>,
-    checkpoints: Vec<Kept>,
+    checkpoints: Vec<PinnedCheckpoint>,
     /// The last entry pushed; its chain id is set by the start or by the first entry.
     head: Option<ChainHead>,
     first: u64,
@@ -44,8 +44,8 @@ pub struct Verifier {
     sealed: Option<(u64, [u8; 32])>,
     pending: VecDeque<Pending>,
     /// What checkpoints say against entries; told only if no entry is found to be the cause.
-    contradictions: Vec<Broken>,
-    broken: Option<Broken>,
+    contradictions: Vec<ChainError>,
+    broken: Option<ChainError>,
 }
 
 /// Where the entries to verify begin.
@@ -83,21 +83,21 @@ pub struct Verified {
     pub unsealed: u64,
     /// The trusted keys and those that sealed entries brought.
     pub ring: KeyRing,
-    pub vouched: Vouched,
+    pub vouched: AnchoredRange,
 }
 
 /// How far a chain is borne out by what was known before it was read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Vouched {
+pub struct AnchoredRange {
     /// The last entry that something from outside vouches for; 0 where nothing does. All entries before it are links of it.
     pub to: u64,
     /// What that is, and the last entry that it speaks for itself.
-    pub by: BTreeMap<Voucher, u64>,
+    pub by: BTreeMap<TrustAnchor, u64>,
 }
 
 /// Something from outside that a chain agrees with.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Voucher {
+pub enum TrustAnchor {
     /// The entry before the first one, or its hash.
     Head,
     /// The chain's id or the hash of entry 1, and the key that the id is made from.
@@ -110,7 +110,7 @@ pub enum Voucher {
 
 /// A checkpoint, and whether the entry it ends with has come by.
 #[derive(Debug, Clone)]
-struct Kept {
+struct PinnedCheckpoint {
     checkpoint: Checkpoint,
     compared: bool,
 }
@@ -129,9 +129,9 @@ struct Pending {
 impl Verifier {
     /// Begins with the keys that are trusted; keys that the chain registers join once their entry is sealed.
     pub fn new(start: Start, trusted: KeyRing) -> Self {
-        let mut vouched = Vouched::default();
+        let mut vouched = AnchoredRange::default();
         if let Start::After { head, .. } = &start {
-            vouched.add(Voucher::Head, head.sequence);
+            vouched.add(TrustAnchor::Head, head.sequence);
         }
         let (head, tree, sealed) = match &start {
             Start::Genesis => (None, Some(Frontier::default()), Some((0, [0; 32]))),
@@ -164,7 +164,7 @@ impl Verifier {
 
     /// Adds a checkpoint that was kept elsewhere; one that comes after its last entry was pushed is not believed.
     pub fn against(mut self, checkpoint: Checkpoint) -> Self {
-        self.checkpoints.push(Kept {
+        self.checkpoints.push(PinnedCheckpoint {
             checkpoint,
             compared: false,
         });
@@ -188,14 +188,14 @@ impl Verifier {
     }
 
     /// Takes the next entry.
-    pub fn push_entry(&mut self, entry: &Entry) -> Result<(), Broken> {
+    pub fn push_entry(&mut self, entry: &Entry) -> Result<(), ChainError> {
         self.unbroken()?;
         let taken = self.take_entry(entry);
         self.keep(taken)
     }
 
     /// Takes a seal over the entries that come after the previous seal; all of them must have been pushed.
-    pub fn push_seal(&mut self, seal: &Seal) -> Result<(), Broken> {
+    pub fn push_seal(&mut self, seal: &Seal) -> Result<(), ChainError> {
         self.unbroken()?;
         if !self.early.is_empty() || !self.knows_first_key(seal) {
             self.early.push(seal.clone());
@@ -206,7 +206,7 @@ impl Verifier {
     }
 
     /// Ends: checks what no seal covers, then every checkpoint.
-    pub fn finish(mut self, unsealed: Unsealed) -> Result<Verified, Broken> {
+    pub fn finish(mut self, unsealed: Unsealed) -> Result<Verified, ChainError> {
         self.unbroken()?;
         // Their key is not in the chain.
         for seal in std::mem::take(&mut self.early) {
@@ -216,7 +216,7 @@ impl Verifier {
             Some(head) if self.entries > 0 => head,
             _ => return Err(broken(self.expected(), Error::Empty)),
         };
-        for Kept { checkpoint, .. } in &self.checkpoints {
+        for PinnedCheckpoint { checkpoint, .. } in &self.checkpoints {
             check_authorship(checkpoint, &head.chain_id, &self.ring)?;
         }
         // A checkpoint vouches for the very last hash as a chain signature does: then the last entry is the cause.
@@ -253,7 +253,7 @@ impl Verifier {
         })
     }
 
-    fn take_entry(&mut self, entry: &Entry) -> Result<(), Broken> {
+    fn take_entry(&mut self, entry: &Entry) -> Result<(), ChainError> {
         let sequence = self.expected();
         let has_own_id = entry.entry_id == entry_id(entry.timestamp, &entry.chain_id, entry.sequence);
         self.check_place(entry, sequence, has_own_id)?;
@@ -298,7 +298,7 @@ impl Verifier {
         Ok(())
     }
 
-    fn check_genesis(&mut self, entry: &Entry, hash: [u8; 32]) -> Result<(), Broken> {
+    fn check_genesis(&mut self, entry: &Entry, hash: [u8; 32]) -> Result<(), ChainError> {
         if self.named.as_ref().is_some_and(|named| *named != entry.chain_id) {
             let found = entry.chain_id.clone();
             return Err(broken(1, Error::OtherChain { found }));
@@ -307,7 +307,7 @@ impl Verifier {
             return Err(broken(1, Error::OtherGenesis));
         }
         if self.named.is_some() || self.pinned.is_some() {
-            self.vouched.add(Voucher::Genesis, 1);
+            self.vouched.add(TrustAnchor::Genesis, 1);
         }
         Ok(())
     }
@@ -340,7 +340,7 @@ impl Verifier {
     }
 
     /// Errors unless the entry has the sequence and the chain that come next.
-    fn check_place(&self, entry: &Entry, expected: u64, has_own_id: bool) -> Result<(), Broken> {
+    fn check_place(&self, entry: &Entry, expected: u64, has_own_id: bool) -> Result<(), ChainError> {
         let found = entry.sequence;
         if found != expected {
             let what = match (found > expected, self.entries) {
@@ -364,14 +364,14 @@ impl Verifier {
     }
 
     fn compare_with_checkpoints(&mut self, sequence: u64, hash: &[u8; 32]) {
-        for Kept { checkpoint, compared } in &mut self.checkpoints {
+        for PinnedCheckpoint { checkpoint, compared } in &mut self.checkpoints {
             let size = checkpoint.size;
             if size != sequence || *compared {
                 continue;
             }
             *compared = true;
             if checkpoint.head == *hash {
-                self.vouched.add(Voucher::Checkpoint(size), size);
+                self.vouched.add(TrustAnchor::Checkpoint(size), size);
             }
             if checkpoint.head != *hash {
                 self.contradictions
@@ -387,7 +387,7 @@ impl Verifier {
         }
     }
 
-    fn take_seal(&mut self, seal: &Seal) -> Result<(), Broken> {
+    fn take_seal(&mut self, seal: &Seal) -> Result<(), ChainError> {
         let from = match self.sealed {
             Some((sealed, _)) => sealed.saturating_add(1),
             None => self.first,
@@ -425,18 +425,24 @@ impl Verifier {
             .map_err(|what| broken(seal.to, what))?;
         let chain_id = self.head.as_ref().map_or("", |head| head.chain_id.as_str());
         let knows_founder =
-            self.vouched.by.contains_key(&Voucher::Genesis) && is_founder(chain_id, &key.public);
+            self.vouched.by.contains_key(&TrustAnchor::Genesis) && is_founder(chain_id, &key.public);
         if self.given.contains(&key.key_id) {
-            self.vouched.add(Voucher::Key(key.key_id.clone()), seal.to);
+            self.vouched.add(TrustAnchor::Key(key.key_id.clone()), seal.to);
         } else if knows_founder {
-            self.vouched.add(Voucher::Genesis, seal.to);
+            self.vouched.add(TrustAnchor::Genesis, seal.to);
         } else if (1..=self.vouched.to).contains(&key.registered_at) {
             self.vouched.to = self.vouched.to.max(seal.to);
         }
         Ok(())
     }
 
-    fn check_signatures(&self, seal: &Seal, from: u64, last: &Pending, covered: usize) -> Result<(), Broken> {
+    fn check_signatures(
+        &self,
+        seal: &Seal,
+        from: u64,
+        last: &Pending,
+        covered: usize,
+    ) -> Result<(), ChainError> {
         let key = self
             .ring
             .signing(&seal.key_id, seal.to)
@@ -469,7 +475,7 @@ impl Verifier {
     }
 
     /// Follows the links of the first pending entries backwards: the hash of the last one is taken as right.
-    fn check_links(&self, covered: usize) -> Result<(), Broken> {
+    fn check_links(&self, covered: usize) -> Result<(), ChainError> {
         let mut next: Option<&Pending> = None;
         for entry in self.pending.iter().take(covered).rev() {
             if next.is_some_and(|next| next.previous_hash != entry.hash) {
@@ -498,25 +504,25 @@ impl Verifier {
         }
     }
 
-    fn unbroken(&self) -> Result<(), Broken> {
+    fn unbroken(&self) -> Result<(), ChainError> {
         self.broken.clone().map_or(Ok(()), Err)
     }
 
-    fn keep(&mut self, outcome: Result<(), Broken>) -> Result<(), Broken> {
+    fn keep(&mut self, outcome: Result<(), ChainError>) -> Result<(), ChainError> {
         self.broken = outcome.clone().err();
         outcome
     }
 }
 
-impl Vouched {
-    fn add(&mut self, voucher: Voucher, to: u64) {
+impl AnchoredRange {
+    fn add(&mut self, voucher: TrustAnchor, to: u64) {
         self.to = self.to.max(to);
         self.by.insert(voucher, to);
     }
 }
 
 /// Errors unless a checkpoint is of this chain and signed by a known key.
-fn check_authorship(checkpoint: &Checkpoint, chain_id: &str, ring: &KeyRing) -> Result<(), Broken> {
+fn check_authorship(checkpoint: &Checkpoint, chain_id: &str, ring: &KeyRing) -> Result<(), ChainError> {
     if checkpoint.chain_id != chain_id {
         let found = checkpoint.chain_id.clone();
         return Err(broken(checkpoint.size, Error::CheckpointChain { found }));
@@ -526,7 +532,10 @@ fn check_authorship(checkpoint: &Checkpoint, chain_id: &str, ring: &KeyRing) -> 
 }
 
 /// Errors unless the entry a checkpoint ends with was among those verified.
-fn check_reach(Kept { checkpoint, compared }: &Kept, last: u64) -> Result<(), Broken> {
+fn check_reach(
+    PinnedCheckpoint { checkpoint, compared }: &PinnedCheckpoint,
+    last: u64,
+) -> Result<(), ChainError> {
     let size = checkpoint.size;
     match (size > last, compared) {
         (true, _) => Err(broken(last.saturating_add(1), Error::TailCut { size })),
@@ -535,8 +544,8 @@ fn check_reach(Kept { checkpoint, compared }: &Kept, last: u64) -> Result<(), Br
     }
 }
 
-fn broken(sequence: u64, what: Error) -> Broken {
-    Broken { sequence, what }
+fn broken(sequence: u64, what: Error) -> ChainError {
+    ChainError { sequence, what }
 }
 
 fn count(length: usize) -> u64 {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use audit::{Entry, Kind};
 use decision::{NanoUsd, Pattern, Verdict};
-use outbound::Outbound;
+use outbound::HttpClient;
 use serde::Deserialize;
 
 use crate::slack::Decide;
@@ -15,11 +15,11 @@ use crate::transport::{key, read};
 /// Whom a node tells of held calls and of the kill switch, while it leads. The same on every node.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Setting {
+pub struct ChannelConfig {
     /// By this name the cluster remembers how far it was told: letters, digits, `-` and `_`.
     pub name: String,
     /// One of `to.webhook`, `to.slack`, `to.command`.
-    pub to: Way,
+    pub to: Transport,
     /// Calls of this organization, and its halts, alone. Default: of all.
     #[serde(default)]
     organization: Option<String>,
@@ -50,7 +50,7 @@ const fn yes() -> bool {
 /// How a message travels.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Way {
+pub enum Transport {
     /// A POST by Standard Webhooks 1.0.
     Webhook(Webhook),
     /// A message by a Slack app.
@@ -107,16 +107,16 @@ pub struct WrongChannel {
     why: &'static str,
 }
 
-impl Setting {
+impl ChannelConfig {
     /// Makes the files' paths relative to a folder.
     pub fn place(&mut self, folder: &Path) {
         let files: Vec<&mut PathBuf> = match &mut self.to {
-            Way::Webhook(webhook) => webhook.secrets.iter_mut().chain(&mut webhook.ca).collect(),
-            Way::Slack(slack) => {
+            Transport::Webhook(webhook) => webhook.secrets.iter_mut().chain(&mut webhook.ca).collect(),
+            Transport::Slack(slack) => {
                 let signing = slack.decide.as_mut().map(|decide| &mut decide.signing_secret);
                 signing.into_iter().chain([&mut slack.token]).collect()
             }
-            Way::Command(_) => Vec::new(),
+            Transport::Command(_) => Vec::new(),
         };
         for file in files {
             *file = folder.join(&*file);
@@ -144,18 +144,19 @@ impl Setting {
                 _ if !tools.all(|tool| Pattern::parse(tool).is_ok()) => {
                     "tools must be names, in which * stands for anything"
                 }
-                Way::Webhook(webhook) if webhook.secrets.is_empty() => {
+                Transport::Webhook(webhook) if webhook.secrets.is_empty() => {
                     "to.webhook.secrets must name a file: whoever gets messages has to know that they are yours"
                 }
-                Way::Webhook(Webhook { url, private, .. }) | Way::Slack(Slack { url, private, .. })
+                Transport::Webhook(Webhook { url, private, .. })
+                | Transport::Slack(Slack { url, private, .. })
                     if !is_address(url, *private) =>
                 {
                     "url must be https://HOST/PATH; http:// needs private = true"
                 }
-                Way::Slack(slack) if slack.decide.is_some() && !setting.show_params => {
+                Transport::Slack(slack) if slack.decide.is_some() && !setting.show_params => {
                     "to.slack.decide needs show_params = true: nobody decides about what they are not shown"
                 }
-                Way::Command(words) if words.is_empty() => "to.command must name a program",
+                Transport::Command(words) if words.is_empty() => "to.command must name a program",
                 _ => continue,
             };
             return Err(WrongChannel {
@@ -172,19 +173,19 @@ impl Setting {
     /// Which of them cannot be used, and why.
     pub fn check_files(&self) -> Result<(), String> {
         match &self.to {
-            Way::Webhook(webhook) => {
+            Transport::Webhook(webhook) => {
                 for file in &webhook.secrets {
                     key(&read(file)?).map_err(|why| format!("{}: {why}", file.display()))?;
                 }
-                Outbound::new(webhook.ca.as_deref(), webhook.private).map_err(|error| error.to_string())?;
+                HttpClient::new(webhook.ca.as_deref(), webhook.private).map_err(|error| error.to_string())?;
             }
-            Way::Slack(slack) => {
+            Transport::Slack(slack) => {
                 read(&slack.token)?;
                 if let Some(decide) = &slack.decide {
                     read(&decide.signing_secret)?;
                 }
             }
-            Way::Command(_) => {}
+            Transport::Command(_) => {}
         }
         Ok(())
     }
@@ -239,9 +240,9 @@ mod tests {
     use decision::{Timestamp, Verdict};
     use serde_json::{Value, json};
 
-    use super::Setting;
+    use super::ChannelConfig;
 
-    fn channel(to: &Value) -> Setting {
+    fn channel(to: &Value) -> ChannelConfig {
         serde_json::from_value(json!({ "name": "on-call", "to": to })).unwrap()
     }
 
@@ -279,7 +280,7 @@ mod tests {
             let setting =
                 channel(&json!({ "webhook": { "url": url, "private": private, "secrets": ["/dev/null"] } }));
             assert_eq!(setting.check_files().unwrap_err(), "/dev/null: holds no secret");
-            assert_eq!(Setting::check(&[setting]).is_ok(), is_taken, "{url}");
+            assert_eq!(ChannelConfig::check(&[setting]).is_ok(), is_taken, "{url}");
         }
     }
 }

@@ -14,15 +14,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use cluster::{Node, Urgency};
+use cluster::{Node, Priority};
 use machine::Command;
-use machine::command::ChannelTold;
+use machine::command::AdvanceChannelCursor;
 use machine::row::Channel as Told;
 
-pub use crate::config::{Setting, Slack, Way, WrongChannel};
+pub use crate::config::{ChannelConfig, Slack, Transport, WrongChannel};
 use crate::message::Message;
 use crate::retry_queue::Queue;
-pub use crate::slack::Pressed;
+pub use crate::slack::ButtonAction;
 
 /// How often the leader looks for news.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -36,7 +36,7 @@ const NOTE: Duration = Duration::from_secs(2);
 /// One channel, as this node tells it while it leads.
 #[derive(Debug)]
 pub struct Channel {
-    setting: Setting,
+    setting: ChannelConfig,
     /// Where links to the console begin; none where there is no console.
     console: Option<String>,
     failing: Mutex<Option<Failing>>,
@@ -52,7 +52,7 @@ pub struct Failing {
 }
 
 impl Channel {
-    pub fn new(setting: Setting, console: Option<String>) -> Self {
+    pub fn new(setting: ChannelConfig, console: Option<String>) -> Self {
         Self {
             setting,
             console,
@@ -69,8 +69,8 @@ impl Channel {
     /// Its Slack app, where it is told by one.
     pub const fn slack(&self) -> Option<&Slack> {
         match &self.setting.to {
-            Way::Slack(slack) => Some(slack),
-            Way::Webhook(_) | Way::Command(_) => None,
+            Transport::Slack(slack) => Some(slack),
+            Transport::Webhook(_) | Transport::Command(_) => None,
         }
     }
 
@@ -148,12 +148,12 @@ impl Channel {
     }
 
     async fn note(&self, node: &Node, to: u64) -> bool {
-        let told = ChannelTold {
+        let told = AdvanceChannelCursor {
             channel: self.setting.name.clone(),
             to,
         };
         let noted = node
-            .propose(Command::ChannelTold(told), Urgency::Urgent, NOTE)
+            .propose(Command::AdvanceChannelCursor(told), Priority::Urgent, NOTE)
             .await;
         matches!(noted, Ok(machine::Reply::Done(_)))
     }

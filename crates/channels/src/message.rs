@@ -7,10 +7,10 @@ use cluster::Node;
 use decision::{ApprovalId, Timestamp, hex, params};
 use machine::row::Approval;
 use serde_json::{Map, Value, json};
-use store::HeldPart;
+use store::ParamsKind;
 use wire::validate::{escape, is_visible};
 
-use crate::config::Setting;
+use crate::config::ChannelConfig;
 
 /// A call's arguments are kept after its entry stands: so many milliseconds pass before each look for them.
 const LOOK_AFTER_MS: [u64; 4] = [0, 50, 250, 1_000];
@@ -35,7 +35,7 @@ impl Message {
     /// What an entry comes to as things stand now; none where nobody needs to hear of it any more.
     pub async fn of(
         entry: &Entry,
-        setting: &Setting,
+        setting: &ChannelConfig,
         console: Option<&str>,
         node: &Node,
     ) -> Result<Option<Self>, String> {
@@ -114,7 +114,7 @@ impl Message {
             "params_sha256": approval.digest.map(|digest| digest.to_string()),
             "requested_by": approval.requested_by,
             "expires_at": time(approval.expires_at),
-            "status": approval.status.word(),
+            "status": approval.status.as_str(),
         });
         if let (Some(params), Some(data)) = (&params, data.as_object_mut()) {
             data.insert("params_json".to_owned(), params.as_str().into());
@@ -214,7 +214,7 @@ async fn arguments(node: &Node, id: &ApprovalId, approval: &Approval) -> Option<
     for pause in LOOK_AFTER_MS {
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if let Some(held) = node
-            .held_arguments(&approval.organization, id, HeldPart::Call)
+            .held_arguments(&approval.organization, id, ParamsKind::Call)
             .await
         {
             let is_whole = params::inspect(&held).digest == approval.digest;

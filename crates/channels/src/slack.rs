@@ -7,7 +7,7 @@ use decision::{hex, unhex};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
-use outbound::Outbound;
+use outbound::HttpClient;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -23,7 +23,7 @@ const OLD: u64 = 300;
 
 /// What somebody pressed.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Pressed {
+pub struct ButtonAction {
     /// Their user id, for whom no person is set where `person` is none.
     pub user: String,
     pub person: Option<String>,
@@ -84,7 +84,7 @@ impl Slack {
             .header(CONTENT_TYPE, "application/json; charset=utf-8")
             .header(USER_AGENT, AGENT)
             .body(body.to_string().into_bytes());
-        let outbound = Outbound::new(None, self.private).map_err(|error| error.to_string())?;
+        let outbound = HttpClient::new(None, self.private).map_err(|error| error.to_string())?;
         let answer = outbound.send(request.map_err(|error| error.to_string())?).await;
         let answer = answer.map_err(|error| error.to_string())?;
         match answer.status().is_success() {
@@ -125,7 +125,7 @@ impl Slack {
     }
 
     /// Reads what Slack posts when somebody presses a button; none where this app's secret does not vouch for it now.
-    pub fn pressed(&self, timestamp: &str, signature: &str, body: &[u8], now: u64) -> Option<Pressed> {
+    pub fn pressed(&self, timestamp: &str, signature: &str, body: &[u8], now: u64) -> Option<ButtonAction> {
         let decide = self.decide.as_ref()?;
         let signed_at: u64 = timestamp.parse().ok()?;
         let secret = read(&decide.signing_secret)
@@ -143,7 +143,7 @@ impl Slack {
             "{} {} {}",
             payload.user.id, action.action_ts, action.value
         ));
-        (now.abs_diff(signed_at) <= OLD).then(|| Pressed {
+        (now.abs_diff(signed_at) <= OLD).then(|| ButtonAction {
             person: decide.people.get(&payload.user.id).cloned(),
             user: payload.user.id,
             ruling,
@@ -156,7 +156,7 @@ impl Slack {
     }
 
     /// Writes what came of it: in the place of the message where it is decided, else for whoever pressed alone.
-    pub async fn answer(&self, pressed: &Pressed, said: &str, is_decided: bool) {
+    pub async fn answer(&self, pressed: &ButtonAction, said: &str, is_decided: bool) {
         let body = match is_decided {
             true => {
                 json!({ "replace_original": true, "text": format!("{}\n{}", pressed.message, markup(said)) })
@@ -210,7 +210,7 @@ mod tests {
     use hmac::{Hmac, KeyInit as _, Mac as _};
     use sha2::Sha256;
 
-    use super::{Decide, Pressed};
+    use super::{ButtonAction, Decide};
     use crate::config::Slack;
     use crate::message::tests::{asked, stopped};
 
@@ -298,7 +298,7 @@ mod tests {
         let pressed = slack
             .pressed("1531420618", &signature, posted.as_bytes(), now)
             .unwrap();
-        let Pressed {
+        let ButtonAction {
             ruling,
             approval,
             shown,

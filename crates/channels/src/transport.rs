@@ -8,20 +8,20 @@ use base64ct::{Base64, Encoding as _};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use hyper::Request;
 use hyper::header::{CONTENT_TYPE, USER_AGENT};
-use outbound::Outbound;
+use outbound::HttpClient;
 use serde_json::json;
 use sha2::Sha256;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-use crate::config::{Way, Webhook};
+use crate::config::{Transport, Webhook};
 use crate::message::Message;
 
 pub const AGENT: &str = concat!("haltgate/", env!("CARGO_PKG_VERSION"));
 /// How long a program may take. One that is not done by then is ended.
 const PROGRAM: Duration = Duration::from_secs(10);
 
-impl Way {
+impl Transport {
     /// Sends a message; why nobody took it.
     pub async fn send(&self, message: &Message) -> Result<(), String> {
         match self {
@@ -49,7 +49,8 @@ impl Webhook {
             .header("webhook-timestamp", timestamp)
             .header("webhook-signature", signed?.join(" "))
             .body(body.into_bytes());
-        let outbound = Outbound::new(self.ca.as_deref(), self.private).map_err(|error| error.to_string())?;
+        let outbound =
+            HttpClient::new(self.ca.as_deref(), self.private).map_err(|error| error.to_string())?;
         let answer = outbound.send(request.map_err(|error| error.to_string())?).await;
         let status = answer.map_err(|error| error.to_string())?.status();
         match status.is_success() {

@@ -7,10 +7,10 @@ use decision::NanoUsd;
 use tonic::Streaming;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1::SessionState;
-use wire::rpc::{Followed, Unary};
+use wire::rpc::{ServerStreaming, Unary};
 
 use crate::args;
-use crate::error::Failed;
+use crate::error::CliError;
 
 /// Rows of one page of a list.
 const PAGE: u32 = 500;
@@ -22,7 +22,7 @@ pub struct Remote {
 }
 
 impl Remote {
-    pub fn open(args: &args::Remote) -> Result<Self, Failed> {
+    pub fn open(args: &args::Remote) -> Result<Self, CliError> {
         Ok(Self {
             pool: Pool::open(&args.endpoints, &credentials(args))?,
             timeout: args.timeout,
@@ -30,12 +30,12 @@ impl Remote {
     }
 
     /// Asks until a node answers; the request id makes repetitions one.
-    pub async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, Failed> {
+    pub async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, CliError> {
         Ok(self.pool.call(&message, self.timeout).await?)
     }
 
     /// Asks for a whole list.
-    pub async fn list<M: Listed>(&self, wanted: M) -> Result<Vec<M::Item>, Failed> {
+    pub async fn list<M: Listed>(&self, wanted: M) -> Result<Vec<M::Item>, CliError> {
         self.pages(|token| wanted.clone().page(token), M::items).await
     }
 
@@ -44,7 +44,7 @@ impl Remote {
         &self,
         page: impl Fn(String) -> M,
         mut rows: impl FnMut(M::Reply) -> (Vec<T>, String),
-    ) -> Result<Vec<T>, Failed> {
+    ) -> Result<Vec<T>, CliError> {
         let mut all = Vec::new();
         let mut token = String::new();
         loop {
@@ -58,7 +58,7 @@ impl Remote {
     }
 
     /// Asks for a stream until a node answers.
-    pub async fn follow<M: Followed>(&self, message: M) -> Result<Streaming<M::Reply>, Failed> {
+    pub async fn follow<M: ServerStreaming>(&self, message: M) -> Result<Streaming<M::Reply>, CliError> {
         Ok(self.pool.follow(&message, self.timeout).await?)
     }
 }
@@ -110,10 +110,10 @@ pub fn credentials(args: &args::Remote) -> Credentials {
 }
 
 /// Reads dollars above zero.
-pub fn dollars(text: &str) -> Result<NanoUsd, Failed> {
+pub fn dollars(text: &str) -> Result<NanoUsd, CliError> {
     match text.parse::<NanoUsd>() {
         Ok(amount) if amount > NanoUsd::ZERO => Ok(amount),
-        Ok(_) => Err(Failed::usage(format!("{text:?} is not above zero"))),
-        Err(error) => Err(Failed::usage(format!("{text:?}: {error}"))),
+        Ok(_) => Err(CliError::usage(format!("{text:?} is not above zero"))),
+        Err(error) => Err(CliError::usage(format!("{text:?}: {error}"))),
     }
 }

@@ -8,14 +8,14 @@ use tonic::{Code, Status};
 
 /// Why a command did not do what it was told.
 #[derive(Debug)]
-pub struct Failed {
-    end: End,
+pub struct CliError {
+    end: ExitStatus,
     message: String,
 }
 
 /// The exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum ExitStatus {
     /// 1: refused, denied, or failed.
     Refused,
     /// 2: the command line or a file it names is wrong.
@@ -30,8 +30,8 @@ pub enum End {
     NothingThere,
 }
 
-impl Failed {
-    pub fn new(end: End, message: impl Into<String>) -> Self {
+impl CliError {
+    pub fn new(end: ExitStatus, message: impl Into<String>) -> Self {
         Self {
             end,
             message: message.into(),
@@ -39,41 +39,43 @@ impl Failed {
     }
 
     pub fn usage(message: impl Into<String>) -> Self {
-        Self::new(End::Usage, message)
+        Self::new(ExitStatus::Usage, message)
     }
 
     pub fn refused(message: impl Into<String>) -> Self {
-        Self::new(End::Refused, message)
+        Self::new(ExitStatus::Refused, message)
     }
 
-    pub const fn end(&self) -> End {
+    pub const fn end(&self) -> ExitStatus {
         self.end
     }
 
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(match self.end {
-            End::Refused => 1,
-            End::Usage => 2,
-            End::NeedsHuman => 3,
-            End::Unavailable => 4,
-            End::NotVouchedFor => 5,
-            End::NothingThere => 6,
+            ExitStatus::Refused => 1,
+            ExitStatus::Usage => 2,
+            ExitStatus::NeedsHuman => 3,
+            ExitStatus::Unavailable => 4,
+            ExitStatus::NotVouchedFor => 5,
+            ExitStatus::NothingThere => 6,
         })
     }
 }
 
-impl fmt::Display for Failed {
+impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl From<Status> for Failed {
+impl From<Status> for CliError {
     fn from(status: Status) -> Self {
         let end = match status.code() {
-            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => End::Unavailable,
-            Code::InvalidArgument => End::Usage,
-            _ => End::Refused,
+            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
+                ExitStatus::Unavailable
+            }
+            Code::InvalidArgument => ExitStatus::Usage,
+            _ => ExitStatus::Refused,
         };
         let message = match error_detail(&status) {
             _ if status.code() == Code::Unimplemented => {
@@ -91,26 +93,26 @@ impl From<Status> for Failed {
     }
 }
 
-impl From<audit::Error> for Failed {
+impl From<audit::Error> for CliError {
     fn from(error: audit::Error) -> Self {
         Self::refused(error.to_string())
     }
 }
 
-impl From<daemon::ConfigError> for Failed {
+impl From<daemon::ConfigError> for CliError {
     fn from(error: daemon::ConfigError) -> Self {
         Self::usage(error.to_string())
     }
 }
 
-impl From<client::OpenError> for Failed {
+impl From<client::OpenError> for CliError {
     fn from(error: client::OpenError) -> Self {
         Self::usage(error.to_string())
     }
 }
 
 /// Names the file in an error about it.
-pub fn file(path: &std::path::Path) -> impl FnOnce(std::io::Error) -> Failed {
+pub fn file(path: &std::path::Path) -> impl FnOnce(std::io::Error) -> CliError {
     let path = path.display().to_string();
-    move |error| Failed::usage(format!("{path}: {error}"))
+    move |error| CliError::usage(format!("{path}: {error}"))
 }

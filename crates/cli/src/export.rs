@@ -146,7 +146,7 @@ impl<const N: usize> Form<String> for [u8; N] {
 
 impl Form<String> for Kind {
     fn write(&self) -> String {
-        self.word().to_owned()
+        self.as_str().to_owned()
     }
 
     fn read(line: String) -> Option<Self> {
@@ -176,7 +176,7 @@ impl Form<i64> for NanoUsd {
 
 impl Form<Option<String>> for Option<Verdict> {
     fn write(&self) -> Option<String> {
-        self.map(|verdict| verdict.word().to_owned())
+        self.map(|verdict| verdict.as_str().to_owned())
     }
 
     fn read(line: Option<String>) -> Option<Self> {

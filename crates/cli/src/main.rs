@@ -47,7 +47,7 @@ use clap::{CommandFactory as _, Parser as _};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::{Cli, Command, Conformance, Hook};
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 
 /// A node makes and drops thousands of small things for each verdict (docs/internals/architecture.md, "Build").
 #[global_allocator]
@@ -70,24 +70,24 @@ fn main() -> ExitCode {
     };
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return end(Err(Failed::refused(format!("no threads: {error}")))),
+        Err(error) => return end(Err(CliError::refused(format!("no threads: {error}")))),
     };
     end(runtime.block_on(run(cli)))
 }
 
 /// Drops the work at SIGINT or SIGTERM, so that it takes its nodes and their files with it.
-async fn until_signal(work: impl Future<Output = Result<(), Failed>>) -> Result<(), Failed> {
-    let listen = |kind| signal(kind).map_err(|error| Failed::refused(error.to_string()));
+async fn until_signal(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+    let listen = |kind| signal(kind).map_err(|error| CliError::refused(error.to_string()));
     let (mut interrupt, mut term) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     tokio::select! {
         done = work => return done,
         _ = interrupt.recv() => {}
         _ = term.recv() => {}
     }
-    Err(Failed::refused("stopped by a signal"))
+    Err(CliError::refused("stopped by a signal"))
 }
 
-async fn run(cli: Cli) -> Result<(), Failed> {
+async fn run(cli: Cli) -> Result<(), CliError> {
     let output = cli.output;
     match cli.command {
         Command::Demo => until_signal(Box::pin(command::demo::run())).await,
@@ -139,7 +139,7 @@ async fn run(cli: Cli) -> Result<(), Failed> {
     }
 }
 
-fn end(result: Result<(), Failed>) -> ExitCode {
+fn end(result: Result<(), CliError>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failed) => {

@@ -11,7 +11,7 @@ use crate::args::OfNode;
 use crate::command::cluster::form;
 use crate::command::local_cluster::{self, Layout};
 use crate::connection::Remote;
-use crate::error::Failed;
+use crate::error::CliError;
 
 /// How long the nodes may take to start, to elect a leader, and to catch up.
 pub const PATIENCE: Duration = Duration::from_secs(30);
@@ -27,7 +27,7 @@ pub struct Running {
 
 impl Running {
     /// Writes the files of a cluster; `settings` are further lines of every node's configuration. Nothing runs yet.
-    pub fn prepare(name: &str, nodes: usize, settings: &str) -> Result<Self, Failed> {
+    pub fn prepare(name: &str, nodes: usize, settings: &str) -> Result<Self, CliError> {
         let dir = std::env::temp_dir().join(format!("haltgate-{name}-{}", request_id()));
         let layout = local_cluster::write(&dir, &local_cluster::free(nodes)?, settings)?;
         let binary = std::env::current_exe().map_err(refused)?;
@@ -41,12 +41,12 @@ impl Running {
     }
 
     /// Starts one node, and waits until it listens.
-    pub fn spawn(&mut self, place: usize) -> Result<(), Failed> {
+    pub fn spawn(&mut self, place: usize) -> Result<(), CliError> {
         self.nodes.start(place, &[]).map_err(refused)
     }
 
     /// Forms the cluster of the nodes that run.
-    pub async fn form(&self) -> Result<(), Failed> {
+    pub async fn form(&self) -> Result<(), CliError> {
         let config = self.node(0)?.config.clone();
         form(&OfNode {
             config,
@@ -61,25 +61,25 @@ impl Running {
     }
 
     /// SIGKILL.
-    pub fn kill(&mut self, place: usize) -> Result<(), Failed> {
+    pub fn kill(&mut self, place: usize) -> Result<(), CliError> {
         self.nodes.kill(place).map_err(refused)
     }
 
     /// The whole cluster, asked by a client of the layout.
-    pub fn remote(&self, client: &str) -> Result<Remote, Failed> {
+    pub fn remote(&self, client: &str) -> Result<Remote, CliError> {
         Ok(Remote {
             pool: Pool::open(&self.layout.endpoints(), &self.layout.credentials(client)?)?,
             timeout: PATIENCE,
         })
     }
 
-    pub fn node(&self, place: usize) -> Result<&local_cluster::Node, Failed> {
+    pub fn node(&self, place: usize) -> Result<&local_cluster::Node, CliError> {
         let node = self.layout.nodes.get(place);
-        node.ok_or_else(|| Failed::refused(format!("there is no node {}", place + 1)))
+        node.ok_or_else(|| CliError::refused(format!("there is no node {}", place + 1)))
     }
 
     /// The place of the node that leads.
-    pub async fn leader(&self) -> Result<usize, Failed> {
+    pub async fn leader(&self) -> Result<usize, CliError> {
         let deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
             for place in self.places() {
@@ -92,17 +92,17 @@ impl Running {
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         }
-        Err(Failed::refused("no node leads"))
+        Err(CliError::refused("no node leads"))
     }
 
     /// Waits until every node has applied what the leader has.
-    pub async fn all_even(&self) -> Result<(), Failed> {
+    pub async fn all_even(&self) -> Result<(), CliError> {
         let wanted = self.status(self.leader().await?).await?.applied_index;
         let deadline = Instant::now() + PATIENCE;
         for place in self.places() {
             while self.status(place).await.map_or(0, |status| status.applied_index) < wanted {
                 if Instant::now() > deadline {
-                    return Err(Failed::refused(format!("node {} does not catch up", place + 1)));
+                    return Err(CliError::refused(format!("node {} does not catch up", place + 1)));
                 }
                 tokio::time::sleep(LOOK_AGAIN).await;
             }
@@ -110,7 +110,7 @@ impl Running {
         Ok(())
     }
 
-    pub async fn status(&self, place: usize) -> Result<admin::ClusterStatusResponse, Failed> {
+    pub async fn status(&self, place: usize) -> Result<admin::ClusterStatusResponse, CliError> {
         let endpoint = self.node(place)?.grpc.clone();
         let pool = Pool::open(&[endpoint], &self.layout.credentials("admin")?)?;
         let request = admin::ClusterStatusRequest::default();
@@ -125,8 +125,8 @@ impl Running {
     }
 }
 
-fn refused(error: std::io::Error) -> Failed {
-    Failed::refused(error.to_string())
+fn refused(error: std::io::Error) -> CliError {
+    CliError::refused(error.to_string())
 }
 
 impl Drop for Running {

@@ -5,12 +5,12 @@ use std::path::Path;
 
 use audit::{Checkpoint, KeyRing, WitnessKey};
 
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 use crate::export::KeyLine;
 use crate::output;
 
 /// The keys of a file that `audit key list --output json` printed.
-pub fn keys(path: &Path) -> Result<KeyRing, Failed> {
+pub fn keys(path: &Path) -> Result<KeyRing, CliError> {
     read(path, |text| {
         let mut ring = KeyRing::default();
         for line in serde_json::from_str::<Vec<KeyLine>>(text)? {
@@ -24,13 +24,13 @@ pub fn keys(path: &Path) -> Result<KeyRing, Failed> {
     })
 }
 
-pub fn checkpoint(path: &Path) -> Result<Checkpoint, Failed> {
+pub fn checkpoint(path: &Path) -> Result<Checkpoint, CliError> {
     read(path, |text| Ok(Checkpoint::parse(text)?))
 }
 
-fn read<T>(path: &Path, parse: fn(&str) -> Result<T, Box<dyn std::error::Error>>) -> Result<T, Failed> {
+fn read<T>(path: &Path, parse: fn(&str) -> Result<T, Box<dyn std::error::Error>>) -> Result<T, CliError> {
     let text = std::fs::read_to_string(path).map_err(file(path))?;
-    parse(&text).map_err(|error| Failed::usage(format!("{}: {error}", path.display())))
+    parse(&text).map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
 }
 
 /// The most that a witness had seen at some time.
@@ -52,7 +52,7 @@ impl fmt::Display for Witnessed {
 }
 
 /// Each of these must have cosigned.
-pub fn witnessed(checkpoint: &Checkpoint, by: &[WitnessKey]) -> Result<Vec<Witnessed>, Failed> {
+pub fn witnessed(checkpoint: &Checkpoint, by: &[WitnessKey]) -> Result<Vec<Witnessed>, CliError> {
     let one = |key: &WitnessKey| {
         let (_, seconds) = key.cosignature(&checkpoint.body(), &checkpoint.signatures)?;
         let time = output::utc(i128::from(seconds) * 1_000_000_000);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use audit::signed_command::{Order, Statement, person};
+use audit::signed_command::{AdminCommand, Statement, person};
 use decision::Timestamp;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -22,7 +22,7 @@ use tonic_prost::ProstCodec;
 use tower::service_fn;
 use wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest;
 use wire::proto::haltgate::error::v1::Error;
-use wire::rpc::{Followed, Rpc, Unary};
+use wire::rpc::{Rpc, ServerStreaming, Unary};
 
 use crate::tls::{Credentials, Files, OpenError, TURNED_AWAY};
 
@@ -170,7 +170,7 @@ impl Pool {
     }
 
     /// None for who is no person, and for a node of a release that knows no signatures: the cluster says what it makes of that.
-    async fn sign(&self, order: Order, within: Duration) -> Result<Option<Signed>, Status> {
+    async fn sign(&self, order: AdminCommand, within: Duration) -> Result<Option<Signed>, Status> {
         let unusable = |error: OpenError| Status::unauthenticated(error.to_string());
         let (_, by) = self.credentials.name().map_err(unusable)?;
         if person(&by).is_none() {
@@ -237,7 +237,7 @@ impl Pool {
     ///
     /// # Errors
     /// The status of the last attempt.
-    pub async fn follow<M: Followed>(
+    pub async fn follow<M: ServerStreaming>(
         &self,
         message: &M,
         within: Duration,

@@ -9,8 +9,8 @@ use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::probe_response::Outcome;
 
 use crate::node::Node;
-use crate::proposal::batcher::Urgency;
-use crate::transport::connection::Lane;
+use crate::proposal::batcher::Priority;
+use crate::transport::connection::TrafficClass;
 
 pub use machine::command::PROBE_ORGANIZATION;
 
@@ -53,7 +53,7 @@ impl Node {
         command: Command,
         within: Duration,
     ) -> (Result<Reply, String>, u64) {
-        let reply = self.propose(command, Urgency::Urgent, within).await;
+        let reply = self.propose(command, Priority::Urgent, within).await;
         (
             reply.map_err(|unavailable| unavailable.to_string()),
             self.progress().halt_epoch,
@@ -72,12 +72,12 @@ impl Node {
             command: machine::row::bytes(command).into(),
             deadline_ms: u32::try_from(within.as_millis()).unwrap_or(u32::MAX),
         };
-        let mut client = self.peers().client(member, Lane::Urgent);
+        let mut client = self.peers().client(member, TrafficClass::Urgent);
         let answer = match tokio::time::timeout(within, client.probe(request)).await {
             Ok(Ok(answer)) => answer.into_inner(),
             Ok(Err(status)) => return (Err(status.message().to_owned()), 0),
             Err(_elapsed) => {
-                self.peers().no_answer(member, Lane::Urgent);
+                self.peers().no_answer(member, TrafficClass::Urgent);
                 return (Err("does not answer".to_owned()), 0);
             }
         };

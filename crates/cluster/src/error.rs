@@ -84,7 +84,7 @@ impl Unavailable {
 
 /// Why the leader's queue gave no reply.
 #[derive(Debug)]
-pub(crate) enum Lost {
+pub(crate) enum ProposeError {
     /// This node does not lead; nothing was proposed.
     NotLeader,
     /// It led when the command came, and no longer: it may have been carried out all the same.
@@ -92,7 +92,7 @@ pub(crate) enum Lost {
     Unavailable(Unavailable),
 }
 
-impl Lost {
+impl ProposeError {
     /// As it is told between nodes.
     pub fn to_wire(&self) -> peer::Unavailable {
         match self {
@@ -159,12 +159,12 @@ pub enum MemberError {
 
 #[cfg(test)]
 mod tests {
-    use super::{Lost, OutOfService, Unavailable};
+    use super::{OutOfService, ProposeError, Unavailable};
 
     /// What may have been carried out is never told as something that was not.
     #[test]
     fn what_a_node_says_is_heard_as_no_less_than_it_was() {
-        let told = |lost: Lost| Lost::from_wire(lost.to_wire().into());
+        let told = |lost: ProposeError| ProposeError::from_wire(lost.to_wire().into());
         let rows = [
             (Unavailable::NoQuorum, "no_quorum"),
             (Unavailable::NoClock, "no_clock"),
@@ -174,27 +174,27 @@ mod tests {
             (Unavailable::Storage("full".to_owned()), "storage"),
         ];
         for (unavailable, word) in rows {
-            match told(Lost::Unavailable(unavailable)) {
-                Lost::Unavailable(heard) => assert_eq!(heard.word(), word),
+            match told(ProposeError::Unavailable(unavailable)) {
+                ProposeError::Unavailable(heard) => assert_eq!(heard.word(), word),
                 other => panic!("{word} was heard as {other:?}"),
             }
         }
-        assert!(matches!(told(Lost::NotLeader), Lost::NotLeader));
+        assert!(matches!(told(ProposeError::NotLeader), ProposeError::NotLeader));
         assert!(matches!(
-            told(Lost::Unavailable(Unavailable::NoLeader)),
-            Lost::NotLeader
+            told(ProposeError::Unavailable(Unavailable::NoLeader)),
+            ProposeError::NotLeader
         ));
         let maybe = [
-            Lost::Moved,
-            Lost::Unavailable(Unavailable::Lost),
-            Lost::Unavailable(Unavailable::Stopped(String::new())),
-            Lost::Unavailable(Unavailable::OutOfService(OutOfService::Removed)),
+            ProposeError::Moved,
+            ProposeError::Unavailable(Unavailable::Lost),
+            ProposeError::Unavailable(Unavailable::Stopped(String::new())),
+            ProposeError::Unavailable(Unavailable::OutOfService(OutOfService::Removed)),
         ];
         for lost in maybe {
-            assert!(matches!(told(lost), Lost::Moved));
+            assert!(matches!(told(lost), ProposeError::Moved));
         }
         assert!(
-            matches!(Lost::from_wire(99), Lost::Moved),
+            matches!(ProposeError::from_wire(99), ProposeError::Moved),
             "a newer version's word"
         );
     }

@@ -7,54 +7,54 @@ use std::sync::{Arc, Mutex, PoisonError};
 use audit::{KeyRing, PublicKey, Signer};
 use decision::{DurationNs, SessionId, Timestamp};
 use openraft::async_runtime::WatchReceiver as _;
-use store::{Archive, HeldArguments, Member, Owner, Progress, Room, Snapshots, StateReader};
+use store::{Archive, DiskMonitor, IdentityHandle, Member, PendingParams, Progress, Snapshots, StateReader};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::error::{OutOfService, Unavailable};
-use crate::health::state::Standing;
+use crate::health::state::NodeHealth;
 use crate::proposal::batcher::Queues;
-use crate::proposal::forward_queue::Relay;
-use crate::raft::{Leader, LeaderHeard, Options, RaftNode, ReadPoints};
+use crate::proposal::forward_queue::ForwardQueue;
+use crate::raft::{LastLeaderContact, Leader, Options, RaftNode, ReadPoints};
 use crate::status::Status;
-use crate::tasks::heartbeat_buffer::Heard;
+use crate::tasks::heartbeat_buffer::HeartbeatBuffer;
 use crate::time::log_time::Reading;
 use crate::time::peer_clocks::{Clocks, Voters};
 use crate::time::source::Entropy;
 use crate::transport::connection::Peers;
-use crate::transport::local_identity::{Vouched, Whoami};
+use crate::transport::local_identity::{LocalIdentity, VerifiedLeaderCache};
 
 /// A running node. Clones are handles of the same one.
 #[derive(Clone)]
-pub struct Node(pub(crate) Arc<Parts>);
+pub struct Node(pub(crate) Arc<NodeInner>);
 
 /// What a node is made of, once it runs.
-pub(crate) struct Parts {
+pub(crate) struct NodeInner {
     pub raft: RaftNode,
     pub raft_id: u64,
     pub member: Member,
     /// What this node signs the audit chain with.
     pub signer: watch::Sender<Arc<Signer>>,
-    pub owner: Owner,
+    pub owner: IdentityHandle,
     pub snapshots: Snapshots,
     pub archive: Archive,
-    pub held: HeldArguments,
-    pub room: Room,
+    pub held: PendingParams,
+    pub room: DiskMonitor,
     pub reader: StateReader,
     pub options: Options,
     pub peers: Peers,
     /// The members that the configuration lists.
     pub listed: Vec<Member>,
     pub names_listed: BTreeSet<String>,
-    pub vouched: Vouched,
+    pub vouched: VerifiedLeaderCache,
     pub clocks: Arc<Clocks>,
     pub entropy: Arc<dyn Entropy>,
     pub queues: Queues,
-    pub relay: Relay,
+    pub relay: ForwardQueue,
     pub read_points: ReadPoints,
-    pub heard: Heard,
-    pub leader_heard: LeaderHeard,
-    pub standing: Standing,
+    pub heard: HeartbeatBuffer,
+    pub leader_heard: LastLeaderContact,
+    pub standing: NodeHealth,
     pub status: watch::Receiver<Status>,
     pub leading: watch::Sender<Leading>,
     /// Why a task that the node cannot do without has ended; none while all of them run.
@@ -163,7 +163,7 @@ impl Node {
     }
 
     /// How this node stands beside its cluster.
-    pub fn standing(&self) -> &Standing {
+    pub fn standing(&self) -> &NodeHealth {
         &self.0.standing
     }
 
@@ -181,7 +181,7 @@ impl Node {
         ended.or_else(|| self.0.status.borrow().stopped.clone())
     }
 
-    pub(crate) fn runs(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.ended().is_none()
     }
 
@@ -216,7 +216,7 @@ impl Node {
         &self.0.raft
     }
 
-    pub(crate) fn owner(&self) -> &Owner {
+    pub(crate) fn owner(&self) -> &IdentityHandle {
         &self.0.owner
     }
 
@@ -229,11 +229,11 @@ impl Node {
     }
 
     /// The arguments of held calls that are on this node.
-    pub(crate) fn held(&self) -> &HeldArguments {
+    pub(crate) fn held(&self) -> &PendingParams {
         &self.0.held
     }
 
-    pub(crate) fn room(&self) -> &Room {
+    pub(crate) fn room(&self) -> &DiskMonitor {
         &self.0.room
     }
 
@@ -254,11 +254,11 @@ impl Node {
         &self.0.queues
     }
 
-    pub(crate) fn relay(&self) -> &Relay {
+    pub(crate) fn relay(&self) -> &ForwardQueue {
         &self.0.relay
     }
 
-    pub(crate) fn heard(&self) -> &Heard {
+    pub(crate) fn heard(&self) -> &HeartbeatBuffer {
         &self.0.heard
     }
 
@@ -311,16 +311,16 @@ impl Node {
         self.0.names_listed.contains(name)
     }
 
-    pub(crate) fn vouched(&self) -> &Vouched {
+    pub(crate) fn vouched(&self) -> &VerifiedLeaderCache {
         &self.0.vouched
     }
 
-    pub(crate) fn leader_heard(&self) -> &LeaderHeard {
+    pub(crate) fn leader_heard(&self) -> &LastLeaderContact {
         &self.0.leader_heard
     }
 
-    pub(crate) fn whoami(&self) -> Whoami {
-        Whoami::new(&self.0.owner, &self.0.member)
+    pub(crate) fn whoami(&self) -> LocalIdentity {
+        LocalIdentity::new(&self.0.owner, &self.0.member)
     }
 
     /// Who leads, as far as Raft has told.

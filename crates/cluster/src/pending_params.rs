@@ -9,12 +9,12 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use machine::Event;
 use machine::row::{Approval, ApprovalStatus, Read as _};
-use store::{HeldPart, Member, StoreError};
+use store::{Member, ParamsKind, StoreError};
 use tokio::sync::broadcast::error::RecvError;
 use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::node::Node;
-use crate::transport::connection::Lane;
+use crate::transport::connection::TrafficClass;
 
 /// How long a HITL answer waits until one other node has the arguments, too.
 const SECOND_COPY: Duration = Duration::from_millis(100);
@@ -30,7 +30,7 @@ impl Node {
         &self,
         organization: OrganizationId,
         approval: ApprovalId,
-        part: HeldPart,
+        part: ParamsKind,
         params: Vec<u8>,
     ) -> bool {
         let kept = self.keep_held(&organization, &approval, part, &params);
@@ -41,7 +41,7 @@ impl Node {
             sender: None,
             organization_id: organization.as_str().to_owned(),
             approval_id: approval.as_str().to_owned(),
-            successor: part != HeldPart::Call,
+            successor: part != ParamsKind::Call,
             params: params.into(),
         };
         let mut telling: FuturesUnordered<_> = self
@@ -66,7 +66,7 @@ impl Node {
 
     /// Whether this node has a held call's arguments itself.
     pub fn holds_arguments(&self, approval: &ApprovalId) -> bool {
-        self.held().get(approval, HeldPart::Call).is_some()
+        self.held().get(approval, ParamsKind::Call).is_some()
     }
 
     async fn tell_to_hold(&self, raft_id: u64, member: &Member, request: peer::HoldArgumentsRequest) -> bool {
@@ -74,7 +74,7 @@ impl Node {
             sender: Some(self.whoami().sender(raft_id)),
             ..request
         };
-        let mut client = self.peers().client(member, Lane::Calls);
+        let mut client = self.peers().client(member, TrafficClass::Calls);
         let told = tokio::time::timeout(ASK, client.hold_arguments(request)).await;
         told.is_ok_and(|told| told.is_ok_and(|told| told.into_inner().held))
     }
@@ -84,7 +84,7 @@ impl Node {
         &self,
         organization: &OrganizationId,
         approval: &ApprovalId,
-        part: HeldPart,
+        part: ParamsKind,
     ) -> Option<Vec<u8>> {
         if let Some(params) = self.held().get(approval, part) {
             return Some(params);
@@ -109,25 +109,25 @@ impl Node {
         raft_id: u64,
         member: &Member,
         approval: &ApprovalId,
-        part: HeldPart,
+        part: ParamsKind,
     ) -> Option<Vec<u8>> {
         let request = peer::GetArgumentsRequest {
             sender: Some(self.whoami().sender(raft_id)),
             approval_id: approval.as_str().to_owned(),
-            successor: part != HeldPart::Call,
+            successor: part != ParamsKind::Call,
             digest: match part {
-                HeldPart::Call => Vec::new(),
-                HeldPart::Successor(digest) => digest.as_bytes().to_vec(),
+                ParamsKind::Call => Vec::new(),
+                ParamsKind::Successor(digest) => digest.as_bytes().to_vec(),
             }
             .into(),
         };
-        let mut client = self.peers().client(member, Lane::Calls);
+        let mut client = self.peers().client(member, TrafficClass::Calls);
         let answer = tokio::time::timeout(ASK, client.get_arguments(request))
             .await
             .ok()?;
         let answer = answer.ok()?.into_inner();
         // A release that keeps one successor gives whichever came last.
-        let is_meant = part == HeldPart::Call || HeldPart::successor(&answer.params) == Some(part);
+        let is_meant = part == ParamsKind::Call || ParamsKind::successor(&answer.params) == Some(part);
         (answer.held && is_meant).then(|| answer.params.to_vec())
     }
 
@@ -139,8 +139,8 @@ impl Node {
     ) -> Option<Vec<u8>> {
         let decided = || Some(self.approval(approval)?.successor?.digest);
         let part = match asked.successor {
-            true => HeldPart::Successor(Digest::from_slice(&asked.digest).or_else(decided)?),
-            false => HeldPart::Call,
+            true => ParamsKind::Successor(Digest::from_slice(&asked.digest).or_else(decided)?),
+            false => ParamsKind::Call,
         };
         self.held().get(approval, part)
     }
@@ -163,7 +163,7 @@ impl Node {
         &self,
         organization: &OrganizationId,
         approval: &ApprovalId,
-        part: HeldPart,
+        part: ParamsKind,
         params: &[u8],
     ) -> Result<(), StoreError> {
         let kept = self.held().put(organization, approval, part, params);
@@ -174,11 +174,11 @@ impl Node {
     }
 
     /// Whether an approval's arguments are still of use; none where this node does not know the approval.
-    fn is_of_use(&self, approval: &ApprovalId, part: HeldPart) -> Option<bool> {
+    fn is_of_use(&self, approval: &ApprovalId, part: ParamsKind) -> Option<bool> {
         self.approval(approval).map(|found| match part {
-            HeldPart::Call => found.status.is_open(),
+            ParamsKind::Call => found.status.is_open(),
             // It is kept before the decision that names it.
-            HeldPart::Successor(digest) => {
+            ParamsKind::Successor(digest) => {
                 let has_won = found
                     .successor
                     .is_some_and(|successor| successor.digest == digest);
@@ -193,7 +193,7 @@ pub(crate) async fn forget(node: Node) {
     let mut events = node.reader().followed();
     let mut sweep = tokio::time::interval(SWEEP_EVERY);
     let mut unknown = BTreeSet::new();
-    while node.runs() {
+    while node.is_running() {
         tokio::select! {
             _ = sweep.tick() => sweep_all(&node, &mut unknown),
             happened = events.recv() => match happened {
@@ -218,7 +218,7 @@ fn forget_one(node: &Node, approval: &ApprovalId) {
 }
 
 /// What belongs to no approval at two looks in a row does so for good: its entry was never made, or is long over.
-fn sweep_all(node: &Node, unknown: &mut BTreeSet<(ApprovalId, HeldPart)>) {
+fn sweep_all(node: &Node, unknown: &mut BTreeSet<(ApprovalId, ParamsKind)>) {
     let mut now_unknown = BTreeSet::new();
     node.held()
         .retain(|approval, part| match node.is_of_use(approval, part) {

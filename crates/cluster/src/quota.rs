@@ -18,15 +18,15 @@ const AGAIN: Duration = Duration::from_millis(50);
 
 /// A room of so many places or bytes.
 #[derive(Debug)]
-pub struct Room {
+pub struct QuotaPool {
     most: usize,
-    taken: Mutex<Taken>,
+    taken: Mutex<Usage>,
     /// Tells one who waits that something was given back.
     left: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
+struct Usage {
     all: usize,
     /// By organization and by identity; what has nothing is not there.
     shares: HashMap<Arc<str>, usize>,
@@ -34,21 +34,21 @@ struct Taken {
 
 /// Part of a room, until it is dropped.
 #[derive(Debug)]
-pub struct Place {
-    room: Arc<Room>,
-    who: Who,
+pub struct Permit {
+    room: Arc<QuotaPool>,
+    who: QuotaKey,
     amount: usize,
 }
 
 /// Whose share something is taken from.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Who {
+pub struct QuotaKey {
     /// None of cluster-wide roles and nodes: they are few, and answer for themselves.
     organization: Option<Arc<str>>,
     identity: Arc<str>,
 }
 
-impl Who {
+impl QuotaKey {
     pub fn new(organization: Option<&str>, identity: &str) -> Self {
         Self {
             organization: organization.map(|organization| format!("org/{organization}").into()),
@@ -67,7 +67,7 @@ impl Who {
     }
 }
 
-impl Room {
+impl QuotaPool {
     pub fn new(most: usize) -> Arc<Self> {
         Arc::new(Self {
             most,
@@ -78,7 +78,7 @@ impl Room {
 
     /// Takes a part; none where the room, or the share of whoever asks, has no such part left. Who has nothing yet gets
     /// what there is.
-    pub fn take(self: &Arc<Self>, who: &Who, amount: usize) -> Option<Place> {
+    pub fn take(self: &Arc<Self>, who: &QuotaKey, amount: usize) -> Option<Permit> {
         let mut taken = self.lock();
         let all = taken.all.saturating_add(amount);
         let left = self.most.checked_sub(all)?;
@@ -98,7 +98,7 @@ impl Room {
             *share = share.saturating_add(amount);
         }
         drop(taken);
-        Some(Place {
+        Some(Permit {
             room: Arc::clone(self),
             who: who.clone(),
             amount,
@@ -106,7 +106,7 @@ impl Room {
     }
 
     /// Takes a part as soon as there is one.
-    pub async fn wait(self: &Arc<Self>, who: &Who, amount: usize) -> Place {
+    pub async fn wait(self: &Arc<Self>, who: &QuotaKey, amount: usize) -> Permit {
         loop {
             if let Some(place) = self.take(who, amount) {
                 return place;
@@ -116,7 +116,7 @@ impl Room {
     }
 
     /// Whether somebody has a part of it.
-    pub fn has(&self, who: &Who) -> bool {
+    pub fn has(&self, who: &QuotaKey) -> bool {
         self.lock().shares.contains_key(&who.identity)
     }
 
@@ -125,12 +125,12 @@ impl Room {
         self.lock().all
     }
 
-    fn lock(&self) -> MutexGuard<'_, Taken> {
+    fn lock(&self) -> MutexGuard<'_, Usage> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         let mut taken = self.room.lock();
         taken.all = taken.all.saturating_sub(self.amount);
@@ -152,16 +152,16 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use super::{Room, Who};
+    use super::{QuotaKey, QuotaPool};
 
-    fn who(organization: &str, identity: &str) -> Who {
+    fn who(organization: &str, identity: &str) -> QuotaKey {
         let named = (!organization.is_empty()).then_some(organization);
-        Who::new(named, &format!("{organization}/{identity}"))
+        QuotaKey::new(named, &format!("{organization}/{identity}"))
     }
 
     #[test]
     fn the_more_want_much_the_less_each_has() {
-        let room = Room::new(120);
+        let room = QuotaPool::new(120);
         let mut kept = Vec::new();
         let mut takes = |organization: &str, identity: &str| {
             let who = who(organization, identity);
@@ -183,7 +183,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn whoever_waits_has_the_next_place() {
-        let room = Room::new(2);
+        let room = QuotaPool::new(2);
         let (greedy, next) = (who("acme", "a"), who("globex", "b"));
         let (first, second) = (room.wait(&greedy, 1).await, room.wait(&next, 1).await);
         let begun = tokio::time::Instant::now();
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn the_smallest_room_lets_one_in() {
-        let room = Room::new(1);
+        let room = QuotaPool::new(1);
         let place = room.take(&who("acme", "a"), 1);
         assert!(place.is_some() && room.take(&who("globex", "b"), 1).is_none());
         drop(place);

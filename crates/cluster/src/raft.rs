@@ -7,7 +7,7 @@ use std::time::Duration;
 use decision::Timestamp;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, ServerState, SnapshotPolicy};
-use store::{Member, Owner, Raft, StateMachine};
+use store::{IdentityHandle, Member, Raft, StateMachine};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -99,7 +99,7 @@ impl Options {
 
 /// When a leader's messages came last; a follower hears of its leader's end by silence alone.
 #[derive(Clone, Default)]
-pub(crate) struct LeaderHeard(Arc<Mutex<Heard>>);
+pub(crate) struct LastLeaderContact(Arc<Mutex<Heard>>);
 
 #[derive(Default)]
 struct Heard {
@@ -108,7 +108,7 @@ struct Heard {
     own: Option<(u64, Instant)>,
 }
 
-impl LeaderHeard {
+impl LastLeaderContact {
     pub fn now(&self) {
         self.lock().last = Some(Instant::now());
     }
@@ -136,7 +136,7 @@ impl LeaderHeard {
 
 /// What a read must see: everything up to this log index, at this log time.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ReadPoint {
+pub(crate) struct ReadIndex {
     pub index: u64,
     /// What the leader would stamp on a command now. On an idle cluster the last entry's stamp is long ago.
     pub now: Timestamp,
@@ -146,7 +146,7 @@ pub(crate) struct ReadPoint {
 #[derive(Default)]
 pub(crate) struct ReadPoints {
     pub asked: AtomicU64,
-    pub last: tokio::sync::Mutex<Option<(u64, ReadPoint)>>,
+    pub last: tokio::sync::Mutex<Option<(u64, ReadIndex)>>,
 }
 
 /// Where the leader is, as far as this node knows.
@@ -159,7 +159,7 @@ pub(crate) enum Leader {
 }
 
 impl Leader {
-    pub fn of(metrics: &Metrics, options: &Options, heard: &LeaderHeard) -> Self {
+    pub fn of(metrics: &Metrics, options: &Options, heard: &LastLeaderContact) -> Self {
         let membership = metrics.membership_config.membership();
         if metrics.state == ServerState::Leader {
             // One that was elected a moment ago has heard a quorum's votes, and no answer to its beats yet.
@@ -182,9 +182,9 @@ impl Leader {
 /// Puts what Raft tells into plain values, for everyone above.
 pub(crate) async fn watch_status(
     raft: RaftNode,
-    owner: Owner,
+    owner: IdentityHandle,
     options: Options,
-    heard: LeaderHeard,
+    heard: LastLeaderContact,
     out: watch::Sender<Status>,
 ) {
     let mut metrics = raft.metrics();
@@ -233,7 +233,7 @@ fn standing(metrics: &Metrics) -> impl PartialEq + use<> {
     )
 }
 
-fn status(metrics: &Metrics, owner: &Owner, options: &Options, heard: &LeaderHeard) -> Status {
+fn status(metrics: &Metrics, owner: &IdentityHandle, options: &Options, heard: &LastLeaderContact) -> Status {
     let membership = metrics.membership_config.membership();
     let voters: Vec<u64> = membership.voter_ids().collect();
     let index = |log_id: &Option<store::LogId>| log_id.as_ref().map_or(0, |log_id| log_id.index);

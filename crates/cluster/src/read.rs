@@ -10,10 +10,10 @@ use store::{Bug, Member, StateView};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
-use crate::error::{Lost, Unavailable};
+use crate::error::{ProposeError, Unavailable};
 use crate::node::Node;
-use crate::raft::{Leader, ReadPoint};
-use crate::transport::connection::Lane;
+use crate::raft::{Leader, ReadIndex};
+use crate::transport::connection::TrafficClass;
 
 /// How long the leader may take to say it: the connection to it may be dead, or its quorum gone.
 const ASK: Duration = Duration::from_millis(500);
@@ -59,7 +59,7 @@ impl Node {
 
     /// One question to the leader, which costs a round to a quorum, answers all who came before it was asked: who reads what
     /// is not there as fast as it can must not keep the others waiting.
-    async fn read_point(&self) -> Result<ReadPoint, Unavailable> {
+    async fn read_point(&self) -> Result<ReadIndex, Unavailable> {
         if matches!(self.leader(), Leader::HereAlone) {
             return Err(Unavailable::NoQuorum);
         }
@@ -86,7 +86,7 @@ impl Node {
     }
 
     /// Confirms with a quorum that this node leads, and gives the index that its answers reach to.
-    pub(crate) async fn read_point_here(&self) -> Result<ReadPoint, Unavailable> {
+    pub(crate) async fn read_point_here(&self) -> Result<ReadIndex, Unavailable> {
         self.in_service()?;
         match self.leader() {
             Leader::Here => {}
@@ -98,18 +98,18 @@ impl Node {
             .get_read_log_id(ReadPolicy::ReadIndex)
             .await
             .map_err(|_not_leader| Unavailable::NoLeader)?;
-        Ok(ReadPoint {
+        Ok(ReadIndex {
             index: read.index(),
             now: self.log_time().ok_or(Unavailable::NoClock)?,
         })
     }
 
     /// Asks the leader for an index that covers every answer given before, and for its time.
-    async fn read_point_there(&self, raft_id: u64, leader: &Member) -> Result<ReadPoint, Unavailable> {
+    async fn read_point_there(&self, raft_id: u64, leader: &Member) -> Result<ReadIndex, Unavailable> {
         let request = peer::ReadIndexRequest {
             sender: Some(self.whoami().sender(raft_id)),
         };
-        let mut client = self.peers().client(leader, Lane::Calls);
+        let mut client = self.peers().client(leader, TrafficClass::Calls);
         match tokio::time::timeout(ASK, client.read_index(request)).await {
             Ok(Ok(answer)) => {
                 self.leader_found();
@@ -119,12 +119,12 @@ impl Node {
                     unavailable,
                 } = answer.into_inner();
                 if unavailable != 0 {
-                    return Err(match Lost::from_wire(unavailable) {
-                        Lost::NotLeader | Lost::Moved => Unavailable::NoLeader,
-                        Lost::Unavailable(unavailable) => unavailable,
+                    return Err(match ProposeError::from_wire(unavailable) {
+                        ProposeError::NotLeader | ProposeError::Moved => Unavailable::NoLeader,
+                        ProposeError::Unavailable(unavailable) => unavailable,
                     });
                 }
-                Ok(ReadPoint {
+                Ok(ReadIndex {
                     index,
                     now: Timestamp::from_nanos(now_ns),
                 })
@@ -134,7 +134,7 @@ impl Node {
                 Err(Unavailable::NoLeader)
             }
             Err(_elapsed) => {
-                self.peers().no_answer(leader, Lane::Calls);
+                self.peers().no_answer(leader, TrafficClass::Calls);
                 Err(Unavailable::Deadline)
             }
         }

@@ -17,23 +17,23 @@ use crate::error::StartError;
 use crate::health::disk_space;
 use crate::health::fast_failover;
 use crate::health::monitor as minding;
-use crate::health::state::Standing;
-use crate::node::{Leading, Node, Parts};
+use crate::health::state::NodeHealth;
+use crate::node::{Leading, Node, NodeInner};
 use crate::pending_params;
 use crate::proposal::batcher::Proposer;
-use crate::proposal::forward_queue::Relay;
+use crate::proposal::forward_queue::ForwardQueue;
 use crate::proposal::submit;
-use crate::raft::{self, LeaderHeard, Options, ReadPoints};
+use crate::raft::{self, LastLeaderContact, Options, ReadPoints};
 use crate::status::Status;
 use crate::tasks::audit_archiver;
-use crate::tasks::heartbeat_buffer::Heard;
+use crate::tasks::heartbeat_buffer::HeartbeatBuffer;
 use crate::tasks::maintenance;
 use crate::tasks::snapshot_scheduler;
 use crate::time::peer_clocks::Clocks;
 use crate::time::source::{Clock, Entropy};
 use crate::transport::connection::{Connector, PEER_MESSAGE_MAX, Peers};
-use crate::transport::local_identity::{Vouched, Whoami};
-use crate::transport::peer_service::PeerDoor;
+use crate::transport::local_identity::{LocalIdentity, VerifiedLeaderCache};
+use crate::transport::peer_service::PeerService;
 use crate::transport::raft_client::Network;
 
 /// Everything a node is made of.
@@ -79,7 +79,7 @@ impl Node {
         } = setup;
         let peers = Peers::new(connector);
         let network = Network {
-            whoami: Whoami::new(&store.owner, &member),
+            whoami: LocalIdentity::new(&store.owner, &member),
             peers: peers.clone(),
         };
         let raft_id = own_raft_id(&store, &member)?;
@@ -94,7 +94,7 @@ impl Node {
         let progress = store.reader.progress();
         let (queues, proposer) =
             Proposer::new(raft.clone(), clocks.clone(), entropy.clone(), progress, &options);
-        let leader_heard = LeaderHeard::default();
+        let leader_heard = LastLeaderContact::default();
         let unknown = Status {
             raft_id,
             ..Status::default()
@@ -107,7 +107,7 @@ impl Node {
             leader_heard.clone(),
             status_out,
         );
-        let node = Self(Arc::new(Parts {
+        let node = Self(Arc::new(NodeInner {
             raft,
             raft_id,
             member,
@@ -122,15 +122,15 @@ impl Node {
             peers,
             names_listed: listed.iter().map(|member| member.name.clone()).collect(),
             listed,
-            vouched: Vouched::default(),
+            vouched: VerifiedLeaderCache::default(),
             clocks,
             entropy,
             queues,
-            relay: Relay::default(),
+            relay: ForwardQueue::default(),
             read_points: ReadPoints::default(),
-            heard: Heard::default(),
+            heard: HeartbeatBuffer::default(),
             leader_heard,
-            standing: Standing::default(),
+            standing: NodeHealth::default(),
             status,
             leading: watch::Sender::new(Leading::No),
             ended: watch::Sender::new(None),
@@ -181,8 +181,8 @@ impl Node {
     }
 
     /// The service that peers call; the TLS layer puts a `PeerIdentity` into every request.
-    pub fn peer_service(&self) -> PeerServer<PeerDoor> {
-        PeerServer::new(PeerDoor::new(self.clone()))
+    pub fn peer_service(&self) -> PeerServer<PeerService> {
+        PeerServer::new(PeerService::new(self.clone()))
             .max_decoding_message_size(PEER_MESSAGE_MAX)
             .max_encoding_message_size(PEER_MESSAGE_MAX)
     }

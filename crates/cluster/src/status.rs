@@ -58,7 +58,7 @@ pub struct MemberStatus {
 
 /// What one member said of itself, where it answered in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Heard {
+pub struct MemberReport {
     pub raft_id: u64,
     pub member: Member,
     /// That it has applied; none where it did not answer.

@@ -9,7 +9,7 @@ use decision::billionths;
 use decision::decide::{Decision, decide};
 use decision::facts::{BudgetFacts, Facts, HitlRule, HumanDecision, Terminal, Transition};
 use decision::params::json::{InvalidJson, Value};
-use decision::params::{DEPTH_MAX, Looking, canonical_json, fold, is_opaque};
+use decision::params::{DEPTH_MAX, SearchDepth, canonical_json, fold, is_opaque};
 use decision::value::digest::Digest;
 use decision::value::money::{NanoUsd, PerBillion};
 
@@ -39,7 +39,7 @@ pub fn run(fixture: &Value<'_>) -> Outcome {
     let decision = with_facts(fixture, decide);
     Outcome {
         name: text_field(Some(fixture), "name").unwrap_or_default().to_owned(),
-        verdict: Check::of(fixture, "expected_verdict", decision.verdict.word()),
+        verdict: Check::of(fixture, "expected_verdict", decision.verdict.as_str()),
         reason: Check::of(fixture, "expected_reason", &decision.reason.word()),
         canonical_hash: Check::of(fixture, "canonical_hash", &hash(params)),
         vector_hash: Check::of(fixture, "vector_hash", &hash(Some(&without_seal(fixture)))),
@@ -178,7 +178,7 @@ pub fn with_facts<T>(fixture: &Value<'_>, then: impl FnOnce(&Facts<'_>) -> T) ->
         repeats: counted.unwrap_or_default(),
         same_tool: counted.is_some() && text_field(state, "last_tool_name") == tool,
         hitl: read_hitl(config),
-        opaque: is_opaque(params, Looking::OneListLevel),
+        opaque: is_opaque(params, SearchDepth::OneListLevel),
         ..Facts::default()
     })
 }

@@ -12,7 +12,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use decision::{Digest, hex};
 use wire::rpc::Rpc;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
 /// What a browser's session is known by. `__Host-`: from this very host, over TLS, for all of it.
 const SESSION: &str = "__Host-haltgate";
@@ -28,7 +28,7 @@ const LATELY: Duration = Duration::from_secs(15 * 60);
 
 /// Whom a page is for. Whoever serves the paths puts it into the request's extensions.
 #[derive(Debug)]
-pub struct Visitor {
+pub struct AuthenticatedUser {
     /// As certificates have it: `org/acme/approver/ada`.
     pub name: String,
     pub organization: Option<String>,
@@ -66,13 +66,13 @@ fn named<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
 
 /// The visitor, as pages and forms need it.
 #[derive(Debug, Clone)]
-pub struct Guest {
-    visitor: Arc<Visitor>,
+pub struct PageContext {
+    visitor: Arc<AuthenticatedUser>,
     /// What every form has to say: a page of another origin cannot know it.
     pub token: Arc<str>,
 }
 
-impl Guest {
+impl PageContext {
     pub fn may(&self, rpc: Rpc) -> bool {
         self.visitor.may.contains(&rpc)
     }
@@ -90,18 +90,18 @@ impl Guest {
     }
 
     /// Refuses whoever has to sign in again before deciding or releasing.
-    pub fn came_lately(&self) -> Result<(), Failure> {
+    pub fn require_recent_login(&self) -> Result<(), RpcError> {
         if self.visitor.signed_in_ago <= LATELY {
             return Ok(());
         }
         let minutes = LATELY.as_secs() / 60;
         let why =
             format!("you signed in more than {minutes} minutes ago: sign out, sign in again, and repeat it");
-        Err(Failure::new(Code::PermissionDenied, why))
+        Err(RpcError::new(Code::PermissionDenied, why))
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for Guest {
+impl<S: Sync> FromRequestParts<S> for PageContext {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
@@ -110,9 +110,9 @@ impl<S: Sync> FromRequestParts<S> for Guest {
 }
 
 /// Only where the paths are served without a visitor: it may do nothing, and no form of it is taken.
-fn nobody() -> Guest {
-    Guest {
-        visitor: Arc::new(Visitor {
+fn nobody() -> PageContext {
+    PageContext {
+        visitor: Arc::new(AuthenticatedUser {
             name: String::new(),
             organization: None,
             may: BTreeSet::new(),
@@ -124,8 +124,8 @@ fn nobody() -> Guest {
 }
 
 /// Binds the forms of a page to a cookie: the session's own, or one that is given for nothing else.
-pub async fn keyed(mut request: Request, next: Next) -> Response {
-    let Some(visitor) = request.extensions().get::<Arc<Visitor>>().cloned() else {
+pub async fn csrf_layer(mut request: Request, next: Next) -> Response {
+    let Some(visitor) = request.extensions().get::<Arc<AuthenticatedUser>>().cloned() else {
         return next.run(request).await;
     };
     let name = match visitor.login {
@@ -137,7 +137,7 @@ pub async fn keyed(mut request: Request, next: Next) -> Response {
     let text = had.or(given.as_deref()).unwrap_or_default();
     let token = Digest::of(format!("haltgate console form v1\n{text}").as_bytes());
     let token = token.to_string().into();
-    request.extensions_mut().insert(Guest { visitor, token });
+    request.extensions_mut().insert(PageContext { visitor, token });
     let mut response = next.run(request).await;
     if let Some(given) = given.filter(|_| name == FORMS) {
         give(&mut response, FORMS, &given);

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::response::sse::{Event, Sse};
 use futures::stream::unfold;
 use futures::{Stream, StreamExt as _};
-use gateway::{Asked, Cluster, Problem};
+use gateway::{Problem, RequestMeta, RpcClient};
 use tokio::time::timeout;
 use wire::proto::haltgate::admin::v1 as admin;
 
@@ -17,8 +17,8 @@ const BEAT: Duration = Duration::from_secs(2);
 /// `ready`, where nothing is missed from here on; `approvals`, where one changed; `beat`. The end of the RPC's stream ends this
 /// one, and the browser opens another.
 pub async fn follow(
-    State(cluster): State<Cluster>,
-    asked: Asked,
+    State(cluster): State<RpcClient>,
+    asked: RequestMeta,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
     let told = cluster.follow(&asked, admin::ApprovalsWatchRequest {}).await?;
     let events = unfold((told, false), async |(mut told, mut is_ready)| {

@@ -5,15 +5,15 @@ use axum::extract::{FromRequest, FromRequestParts as _, Request};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use decision::NanoUsd;
-use wire::{Code, Failure, Invalid};
+use wire::{Code, RpcError, ValidationError};
 
-use crate::auth::Guest;
-use crate::layout::{Live, Notice};
+use crate::auth::PageContext;
+use crate::layout::{Notice, Refresh};
 
 #[derive(Debug)]
-pub struct Posted(Vec<(String, String)>);
+pub struct CsrfForm(Vec<(String, String)>);
 
-impl Posted {
+impl CsrfForm {
     /// A field's text; empty where it is missing.
     pub fn text(&self, name: &str) -> String {
         let found = self.0.iter().find(|(known, _)| known == name);
@@ -30,41 +30,41 @@ impl Posted {
     }
 
     /// Dollars, as people write them.
-    pub fn nanos(&self, name: &'static str) -> Result<i64, Failure> {
+    pub fn nanos(&self, name: &'static str) -> Result<i64, RpcError> {
         let text = self.text(name);
         let amount = text.trim_start_matches('$').parse::<NanoUsd>();
-        let amount = amount.map_err(|error| Failure::from(Invalid::new(name, error.to_string())))?;
+        let amount = amount.map_err(|error| RpcError::from(ValidationError::new(name, error.to_string())))?;
         Ok(amount.nanos())
     }
 }
 
-impl<S: Send + Sync> FromRequest<S> for Posted {
+impl<S: Send + Sync> FromRequest<S> for CsrfForm {
     type Rejection = Response;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
         let (mut parts, body) = request.into_parts();
-        let Ok(guest) = Guest::from_request_parts(&mut parts, state).await;
-        let refused = |failure: &Failure| {
+        let Ok(guest) = PageContext::from_request_parts(&mut parts, state).await;
+        let refused = |failure: &RpcError| {
             let notice = Notice::failed("Nothing was done.", failure);
-            guest.page("Refused", Live::Still, Some(notice), Ok("".into()))
+            guest.page("Refused", Refresh::Still, Some(notice), Ok("".into()))
         };
         if is_from_elsewhere(&parts.headers) {
             let why = "this order came from a page that is not the console's";
-            return Err(refused(&Failure::new(Code::PermissionDenied, why)));
+            return Err(refused(&RpcError::new(Code::PermissionDenied, why)));
         }
         let form = Form::<Vec<(String, String)>>::from_request(Request::from_parts(parts, body), state).await;
         let Form(fields) = form.map_err(|why| {
             let status = why.into_response().status();
             let failure = match status.as_u16() {
-                413 => Failure::new(Code::MessageTooLarge, "the form is too large"),
-                _ => Failure::new(Code::InvalidRequest, "this is no form of the console"),
+                413 => RpcError::new(Code::MessageTooLarge, "the form is too large"),
+                _ => RpcError::new(Code::InvalidRequest, "this is no form of the console"),
             };
             refused(&failure)
         })?;
         let posted = Self(fields);
         if posted.text("form") != *guest.token {
             let why = "this form is of an earlier sign-in: load the page again, and repeat it";
-            return Err(refused(&Failure::new(Code::PermissionDenied, why)));
+            return Err(refused(&RpcError::new(Code::PermissionDenied, why)));
         }
         Ok(posted)
     }

@@ -134,7 +134,7 @@ pub fn tag(name: &'static str) -> Tag {
 
 impl Tag {
     /// Gives it an attribute. Addresses go by [`to`](Self::to).
-    pub fn is(mut self, attribute: &'static str, value: impl AsRef<str>) -> Self {
+    pub fn attr(mut self, attribute: &'static str, value: impl AsRef<str>) -> Self {
         self.opened.push(' ');
         self.opened.push_str(attribute);
         self.opened.push_str("=\"");
@@ -146,7 +146,7 @@ impl Tag {
     }
 
     /// Gives it an attribute that has no value, where something holds.
-    pub fn has(mut self, attribute: &'static str, holds: bool) -> Self {
+    pub fn bool_attr(mut self, attribute: &'static str, holds: bool) -> Self {
         if holds {
             self.opened.push(' ');
             self.opened.push_str(attribute);
@@ -155,22 +155,22 @@ impl Tag {
     }
 
     pub fn class(self, class: &'static str) -> Self {
-        self.is("class", class)
+        self.attr("class", class)
     }
 
     /// Where a link or a form leads: nowhere but to our own paths.
     pub fn to(self, address: &Address) -> Self {
         let attribute = if self.name == "form" { "action" } else { "href" };
-        self.is(attribute, &address.0)
+        self.attr(attribute, &address.0)
     }
 
-    pub fn holds(self, inside: impl Into<Html>) -> Html {
+    pub fn children(self, inside: impl Into<Html>) -> Html {
         let Self { name, opened } = self;
         Html(format!("{opened}>{}</{name}>", inside.into().0))
     }
 
     /// An element that holds nothing, such as an input.
-    pub fn alone(self) -> Html {
+    pub fn void(self) -> Html {
         Html(self.opened + ">")
     }
 }
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn an_attribute_does_not_end_before_its_end() {
-        let input = tag("input").is("value", "\" onfocus=\"x\u{202e}").alone();
+        let input = tag("input").attr("value", "\" onfocus=\"x\u{202e}").void();
         assert_eq!(
             input.into_string(),
             "<input value=\"&quot; onfocus=&quot;x\\u202e\">"

@@ -6,9 +6,9 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use decision::NanoUsd;
 use wire::rpc::Rpc;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::auth::{Guest, Login, random};
+use crate::auth::{Login, PageContext, random};
 use crate::html::{Address, Html, Tag, all, at, tag};
 use crate::{ICON, SCRIPT, STYLE};
 
@@ -35,7 +35,7 @@ const HEADERS: [(HeaderName, &str); 7] = [
 ];
 
 /// Around everything that the console answers, refusals too.
-pub async fn dressed(request: Request, next: Next) -> Response {
+pub async fn security_headers(request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
     for (name, value) in HEADERS {
         response
@@ -82,7 +82,7 @@ impl Notice {
     }
 
     /// Of an order. One that the cluster did not answer may stand in its log all the same.
-    pub fn not_done(lost: &'static str, failure: &Failure) -> Self {
+    pub fn not_done(lost: &'static str, failure: &RpcError) -> Self {
         match failure.code {
             Code::DaemonUnavailable => {
                 Self::failed("NOT confirmed. It may still take effect: look again.", failure)
@@ -92,16 +92,16 @@ impl Notice {
     }
 
     /// The RPC's own words. `lost` says first what did not happen.
-    pub fn failed(lost: &'static str, failure: &Failure) -> Self {
+    pub fn failed(lost: &'static str, failure: &RpcError) -> Self {
         let code = format!(" ({})", failure.code.word());
         let field =
             Some(&failure.field).filter(|field| !field.is_empty() && !failure.message.starts_with(*field));
         let words = all![
-            tag("strong").holds(lost),
+            tag("strong").children(lost),
             " ",
             field.map(|field| format!("{field}: ")),
             &failure.message,
-            tag("span").class("quiet").holds(code),
+            tag("span").class("quiet").children(code),
         ];
         Self {
             status: gateway::status(failure.code),
@@ -113,7 +113,7 @@ impl Notice {
 
 /// How often the script looks again, seconds, beside what it is told.
 #[derive(Debug, Clone, Copy)]
-pub enum Live {
+pub enum Refresh {
     /// When an approval changes.
     Told,
     Every(u8),
@@ -121,14 +121,14 @@ pub enum Live {
     Still,
 }
 
-impl Guest {
+impl PageContext {
     /// A whole page. `here` is a title of the head's list, or the page's own.
     pub fn page(
         &self,
         here: &'static str,
-        live: Live,
+        live: Refresh,
         notice: Option<Notice>,
-        body: Result<Html, Failure>,
+        body: Result<Html, RpcError>,
     ) -> Response {
         let (status, notice, body) = match (notice, body) {
             (notice, Ok(body)) => (
@@ -149,23 +149,23 @@ impl Guest {
             } else {
                 ("alert", "notice bad")
             };
-            tag("p").is("role", role).class(class).holds(notice.words)
+            tag("p").attr("role", role).class(class).children(notice.words)
         });
         let (event, every) = match live {
-            Live::Told => ("approvals", 0),
-            Live::Every(seconds) => ("", seconds),
-            Live::Still => ("", 0),
+            Refresh::Told => ("approvals", 0),
+            Refresh::Every(seconds) => ("", seconds),
+            Refresh::Still => ("", 0),
         };
         let region = tag("div")
-            .is("id", "live-region")
-            .is("data-on", event)
-            .is("data-every", every.to_string())
-            .holds(body);
+            .attr("id", "live-region")
+            .attr("data-on", event)
+            .attr("data-every", every.to_string())
+            .children(body);
         let main = tag("main")
-            .is("id", "main")
-            .is("tabindex", "-1")
-            .holds(all![told, region]);
-        let is_live = !matches!(live, Live::Still);
+            .attr("id", "main")
+            .attr("tabindex", "-1")
+            .children(all![told, region]);
+        let is_live = !matches!(live, Refresh::Still);
         document(status, here, all![self.head(here, is_live), main])
     }
 
@@ -173,47 +173,49 @@ impl Guest {
         let link = |name: &'static str, address: &'static str| {
             let link = tag("a").to(&at(address));
             let link = if name == here {
-                link.is("aria-current", "page")
+                link.attr("aria-current", "page")
             } else {
                 link
             };
-            tag("li").holds(link.holds(name))
+            tag("li").children(link.children(name))
         };
         let pages = PAGES.iter().filter(|(.., rpc)| self.may(*rpc));
         let links: Html = pages.map(|(name, address, _)| link(name, address)).collect();
         let stop = tag("a").class("to-stop").to(&at("/console/stop"));
         let stop = if here == STOP {
-            stop.is("aria-current", "page")
+            stop.attr("aria-current", "page")
         } else {
             stop
         };
         let leave = (self.login() == Login::Browser).then(|| {
-            let button = tag("button").class("plain").holds("Sign out");
+            let button = tag("button").class("plain").children("Sign out");
             self.form(&at("/console/sign-out"), button)
         });
-        tag("header").holds(all![
+        tag("header").children(all![
             tag("a")
                 .class("skip")
-                .is("href", "#main")
-                .holds("Skip to the page"),
-            tag("div").class("bar").holds(all![
-                tag("span").class("brand").holds("Haltgate"),
-                tag("nav").is("aria-label", "Pages").holds(tag("ul").holds(links)),
-                stop.holds(STOP),
+                .attr("href", "#main")
+                .children("Skip to the page"),
+            tag("div").class("bar").children(all![
+                tag("span").class("brand").children("Haltgate"),
+                tag("nav")
+                    .attr("aria-label", "Pages")
+                    .children(tag("ul").children(links)),
+                stop.children(STOP),
             ]),
-            tag("div").class("who").holds(all![
-                tag("span").holds(self.name()),
+            tag("div").class("who").children(all![
+                tag("span").children(self.name()),
                 leave,
                 is_live.then(|| tag("span")
-                    .is("id", "live")
-                    .is("data-state", "off")
-                    .holds("Reload to see changes")),
+                    .attr("id", "live")
+                    .attr("data-state", "off")
+                    .children("Reload to see changes")),
             ]),
             tag("p")
-                .is("id", "said")
+                .attr("id", "said")
                 .class("unseen")
-                .is("role", "status")
-                .holds(""),
+                .attr("role", "status")
+                .children(""),
         ])
     }
 
@@ -221,14 +223,14 @@ impl Guest {
     pub fn form(&self, to: &Address, inside: impl Into<Html>) -> Html {
         let hidden = |name: &'static str, value: &str| {
             tag("input")
-                .is("type", "hidden")
-                .is("name", name)
-                .is("value", value)
-                .alone()
+                .attr("type", "hidden")
+                .attr("name", name)
+                .attr("value", value)
+                .void()
         };
         let id = random();
-        let form = tag("form").is("method", "post").to(to);
-        form.holds(all![
+        let form = tag("form").attr("method", "post").to(to);
+        form.children(all![
             hidden("form", &self.token),
             hidden("request_id", id.get(..32).unwrap_or(&id)),
             inside.into(),
@@ -241,23 +243,26 @@ pub const STOP: &str = "Stop agents";
 
 pub fn document(status: StatusCode, title: &str, body: Html) -> Response {
     let head = all![
-        tag("meta").is("charset", "utf-8").alone(),
+        tag("meta").attr("charset", "utf-8").void(),
         tag("meta")
-            .is("name", "viewport")
-            .is("content", "width=device-width, initial-scale=1")
-            .alone(),
+            .attr("name", "viewport")
+            .attr("content", "width=device-width, initial-scale=1")
+            .void(),
         tag("meta")
-            .is("name", "color-scheme")
-            .is("content", "light dark")
-            .alone(),
-        tag("title").holds(format!("{title} · Haltgate")),
-        tag("link").is("rel", "stylesheet").to(&at(STYLE)).alone(),
-        tag("link").is("rel", "icon").to(&at(ICON)).alone(),
-        tag("script").is("src", SCRIPT).has("defer", true).holds(""),
+            .attr("name", "color-scheme")
+            .attr("content", "light dark")
+            .void(),
+        tag("title").children(format!("{title} · Haltgate")),
+        tag("link").attr("rel", "stylesheet").to(&at(STYLE)).void(),
+        tag("link").attr("rel", "icon").to(&at(ICON)).void(),
+        tag("script")
+            .attr("src", SCRIPT)
+            .bool_attr("defer", true)
+            .children(""),
     ];
     let html = tag("html")
-        .is("lang", "en")
-        .holds(all![tag("head").holds(head), tag("body").holds(body)]);
+        .attr("lang", "en")
+        .children(all![tag("head").children(head), tag("body").children(body)]);
     let page = format!("<!doctype html>{}", html.into_string());
     let kind = HeaderValue::from_static("text/html; charset=utf-8");
     (status, [(header::CONTENT_TYPE, kind)], page).into_response()
@@ -268,18 +273,21 @@ pub fn document(status: StatusCode, title: &str, body: Html) -> Response {
 /// Names and what they are, as a list of pairs.
 pub fn facts<N: Into<Html>>(pairs: impl IntoIterator<Item = (N, Html)>) -> Html {
     let pairs = pairs.into_iter().filter(|(_, value)| !value.is_empty());
-    let pair =
-        |(name, value): (N, Html)| tag("div").holds(all![tag("dt").holds(name), tag("dd").holds(value)]);
-    tag("dl").class("facts").holds(pairs.map(pair).collect::<Html>())
+    let pair = |(name, value): (N, Html)| {
+        tag("div").children(all![tag("dt").children(name), tag("dd").children(value)])
+    };
+    tag("dl")
+        .class("facts")
+        .children(pairs.map(pair).collect::<Html>())
 }
 
 /// A list of things that each have a page or a form of their own; a sentence where there is none.
 pub fn rows(items: Vec<Html>, none: &'static str) -> Html {
     if items.is_empty() {
-        return tag("p").class("none").holds(none);
+        return tag("p").class("none").children(none);
     }
-    let items: Html = items.into_iter().map(|item| tag("li").holds(item)).collect();
-    tag("ul").class("rows").holds(items)
+    let items: Html = items.into_iter().map(|item| tag("li").children(item)).collect();
+    tag("ul").class("rows").children(items)
 }
 
 /// A link to the next page of a list.
@@ -288,35 +296,38 @@ pub fn next(address: Address, token: &str) -> Option<Html> {
         tag("a")
             .class("next")
             .to(&address.with("after", token))
-            .holds("Next page")
+            .children("Next page")
     };
     (!token.is_empty()).then(|| link(token))
 }
 
 /// An input with its name above it.
 pub fn field(label: &'static str, input: Tag) -> Html {
-    tag("label").holds(all![tag("span").holds(label), input.alone()])
+    tag("label").children(all![tag("span").children(label), input.void()])
 }
 
 pub fn text(name: &'static str) -> Tag {
     tag("input")
-        .is("type", "text")
-        .is("name", name)
-        .is("autocomplete", "off")
+        .attr("type", "text")
+        .attr("name", name)
+        .attr("autocomplete", "off")
 }
 
 /// The reason of an order: the audit log keeps it.
 pub fn reason(label: &'static str, name: &'static str) -> Html {
-    field(label, text(name).is("maxlength", "1024").has("required", true))
+    field(
+        label,
+        text(name).attr("maxlength", "1024").bool_attr("required", true),
+    )
 }
 
 pub fn button(class: &'static str, label: impl Into<Html>) -> Html {
-    tag("button").class(class).holds(label)
+    tag("button").class(class).children(label)
 }
 
 /// What opens to show a form, so that a page of many actions is quiet.
 pub fn folded(summary: impl Into<Html>, inside: impl Into<Html>) -> Html {
-    tag("details").holds(all![tag("summary").holds(summary), inside.into()])
+    tag("details").children(all![tag("summary").children(summary), inside.into()])
 }
 
 pub fn dollars(nanos: i64) -> Html {
@@ -327,12 +338,12 @@ pub fn dollars(nanos: i64) -> Html {
 pub fn time(nanos: i64) -> Html {
     let written = gateway::time(nanos).map(|at| {
         let words = at.replace('T', " ").replace('Z', " UTC");
-        tag("time").is("datetime", at).holds(words)
+        tag("time").attr("datetime", at).children(words)
     });
     written.into()
 }
 
 /// An RPC's answer without what it is about.
-pub fn missing() -> Failure {
-    Failure::new(Code::Internal, "the node answered nothing")
+pub fn missing() -> RpcError {
+    RpcError::new(Code::Internal, "the node answered nothing")
 }

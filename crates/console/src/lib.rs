@@ -24,10 +24,10 @@ use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn;
 use axum::response::Redirect;
 use axum::routing::{get, post};
-use gateway::Cluster;
+use gateway::RpcClient;
 
-pub use auth::{Login, Visitor, cookie, keep_sign_in, sign_in_under_way};
-pub use layout::dressed;
+pub use auth::{AuthenticatedUser, Login, cookie, keep_sign_in, sign_in_under_way};
+pub use layout::security_headers;
 pub use pages::sign_in::{ENTER, PROVIDER, from_elsewhere, go_on, link, strangers};
 
 /// Largest form, bytes: edited arguments, percent-encoded.
@@ -42,8 +42,8 @@ pub fn is_public(path: &str) -> bool {
     [STYLE, SCRIPT, ICON].contains(&path)
 }
 
-/// The console's pages, over the RPCs of a node. Requests come with their [`Visitor`].
-pub fn router(cluster: Cluster) -> Router {
+/// The console's pages, over the RPCs of a node. Requests come with their [`AuthenticatedUser`].
+pub fn router(cluster: RpcClient) -> Router {
     let asset =
         |kind: &'static str, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
     let pages = Router::new()
@@ -85,7 +85,7 @@ pub fn router(cluster: Cluster) -> Router {
         )
         .route("/console/{*nowhere}", get(pages::sign_in::nowhere))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
-        .layer(from_fn(auth::keyed));
+        .layer(from_fn(auth::csrf_layer));
     pages
         .route(
             STYLE,

@@ -10,22 +10,22 @@ use crate::html::{Html, all, tag};
 /// Both forms; the tree first, since it is read faster.
 pub fn shown(json: &[u8]) -> Html {
     let Ok(text) = std::str::from_utf8(json) else {
-        return tag("p").holds("These arguments are no text.");
+        return tag("p").children("These arguments are no text.");
     };
     let tree = serde_json::from_str::<&RawValue>(text)
         .ok()
         .map(|value| node(value.get()));
     all![
-        tag("div").class("tree").holds(tree),
+        tag("div").class("tree").children(tree),
         tag("details")
-            .is("id", "exact")
-            .has("open", json.len() < 400)
-            .holds(all![
-                tag("summary").holds(format!("Exactly as it would run, {} bytes", json.len())),
+            .attr("id", "exact")
+            .bool_attr("open", json.len() < 400)
+            .children(all![
+                tag("summary").children(format!("Exactly as it would run, {} bytes", json.len())),
                 tag("pre")
-                    .is("tabindex", "0")
-                    .is("aria-label", "Arguments, exactly")
-                    .holds(Html::lines(text)),
+                    .attr("tabindex", "0")
+                    .attr("aria-label", "Arguments, exactly")
+                    .children(Html::lines(text)),
             ]),
     ]
 }
@@ -42,16 +42,17 @@ fn node(json: &str) -> Html {
     match parts {
         Ok(parts) if parts.is_empty() => leaf("plain", json.split_whitespace().collect()),
         Ok(parts) => {
-            let part =
-                |(name, value): (String, &str)| tag("li").holds(all![tag("b").holds(name), " ", node(value)]);
-            tag("ul").holds(parts.into_iter().map(part).collect::<Html>())
+            let part = |(name, value): (String, &str)| {
+                tag("li").children(all![tag("b").children(name), " ", node(value)])
+            };
+            tag("ul").children(parts.into_iter().map(part).collect::<Html>())
         }
         Err(_) => leaf("plain", json.to_owned()),
     }
 }
 
 fn leaf(class: &'static str, text: String) -> Html {
-    tag("span").class(class).holds(Html::lines(&text))
+    tag("span").class(class).children(Html::lines(&text))
 }
 
 /// Parts in their order, each by its name or its place.

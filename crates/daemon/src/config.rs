@@ -16,10 +16,10 @@ use store::Member;
 
 use crate::config::env::Keys;
 use crate::config::guard::GuardSection;
-use crate::http::oidc::{ClaimNames, PersonEntry};
+use crate::http::oidc::{ClaimMapping, ClaimNames};
 
 /// Places that a `PreExecStream` takes among the streams: its answers come without end, and may be left unread.
-pub const QUESTIONS: usize = 16;
+pub const PRE_EXEC_STREAM_WEIGHT: usize = 16;
 
 /// A node's settings. Paths are relative to the folder of the file.
 #[derive(Debug, Clone, Deserialize)]
@@ -51,7 +51,7 @@ pub struct Config {
     pub console: ConsoleSection,
     /// Where people hear of held calls and of the kill switch (docs/how-to/send-notifications.md).
     #[serde(default)]
-    pub channel: Vec<channels::Setting>,
+    pub channel: Vec<channels::ChannelConfig>,
 }
 
 /// Declares a section of the file. A row reads: key, type, and the default where every key of the section has one.
@@ -105,7 +105,7 @@ macro_rules! from_variable {
 
 from_variable! { true: String, PathBuf, SocketAddr, LogFormat, Option<String>, Option<PathBuf>, Option<SocketAddr> }
 from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<String>, Vec<MemberEntry> }
-from_variable! { false: Option<OidcSection>, ClaimNames, Vec<PersonEntry> }
+from_variable! { false: Option<OidcSection>, ClaimNames, Vec<ClaimMapping> }
 
 section! { "node" NodeSection
     /// Names a place in the cluster: the id of the node certificate.
@@ -271,7 +271,7 @@ section! { "console.oidc" OidcSection
     claims: ClaimNames;
     /// Who people are of whom those claims say nothing. The first row that fits, and before the claims.
     #[serde(default)]
-    people: Vec<PersonEntry>;
+    people: Vec<ClaimMapping>;
     /// What the provider is asked to say of people. `openid` has to be among it.
     #[serde(default = "scopes")]
     scopes: String;
@@ -419,7 +419,7 @@ impl Config {
             (raft.log_mib > 0 && raft.log_hours > 0), "raft" "log_mib and log_hours must be 1 or more";
             !rooms.contains(&0), "limits" "in_flight, stream_in_flight and connections must be 1 or more";
             (16..=1 << 20).contains(&limits.cache_mib), "limits.cache_mib" "must be 16 to 1,048,576";
-            (limits.streams >= QUESTIONS), "limits.streams" "must be 16 or more: a PreExecStream counts as so many";
+            (limits.streams >= PRE_EXEC_STREAM_WEIGHT), "limits.streams" "must be 16 or more: a PreExecStream counts as so many";
             (1_024..=4 * 1024 * 1024).contains(&limits.message_bytes), "limits.message_bytes" "must be 1 KiB to 4 MiB";
             (1_024..=limits.message_bytes).contains(&limits.pre_exec_bytes),
                 "limits.pre_exec_bytes" "must be 1 KiB to limits.message_bytes";
@@ -444,11 +444,11 @@ impl Config {
                     "console.oidc.claims" "needs organization and role, or neither: console.oidc.people names those of the whole cluster";
                 (role.is_some() || !oidc.people.is_empty()),
                     "console.oidc" "lets nobody in: name the claims organization and role, or people";
-                oidc.people.iter().all(PersonEntry::names_people),
+                oidc.people.iter().all(ClaimMapping::names_people),
                     "console.oidc.people" "each identity must be as on a person's certificate, such as org/acme/approver/ada, or have * as its name";
             }
         }
-        channels::Setting::check(&self.channel).map_err(|wrong| ConfigError::Wrong {
+        channels::ChannelConfig::check(&self.channel).map_err(|wrong| ConfigError::Wrong {
             key: "channel",
             message: wrong.to_string(),
         })?;

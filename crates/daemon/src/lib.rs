@@ -33,8 +33,8 @@ mod tls;
 
 pub use config::guard::GuardSection;
 pub use config::{Config, ConfigError};
-pub use http::probes::Few;
-pub use identity::api_key::Pass;
+pub use http::probes::LimitedListener;
+pub use identity::api_key::ConsoleToken;
 pub use pipeline::offline::Offline;
 pub use restore::restore;
 pub use server::{Addresses, RunError, Running, check, run};

@@ -23,12 +23,12 @@ use tonic::{Request, Status};
 use tower::Layer as _;
 use tower::util::BoxCloneSyncService;
 
-use crate::auth::revocation::Trust;
+use crate::auth::revocation::RevocationChecker;
 use crate::config::{Config, ConfigError};
 use crate::grpc::dispatch;
 use crate::grpc::middleware::OuterLayer;
 use crate::grpc::service::cluster::founding;
-use crate::http::probes::{Few, router};
+use crate::http::probes::{LimitedListener, router};
 use crate::http::{oidc, router, slack};
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
@@ -36,7 +36,7 @@ use crate::net::agent_runtime::CallThreads;
 use crate::net::connection::{STREAMS_MAX, http1, http2, serve};
 use crate::net::listener::{self, Connection, incoming};
 use crate::net::unix;
-use crate::state::Door;
+use crate::state::ServerState;
 use crate::tasks::signing_key::{self, KeyError};
 use crate::tasks::{metrics_collector, readiness};
 use crate::telemetry::metrics::{Metrics, Port};
@@ -87,7 +87,7 @@ pub enum RunError {
 #[derive(Debug)]
 pub struct Running {
     node: Node,
-    door: Arc<Door>,
+    door: Arc<ServerState>,
     addresses: Addresses,
     draining: watch::Sender<bool>,
     /// Ends the peers' port, after everything else.
@@ -194,8 +194,14 @@ impl Running {
         .await?;
         let (draining, drains) = watch::channel(false);
         let (closing, closes) = watch::channel(false);
-        let trust = Arc::new(Trust::new(node.clone(), Arc::clone(&tls)));
-        let door = Arc::new(Door::new(node.clone(), config, metrics.clone(), drains, trust));
+        let trust = Arc::new(RevocationChecker::new(node.clone(), Arc::clone(&tls)));
+        let door = Arc::new(ServerState::new(
+            node.clone(),
+            config,
+            metrics.clone(),
+            drains,
+            trust,
+        ));
         let mut running = Self {
             node,
             door,
@@ -231,7 +237,7 @@ impl Running {
 
     /// Why the node cannot decide now; nothing where it can.
     pub fn obstacles(&self) -> Vec<String> {
-        self.door.obstacles()
+        self.door.readiness_failures()
     }
 
     /// Waits until Raft has ended by itself, and says why. The process must end then.
@@ -332,7 +338,7 @@ impl Running {
             let serving = serve(incoming, http.clone(), service.clone(), trust, draining.clone());
             served(&self.node, "the clients' port", serving, draining)
         };
-        let (agents, others) = listener::agents_apart(incoming);
+        let (agents, others) = listener::split_agent_connections(incoming);
         let (of_agents, of_others) = (serving(agents), serving(others));
         self.servers.spawn_on(of_agents, self.calls.handle());
         self.servers.spawn(of_others);
@@ -381,7 +387,7 @@ impl Running {
         let routes = router(Arc::clone(&self.door));
         // Probes are answered to the end: a node that drains says so.
         let serving = async move {
-            if let Err(error) = axum::serve(Few::of(listener), routes).await {
+            if let Err(error) = axum::serve(LimitedListener::of(listener), routes).await {
                 tracing::warn!(%error, "the HTTP port");
             }
         };
@@ -441,7 +447,7 @@ fn served<F: Future<Output = ()> + Send + 'static>(
 }
 
 /// Comes back to the cluster that this node was a member of, or forms the one that it is to form.
-async fn find_cluster(door: &Door) {
+async fn find_cluster(door: &ServerState) {
     let members = door.config.members();
     let mut complained = String::new();
     loop {
@@ -462,12 +468,12 @@ async fn find_cluster(door: &Door) {
 }
 
 /// Forms the cluster; says why it could not.
-async fn form(door: &Door, members: Vec<store::Member>) -> Option<String> {
+async fn form(door: &ServerState, members: Vec<store::Member>) -> Option<String> {
     let by = Principal::of_cluster(format!("node/{}", door.config.node.id));
     match founding(door, by, members) {
         Ok(founding) => door
             .node
-            .found(founding, FORM)
+            .bootstrap(founding, FORM)
             .await
             .err()
             .map(|error| error.to_string()),
@@ -476,7 +482,7 @@ async fn form(door: &Door, members: Vec<store::Member>) -> Option<String> {
 }
 
 /// Lets nodes in, and tells the peer service which.
-fn peers_only(door: Arc<Door>) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone {
+fn peers_only(door: Arc<ServerState>) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone {
     move |mut request| {
         let caller = request.extensions().get::<Arc<Caller>>().cloned();
         let node = caller.and_then(|caller| match caller.identity {
@@ -485,10 +491,10 @@ fn peers_only(door: Arc<Door>) -> impl Fn(Request<()>) -> Result<Request<()>, St
         });
         let Some((caller, id)) = node else {
             let why = "this port is for nodes";
-            return Err(wire::Failure::new(wire::Code::PermissionDenied, why).to_status());
+            return Err(wire::RpcError::new(wire::Code::PermissionDenied, why).to_status());
         };
         let door = Arc::clone(&door);
-        let counts = move || match door.admission.named(&caller) {
+        let counts = move || match door.admission.authenticate(&caller) {
             Ok(_) => Ok(()),
             Err(failure) => Err(failure.to_status()),
         };

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use audit::signed_command::{Signature, Statement};
 use channels::Channel;
-use cluster::{Clock as _, MemberError, Node, Room, SystemClock, Unavailable, Urgency};
+use cluster::{Clock as _, MemberError, Node, Priority, QuotaPool, SystemClock, Unavailable};
 use decision::SessionId;
 use machine::row::{Fault, Read as _, Session};
 use machine::{Command, Refusal, Reply};
@@ -18,47 +18,47 @@ use store::StateView;
 use tokio::sync::watch;
 use tonic::Status;
 use wire::rpc::Rpc;
-use wire::{Code, Failure, Leader};
+use wire::{Code, Leader, RpcError};
 
-use crate::auth::admission::{Admission, Ask};
-use crate::auth::failure_audit::Refusals;
+use crate::auth::admission::{Admission, RequestContext};
+use crate::auth::failure_audit::AuthFailureLog;
 use crate::auth::rbac::urgency;
-use crate::auth::revocation::Trust;
+use crate::auth::revocation::RevocationChecker;
 use crate::config::Config;
-use crate::identity::caller::{Caller, Shown};
-use crate::limits::admin_rate::Pace;
-use crate::limits::load_shed::Overload;
+use crate::identity::caller::{Caller, PresentedCredential};
+use crate::limits::admin_rate::AdminRateLimiter;
+use crate::limits::load_shed::LoadShedder;
 use crate::limits::request_body::AHEAD_BYTES_MAX;
-use crate::limits::token_bucket::{Known, Limit, too_often};
+use crate::limits::token_bucket::{BoundedSet, RateLimiter, rate_limited};
 use crate::state::emergency_stop::Emergency;
-use crate::state::proposal::{Order, answer_to};
+use crate::state::proposal::{Proposal, answer_to};
 use crate::telemetry::metrics::Metrics;
 
 /// One node as its services see it: the cluster behind it, its settings, limits, keys and metrics.
-pub struct Door {
+pub struct ServerState {
     pub node: Node,
     pub config: Config,
     pub metrics: Metrics,
     /// Becomes true when the node stops taking work: streams that would never end do so then.
     pub draining: watch::Receiver<bool>,
     /// What agents have recorded, by identity.
-    pub identities: Limit<Arc<str>>,
+    pub identities: RateLimiter<Arc<str>>,
     /// The orders and long messages of an organization's people.
-    pub pace: Arc<Pace>,
+    pub pace: Arc<AdminRateLimiter>,
     /// PreExec of one identity in one session.
-    pub calls: Limit<(Arc<str>, SessionId)>,
+    pub calls: RateLimiter<(Arc<str>, SessionId)>,
     /// Refuses single calls that would wait too long.
-    pub overload: Overload,
+    pub overload: LoadShedder,
     /// Sessions that an identity speaks for: whose a session is never changes.
-    own: Known<(Arc<str>, SessionId)>,
+    own: BoundedSet<(Arc<str>, SessionId)>,
     /// Register by one identity from one address.
-    pub registers: Limit<(std::net::IpAddr, Arc<str>)>,
+    pub registers: RateLimiter<(std::net::IpAddr, Arc<str>)>,
     /// Stops this node, whatever the cluster says.
     pub emergency: Arc<Emergency>,
     /// Who is let in, and who was refused.
     pub admission: Admission,
     /// What stands between this node and its next decision; `status` keeps it current.
-    obstacles: Mutex<Vec<String>>,
+    readiness_failures: Mutex<Vec<String>>,
     /// Told by the leader; the others stand by.
     pub channels: Vec<Arc<Channel>>,
     /// When a drill passed last that this node ran.
@@ -69,35 +69,35 @@ pub struct Door {
     rules_used: AtomicBool,
 }
 
-impl Door {
+impl ServerState {
     pub fn new(
         node: Node,
         config: Config,
         metrics: Metrics,
         draining: watch::Receiver<bool>,
-        trust: Arc<Trust>,
+        trust: Arc<RevocationChecker>,
     ) -> Self {
         Self {
             admission: Admission {
                 node: node.clone(),
                 metrics: metrics.clone(),
-                refusals: Arc::new(Refusals::default()),
+                refusals: Arc::new(AuthFailureLog::default()),
                 trust,
-                calls: Room::new(config.limits.in_flight),
-                ahead: Room::new(AHEAD_BYTES_MAX),
-                streams: Room::new(config.limits.streams),
+                calls: QuotaPool::new(config.limits.in_flight),
+                ahead: QuotaPool::new(AHEAD_BYTES_MAX),
+                streams: QuotaPool::new(config.limits.streams),
             },
             node,
-            identities: Limit::new(config.limits.calls_per_second_per_identity),
+            identities: RateLimiter::new(config.limits.calls_per_second_per_identity),
             pace: Arc::default(),
-            calls: Limit::new(config.limits.calls_per_second_per_session),
-            overload: Overload::new(Duration::from_millis(config.limits.overload_wait_ms)),
-            own: Known::default(),
-            registers: Limit::new(config.limits.registers_per_second_per_address),
+            calls: RateLimiter::new(config.limits.calls_per_second_per_session),
+            overload: LoadShedder::new(Duration::from_millis(config.limits.overload_wait_ms)),
+            own: BoundedSet::default(),
+            registers: RateLimiter::new(config.limits.registers_per_second_per_address),
             metrics,
             draining,
             emergency: Arc::new(Emergency::open(&config.node.data_dir)),
-            obstacles: Mutex::new(vec!["starting".to_owned()]),
+            readiness_failures: Mutex::new(vec!["starting".to_owned()]),
             channels: config
                 .channel
                 .iter()
@@ -111,7 +111,7 @@ impl Door {
     }
 
     /// Why the node is not ready, one line each; nothing where it is.
-    pub fn obstacles(&self) -> Vec<String> {
+    pub fn readiness_failures(&self) -> Vec<String> {
         self.lock_obstacles().clone()
     }
 
@@ -124,11 +124,18 @@ impl Door {
     }
 
     fn lock_obstacles(&self) -> MutexGuard<'_, Vec<String>> {
-        self.obstacles.lock().unwrap_or_else(PoisonError::into_inner)
+        self.readiness_failures
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes a request in.
-    pub fn admit(&self, caller: Option<&Arc<Caller>>, rpc: Rpc, within: Duration) -> Result<Ask, Failure> {
+    pub fn admit(
+        &self,
+        caller: Option<&Arc<Caller>>,
+        rpc: Rpc,
+        within: Duration,
+    ) -> Result<RequestContext, RpcError> {
         let ask = self.admission.admit(caller, rpc, within)?;
         // What this node holds is not what its cluster holds: it may say so, and nothing else.
         if !matches!(rpc, Rpc::ClusterStatus | Rpc::ClusterMembers) {
@@ -144,26 +151,26 @@ impl Door {
         caller: &Arc<Caller>,
         session: &str,
         within: Duration,
-    ) -> Result<Ask, Failure> {
+    ) -> Result<RequestContext, RpcError> {
         let name = caller.who.name();
         self.identities.wait(Arc::clone(&name)).await;
         if let Ok(session) = SessionId::parse(session) {
             self.calls.wait((name, session)).await;
         }
         let place = self.admission.calls.wait(&caller.who, 1).await;
-        let mut ask = self.admission.let_in(caller, Rpc::PreExecStream, within)?;
+        let mut ask = self.admission.authorize(caller, Rpc::PreExecStream, within)?;
         ask.place = Some(Arc::new(place));
         self.serves()?;
         Ok(ask)
     }
 
-    fn serves(&self) -> Result<(), Failure> {
+    fn serves(&self) -> Result<(), RpcError> {
         let in_service = self.node.in_service();
         in_service.map_err(|why| self.unavailable(&why.into()))
     }
 
     /// Turns an agent away from a session that is another's, or that nobody has, before it costs the log an entry.
-    pub async fn own_session(&self, ask: &Ask, id: &SessionId) -> Result<(), Failure> {
+    pub async fn check_session_owner(&self, ask: &RequestContext, id: &SessionId) -> Result<(), RpcError> {
         let own = (ask.caller.who.name(), id.clone());
         if self.own.has(&own) {
             return Ok(());
@@ -191,7 +198,7 @@ impl Door {
     }
 
     /// Has an order decided and recorded, where the caller's role reaches what it is about.
-    pub async fn propose<O: Order>(&self, ask: &Ask, order: O) -> Result<O::Answer, Failure> {
+    pub async fn propose<O: Proposal>(&self, ask: &RequestContext, order: O) -> Result<O::Answer, RpcError> {
         self.admission.permit(ask, order.target())?;
         if ask.rpc.is_agents() {
             self.take(ask, "identity", &self.identities, ask.caller.who.name())?;
@@ -199,14 +206,14 @@ impl Door {
             self.count_order(ask).await?;
         }
         let urgency = match ask.rpc {
-            Rpc::PreExecStream => Urgency::Patient,
+            Rpc::PreExecStream => Priority::Patient,
             rpc => urgency(rpc),
         };
         let proposed = self
             .node
-            .propose(self.signed(ask, order.command()), urgency, ask.within());
+            .propose(self.signed(ask, order.command()), urgency, ask.time_left());
         let reply = proposed.await.map_err(|why| self.unavailable(&why))?;
-        if let Reply::Refused(Refusal::NotYours(_)) = reply {
+        if let Reply::Refused(Refusal::PermissionDenied(_)) = reply {
             // The machine has recorded this one.
             let refused = &self.metrics.refused_identities_total;
             refused.with_label_values(&["session"]).inc();
@@ -215,11 +222,11 @@ impl Door {
     }
 
     /// Of an organization's person.
-    async fn count_order(&self, ask: &Ask) -> Result<(), Failure> {
+    async fn count_order(&self, ask: &RequestContext) -> Result<(), RpcError> {
         let (person, now) = (ask.caller.who.name(), Instant::now());
         let certificates = ask.signature.iter().flat_map(|signature| &signature.certificates);
         let bytes = certificates.map(|der| der.len()).sum();
-        let turn = self.pace.order(person, ask.rpc, bytes, ask.within(), now);
+        let turn = self.pace.order(person, ask.rpc, bytes, ask.time_left(), now);
         let limit = if ask.rpc.stops() { "stops" } else { "orders" };
         let refused = &self.metrics.rate_limited_total;
         let wait = turn.inspect_err(|_| refused.with_label_values(&[limit]).inc())?;
@@ -230,8 +237,8 @@ impl Door {
     }
 
     /// A browser has no script to sign with: it shows its secret, and the node that it has shown it to signs.
-    fn signed(&self, ask: &Ask, mut command: Command) -> Command {
-        if let Shown::Console(_, key) = &ask.caller.shown
+    fn signed(&self, ask: &RequestContext, mut command: Command) -> Command {
+        if let PresentedCredential::Console(_, key) = &ask.caller.shown
             && let Some(order) = machine::signed_command::of(&command)
             && let Some(by) = command.by_mut()
         {
@@ -249,10 +256,10 @@ impl Door {
     /// Reads what was answered by anyone before this call.
     pub async fn read<T>(
         &self,
-        ask: &Ask,
+        ask: &RequestContext,
         read: impl FnOnce(&StateView<'_>) -> Result<T, Fault>,
-    ) -> Result<T, Failure> {
-        let read = self.node.read(ask.within(), read).await;
+    ) -> Result<T, RpcError> {
+        let read = self.node.read(ask.time_left(), read).await;
         read.map_err(|why| self.unavailable(&why))?
             .map_err(|fault| storage(&fault))
     }
@@ -260,9 +267,9 @@ impl Door {
     /// The same, and the log index that it was read at.
     pub async fn read_at<T>(
         &self,
-        ask: &Ask,
+        ask: &RequestContext,
         read: impl FnOnce(&StateView<'_>, u64) -> Result<T, Fault>,
-    ) -> Result<(T, u64), Failure> {
+    ) -> Result<(T, u64), RpcError> {
         self.read(ask, |view| {
             let index = log_index(view);
             Ok((read(view, index)?, index))
@@ -271,7 +278,10 @@ impl Door {
     }
 
     /// Reads what this node has applied.
-    pub fn local<T>(&self, read: impl FnOnce(&StateView<'_>) -> Result<T, Fault>) -> Result<T, Failure> {
+    pub fn read_local<T>(
+        &self,
+        read: impl FnOnce(&StateView<'_>) -> Result<T, Fault>,
+    ) -> Result<T, RpcError> {
         let read = self.node.reader().at(read);
         read.map_err(|error| storage(&error))?
             .map_err(|fault| storage(&fault))
@@ -280,11 +290,11 @@ impl Door {
     /// Takes a token of a limit, or refuses until there is one. A question of a stream has waited for its own.
     pub fn take<K: Hash + Eq>(
         &self,
-        ask: &Ask,
+        ask: &RequestContext,
         name: &'static str,
-        limit: &Limit<K>,
+        limit: &RateLimiter<K>,
         key: K,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), RpcError> {
         if ask.rpc == Rpc::PreExecStream {
             return Ok(());
         }
@@ -292,18 +302,18 @@ impl Door {
             return Ok(());
         };
         self.metrics.rate_limited_total.with_label_values(&[name]).inc();
-        Err(too_often(name, wait))
+        Err(rate_limited(name, wait))
     }
 
     /// Waits until this node has applied a log entry; gives up quietly at the deadline.
-    pub async fn applied_here(&self, ask: &Ask, log_index: u64) -> bool {
+    pub async fn wait_applied(&self, ask: &RequestContext, log_index: u64) -> bool {
         let mut progress = self.node.reader().progress();
         let applied = progress.wait_for(|progress| progress.applied_index >= log_index);
-        matches!(tokio::time::timeout(ask.within(), applied).await, Ok(Ok(_)))
+        matches!(tokio::time::timeout(ask.time_left(), applied).await, Ok(Ok(_)))
     }
 
     /// What the cluster could not do. None of it is a verdict.
-    pub fn unavailable(&self, unavailable: &Unavailable) -> Failure {
+    pub fn unavailable(&self, unavailable: &Unavailable) -> RpcError {
         self.metrics
             .unavailable_total
             .with_label_values(&[unavailable.word()])
@@ -322,11 +332,11 @@ impl Door {
             Unavailable::TooLarge { .. } => Code::MessageTooLarge,
             _ => Code::DaemonUnavailable,
         };
-        Failure::new(code, unavailable.to_string()).retry_after_ms(retry_after_ms)
+        RpcError::new(code, unavailable.to_string()).retry_after_ms(retry_after_ms)
     }
 
     /// Why a change of membership was not made.
-    pub fn member_failure(&self, error: &MemberError) -> Failure {
+    pub fn member_failure(&self, error: &MemberError) -> RpcError {
         let code = match error {
             MemberError::Taken { .. } | MemberError::Refused(_) => Code::FailedPrecondition,
             MemberError::Unreachable { .. } => Code::DaemonUnavailable,
@@ -334,11 +344,11 @@ impl Door {
             MemberError::Unavailable(unavailable) => return self.unavailable(unavailable),
             MemberError::Store(_) => Code::DaemonUnavailable,
         };
-        Failure::new(code, error.to_string())
+        RpcError::new(code, error.to_string())
     }
 
     /// The status of a failure: with its detail, and where the leader is.
-    pub fn status(&self, failure: Failure) -> Status {
+    pub fn status(&self, failure: RpcError) -> Status {
         failure.led_by(self.leader()).to_status()
     }
 
@@ -353,7 +363,7 @@ impl Door {
     }
 }
 
-impl std::fmt::Debug for Door {
+impl std::fmt::Debug for ServerState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Door")
             .field("node", &self.config.node.id)
@@ -371,6 +381,6 @@ pub fn log_index(view: &StateView<'_>) -> u64 {
     view.applied().map_or(0, |id| id.index)
 }
 
-fn storage(error: &impl std::fmt::Display) -> Failure {
-    Failure::new(Code::DaemonUnavailable, format!("storage refused: {error}"))
+fn storage(error: &impl std::fmt::Display) -> RpcError {
+    RpcError::new(Code::DaemonUnavailable, format!("storage refused: {error}"))
 }

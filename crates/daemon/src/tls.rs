@@ -252,7 +252,7 @@ impl Material {
         }
         let roots = Arc::new(roots);
         let chain = certificates(cert)?;
-        own_alone(key_file)?;
+        check_owner_only(key_file)?;
         let key =
             PrivateKeyDer::from_pem_slice(&bytes(key_file)?).map_err(|error| malformed(key_file)(&error))?;
         let (own, intermediates) = chain
@@ -389,7 +389,7 @@ fn bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
 }
 
 /// Refuses a key that every user of the machine can read or replace. A group may: Kubernetes gives a volume one.
-pub(crate) fn own_alone(key: &Path) -> Result<(), TlsError> {
+pub(crate) fn check_owner_only(key: &Path) -> Result<(), TlsError> {
     const OTHERS: u32 = 0o007;
     let about = fs::metadata(key).map_err(|source| TlsError::Unreadable {
         path: key.to_owned(),

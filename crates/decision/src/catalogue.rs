@@ -13,7 +13,7 @@ pub const TOOL_ROWS_MAX: usize = 256;
 /// The highest level of a tool or a rule.
 pub const LEVEL_MAX: u32 = 16;
 
-crate::words! {
+crate::string_enum! {
     /// What a tool can do to the world.
     pub enum Sink {
         0 Egress "egress",
@@ -23,7 +23,7 @@ crate::words! {
     }
 
     /// How far a mistake reaches.
-    pub enum Radius {
+    pub enum BlastRadius {
         0 Isolated "isolated",
         1 Limited "limited",
         2 Significant "significant",
@@ -65,7 +65,7 @@ crate::stored! {
         /// Labels that a call brings into its session.
         4 reads: Vec<Word>,
         5 sinks: Vec<Sink>,
-        6 radius: Option<Radius>,
+        6 radius: Option<BlastRadius>,
         7 irreversible: bool,
         8 level: u32,
         9 inspect: Vec<Inspect>,
@@ -143,7 +143,7 @@ pub struct Tool<'c> {
     pub target: Option<&'c [String]>,
     pub reads: BTreeSet<Word>,
     pub sinks: BTreeSet<Sink>,
-    pub radius: Option<Radius>,
+    pub radius: Option<BlastRadius>,
     pub irreversible: bool,
     pub level: u32,
     pub inspect: Vec<&'c Inspect>,

@@ -2,7 +2,7 @@
 
 use crate::breaker::limits;
 use crate::builtin_rule::{Rule, RuleSet};
-use crate::facts::{Facts, HitlRule, HumanDecision, Lack, Mode, Status, Transition};
+use crate::facts::{Facts, HitlRule, HumanDecision, Mode, Shortfall, Status, Transition};
 use crate::verdict::{Reason, Verdict};
 
 /// Decides one call from its facts; pure and total, allocates only where a rule matches.
@@ -78,11 +78,11 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     if own && !facts.budget_off {
         let total = facts
             .budget
-            .and_then(|it| Lack::of(it.available.nanos(), facts.estimate.nanos()));
+            .and_then(|it| Shortfall::of(it.available.nanos(), facts.estimate.nanos()));
         match (total, facts.meter) {
             (None, None) => {}
             // R5: nothing is left.
-            (Some(Lack::Exhausted), _) | (_, Some(Lack::Exhausted)) => {
+            (Some(Shortfall::Exhausted), _) | (_, Some(Shortfall::Exhausted)) => {
                 answer.deny(Rule::R5, Reason::BudgetExhausted)
             }
             // R5b: less is left than the call is expected to cost.

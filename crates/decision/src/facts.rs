@@ -51,7 +51,7 @@ pub struct Facts<'a> {
     /// R5b: what the call is expected to cost.
     pub estimate: NanoUsd,
     /// R5, R5b: what a meter of the same account lacks.
-    pub meter: Option<Lack>,
+    pub meter: Option<Shortfall>,
     /// Q1: the first account above the session and below the organization that is exhausted or would be
     /// overrun, among those that enforce.
     pub ancestor_denied: Option<&'a str>,
@@ -131,7 +131,7 @@ crate::stored! {
     }
 }
 
-crate::words! {
+crate::string_enum! {
     /// Names what a person decided; a word that is not known decides nothing.
     pub enum HumanDecision {
         0 Unknown "unknown",
@@ -143,7 +143,7 @@ crate::words! {
     }
 
     /// Says why an account or a meter does not bear a call.
-    pub enum Lack {
+    pub enum Shortfall {
         /// Less is left than the call needs; an exact fit passes.
         0 Overrun "overrun",
         /// Nothing is left, not even for a free call.
@@ -192,7 +192,7 @@ crate::stored! {
     }
 }
 
-impl Lack {
+impl Shortfall {
     pub const fn of(left: i64, needed: i64) -> Option<Self> {
         match left {
             ..=0 => Some(Self::Exhausted),

@@ -5,15 +5,15 @@ pub const CALL_STEPS_MAX: usize = 200_000;
 
 /// The steps that are left.
 #[derive(Debug)]
-pub struct Steps(Option<usize>);
+pub struct Fuel(Option<usize>);
 
-impl Default for Steps {
+impl Default for Fuel {
     fn default() -> Self {
         Self(Some(CALL_STEPS_MAX))
     }
 }
 
-impl Steps {
+impl Fuel {
     /// Takes some; none where there are too few, and ever after.
     #[must_use]
     pub(crate) fn take(&mut self, steps: usize) -> Option<()> {

@@ -1,6 +1,6 @@
 //! How hard a kill switch stops.
 
-crate::words! {
+crate::string_enum! {
     /// A stronger mode takes the place of a weaker one.
     pub enum HaltMode {
         /// No new sessions.

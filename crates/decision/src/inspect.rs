@@ -13,7 +13,7 @@ mod url;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::catalogue::{Dialect, Inspect, Kind};
-use crate::fuel::Steps;
+use crate::fuel::Fuel;
 use crate::params::json::{Value, is_key};
 use crate::signal::{Signal, Signals};
 
@@ -33,11 +33,11 @@ pub struct Inspectors {
 
 impl Inspectors {
     /// Begins with a call: searches all its strings.
-    pub fn read<'v>(&'v mut self, params: &'v Value<'v>) -> Reading<'v> {
-        let mut reading = Reading {
+    pub fn read<'v>(&'v mut self, params: &'v Value<'v>) -> Inspection<'v> {
+        let mut reading = Inspection {
             params,
             faults: &mut self.faults,
-            steps: Steps::default(),
+            steps: Fuel::default(),
             folding: secrets::Folding::default(),
             found: Signals::NONE,
             strings: 0,
@@ -48,7 +48,7 @@ impl Inspectors {
         };
         reading.is_partial = !reading.caught(Kind::Url, |it, found| it.search(params, found));
         // Padding in one place hides nothing in another.
-        reading.steps = Steps::default();
+        reading.steps = Fuel::default();
         reading
     }
 
@@ -64,10 +64,10 @@ impl Inspectors {
 
 /// One call as far as it has been inspected. Nothing is read twice, however many guards ask.
 #[derive(Debug)]
-pub struct Reading<'v> {
+pub struct Inspection<'v> {
     params: &'v Value<'v>,
     faults: &'v mut u32,
-    steps: Steps,
+    steps: Fuel,
     folding: secrets::Folding,
     found: Signals,
     /// How many were inspected.
@@ -81,7 +81,7 @@ pub struct Reading<'v> {
     pub is_partial: bool,
 }
 
-impl<'v> Reading<'v> {
+impl<'v> Inspection<'v> {
     /// Makes further inspections; gives the signals of all so far.
     pub fn with<'i>(&mut self, inspections: impl IntoIterator<Item = &'i Inspect>) -> Signals {
         inspections.into_iter().for_each(|inspect| self.inspect(inspect));

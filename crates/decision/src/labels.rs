@@ -66,20 +66,20 @@ impl fmt::Display for Labels {
 crate::stored! {
     /// Signals and labels as people and models are told of them.
     #[derive(Default)]
-    pub struct Noticed {
+    pub struct Findings {
         0 signals: Signals,
         1 labels: Labels,
     }
 }
 
-impl Noticed {
+impl Findings {
     pub fn if_any(self) -> Option<Self> {
         (self != Self::default()).then_some(self)
     }
 }
 
 /// A sentence for each.
-impl fmt::Display for Noticed {
+impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let signals = self
             .signals

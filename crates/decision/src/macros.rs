@@ -63,7 +63,7 @@ macro_rules! numbers {
 
 /// The same of variants that are words. A row reads: number, name, word.
 #[macro_export]
-macro_rules! words {
+macro_rules! string_enum {
     () => {};
     ($(#[$meta:meta])* pub enum $name:ident {
         $($(#[$variant_meta:meta])* $number:literal $variant:ident $word:literal),* $(,)?
@@ -74,22 +74,22 @@ macro_rules! words {
         }
 
         impl $name {
-            pub const fn word(self) -> &'static str {
+            pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $word,)* }
             }
 
             /// Reads a word back; none for an unknown one.
             pub fn from_word(word: &str) -> Option<Self> {
-                Self::ALL.iter().copied().find(|known| known.word() == word)
+                Self::ALL.iter().copied().find(|known| known.as_str() == word)
             }
         }
 
         impl ::std::fmt::Display for $name {
             fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
-                f.write_str(self.word())
+                f.write_str(self.as_str())
             }
         }
 
-        $crate::words! { $($rest)* }
+        $crate::string_enum! { $($rest)* }
     };
 }

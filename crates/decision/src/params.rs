@@ -34,7 +34,7 @@ pub fn inspect(params_json: &[u8]) -> Inspected<'_> {
     match canonicalize(params_json) {
         Ok((value, canonical)) => Inspected {
             digest: Some(Digest::of(canonical.as_bytes())),
-            opaque: is_opaque(&value, Looking::Anywhere),
+            opaque: is_opaque(&value, SearchDepth::Anywhere),
             value: Some(value),
         },
         Err(_) => Inspected::default(),
@@ -153,7 +153,7 @@ fn write_string(out: &mut String, text: &str) {
 
 /// Says how far the search for opaque context goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Looking {
+pub enum SearchDepth {
     /// Through lists at any depth (the edge).
     Anywhere,
     /// Only at objects directly within a list (the reference).
@@ -161,7 +161,7 @@ pub enum Looking {
 }
 
 /// R9: tells whether a context key holds a marker.
-pub fn is_opaque(value: &Value<'_>, looking: Looking) -> bool {
+pub fn is_opaque(value: &Value<'_>, looking: SearchDepth) -> bool {
     match value {
         Value::Object(fields) => fields.iter().any(|(key, field)| {
             let named = CONTEXT_KEYS.contains(&fold(key).as_str()) && holds_marker(field, looking);
@@ -172,20 +172,20 @@ pub fn is_opaque(value: &Value<'_>, looking: Looking) -> bool {
     }
 }
 
-fn is_opaque_within(field: &Value<'_>, looking: Looking) -> bool {
+fn is_opaque_within(field: &Value<'_>, looking: SearchDepth) -> bool {
     match field {
         Value::Array(items) => items.iter().any(|item| match (item, looking) {
-            (Value::Array(_), Looking::OneListLevel) => false,
+            (Value::Array(_), SearchDepth::OneListLevel) => false,
             _ => is_opaque(item, looking),
         }),
         _ => is_opaque(field, looking),
     }
 }
 
-fn holds_marker(value: &Value<'_>, looking: Looking) -> bool {
+fn holds_marker(value: &Value<'_>, looking: SearchDepth) -> bool {
     match value {
         Value::String(text) => MARKERS.contains(&fold(text).as_str()),
-        Value::Array(items) if looking == Looking::Anywhere => {
+        Value::Array(items) if looking == SearchDepth::Anywhere => {
             items.iter().any(|item| holds_marker(item, looking))
         }
         _ => false,

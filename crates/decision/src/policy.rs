@@ -15,13 +15,13 @@ use std::collections::BTreeMap;
 
 pub use decimal::Decimal;
 pub use expr::{Expr, InvalidExpr};
-pub use input::{Around, Asked};
+pub use input::{CallContext, CallInput};
 pub use predicate::{CHOICES_MAX, PATH_MAX, Predicate, TEXT_MAX, Test};
-pub use state_condition::{Given, LabelTest};
+pub use state_condition::{LabelTest, StateCondition};
 pub use value::Scalar;
 
 use crate::catalogue::{LEVEL_MAX, Tool};
-use crate::fuel::Steps;
+use crate::fuel::Fuel;
 use crate::labels::Labels;
 use crate::signal::{Signal, Signals};
 use crate::value::id::{RuleId, Word};
@@ -40,8 +40,9 @@ pub const TAGS_MAX: usize = 16;
 pub const POINTS_MAX: u32 = 100;
 
 /// Evaluates rules that ask nothing but tool, tags and predicates; total.
-pub fn evaluate(rules: &[Rule], call: &Asked<'_>) -> Matched {
-    Hits::when(rules, call, &Around::default(), &mut Steps::default()).matched(rules, call.params.is_some())
+pub fn evaluate(rules: &[Rule], call: &CallInput<'_>) -> Matched {
+    Hits::when(rules, call, &CallContext::default(), &mut Fuel::default())
+        .matched(rules, call.params.is_some())
 }
 
 crate::stored! {
@@ -55,7 +56,7 @@ crate::stored! {
 
 impl Hits {
     /// Judges the first halves.
-    pub fn when(rules: &[Rule], call: &Asked<'_>, around: &Around<'_>, steps: &mut Steps) -> Hits {
+    pub fn when(rules: &[Rule], call: &CallInput<'_>, around: &CallContext<'_>, steps: &mut Fuel) -> Hits {
         let mut hits = Hits::default();
         for (bit, rule) in among(rules, u64::MAX) {
             match rule.when_holds(call, around, steps) {
@@ -174,7 +175,7 @@ crate::stored! {
         5 signals: Option<Vec<Pattern>>,
         /// Asked last, where all else of the first half holds.
         6 expr: Option<Expr>,
-        7 given: Option<Given>,
+        7 given: Option<StateCondition>,
         /// What the session gains where it matches.
         8 labels: Option<Vec<Word>>,
         9 points: Option<u32>,
@@ -246,7 +247,7 @@ impl Rule {
         let patterns = || self.signals.iter().flatten();
         signals
             .iter()
-            .filter(|signal| patterns().any(|pattern| pattern.matches(signal.word())))
+            .filter(|signal| patterns().any(|pattern| pattern.matches(signal.as_str())))
             .collect()
     }
 
@@ -259,7 +260,7 @@ impl Rule {
     }
 
     /// The first half; none where it cannot be judged.
-    fn when_holds(&self, call: &Asked<'_>, around: &Around<'_>, steps: &mut Steps) -> Option<bool> {
+    fn when_holds(&self, call: &CallInput<'_>, around: &CallContext<'_>, steps: &mut Fuel) -> Option<bool> {
         // Every effect of a rule tightens.
         let called = Called {
             tool: call.tool,
@@ -320,7 +321,7 @@ impl Rule {
         if let Some((field, _, must)) = bounds.into_iter().find(|(_, holds, _)| !holds) {
             return Err(self.invalid(field.to_owned(), must));
         }
-        let is_dead = |pattern: &Pattern| !Signal::ALL.iter().any(|signal| pattern.matches(signal.word()));
+        let is_dead = |pattern: &Pattern| !Signal::ALL.iter().any(|signal| pattern.matches(signal.as_str()));
         if let Some(position) = self.signals.iter().flatten().position(is_dead) {
             return Err(self.invalid(
                 format!("signals[{position}]"),

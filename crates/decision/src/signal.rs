@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 /// A row reads: bit, name, word, and how a sentence goes on that begins with "The call".
 macro_rules! signals {
     ($($number:literal $name:ident $word:literal $text:literal;)*) => {
-        crate::words! {
+        crate::string_enum! {
             /// A bad sign, a proof, or that nobody can tell.
             pub enum Signal { $($number $name $word,)* }
         }
@@ -128,7 +128,7 @@ impl Signals {
     }
 
     pub fn words(self) -> Vec<String> {
-        self.iter().map(|signal| signal.word().to_owned()).collect()
+        self.iter().map(|signal| signal.as_str().to_owned()).collect()
     }
 }
 

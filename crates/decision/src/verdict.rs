@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 
 use crate::value::id::RuleId;
 
-crate::words! {
+crate::string_enum! {
     /// Says whether a call may run; 0 is no verdict, so an empty answer never executes (docs/internals/specification.md 4).
     pub enum Verdict {
         1 Allow "ALLOW",

@@ -4,23 +4,23 @@
 
 use std::collections::BTreeMap;
 
-use decision::fuel::Steps;
+use decision::fuel::Fuel;
 use decision::params::json::Value;
-use decision::policy::{Around, Asked, Expr};
+use decision::policy::{CallContext, CallInput, Expr};
 use decision::{Signal, ToolName, hex};
 use proptest::prelude::*;
 
 fn run(expr: &Expr, args: &str) -> Option<bool> {
-    let asked = Asked {
+    let asked = CallInput {
         tool: &ToolName::parse("Pay").unwrap(),
         tags: &BTreeMap::from([("env".to_owned(), "prod".to_owned())]),
         params: Some(&Value::parse(args.as_bytes(), 8).unwrap()),
     };
-    let around = Around {
+    let around = CallContext {
         signals: Signal::SqlWrite.into(),
-        ..Around::default()
+        ..CallContext::default()
     };
-    expr.holds(&asked, &around, &mut Steps::default())
+    expr.holds(&asked, &around, &mut Fuel::default())
 }
 
 /// The arguments, then a line for each expression with its answer before it. Gives how many there are.

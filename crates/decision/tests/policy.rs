@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use decision::params::json::Value;
 use decision::policy::{
-    Asked, Decimal, Effect, InvalidRules, Matched, Predicate, Rule, Scalar, TagTest, Test, check_rules,
+    CallInput, Decimal, Effect, InvalidRules, Matched, Predicate, Rule, Scalar, TagTest, Test, check_rules,
     evaluate,
 };
 use decision::value::id::{RuleId, ToolName};
@@ -73,7 +73,7 @@ fn deny(id: &str, when: &[&str]) -> Rule {
 fn ask(rules: &[Rule], params: &str) -> Matched {
     let value = (!params.is_empty()).then(|| Value::parse(params.as_bytes(), 64).unwrap());
     let (tool, tags) = (ToolName::parse("pay").unwrap(), BTreeMap::new());
-    let call = Asked {
+    let call = CallInput {
         tool: &tool,
         tags: &tags,
         params: value.as_ref(),
@@ -318,7 +318,7 @@ fn tag_left_out_escapes_only_a_rule_that_lets_it() {
             .iter()
             .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
             .collect();
-        let call = Asked {
+        let call = CallInput {
             tool: &tool,
             tags: &tags,
             params: None,
@@ -545,7 +545,7 @@ impl Call {
     fn ask(&self, rules: &[Rule]) -> Matched {
         let tool = ToolName::parse(self.tool).unwrap();
         let value = self.params.map(|text| Value::parse(text.as_bytes(), 64).unwrap());
-        let call = Asked {
+        let call = CallInput {
             tool: &tool,
             tags: &self.tags,
             params: value.as_ref(),

@@ -245,7 +245,7 @@ impl Call {
             budget: self.budget,
             budget_off: flag(9),
             estimate: self.estimate,
-            meter: flag(30).then_some(decision::facts::Lack::Overrun),
+            meter: flag(30).then_some(decision::facts::Shortfall::Overrun),
             ancestor_denied: flag(10).then_some("g1"),
             ancestor_observed: flag(11).then_some("g2"),
             organization_exceeded: flag(12),

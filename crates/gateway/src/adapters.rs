@@ -19,12 +19,12 @@ use decision::Digest;
 use futures::FutureExt as _;
 use time::OffsetDateTime;
 use wire::proto::shackle::v1 as proto;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::extract::Asked;
+use crate::extract::RequestMeta;
 use crate::routes::calls::{self, Answer};
 use crate::routes::sessions;
-use crate::rpc_client::Cluster;
+use crate::rpc_client::RpcClient;
 
 /// A client runs the tool where its hook fails. Whatever fails here, a denial leaves.
 const HOOK: &str = "/v1/hooks/claude-code";
@@ -33,7 +33,7 @@ pub const AUTHZEN: &str = "/.well-known/authzen-configuration";
 /// Letters of a digest that name a request: 160 bits.
 const NAME: usize = 40;
 
-pub fn routes() -> Router<Cluster> {
+pub fn routes() -> Router<RpcClient> {
     Router::new()
         .route(HOOK, post(claude_code::hook))
         .route("/beta/litellm_basic_guardrail_api", post(litellm::judge))
@@ -44,7 +44,7 @@ pub fn routes() -> Router<Cluster> {
 
 /// Around everything else, authentication too: a failure of the hook's path leaves as a denial, and an answer of AuthZEN has its
 /// request's name.
-pub async fn closed(request: Request, next: Next) -> Response {
+pub async fn fail_closed(request: Request, next: Next) -> Response {
     let path = request.uri().path();
     if path.starts_with("/access/") {
         let name = request.headers().get(authzen::REQUEST_ID).cloned();
@@ -77,7 +77,7 @@ enum Run {
 
 /// What a client wants to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Question {
+struct ToolCall {
     run: Run,
     /// Left out by most: the key says who asks.
     agent: String,
@@ -89,11 +89,11 @@ struct Question {
 
 /// Has a call decided, and counted.
 async fn ask(
-    cluster: &Cluster,
-    asked: &Asked,
+    cluster: &RpcClient,
+    asked: &RequestMeta,
     wait: Duration,
-    question: Question,
-) -> Result<Answer, Failure> {
+    question: ToolCall,
+) -> Result<Answer, RpcError> {
     let mapper = question.framework;
     let answer = decide(cluster, asked, wait, question).await;
     let verdict = answer.as_ref().map_or("none", |answer| answer.verdict);
@@ -103,11 +103,11 @@ async fn ask(
 
 /// Asks as `POST /v1/calls` does. An approval of the same arguments is followed: these clients cannot repeat a call's id.
 async fn decide(
-    cluster: &Cluster,
-    asked: &Asked,
+    cluster: &RpcClient,
+    asked: &RequestMeta,
     wait: Duration,
-    question: Question,
-) -> Result<Answer, Failure> {
+    question: ToolCall,
+) -> Result<Answer, RpcError> {
     let many_runs = matches!(question.run, Run::OfMany(_));
     let session_key = match question.run {
         Run::Named(name) => name,
@@ -132,7 +132,11 @@ async fn decide(
 }
 
 /// Why a run was stopped, if it was. Whoever answers several calls at once asks this last: the first was allowed a while ago.
-async fn stopped(cluster: &Cluster, asked: &Asked, session: &str) -> Result<Option<String>, Failure> {
+async fn stopped(
+    cluster: &RpcClient,
+    asked: &RequestMeta,
+    session: &str,
+) -> Result<Option<String>, RpcError> {
     let look = proto::PreExecRequest {
         session_id: session.to_owned(),
         request_id: named("look", &[session]),
@@ -161,7 +165,7 @@ enum End {
     NotRun,
 }
 
-async fn settle(cluster: &Cluster, asked: &Asked, call: &Answer, end: End) -> Result<(), Failure> {
+async fn settle(cluster: &RpcClient, asked: &RequestMeta, call: &Answer, end: End) -> Result<(), RpcError> {
     let report = proto::PostExecNotification {
         session_id: call.session.clone(),
         call_request_id: call.request_id.clone(),

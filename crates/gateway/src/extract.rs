@@ -12,7 +12,7 @@ use decision::RequestId;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
-use wire::{Failure, Invalid};
+use wire::{RpcError, ValidationError};
 
 use crate::problem::Problem;
 
@@ -24,12 +24,12 @@ const WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Who made a request, and what traces it: an RPC is asked with both.
 #[derive(Debug)]
-pub struct Asked {
+pub struct RequestMeta {
     extensions: Extensions,
     headers: HeaderMap,
 }
 
-impl<S: Sync> FromRequestParts<S> for Asked {
+impl<S: Sync> FromRequestParts<S> for RequestMeta {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
@@ -40,7 +40,7 @@ impl<S: Sync> FromRequestParts<S> for Asked {
     }
 }
 
-impl Asked {
+impl RequestMeta {
     /// An RPC's request, by whoever made this one.
     pub(crate) fn request<M>(&self, message: M) -> tonic::Request<M> {
         let mut request = tonic::Request::new(message);
@@ -53,7 +53,7 @@ impl Asked {
     }
 
     /// The id by which it may be sent again; empty where there is none.
-    pub(crate) fn request_id(&self) -> Result<String, Failure> {
+    pub(crate) fn request_id(&self) -> Result<String, RpcError> {
         let Some(value) = self.headers.get(KEY) else {
             return Ok(String::new());
         };
@@ -62,16 +62,16 @@ impl Asked {
         let bare = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
         let id = RequestId::parse(bare.unwrap_or(text));
         id.map(|id| id.as_str().to_owned())
-            .map_err(|error| Invalid::new(KEY, format!("must be {}", error.rule)).into())
+            .map_err(|error| ValidationError::new(KEY, format!("must be {}", error.rule)).into())
     }
 
     /// The same where sending twice could do something twice.
-    pub(crate) fn needed_id(&self) -> Result<String, Failure> {
+    pub(crate) fn needed_id(&self) -> Result<String, RpcError> {
         match self.request_id()? {
             id if id.is_empty() => {
                 let why =
                     "is needed here: a new id for each call, and the same one where the call is sent again";
-                Err(Invalid::new(KEY, why).into())
+                Err(ValidationError::new(KEY, why).into())
             }
             id => Ok(id),
         }
@@ -88,7 +88,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         match extract::Query::from_request_parts(parts, state).await {
             Ok(extract::Query(read)) => Ok(Self(read)),
-            Err(why) => Err(Invalid::new("query", why.body_text()).into()),
+            Err(why) => Err(ValidationError::new("query", why.body_text()).into()),
         }
     }
 }
@@ -108,7 +108,7 @@ impl Wait {
         Self { wait }
     }
 
-    pub(crate) fn long(&self) -> Result<Duration, Failure> {
+    pub(crate) fn long(&self) -> Result<Duration, RpcError> {
         let Some(text) = &self.wait else {
             return Ok(Duration::ZERO);
         };
@@ -124,6 +124,8 @@ impl Wait {
         seconds
             .map(|seconds| Duration::from_secs(seconds.saturating_mul(unit)))
             .filter(|wait| *wait <= WAIT_MAX)
-            .ok_or_else(|| Invalid::new("wait", "must be a time such as 30s or 5m, 300 s at most").into())
+            .ok_or_else(|| {
+                ValidationError::new("wait", "must be a time such as 30s or 5m, 300 s at most").into()
+            })
     }
 }

@@ -22,13 +22,13 @@ use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn;
 use axum::routing::get;
 
-pub use adapters::closed;
-pub use extract::Asked;
+pub use adapters::fail_closed;
+pub use extract::RequestMeta;
 pub use json_types::time;
 pub use openapi::contract;
 pub use problem::{Problem, status};
 pub use routes::approvals::word as approval_word;
-pub use rpc_client::{Cluster, Counts, Rpcs};
+pub use rpc_client::{AdapterMetrics, RpcClient, Rpcs};
 
 /// Largest body, bytes. Parameters that a question cannot carry go by their digest.
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -41,7 +41,7 @@ pub fn is_public(path: &str) -> bool {
 }
 
 /// The paths that agents call, over the RPCs of a node.
-pub fn router(cluster: Cluster) -> Router {
+pub fn router(cluster: RpcClient) -> Router {
     let (paths, _) = openapi::described().split_for_parts();
     // Whoever asks costs no more than its bytes: nobody has to say who they are.
     let contract = Bytes::from(contract().to_string());

@@ -7,7 +7,7 @@ use utoipa_axum::routes;
 use wire::validate::{PAIR_KEY_BYTES_MAX, PAIR_VALUE_BYTES_MAX, PAIRS_MAX};
 
 use crate::routes::{approvals, calls, events, sessions, tickets};
-use crate::rpc_client::Cluster;
+use crate::rpc_client::RpcClient;
 
 #[derive(utoipa::OpenApi)]
 #[openapi(info(
@@ -176,7 +176,7 @@ fn members(object: &mut Value) -> impl Iterator<Item = (&String, &mut Value)> {
 }
 
 /// The paths with what is said of them.
-pub fn described() -> OpenApiRouter<Cluster> {
+pub fn described() -> OpenApiRouter<RpcClient> {
     OpenApiRouter::with_openapi(Contract::openapi())
         .routes(routes!(calls::ask))
         .routes(routes!(calls::ask_in_session))

@@ -5,11 +5,11 @@ use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
-use wire::{Code, Failure, Invalid};
+use wire::{Code, RpcError, ValidationError};
 
 /// A failure of an RPC, on its way out.
 #[derive(Debug)]
-pub struct Problem(pub Failure);
+pub struct Problem(pub RpcError);
 
 /// What is wrong, and what to do.
 #[derive(Debug, Serialize, ToSchema)]
@@ -101,21 +101,21 @@ pub const fn status(code: Code) -> StatusCode {
     row(code).0
 }
 
-impl From<Failure> for Problem {
-    fn from(failure: Failure) -> Self {
+impl From<RpcError> for Problem {
+    fn from(failure: RpcError) -> Self {
         Self(failure)
     }
 }
 
-impl From<Invalid> for Problem {
-    fn from(invalid: Invalid) -> Self {
+impl From<ValidationError> for Problem {
+    fn from(invalid: ValidationError) -> Self {
         Self(invalid.into())
     }
 }
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let Failure {
+        let RpcError {
             code,
             message,
             field,
@@ -156,13 +156,13 @@ pub async fn explain(Path(word): Path<String>) -> Result<String, Problem> {
         })
         .collect();
     match pages.is_empty() {
-        true => Err(Failure::new(Code::NotFound, format!("no code {word}")).into()),
+        true => Err(RpcError::new(Code::NotFound, format!("no code {word}")).into()),
         false => Ok(pages.join("\n")),
     }
 }
 
 pub async fn nowhere(uri: Uri) -> Problem {
-    Failure::new(
+    RpcError::new(
         Code::NotFound,
         format!("no path {}: /v1/openapi.json has them all", uri.path()),
     )

@@ -3,12 +3,12 @@
 use decision::{GuardId, HaltMode, HaltScope, OrganizationId, SessionId};
 
 use crate::guard::path::GuardPath;
-use crate::row::{Fault, Halt, Read, Rows, Session, Stay};
+use crate::row::{Fault, GuardMembership, Halt, Read, Rows, Session};
 use crate::scope::{AccountId, Scope};
 
 /// The outermost engaged halt of each mode above a session.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Stops {
+pub struct ActiveHalts {
     pub halt: Option<HaltScope>,
     pub pause: Option<HaltScope>,
     pub drain: Option<HaltScope>,
@@ -16,7 +16,7 @@ pub struct Stops {
     pub epoch: u64,
 }
 
-impl Stops {
+impl ActiveHalts {
     /// What stops a session's calls, by its own scopes and those above: global, organization, agent, guards from
     /// the root of their tree, session.
     ///
@@ -103,7 +103,7 @@ pub(crate) fn of_guard(
     rows: &(impl Rows + ?Sized),
     organization: &OrganizationId,
     guard: &GuardId,
-    stay: &Stay,
+    stay: &GuardMembership,
 ) -> Result<Option<(HaltScope, Halt)>, Fault> {
     let halt = rows.halt(&Scope::Guard(organization.clone(), guard.clone()))?;
     let holds = |halt: &Halt| halt.engaged && halt.mode != HaltMode::Drain && stay.since(halt.at);

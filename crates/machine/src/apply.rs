@@ -3,9 +3,9 @@
 use audit::Entry;
 
 use crate::command::{Batch, Command};
-use crate::context::{Context, Done, Stop, Turn};
+use crate::context::{ApplyContext, ApplyError, ApplyInput, ApplyResult};
 use crate::event::Event;
-use crate::overlay::Working;
+use crate::overlay::Overlay;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Credential, Fault, Read as _, Revoked, Rows};
 use crate::step::{credential, signature};
@@ -29,12 +29,12 @@ pub struct Applied {
 /// A `Fault` is never about the commands: the rows are broken or unreadable, or this binary lacks the version of the
 /// rules that is active here. The node must stop.
 pub fn apply<'c, R: Rows>(
-    rows: &mut Working<'_, R>,
-    context: impl Into<Context<'c>>,
+    rows: &mut Overlay<'_, R>,
+    context: impl Into<ApplyInput<'c>>,
     batch: &Batch,
 ) -> Result<Applied, Fault> {
     let mut replies = Vec::with_capacity(batch.commands.len());
-    let mut turn = Turn::open(rows, context.into())?;
+    let mut turn = ApplyContext::open(rows, context.into())?;
     for (ordinal, command) in (0..).zip(&batch.commands) {
         // The founder's batch says with which version a cluster begins.
         if !turn.begun {
@@ -47,13 +47,13 @@ pub fn apply<'c, R: Rows>(
             continue;
         }
         turn.begin(batch, ordinal);
-        let known = version::is_known(command, active).map_err(Stop::from);
-        let counts = known.and_then(|()| counts_still(&mut turn, command));
+        let known = version::is_known(command, active).map_err(ApplyError::from);
+        let counts = known.and_then(|()| check_not_revoked(&mut turn, command));
         let counts = counts.and_then(|()| signature::admit(&mut turn, command));
-        replies.push(match counts.and_then(|()| carry_out(&mut turn, command)) {
+        replies.push(match counts.and_then(|()| dispatch(&mut turn, command)) {
             Ok(reply) => reply,
-            Err(Stop::Refused(refusal)) => Reply::Refused(refusal),
-            Err(Stop::Fault(fault)) => return Err(fault),
+            Err(ApplyError::Refused(refusal)) => Reply::Refused(refusal),
+            Err(ApplyError::Fault(fault)) => return Err(fault),
         });
         turn.end();
     }
@@ -66,12 +66,12 @@ pub fn apply<'c, R: Rows>(
 }
 
 /// Whoever was cut off orders nothing from that place of the log on, also through a node that has not heard of it.
-fn counts_still(turn: &mut Turn<'_>, command: &Command) -> Done<()> {
+fn check_not_revoked(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResult<()> {
     let Some(by) = command.by() else {
         return Ok(());
     };
     if turn.cluster.revoked.is_some() && turn.rows.get::<Revoked>(&by.name)?.is_some() {
-        return Err(turn.not_yours(by, "anything: its certificate was revoked".to_owned()));
+        return Err(turn.permission_denied(by, "anything: its certificate was revoked".to_owned()));
     }
     match &by.credential {
         // Whoever signs out twice, as where the first answer was lost, is out.
@@ -82,14 +82,14 @@ fn counts_still(turn: &mut Turn<'_>, command: &Command) -> Done<()> {
             Ok(())
         }
         Some(id) if !credential::holds(turn, id, by, command)? => {
-            Err(turn.not_yours(by, "anything: its key was revoked, or has expired".to_owned()))
+            Err(turn.permission_denied(by, "anything: its key was revoked, or has expired".to_owned()))
         }
         Some(_) | None => Ok(()),
     }
 }
 
 /// One match: every write there is, and who carries it out.
-fn carry_out(turn: &mut Turn<'_>, command: &Command) -> Done {
+fn dispatch(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
     match command {
         Command::Init(init) => op::init::apply(turn, init),
         // Nothing is accepted before the cluster is initialised.
@@ -97,13 +97,13 @@ fn carry_out(turn: &mut Turn<'_>, command: &Command) -> Done {
         Command::Register(register) => op::register::apply(turn, register),
         Command::PreExec(call) => op::pre_exec::apply(turn, call),
         Command::PostExec(report) => op::post_exec::apply(turn, report),
-        Command::Seen(seen) => op::record_heartbeats::apply(turn, seen),
+        Command::RecordHeartbeats(seen) => op::record_heartbeats::apply(turn, seen),
         Command::EndSession(end) => op::end_session::apply(turn, end),
         Command::Due => op::fire_timers::apply(turn),
         Command::SetBudget(set) => op::set_budget::apply(turn, set),
         Command::GrantBudget(grant) => op::grant_budget::apply(turn, grant),
         Command::SetMeter(set) => op::set_meter::apply(turn, set),
-        Command::Carve(carve) => op::allocate_budget::apply(turn, carve),
+        Command::AllocateBudget(carve) => op::allocate_budget::apply(turn, carve),
         Command::ReturnSlice(order) => op::return_allocation::apply(turn, order),
         Command::PutGuard(put) => op::put_guard::apply(turn, put),
         Command::PutBundle(bundle) => op::put_guard::apply_bundle(turn, bundle),
@@ -115,19 +115,19 @@ fn carry_out(turn: &mut Turn<'_>, command: &Command) -> Done {
         Command::Seal(seal) => op::seal::apply(turn, seal),
         Command::Members(members) => op::record_membership::apply(turn, members),
         Command::Refused(refused) => op::record_auth_failure::apply(turn, refused),
-        Command::Correct(correct) => op::adjust_spend::apply(turn, correct),
+        Command::AdjustSpend(correct) => op::adjust_spend::apply(turn, correct),
         Command::Redeem(redeem) => op::redeem::apply(turn, redeem),
         Command::Decide(decide) => op::decide_approval::apply(turn, decide),
         Command::ActivateVersion(activate) => op::activate_version::apply(turn, activate),
         Command::ResetLatch(reset) => op::reset_latch::apply(turn, reset),
         Command::RetireKey(retire) => op::retire_key::apply(turn, retire),
-        Command::Identities(order) => op::set_revocation::apply(turn, order),
+        Command::SetRevocation(order) => op::set_revocation::apply(turn, order),
         Command::SetAuthorities(set) => op::set_authorities::apply(turn, set),
         Command::IssueCredential(order) => op::issue_credential::apply(turn, order),
         Command::RevokeCredential(order) => op::revoke_credential::apply(turn, order),
         Command::OpenConsole(order) => op::open_console::apply(turn, order),
         Command::ConsoleUsed(used) => op::touch_console_session::apply(turn, used),
         Command::EndConsole(order) => op::end_console::apply(turn, order),
-        Command::ChannelTold(told) => op::advance_channel_cursor::apply(turn, told),
+        Command::AdvanceChannelCursor(told) => op::advance_channel_cursor::apply(turn, told),
     }
 }

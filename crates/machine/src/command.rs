@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use audit::Seal;
 use audit::bundle::Bundle;
 use audit::facts::Software;
-use audit::signed_command::Authorities;
+use audit::signed_command::TrustStore;
 use decision::policy::{Hits, Matched};
 use decision::{
     AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number,
@@ -55,7 +55,7 @@ decision::stored! {
         /// Reports what a call cost and how it ended.
         3 PostExec(PostExec),
         /// Sessions heard from since the last such command of one node.
-        4 Seen(Seen),
+        4 RecordHeartbeats(RecordHeartbeats),
         /// Ends a session at its own agent's wish.
         5 EndSession(EndSession),
         /// Work that log time has made due; names nothing.
@@ -79,13 +79,13 @@ decision::stored! {
         /// Records a change of membership that Raft has made.
         15 Members(Members),
         /// Records a call that the edge refused for its identity.
-        16 Refused(RefusedAtEdge),
+        16 Refused(RecordAuthFailure),
         // 17 loaded sessions of the benchmark: it registers them as everybody does.
         // 18 brought a held call's arguments: they travel beside the log now (docs/internals/specification.md 8.4).
         /// A person's decision about a held call.
         19 Decide(Decide),
         /// Corrects what an account was charged, by an entry of its own.
-        20 Correct(Correct),
+        20 AdjustSpend(AdjustSpend),
         /// Uses a ticket up, before its call runs.
         21 Redeem(Redeem),
         /// Goes on with a newer version of the rules, once every member has said that it can.
@@ -95,7 +95,7 @@ decision::stored! {
         /// Ends a signing key.
         24 RetireKey(RetireKey),
         /// Cuts a certificate off, or takes it back in.
-        25 Identities(Identities),
+        25 SetRevocation(SetRevocation),
         /// Makes a key known that callers show who have no certificate.
         26 IssueCredential(IssueCredential),
         /// Ends one before its time.
@@ -107,7 +107,7 @@ decision::stored! {
         /// Ends a person's browser sessions.
         30 EndConsole(EndConsole),
         /// An approval channel has been told; as the leader saw it.
-        31 ChannelTold(ChannelTold),
+        31 AdvanceChannelCursor(AdvanceChannelCursor),
         /// Takes labels off a session and its agent.
         32 ClearLabels(ClearLabels),
         /// Replaces several guards, or none.
@@ -115,7 +115,7 @@ decision::stored! {
         /// Sets a meter of an account, or removes it.
         36 SetMeter(SetMeter),
         /// Carves a slice from an account for a guard below it.
-        37 Carve(Carve),
+        37 AllocateBudget(AllocateBudget),
         /// Ends a slice.
         38 ReturnSlice(ReturnSlice),
         /// Replaces the authorities whose people sign orders.
@@ -146,10 +146,10 @@ macro_rules! whose {
 }
 
 whose! {
-    Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter Carve ReturnSlice Correct PutGuard
+    Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnSlice AdjustSpend PutGuard
     PutBundle ClearLabels Engage Release Session Decide Redeem Members ActivateVersion ResetLatch
-    RetireKey Identities IssueCredential RevokeCredential OpenConsole EndConsole SetAuthorities;
-    Self::Init(_) | Self::Seen(_) | Self::ConsoleUsed(_) | Self::ChannelTold(_) | Self::Due | Self::RegisterKey(_)
+    RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole EndConsole SetAuthorities;
+    Self::Init(_) | Self::RecordHeartbeats(_) | Self::ConsoleUsed(_) | Self::AdvanceChannelCursor(_) | Self::Due | Self::RegisterKey(_)
         | Self::Seal(_) | Self::Refused(_)
 }
 
@@ -162,7 +162,7 @@ decision::stored! {
         /// Whether an organization without an account may spend without limit.
         3 unfunded_organizations: bool,
         4 was_fixtures: AlwaysFalse,
-        5 authorities: Option<Authorities>,
+        5 authorities: Option<TrustStore>,
     }
 
     pub struct Register {
@@ -324,7 +324,7 @@ decision::stored! {
         2 tokens_cached: u64,
     }
 
-    pub struct Seen {
+    pub struct RecordHeartbeats {
         0 sessions: Vec<SessionId>,
     }
 
@@ -350,7 +350,7 @@ decision::stored! {
         4 justification: String,
     }
 
-    pub struct Correct {
+    pub struct AdjustSpend {
         0 by: Principal,
         1 account: AccountId,
         /// Added to what is spent; below zero gives back.
@@ -372,7 +372,7 @@ decision::stored! {
         1 Remove(MeterName),
     }
 
-    pub struct Carve {
+    pub struct AllocateBudget {
         0 by: Principal,
         /// The source.
         1 account: AccountId,
@@ -452,13 +452,13 @@ decision::stored! {
     pub struct SessionAct {
         0 by: Principal,
         1 session: SessionId,
-        2 act: Act,
+        2 act: SessionAction,
         3 justification: String,
         4 request: Request,
     }
 
     #[derive(Copy)]
-    pub enum Act {
+    pub enum SessionAction {
         0 ResetCircuit,
         1 Pause,
         /// Lifts a pause; a call that waited for a human is cancelled.
@@ -469,7 +469,7 @@ decision::stored! {
     pub struct Decide {
         0 by: Principal,
         1 approval: ApprovalId,
-        2 ruling: Ruling,
+        2 ruling: ApprovalDecision,
         /// Of what the approver was shown.
         3 info_digest: Digest,
         4 note: String,
@@ -477,7 +477,7 @@ decision::stored! {
     }
 
     /// What a person decides about a held call.
-    pub enum Ruling {
+    pub enum ApprovalDecision {
         0 Approve,
         1 Reject,
         /// Another call may run in its place.
@@ -516,7 +516,7 @@ impl Members {
     }
 }
 
-impl Ruling {
+impl ApprovalDecision {
     pub const fn word(&self) -> &'static str {
         match self {
             Self::Approve => "approve",
@@ -565,7 +565,7 @@ decision::stored! {
         3 request: Request,
     }
 
-    pub struct Identities {
+    pub struct SetRevocation {
         0 by: Principal,
         /// What names the certificate ([`Revoked`](crate::row::Revoked)).
         1 mark: String,
@@ -583,7 +583,7 @@ decision::stored! {
 
     pub struct SetAuthorities {
         0 by: Principal,
-        1 authorities: Authorities,
+        1 authorities: TrustStore,
         2 justification: String,
         3 request: Request,
     }
@@ -624,7 +624,7 @@ decision::stored! {
         0 id: CredentialId,
     }
 
-    pub struct ChannelTold {
+    pub struct AdvanceChannelCursor {
         0 channel: String,
         /// Of the entries up to this sequence.
         1 to: u64,
@@ -639,7 +639,7 @@ decision::stored! {
         3 reason: String,
     }
 
-    pub struct RefusedAtEdge {
+    pub struct RecordAuthFailure {
         0 by: Principal,
         /// The RPC that was refused.
         1 rpc: String,

@@ -8,11 +8,11 @@ use decision::{CredentialId, DenyReason, Digest, OrganizationId, RequestId, Sess
 
 use crate::command::{Batch, Command, Principal, Request};
 use crate::event::Event;
-use crate::overlay::Rewrite;
-use crate::row::reply::{Place, Refusal, Reply};
+use crate::overlay::RowsMut;
+use crate::row::reply::{CommitPosition, Refusal, Reply};
 use crate::row::{
-    Answer, Chain, Cluster, DueWork, Fault, Key, Led, REQUEST_KEPT, Read, Record, Recorded, Requester, Row,
-    Rows, Session, Table,
+    Answer, Chain, Cluster, Fault, IdempotencyRecord, Key, LeaderTerm, REQUEST_KEPT, Read, Record, Requester,
+    Row, Rows, Session, Table, Timer,
 };
 use crate::signed_command;
 use crate::version::Feature;
@@ -41,7 +41,7 @@ impl Entries for [Entry] {
 
 /// What a batch is applied with, besides the rows.
 #[derive(Clone, Copy)]
-pub struct Context<'c> {
+pub struct ApplyInput<'c> {
     pub at: Position,
     /// The Raft ids of the voters and learners there, in ascending order.
     pub members: &'c [u64],
@@ -49,7 +49,7 @@ pub struct Context<'c> {
     pub entries: &'c dyn Entries,
 }
 
-impl From<Position> for Context<'_> {
+impl From<Position> for ApplyInput<'_> {
     /// Where nobody is a member, and no entry can be read.
     fn from(at: Position) -> Self {
         const NONE: &[Entry] = &[];
@@ -67,7 +67,7 @@ impl Entries for &[Entry] {
     }
 }
 
-impl fmt::Debug for Context<'_> {
+impl fmt::Debug for ApplyInput<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Context")
             .field("at", &self.at)
@@ -78,38 +78,38 @@ impl fmt::Debug for Context<'_> {
 
 /// Why a command came to no answer of its own.
 #[derive(Debug)]
-pub(crate) enum Stop {
+pub(crate) enum ApplyError {
     /// It is not carried out, and every replica says so.
     Refused(Refusal),
     /// The node ends.
     Fault(Fault),
 }
 
-impl From<Refusal> for Stop {
+impl From<Refusal> for ApplyError {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
     }
 }
 
-impl From<Fault> for Stop {
+impl From<Fault> for ApplyError {
     fn from(fault: Fault) -> Self {
         Self::Fault(fault)
     }
 }
 
-pub(crate) type Done<T = Reply> = Result<T, Stop>;
+pub(crate) type ApplyResult<T = Reply> = Result<T, ApplyError>;
 
 /// The commands of one batch at work on the rows, one after the other.
 ///
 /// INVARIANT: a command saves nothing before its last refusal; entries of refusals apart, a refused one leaves no
 /// trace.
-pub(crate) struct Turn<'t> {
-    pub rows: &'t mut dyn Rewrite,
+pub(crate) struct ApplyContext<'t> {
+    pub rows: &'t mut dyn RowsMut,
     /// The cluster was initialised.
     pub begun: bool,
     pub cluster: Cluster,
     pub chain: Chain,
-    context: Context<'t>,
+    context: ApplyInput<'t>,
     /// Of the command that is carried out.
     seed: Digest,
     vouched_by: Option<&'t String>,
@@ -124,8 +124,8 @@ pub(crate) struct Turn<'t> {
     events: Vec<Event>,
 }
 
-impl<'t> Turn<'t> {
-    pub fn open(rows: &'t mut dyn Rewrite, context: Context<'t>) -> Result<Self, Fault> {
+impl<'t> ApplyContext<'t> {
+    pub fn open(rows: &'t mut dyn RowsMut, context: ApplyInput<'t>) -> Result<Self, Fault> {
         let found = rows.cluster()?;
         let begun = found.is_some();
         let cluster = found.unwrap_or_default();
@@ -159,7 +159,7 @@ impl<'t> Turn<'t> {
         let term = self.context.at.term;
         if self.has(Feature::SilenceIsRead) && self.cluster.led.is_none_or(|led| led.term != term) {
             let since = self.cluster.now;
-            self.cluster.led = Some(Led { term, since });
+            self.cluster.led = Some(LeaderTerm { term, since });
         }
         self.seed = Digest::of(&[batch.seed.as_slice(), &ordinal.to_be_bytes()].concat());
         self.minted = 0;
@@ -223,7 +223,7 @@ impl<'t> Turn<'t> {
     }
 
     /// A row that another row says is there.
-    pub fn need<T: Table>(&self, id: &T::Id) -> Result<Record<T>, Fault> {
+    pub fn require<T: Table>(&self, id: &T::Id) -> Result<Record<T>, Fault> {
         self.find(id)?.ok_or_else(|| Fault::Missing(T::key(id)))
     }
 
@@ -262,18 +262,18 @@ impl<'t> Turn<'t> {
         Rows::scan(&*self.rows, from, until, limit)
     }
 
-    pub fn arm(&mut self, at: Timestamp, work: DueWork) {
+    pub fn schedule(&mut self, at: Timestamp, work: Timer) {
         self.mark(Key::Due(at, work));
     }
 
-    pub fn disarm(&mut self, at: Timestamp, work: DueWork) {
+    pub fn disarm(&mut self, at: Timestamp, work: Timer) {
         self.unmark(Key::Due(at, work));
     }
 
     // Reach.
 
     /// A session as it may still be named: some time after its end it is gone, however far its removal is.
-    pub fn session(&self, id: &SessionId) -> Done<Record<Session>> {
+    pub fn session(&self, id: &SessionId) -> ApplyResult<Record<Session>> {
         let there = |session: &Record<Session>| {
             let ended = session.ended_at;
             ended.is_none_or(|ended| self.now() < ended.plus(session.kept()))
@@ -282,12 +282,12 @@ impl<'t> Turn<'t> {
     }
 
     /// The same, for whoever speaks for its agent.
-    pub fn session_of_agent(&mut self, by: &Principal, id: &SessionId) -> Done<Record<Session>> {
+    pub fn session_of_agent(&mut self, by: &Principal, id: &SessionId) -> ApplyResult<Record<Session>> {
         self.session_where(by, id, |it| by.speaks_for(&it.organization, &it.agent))
     }
 
     /// The same, for whoever's reach includes its organization.
-    pub fn session_in_reach(&mut self, by: &Principal, id: &SessionId) -> Done<Record<Session>> {
+    pub fn session_in_reach(&mut self, by: &Principal, id: &SessionId) -> ApplyResult<Record<Session>> {
         self.session_where(by, id, |it| by.reaches(&it.organization))
     }
 
@@ -297,13 +297,13 @@ impl<'t> Turn<'t> {
         by: &Principal,
         id: &SessionId,
         is_theirs: impl FnOnce(&Session) -> bool,
-    ) -> Done<Record<Session>> {
+    ) -> ApplyResult<Record<Session>> {
         let session = self.session(id)?;
         if is_theirs(&session) {
             return Ok(session);
         }
         let what = format!("session/{id}");
-        Err(self.hidden(by, &session.organization, what, Refusal::SessionNotFound))
+        Err(self.deny_as_not_found(by, &session.organization, what, Refusal::SessionNotFound))
     }
 
     /// Without an organization, what is meant is the whole cluster's.
@@ -312,7 +312,7 @@ impl<'t> Turn<'t> {
         by: &Principal,
         organization: Option<&OrganizationId>,
         what: impl FnOnce() -> String,
-    ) -> Done<()> {
+    ) -> ApplyResult<()> {
         let within = match organization {
             None => by.organization.is_none(),
             Some(organization) => by.reaches(organization),
@@ -320,13 +320,19 @@ impl<'t> Turn<'t> {
         if within {
             return Ok(());
         }
-        Err(self.not_yours(by, what()))
+        Err(self.permission_denied(by, what()))
     }
 
     /// Refuses what is another's. Of another organization nobody learns what it has: the answer is that of what is
     /// absent, and the record says what was asked for.
-    pub fn hidden(&mut self, by: &Principal, of: &OrganizationId, what: String, absent: Refusal) -> Stop {
-        let stop = self.not_yours(by, what);
+    pub fn deny_as_not_found(
+        &mut self,
+        by: &Principal,
+        of: &OrganizationId,
+        what: String,
+        absent: Refusal,
+    ) -> ApplyError {
+        let stop = self.permission_denied(by, what);
         if self.has(Feature::OthersAreHidden) && !by.reaches(of) {
             return absent.into();
         }
@@ -334,7 +340,7 @@ impl<'t> Turn<'t> {
     }
 
     /// Records a refusal of an identity: the victim's rows stay as they are.
-    pub fn not_yours(&mut self, by: &Principal, what: String) -> Stop {
+    pub fn permission_denied(&mut self, by: &Principal, what: String) -> ApplyError {
         let mut entry = self.entry(Kind::Refused);
         entry.operator_id.clone_from(&by.name);
         entry.detail.clone_from(&what);
@@ -346,24 +352,24 @@ impl<'t> Turn<'t> {
             own.as_str().clone_into(&mut entry.organization_id);
         }
         self.record(entry);
-        Refusal::NotYours(what).into()
+        Refusal::PermissionDenied(what).into()
     }
 
     // Retries.
 
     /// Carries a request out once: one that comes again gets its answer again, or the conflict with what came first.
     /// An identity's answers are kept for a day, a session's as long as the call they are about.
-    pub fn once<'r>(
+    pub fn idempotent<'r>(
         &mut self,
         by: Requester,
         request: impl Into<Option<&'r Request>>,
-        act: impl FnOnce(&mut Self) -> Done,
-    ) -> Done {
+        act: impl FnOnce(&mut Self) -> ApplyResult,
+    ) -> ApplyResult {
         let Some(request) = request.into() else {
             return act(self);
         };
         let id = (by, request.id.clone());
-        if let Some(recorded) = self.find::<Recorded>(&id)? {
+        if let Some(recorded) = self.find::<IdempotencyRecord>(&id)? {
             let Answer::Reply(earlier) = recorded.row.answer_to(request)? else {
                 return Err(used_for_another(request).into());
             };
@@ -382,10 +388,10 @@ impl<'t> Turn<'t> {
     pub fn remember(&mut self, id: (Requester, RequestId), request: &Request, answer: Answer) {
         if let (by @ Requester::Identity(_), id) = &id {
             let until = self.now().plus(REQUEST_KEPT);
-            self.arm(until, DueWork::RequestExpiry(by.clone(), id.clone()));
+            self.schedule(until, Timer::RequestExpiry(by.clone(), id.clone()));
         }
         let payload = request.payload;
-        self.save(Record::new(id, Recorded { payload, answer }));
+        self.save(Record::new(id, IdempotencyRecord { payload, answer }));
     }
 
     // The audit chain, and what is told.
@@ -457,13 +463,13 @@ impl<'t> Turn<'t> {
         self.chain.head.sequence.saturating_add(1)
     }
 
-    pub fn tell(&mut self, event: Event) {
+    pub fn emit(&mut self, event: Event) {
         self.events.push(event);
     }
 
     /// Where an answer is made; with sequence 0 where the command makes no entry.
-    pub fn place(&self, sequence: u64) -> Place {
-        Place {
+    pub fn place(&self, sequence: u64) -> CommitPosition {
+        CommitPosition {
             log_index: self.context.at.index,
             sequence,
             halt_epoch: self.cluster.halt_epoch,
@@ -486,7 +492,7 @@ impl<'t> Turn<'t> {
     }
 }
 
-impl Recorded {
+impl IdempotencyRecord {
     /// The answer, where the request is the one it was given to.
     pub(crate) fn answer_to(self, request: &Request) -> Result<Answer, Refusal> {
         if self.payload == request.payload {

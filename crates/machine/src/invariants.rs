@@ -10,8 +10,8 @@ use decision::{
 };
 
 use crate::row::{
-    Account, Answer, Approval, Call, DueWork, Fault, Hold, Key, Nonces, OPEN_APPROVALS_MAX, Phase, Recorded,
-    Requester, Row, Rows, Run, Session, SessionStatus, Tally,
+    Account, Answer, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
+    Requester, Row, Rows, Run, ScopeState, Session, SessionStatus, Timer,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 
@@ -85,8 +85,8 @@ pub fn rows_of<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
             ),
         ),
         (
-            Key::Due(Timestamp::ZERO, DueWork::first()),
-            Key::Due(Timestamp::MAX, DueWork::first()),
+            Key::Due(Timestamp::ZERO, Timer::first()),
+            Key::Due(Timestamp::MAX, Timer::first()),
         ),
     ];
     let mut all = BTreeMap::new();
@@ -109,13 +109,13 @@ pub fn broken(rows: &BTreeMap<Key, Row>) -> Vec<String> {
             (Key::Session(id), Row::Session(session)) => check.session(id, session),
             (Key::Call(id, number), Row::Call(call)) => check.call(id, *number, call),
             (Key::Hold(id, number), Row::Hold(hold)) => check.hold(id, *number, hold),
-            (Key::Request(Requester::Session(id), request), Row::Recorded(recorded)) => {
+            (Key::Request(Requester::Session(id), request), Row::IdempotencyRecord(recorded)) => {
                 check.request(id, request, recorded);
             }
             (Key::Approval(id), Row::Approval(approval)) => check.approval(id, approval),
-            (Key::Due(at, DueWork::HoldExpiry(id, number)), Row::Mark) => check.timer(*at, id, *number),
-            (Key::Due(at, DueWork::ApprovalExpiry(id)), Row::Mark) => check.approval_timer(*at, id),
-            (Key::Due(at, DueWork::DrainEnd(scope)), Row::Mark) => check.drain_timer(*at, scope),
+            (Key::Due(at, Timer::HoldExpiry(id, number)), Row::Mark) => check.timer(*at, id, *number),
+            (Key::Due(at, Timer::ApprovalExpiry(id)), Row::Mark) => check.approval_timer(*at, id),
+            (Key::Due(at, Timer::DrainEnd(scope)), Row::Mark) => check.drain_timer(*at, scope),
             (Key::ApprovalOf(of, id), Row::Mark) => check.approval_index(of, id),
             (Key::Guard(scope), Row::SharedGuard(guard)) => check.guard(scope, guard),
             (Key::Halt(scope), Row::Halt(halt)) => check.halt(scope, halt),
@@ -139,7 +139,7 @@ struct Check<'a> {
     /// What the open holds say of each account.
     held: BTreeMap<AccountId, NanoUsd>,
     /// What the sessions say of each tally.
-    tallies: BTreeMap<AccountId, Tally>,
+    tallies: BTreeMap<AccountId, ScopeState>,
     broken: Vec<String>,
 }
 
@@ -212,7 +212,7 @@ impl Check<'_> {
             let number = waiting.call_number;
             let waits = self
                 .find_call(id, number)
-                .is_some_and(|call| call.phase == Phase::Waiting);
+                .is_some_and(|call| call.phase == Phase::AwaitingApproval);
             self.fail(waits, || {
                 format!("session {id}: call {number} should wait, and does not")
             });
@@ -263,14 +263,14 @@ impl Check<'_> {
             .iter()
             .any(|waiting| waiting.call_number == number);
         let (beyond, going) = (number > session.highest_call, self.is_going(id));
-        self.fail(waits == (call.phase == Phase::Waiting), || {
+        self.fail(waits == (call.phase == Phase::AwaitingApproval), || {
             format!("call {id}/{number}: it and its session disagree whether it waits")
         });
         self.fail(!beyond, || format!("call {id}/{number} is beyond the highest"));
         let needs_hold = match call.phase {
-            Phase::Held => true,
+            Phase::Allowed => true,
             Phase::Expired(_) => !going,
-            Phase::Denied | Phase::DeniedForNow | Phase::Waiting => false,
+            Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval => false,
             Phase::Cancelled | Phase::Settled { .. } => false,
         };
         let has_hold = self.rows.contains_key(&Key::Hold(id.clone(), number));
@@ -279,7 +279,7 @@ impl Check<'_> {
         });
         let ran = matches!(
             call.phase,
-            Phase::Held | Phase::Settled { .. } | Phase::Expired(_)
+            Phase::Allowed | Phase::Settled { .. } | Phase::Expired(_)
         );
         self.fail(ran || call.ticket.is_none(), || {
             format!(
@@ -287,7 +287,10 @@ impl Check<'_> {
                 call.phase
             )
         });
-        let spends = !matches!(call.phase, Phase::Denied | Phase::DeniedForNow | Phase::Waiting);
+        let spends = !matches!(
+            call.phase,
+            Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval
+        );
         let nonces = self.rows.get(&Key::Nonces(id.clone(), Nonces::block(call.nonce)));
         let seen = matches!(nonces, Some(Row::Nonces(nonces)) if nonces.has(call.nonce));
         self.fail(seen || !spends || going, || {
@@ -307,7 +310,7 @@ impl Check<'_> {
                 approval.status
             )
         });
-        let due = Key::Due(approval.expires_at, DueWork::ApprovalExpiry(id.clone()));
+        let due = Key::Due(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
         let armed = self.rows.contains_key(&due);
         self.fail(armed != over, || {
             format!("approval {id}: its expiry is armed: {armed}")
@@ -329,11 +332,11 @@ impl Check<'_> {
             *sum = sum.saturating_add(hold.open);
         }
         let phase = self.find_call(id, number).map(|call| call.phase);
-        let open = phase == Some(Phase::Held);
+        let open = phase == Some(Phase::Allowed);
         self.fail(open || matches!(phase, Some(Phase::Expired(_))), || {
             format!("hold {id}/{number} is of a call that is {phase:?}")
         });
-        let due = Key::Due(hold.expires_at, DueWork::HoldExpiry(id.clone(), number));
+        let due = Key::Due(hold.expires_at, Timer::HoldExpiry(id.clone(), number));
         let armed = self.rows.contains_key(&due) || hold.expires_at == Timestamp::MAX;
         self.fail(open == armed, || {
             format!("hold {id}/{number}: open is {open}, but its expiry is not armed alike")
@@ -358,7 +361,7 @@ impl Check<'_> {
     }
 
     /// What a retry would be answered with is there, and is its own.
-    fn request(&mut self, id: &SessionId, request: &RequestId, recorded: &Recorded) {
+    fn request(&mut self, id: &SessionId, request: &RequestId, recorded: &IdempotencyRecord) {
         let Answer::Call(number) = recorded.answer else {
             return self.of_a_session(&Key::Session(id.clone()), id);
         };

@@ -37,15 +37,15 @@ mod step;
 pub mod ticket_check;
 pub mod version;
 
-pub use active_halts::{Stops, scope_of};
+pub use active_halts::{ActiveHalts, scope_of};
 pub use apply::{Applied, apply};
 pub use breaker_sim::Replay;
 pub use command::{Batch, Command};
-pub use context::{Context, Entries, Position};
+pub use context::{ApplyInput, Entries, Position};
 pub use event::Event;
 pub use guard::ancestors::ineffective;
 pub use guard::path::GuardPath;
-pub use overlay::{Change, Working};
+pub use overlay::{Change, Overlay};
 pub use query::is_due;
 pub use row::reply::{self, Refusal, Reply};
 pub use row::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};

@@ -16,7 +16,7 @@ pub enum Change {
 }
 
 /// Rows that can be changed.
-pub trait Rewrite: Rows {
+pub trait RowsMut: Rows {
     fn put(&mut self, key: Key, row: Row);
     fn delete(&mut self, key: Key);
     /// Appends what was changed since the last call, in key order: of each row its key, and its bytes or nothing.
@@ -24,7 +24,7 @@ pub trait Rewrite: Rows {
 }
 
 /// So that changes can be tried out over them.
-impl Rows for &(dyn Rewrite + '_) {
+impl Rows for &(dyn RowsMut + '_) {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         (**self).read(key)
     }
@@ -36,7 +36,7 @@ impl Rows for &(dyn Rewrite + '_) {
 
 /// A row as it was laid over the others; none where it was deleted.
 #[derive(Debug)]
-struct Laid {
+struct OverlayEntry {
     row: Option<Row>,
     /// As it rests on disk; empty while its batch is at work.
     bytes: Vec<u8>,
@@ -44,18 +44,18 @@ struct Laid {
 
 /// Changes laid over rows.
 #[derive(Debug)]
-pub struct Working<'a, R> {
+pub struct Overlay<'a, R> {
     base: &'a R,
     /// By the batches before.
-    changed: BTreeMap<Key, Laid>,
+    changed: BTreeMap<Key, OverlayEntry>,
     /// By the batch at work; over all others.
-    fresh: BTreeMap<Key, Laid>,
+    fresh: BTreeMap<Key, OverlayEntry>,
     /// Where a scan began, and how far it found nothing but changed rows: the next one from there goes on from here.
     /// Due work is deleted where every scan of it begins.
     passed: RefCell<Option<(Key, Key)>>,
 }
 
-impl<R: Rows> Rows for Working<'_, R> {
+impl<R: Rows> Rows for Overlay<'_, R> {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         match self.fresh.get(key).or_else(|| self.changed.get(key)) {
             Some(laid) => Ok(laid.row.clone()),
@@ -88,7 +88,7 @@ impl<R: Rows> Rows for Working<'_, R> {
     }
 }
 
-impl<'a, R: Rows> Working<'a, R> {
+impl<'a, R: Rows> Overlay<'a, R> {
     pub fn over(base: &'a R) -> Self {
         Self {
             base,
@@ -111,7 +111,7 @@ impl<'a, R: Rows> Working<'a, R> {
     }
 
     fn lay(&mut self, key: Key, row: Option<Row>) {
-        let laid = Laid {
+        let laid = OverlayEntry {
             row,
             bytes: Vec::new(),
         };
@@ -119,13 +119,13 @@ impl<'a, R: Rows> Working<'a, R> {
     }
 
     /// What lies over the rows of a range; of a key that is there twice the newest comes last.
-    fn laid(&self, from: &Key, until: &Key) -> impl Iterator<Item = (&Key, &Laid)> {
+    fn laid(&self, from: &Key, until: &Key) -> impl Iterator<Item = (&Key, &OverlayEntry)> {
         let newest = self.fresh.range(from..until);
         self.changed.range(from..until).chain(newest)
     }
 
     /// The batch at work is done: what it changed is encoded, shown, and laid with what the batches before changed.
-    fn settle(&mut self, mut show: impl FnMut(&Key, &Laid)) {
+    fn settle(&mut self, mut show: impl FnMut(&Key, &OverlayEntry)) {
         for (key, laid) in &mut self.fresh {
             laid.bytes = laid.row.as_ref().map(bytes).unwrap_or_default();
             show(key, laid);
@@ -139,7 +139,7 @@ impl<'a, R: Rows> Working<'a, R> {
     }
 }
 
-impl<R: Rows> Rewrite for Working<'_, R> {
+impl<R: Rows> RowsMut for Overlay<'_, R> {
     fn put(&mut self, key: Key, row: Row) {
         self.lay(key, Some(row));
     }
@@ -168,7 +168,7 @@ mod tests {
     use std::cell::Cell;
     use std::collections::BTreeMap;
 
-    use super::{Rewrite as _, Working};
+    use super::{Overlay, RowsMut as _};
     use crate::row::{Fault, Key, Row, Rows};
 
     /// Counts the rows that it gives.
@@ -192,7 +192,7 @@ mod tests {
             (0..1_000).map(|number| (Key::Seal(number), Row::Mark)).collect(),
             Cell::new(0),
         );
-        let mut working = Working::over(&base);
+        let mut working = Overlay::over(&base);
         let (first, last) = (Key::Seal(0), Key::Seal(u64::MAX));
         let mut expected = 0..1_000_u64;
         // Each time the first ten are taken away; one comes back in front of what was passed, and is seen.

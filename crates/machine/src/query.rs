@@ -12,14 +12,14 @@ use decision::{
     AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, Reason, SessionId, Timestamp,
 };
 
-use crate::active_halts::{Stops, scope_of};
+use crate::active_halts::{ActiveHalts, scope_of};
 use crate::command::Register;
 use crate::guard::path::GuardPath;
 use crate::principal::Principal;
-use crate::row::reply::{Place, Registered};
+use crate::row::reply::{CommitPosition, Registered};
 use crate::row::{
-    Account, Approval, ApprovalStatus, DueWork, Fault, Guard, Halt, Key, REVOKED_MAX, Read as _, Revoked,
-    Row, Rows, Run, Session, SessionStatus, SharedGuard,
+    Account, Approval, ApprovalStatus, Fault, Guard, Halt, Key, REVOKED_MAX, Read as _, Revoked, Row, Rows,
+    Run, Session, SessionStatus, SharedGuard, Timer,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::version::Feature;
@@ -44,27 +44,27 @@ pub struct Page<T> {
 
 /// Which sessions are wanted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionsWanted {
+pub struct SessionFilter {
     /// Of this organization or agent; none for all.
     pub of: Option<Scope>,
     /// In one of these; empty for every status.
     pub statuses: Vec<SessionStatus>,
     pub tripped: bool,
-    pub page: Page<SessionPlace>,
+    pub page: Page<SessionCursor>,
 }
 
 /// A place in the list of approvals.
-pub type ApprovalPlace = (OrganizationId, ApprovalId);
+pub type ApprovalCursor = (OrganizationId, ApprovalId);
 
 /// A place in the list of sessions, which is in the order of their agents.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionPlace {
+pub struct SessionCursor {
     pub organization: OrganizationId,
     pub agent: AgentId,
     pub session: SessionId,
 }
 
-impl SessionPlace {
+impl SessionCursor {
     fn of(key: Key) -> Option<Self> {
         match key {
             Key::SessionOf(organization, agent, session) => Some(Self {
@@ -90,7 +90,7 @@ impl SessionPlace {
 #[error("not a place in the list of sessions")]
 pub struct InvalidPlace;
 
-impl FromStr for SessionPlace {
+impl FromStr for SessionCursor {
     type Err = InvalidPlace;
 
     fn from_str(text: &str) -> Result<Self, InvalidPlace> {
@@ -106,7 +106,7 @@ impl FromStr for SessionPlace {
     }
 }
 
-impl fmt::Display for SessionPlace {
+impl fmt::Display for SessionCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}/{}", self.organization, self.agent, self.session)
     }
@@ -115,12 +115,12 @@ impl fmt::Display for SessionPlace {
 /// A place in a list of what scopes have: halts, accounts, guards. A session's says whose it is, so that the way on leads
 /// past nobody else's.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ScopePlace {
+pub enum ScopeCursor {
     Named(Scope),
-    Session(SessionPlace),
+    Session(SessionCursor),
 }
 
-impl ScopePlace {
+impl ScopeCursor {
     /// The scope, by whose order the parts of a list follow each other.
     fn scope(&self) -> Scope {
         match self {
@@ -130,7 +130,7 @@ impl ScopePlace {
     }
 }
 
-impl FromStr for ScopePlace {
+impl FromStr for ScopeCursor {
     type Err = InvalidPlace;
 
     fn from_str(text: &str) -> Result<Self, InvalidPlace> {
@@ -141,7 +141,7 @@ impl FromStr for ScopePlace {
     }
 }
 
-impl fmt::Display for ScopePlace {
+impl fmt::Display for ScopeCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Named(scope) => scope.fmt(f),
@@ -175,8 +175,8 @@ pub struct SessionView {
 /// # Errors
 /// The rows cannot be read.
 pub fn is_due(rows: &(impl Rows + ?Sized), now: Timestamp) -> Result<bool, Fault> {
-    let first = Key::Due(Timestamp::ZERO, DueWork::first());
-    let until = Key::Due(now.just_after(), DueWork::first());
+    let first = Key::Due(Timestamp::ZERO, Timer::first());
+    let until = Key::Due(now.just_after(), Timer::first());
     Ok(!rows.scan(&first, &until, 1)?.is_empty())
 }
 
@@ -218,7 +218,7 @@ pub fn revoked<R: Rows>(
 
 /// Says whether there is anything of a scope: a session, an account, a guard. An order about a name that is written wrong is
 /// carried out like any other.
-pub fn is_there<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
+pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
     let sessions = |organization: &OrganizationId, agents: [AgentId; 2]| {
         let [first, last] = agents;
         let first = Key::SessionOf(organization.clone(), first, SessionId::below_all());
@@ -266,7 +266,7 @@ pub fn session_view<R: Rows>(rows: &R, id: &SessionId, log_index: u64) -> Result
 
 fn view_of<R: Rows>(rows: &R, id: SessionId, session: Session, log_index: u64) -> Result<SessionView, Fault> {
     let path = GuardPath::of(rows, &session)?;
-    let stops = Stops::on(rows, &session, Some(&id), &path)?;
+    let stops = ActiveHalts::on(rows, &session, Some(&id), &path)?;
     let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
     Ok(SessionView {
         halted_by: stops
@@ -309,7 +309,7 @@ pub fn found_again<R: Rows>(
     Ok(Some(Registered {
         guard: GuardPath::of(rows, &session)?.effective().clone(),
         session: id,
-        place: Place {
+        place: CommitPosition {
             log_index,
             sequence: 0,
             halt_epoch: cluster.halt_epoch,
@@ -331,7 +331,7 @@ pub fn halted<R: Rows>(
     id: &SessionId,
     session: &Session,
 ) -> Result<Option<(HaltScope, Halt)>, Fault> {
-    let stops = Stops::above(rows, session, Some(id))?;
+    let stops = ActiveHalts::above(rows, session, Some(id))?;
     let Some(kind) = stops.any_call().cloned() else {
         return Ok(None);
     };
@@ -364,8 +364,8 @@ pub fn awaited<R: Rows>(rows: &R, id: &ApprovalId) -> Result<Option<Approval>, F
 pub fn halts<R: Rows>(
     rows: &R,
     by: &Principal,
-    page: Page<ScopePlace>,
-) -> Result<Listed<(Scope, Halt), ScopePlace>, Fault> {
+    page: Page<ScopeCursor>,
+) -> Result<Listed<(Scope, Halt), ScopeCursor>, Fault> {
     let item = |scope: &Scope, row| match row {
         Row::Halt(halt) if halt.engaged => Some((scope.clone(), halt)),
         _ => None,
@@ -378,8 +378,8 @@ pub fn halts<R: Rows>(
 pub fn guards<R: Rows>(
     rows: &R,
     by: &Principal,
-    page: Page<ScopePlace>,
-) -> Result<Listed<(GuardScope, SharedGuard), ScopePlace>, Fault> {
+    page: Page<ScopeCursor>,
+) -> Result<Listed<(GuardScope, SharedGuard), ScopeCursor>, Fault> {
     let item = |scope: &Scope, row| match (GuardScope::of(scope.clone()), row) {
         (Some(scope), Row::SharedGuard(guard)) => Some((scope, guard)),
         _ => None,
@@ -421,8 +421,8 @@ pub fn approvals<R: Rows>(
     rows: &R,
     by: &Principal,
     all: bool,
-    page: Page<ApprovalPlace>,
-) -> Result<Listed<(ApprovalId, Approval), ApprovalPlace>, Fault> {
+    page: Page<ApprovalCursor>,
+) -> Result<Listed<(ApprovalId, Approval), ApprovalCursor>, Fault> {
     let (first_org, last_org) = match &by.organization {
         Some(own) => (own.clone(), own.clone()),
         None => (OrganizationId::below_all(), OrganizationId::above_all()),
@@ -451,9 +451,9 @@ pub fn approvals<R: Rows>(
 pub fn sessions<R: Rows>(
     rows: &R,
     by: &Principal,
-    wanted: &SessionsWanted,
+    wanted: &SessionFilter,
     log_index: u64,
-) -> Result<Listed<SessionView, SessionPlace>, Fault> {
+) -> Result<Listed<SessionView, SessionCursor>, Fault> {
     let agents = match (&wanted.of, &by.organization) {
         (Some(Scope::Agent(organization, agent)), _) => {
             [(); 2].map(|()| (organization.clone(), agent.clone()))
@@ -476,7 +476,7 @@ pub fn sessions<R: Rows>(
     }
     let mut list = List::new(wanted.page.limit);
     scan(rows, first, &last, |key, _| {
-        let Some(place) = SessionPlace::of(key) else {
+        let Some(place) = SessionCursor::of(key) else {
             return Ok(ControlFlow::Continue(()));
         };
         let id = place.session.clone();
@@ -500,7 +500,7 @@ pub fn latched<R: Rows>(rows: &R, by: &Principal) -> Result<Vec<AccountId>, Faul
     parts.retain(|part| !matches!(part, Part::Sessions(..)));
     let (limit, after) = (LATCHED_MAX, None);
     let item = |scope: &Scope, row| match row {
-        Row::Tally(tally) if tally.latch.is_some() => AccountId::of(scope.clone()),
+        Row::ScopeState(tally) if tally.latch.is_some() => AccountId::of(scope.clone()),
         _ => None,
     };
     let key = |scope| AccountId::of(scope).map(Key::Tally);
@@ -545,11 +545,11 @@ fn of_organization(of: &OrganizationId) -> [Part; 4] {
 fn of_scopes<R: Rows, T>(
     rows: &R,
     parts: Vec<Part>,
-    page: Page<ScopePlace>,
+    page: Page<ScopeCursor>,
     key: impl Fn(Scope) -> Option<Key>,
     item: impl Fn(&Scope, Row) -> Option<T>,
-) -> Result<Listed<T, ScopePlace>, Fault> {
-    let after = page.after.as_ref().map(ScopePlace::scope);
+) -> Result<Listed<T, ScopeCursor>, Fault> {
+    let after = page.after.as_ref().map(ScopeCursor::scope);
     let mut list = List::new(page.limit);
     for part in parts {
         if list.next.is_some() {
@@ -563,7 +563,7 @@ fn of_scopes<R: Rows, T>(
                     .flatten();
                 let found = row.and_then(|row| item(&scope, row));
                 // The last row of a page may be the last of its part.
-                let _more = list.look(found, ScopePlace::Named(scope));
+                let _more = list.look(found, ScopeCursor::Named(scope));
             }
             Part::Range(first, last) if after.as_ref().is_none_or(|after| *after < last) => {
                 let first = after.clone().map_or(first.clone(), |after| after.max(first));
@@ -582,7 +582,7 @@ fn of_scopes<R: Rows, T>(
                     } else {
                         item(&scope, row)
                     };
-                    Ok(list.look(found, ScopePlace::Named(scope)))
+                    Ok(list.look(found, ScopeCursor::Named(scope)))
                 })?;
             }
             Part::Sessions(of, agent) => {
@@ -593,16 +593,16 @@ fn of_scopes<R: Rows, T>(
                 let mut first = Key::SessionOf(of.clone(), first, SessionId::below_all());
                 let last = Key::SessionOf(of, last, SessionId::above_all());
                 match &page.after {
-                    Some(ScopePlace::Session(at)) => first = first.max(at.key()),
-                    Some(ScopePlace::Named(Scope::Guard(..))) => continue,
-                    Some(ScopePlace::Named(_)) | None => {}
+                    Some(ScopeCursor::Session(at)) => first = first.max(at.key()),
+                    Some(ScopeCursor::Named(Scope::Guard(..))) => continue,
+                    Some(ScopeCursor::Named(_)) | None => {}
                 }
                 scan(rows, first, &last, |index, _| {
-                    let Some(place) = SessionPlace::of(index) else {
+                    let Some(place) = SessionCursor::of(index) else {
                         return Ok(ControlFlow::Continue(()));
                     };
                     let scope = Scope::Session(place.session.clone());
-                    let place = ScopePlace::Session(place);
+                    let place = ScopeCursor::Session(place);
                     let mut found = None;
                     if page.after.as_ref() != Some(&place)
                         && let Some(key) = key(scope.clone())

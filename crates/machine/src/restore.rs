@@ -3,14 +3,14 @@
 //!
 //! INVARIANT: this is no command. No log can carry it, so no node can do it to a cluster that lives.
 
-use audit::signed_command::Authorities;
+use audit::signed_command::TrustStore;
 use audit::{ChainHead, Detail, Entry, KeyRing, Kind};
 use decision::{CredentialId, Digest, HaltMode, RequestId, SessionId, Timestamp};
 
-use crate::command::{Batch, Engage, Identities, Principal, RegisterKey, Request};
-use crate::context::{Done, Position, Stop, Turn};
+use crate::command::{Batch, Engage, Principal, RegisterKey, Request, SetRevocation};
+use crate::context::{ApplyContext, ApplyError, ApplyResult, Position};
 use crate::op;
-use crate::overlay::Working;
+use crate::overlay::Overlay;
 use crate::row::reply::Refusal;
 use crate::row::{
     Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SessionStatus, SharedGuard,
@@ -37,9 +37,9 @@ pub struct Restore {
     /// What names the backup.
     pub backup: Digest,
     /// Who is cut off before anybody can ask.
-    pub revocations: Vec<Identities>,
+    pub revocations: Vec<SetRevocation>,
     /// In the place of the backup's, which may be lost by now, or stolen.
-    pub authorities: Option<Authorities>,
+    pub authorities: Option<TrustStore>,
 }
 
 /// What one step did, besides the rows it changed.
@@ -60,11 +60,11 @@ impl Restore {
     /// The rows are broken, or of a version that this binary lacks; inside, what is wrong with the order.
     pub fn step<R: Rows>(
         &self,
-        rows: &mut Working<'_, R>,
+        rows: &mut Overlay<'_, R>,
         at: Position,
         from: &Key,
     ) -> Result<Result<Step, Refusal>, Fault> {
-        let mut turn = Turn::open(rows, at.into())?;
+        let mut turn = ApplyContext::open(rows, at.into())?;
         version::check(turn.version())?;
         let stamp = Batch {
             proposed: self.now,
@@ -85,13 +85,13 @@ impl Restore {
                 entries: turn.close().0,
                 next,
             })),
-            Err(Stop::Refused(refusal)) => Ok(Err(refusal)),
-            Err(Stop::Fault(fault)) => Err(fault),
+            Err(ApplyError::Refused(refusal)) => Ok(Err(refusal)),
+            Err(ApplyError::Fault(fault)) => Err(fault),
         }
     }
 
     /// Begins the new chain: where it comes from, who signs it, and the halt.
-    fn begin(&self, turn: &mut Turn<'_>) -> Done<Option<Key>> {
+    fn begin(&self, turn: &mut ApplyContext<'_>) -> ApplyResult<Option<Key>> {
         let known = turn.rows.keys()?.unwrap_or_default();
         let is_retired =
             |key: &audit::PublicKey| key.public == self.founder.public && key.retired_at.is_some();
@@ -117,8 +117,8 @@ impl Restore {
         Ok(tables().into_iter().map(|(first, _)| first).next())
     }
 
-    fn genesis(&self, turn: &mut Turn<'_>, head: ChainHead) -> Result<(), Fault> {
-        let guard = turn.need::<SharedGuard>(&GuardScope::Default)?;
+    fn genesis(&self, turn: &mut ApplyContext<'_>, head: ChainHead) -> Result<(), Fault> {
+        let guard = turn.require::<SharedGuard>(&GuardScope::Default)?;
         let backup = self.backup;
         turn.record(Entry {
             operator_id: self.by.name.clone(),
@@ -131,7 +131,7 @@ impl Restore {
         });
         match &self.authorities {
             Some(first) => turn.save(Record::new((), first.clone())),
-            None => turn.remove::<Authorities>(&()),
+            None => turn.remove::<TrustStore>(&()),
         }
         Ok(())
     }
@@ -154,7 +154,7 @@ impl Restore {
     }
 
     /// Ends some of what does not outlive the old cluster, from this key on.
-    fn sweep(&self, turn: &mut Turn<'_>, from: &Key) -> Done<Option<Key>> {
+    fn sweep(&self, turn: &mut ApplyContext<'_>, from: &Key) -> ApplyResult<Option<Key>> {
         let mut ahead = tables()
             .into_iter()
             .skip_while(|(first, until)| from < first || until <= from);
@@ -167,7 +167,7 @@ impl Restore {
                 Key::Hold(session, number) => charge(turn, session, number)?,
                 Key::Session(id) => self.end(turn, &id)?,
                 Key::ConsoleOf(_, id) => {
-                    let browser = turn.need::<Credential>(&id)?;
+                    let browser = turn.require::<Credential>(&id)?;
                     credential::remove(turn, browser);
                 }
                 of_the_old_chain => turn.unmark(of_the_old_chain),
@@ -177,8 +177,8 @@ impl Restore {
     }
 
     /// With a session end its approvals and its tickets.
-    fn end(&self, turn: &mut Turn<'_>, id: &SessionId) -> Result<(), Fault> {
-        let mut session = turn.need::<Session>(id)?;
+    fn end(&self, turn: &mut ApplyContext<'_>, id: &SessionId) -> Result<(), Fault> {
+        let mut session = turn.require::<Session>(id)?;
         if session.status == SessionStatus::Terminated {
             return Ok(());
         }
@@ -192,8 +192,8 @@ impl Restore {
 }
 
 /// The call may have run, and its report be among what was lost: also a guard that gives back what nobody reports does not.
-fn charge(turn: &mut Turn<'_>, session: SessionId, number: u64) -> Result<(), Fault> {
-    let mut hold = turn.need::<Hold>(&(session.clone(), number))?;
+fn charge(turn: &mut ApplyContext<'_>, session: SessionId, number: u64) -> Result<(), Fault> {
+    let mut hold = turn.require::<Hold>(&(session.clone(), number))?;
     if hold.unsettled == Unsettled::Release {
         hold.unsettled = Unsettled::Charge;
         turn.save(hold);

@@ -26,7 +26,7 @@ pub mod ticket;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
-use audit::signed_command::Authorities;
+use audit::signed_command::TrustStore;
 use audit::{KeyRing, Seal};
 use decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey};
 
@@ -37,7 +37,7 @@ pub use account::Account;
 pub use approval::{Approval, ApprovalStatus, Decided, OPEN_APPROVALS_MAX, Successor};
 pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, PARTIALS_MAX, Phase};
 pub use channel_cursor::Channel;
-pub use cluster::{Chain, Cluster, Led};
+pub use cluster::{Chain, Cluster, LeaderTerm};
 pub use credential::{
     CONSOLE_IDLE, CONSOLE_LINK, CONSOLE_MOST, CONSOLE_NOTED, CONSOLE_SESSIONS_MAX, CREDENTIAL_LEAST,
     CREDENTIAL_MOST, CREDENTIALS_MAX, ConsoleSession, Credential,
@@ -46,13 +46,13 @@ pub use decision::{HaltMode, Limit};
 pub use guard::{
     BudgetScope, Guard, LatchScope, PauseScope, SharedGuard, ToolLimit, TripPolicy, Unsettled, Window,
 };
-pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, RELEASE_ASKED_KEPT, ReleaseAsked};
+pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, PendingRelease, RELEASE_ASKED_KEPT};
 pub use hold::Hold;
-pub use idempotency::{Answer, REQUEST_KEPT, Recorded};
-pub use key::{DueWork, Key, Requester};
+pub use idempotency::{Answer, IdempotencyRecord, REQUEST_KEPT};
+pub use key::{Key, Requester, Timer};
 pub use nonces::Nonces;
 pub use revoked::{MARK_BYTES_MAX, REVOKED_MAX, REVOKED_OF_ONE_MAX, Revoked};
-pub use scope_state::{Latch, Stay, Tally};
+pub use scope_state::{GuardMembership, Latch, ScopeState};
 pub use session::{
     LastCall, REJECTED_MAX, Run, SESSION_IDLE, SESSION_KEPT, SESSION_TTL, Session, SessionStatus, Trip,
     WINDOW_TOOLS_MAX, Waiting,
@@ -71,18 +71,18 @@ decision::stored! {
         6 Call(Box<Call>),
         7 Hold(Hold),
         8 Nonces(Nonces),
-        9 Recorded(Recorded),
+        9 IdempotencyRecord(IdempotencyRecord),
         10 KeyRing(KeyRing),
         11 Seal(Seal),
         /// The key says it all (indexes, due work).
         12 Mark,
         13 Approval(Box<Approval>),
-        14 Tally(Tally),
+        14 ScopeState(ScopeState),
         15 Revoked(Revoked),
         16 Run(Run),
         17 Credential(Credential),
         18 Channel(Channel),
-        20 Authorities(Authorities),
+        20 TrustStore(TrustStore),
     }
 }
 
@@ -211,18 +211,18 @@ tables! {
     SharedGuard() by GuardScope: |scope| Key::Guard(scope.clone());
     Halt() by Scope: |scope| Key::Halt(scope.clone());
     Account() by AccountId: |id| Key::Account(id.clone());
-    Tally() by AccountId: |of| Key::Tally(of.clone());
+    ScopeState() by AccountId: |of| Key::Tally(of.clone());
     Session(boxed timed) by SessionId: |id| Key::Session(id.clone());
     Call(boxed) by (SessionId, u64): |(session, number)| Key::Call(session.clone(), *number);
     Hold() by (SessionId, u64): |(session, number)| Key::Hold(session.clone(), *number);
     Nonces() by (SessionId, u64): |(session, block)| Key::Nonces(session.clone(), *block);
-    Recorded() by (Requester, RequestId): |(by, request)| Key::Request(by.clone(), request.clone());
+    IdempotencyRecord() by (Requester, RequestId): |(by, request)| Key::Request(by.clone(), request.clone());
     Approval(boxed) by ApprovalId: |id| Key::Approval(id.clone());
     Revoked() by String: |mark| Key::Revoked(mark.clone());
     Run() by (OrganizationId, AgentId, SessionKey): |(of, agent, key)| Key::Run(of.clone(), agent.clone(), key.clone());
     Credential() by CredentialId: |id| Key::Credential(id.clone());
     Channel() by String: |name| Key::Channel(name.clone());
-    Authorities() by (): |()| Key::Authorities;
+    TrustStore() by (): |()| Key::Authorities;
 }
 
 /// Rows read as what they are: a row of another table under a key is a fault, not a guess.
@@ -259,7 +259,7 @@ pub trait Read: Rows {
         self.get(id)
     }
 
-    fn tally(&self, of: &AccountId) -> Result<Option<Tally>, Fault> {
+    fn tally(&self, of: &AccountId) -> Result<Option<ScopeState>, Fault> {
         self.get(of)
     }
 

@@ -3,67 +3,73 @@
 
 mod verify;
 
-use audit::signed_command::{Order, Verb};
+use audit::signed_command::{AdminCommand, CommandKind};
 use decision::{DurationNs, NanoUsd, hex};
 
-use crate::command::{Act, Command, Decide, MeterChange, Request, Ruling};
+use crate::command::{ApprovalDecision, Command, Decide, MeterChange, Request, SessionAction};
 use crate::row::Guard;
 use crate::scope::{AccountId, GuardScope};
 
 pub(crate) use verify::told;
-pub use verify::{Orders, Unordered};
+pub use verify::{SignedCommandError, SignedCommandVerifier};
 
 /// None for what agents ask, what nodes see to, and what only stops something.
-pub fn of(command: &Command) -> Option<Order> {
+pub fn of(command: &Command) -> Option<AdminCommand> {
     Some(match command {
         Command::Release(it)
             if verify::is_drill(&it.by.name, it.by.organization.as_ref().map_or("", AsRef::as_ref)) =>
         {
             return None;
         }
-        Command::Release(it) => asked(Verb::Release, &it.request, &it.justification)
+        Command::Release(it) => asked(CommandKind::Release, &it.request, &it.justification)
             .with("scope", &it.scope)
             .with("ticket", &it.ticket),
-        Command::SetBudget(it) => {
-            of_account(Verb::SetBudget, &it.request, &it.justification, &it.account).with("limit", it.limit)
-        }
+        Command::SetBudget(it) => of_account(
+            CommandKind::SetBudget,
+            &it.request,
+            &it.justification,
+            &it.account,
+        )
+        .with("limit", it.limit),
         Command::GrantBudget(it) => of_amount(
-            Verb::Grant,
+            CommandKind::Grant,
             &it.request,
             &it.justification,
             &it.account,
             it.amount,
         ),
-        Command::Correct(it) => of_amount(
-            Verb::Correct,
+        Command::AdjustSpend(it) => of_amount(
+            CommandKind::Correct,
             &it.request,
             &it.justification,
             &it.account,
             it.amount,
         ),
-        Command::Carve(it) => of_amount(
-            Verb::Carve,
+        Command::AllocateBudget(it) => of_amount(
+            CommandKind::Carve,
             &it.request,
             &it.justification,
             &it.account,
             it.amount,
         )
         .with("guard", &it.guard),
-        Command::ReturnSlice(it) => of_account(Verb::Return, &it.request, &it.justification, &it.account),
+        Command::ReturnSlice(it) => {
+            of_account(CommandKind::Return, &it.request, &it.justification, &it.account)
+        }
         Command::SetMeter(it) => {
             let (verb, meter) = match &it.change {
-                MeterChange::Put(meter) => (Verb::SetMeter, format!("{} {meter}", meter.name)),
-                MeterChange::Remove(name) => (Verb::RemoveMeter, name.to_string()),
+                MeterChange::Put(meter) => (CommandKind::SetMeter, format!("{} {meter}", meter.name)),
+                MeterChange::Remove(name) => (CommandKind::RemoveMeter, name.to_string()),
             };
             of_account(verb, &it.request, &it.justification, &it.account).with("meter", meter)
         }
         Command::PutGuard(it) => with_guard(
-            asked(Verb::PutGuards, &it.request, &it.justification),
+            asked(CommandKind::PutGuards, &it.request, &it.justification),
             &it.scope,
             &it.guard,
         ),
         Command::PutBundle(it) => {
-            let order = asked(Verb::PutGuards, &it.request, &it.justification);
+            let order = asked(CommandKind::PutGuards, &it.request, &it.justification);
             let order = it
                 .guards
                 .iter()
@@ -73,16 +79,16 @@ pub fn of(command: &Command) -> Option<Order> {
         Command::Decide(it) => return decision(it),
         Command::Session(it) => {
             let verb = match it.act {
-                Act::ResetCircuit => Verb::ResetCircuit,
-                Act::Resume => Verb::Resume,
-                Act::Pause | Act::Terminate => return None,
+                SessionAction::ResetCircuit => CommandKind::ResetCircuit,
+                SessionAction::Resume => CommandKind::Resume,
+                SessionAction::Pause | SessionAction::Terminate => return None,
             };
             asked(verb, &it.request, &it.justification).with("session", &it.session)
         }
         Command::ResetLatch(it) => {
-            asked(Verb::ResetLatch, &it.request, &it.justification).with("scope", &it.scope)
+            asked(CommandKind::ResetLatch, &it.request, &it.justification).with("scope", &it.scope)
         }
-        Command::ClearLabels(it) => asked(Verb::ClearLabels, &it.request, &it.justification)
+        Command::ClearLabels(it) => asked(CommandKind::ClearLabels, &it.request, &it.justification)
             .with("session", &it.session)
             .with_each("label", it.labels.iter().map(|label| label.as_str())),
         Command::IssueCredential(it) => {
@@ -99,17 +105,17 @@ pub fn of(command: &Command) -> Option<Order> {
             let agents = it.holder.agents.iter().filter(|_| !is_itself);
             issue_key(it.request.id.as_str(), &it.holder.name, agents, it.valid_for)
         }
-        Command::Identities(it) if !it.revoke => {
-            asked(Verb::RestoreIdentity, &it.request, &it.reason).with("identity", &it.mark)
+        Command::SetRevocation(it) if !it.revoke => {
+            asked(CommandKind::RestoreIdentity, &it.request, &it.reason).with("identity", &it.mark)
         }
         Command::RetireKey(it) => {
-            asked(Verb::RetireKey, &it.request, &it.justification).with("key", &it.key_id)
+            asked(CommandKind::RetireKey, &it.request, &it.justification).with("key", &it.key_id)
         }
         Command::ActivateVersion(it) => activate_version(it.version),
         // A node takes a wiped one in again, and finishes what was cut short.
         Command::Members(it) if !it.by.name.starts_with("node/") => change_members(&it.change),
         Command::SetAuthorities(it) => {
-            let mut order = asked(Verb::SetAuthorities, &it.request, &it.justification);
+            let mut order = asked(CommandKind::SetAuthorities, &it.request, &it.justification);
             order.fields.extend(it.authorities.order().fields);
             order
         }
@@ -118,7 +124,7 @@ pub fn of(command: &Command) -> Option<Order> {
         | Command::Register(_)
         | Command::PreExec(_)
         | Command::PostExec(_)
-        | Command::Seen(_)
+        | Command::RecordHeartbeats(_)
         | Command::EndSession(_)
         | Command::Due
         | Command::Engage(_)
@@ -127,11 +133,11 @@ pub fn of(command: &Command) -> Option<Order> {
         | Command::Members(_)
         | Command::Refused(_)
         | Command::Redeem(_)
-        | Command::Identities(_)
+        | Command::SetRevocation(_)
         | Command::RevokeCredential(_)
         | Command::ConsoleUsed(_)
         | Command::EndConsole(_)
-        | Command::ChannelTold(_) => return None,
+        | Command::AdvanceChannelCursor(_) => return None,
     })
 }
 
@@ -142,56 +148,62 @@ pub fn issue_key(
     holder: &str,
     agents: impl IntoIterator<Item: std::fmt::Display>,
     valid_for: DurationNs,
-) -> Order {
-    Order::new(Verb::IssueKey)
+) -> AdminCommand {
+    AdminCommand::new(CommandKind::IssueKey)
         .with("request", request)
         .with("identity", holder)
         .with_each("agent", agents)
         .with("valid_ns", valid_for.nanos())
 }
 
-pub fn activate_version(version: u32) -> Order {
-    Order::new(Verb::ActivateVersion).with("version", version)
+pub fn activate_version(version: u32) -> AdminCommand {
+    AdminCommand::new(CommandKind::ActivateVersion).with("version", version)
 }
 
-pub fn change_members(change: &str) -> Order {
-    Order::new(Verb::ChangeMembers).with("change", change)
+pub fn change_members(change: &str) -> AdminCommand {
+    AdminCommand::new(CommandKind::ChangeMembers).with("change", change)
 }
 
-pub fn open_console(key: Option<[u8; 32]>) -> Order {
-    Order::new(Verb::OpenConsole).with_each("key", key.map(|key| hex(&key)))
+pub fn open_console(key: Option<[u8; 32]>) -> AdminCommand {
+    AdminCommand::new(CommandKind::OpenConsole).with_each("key", key.map(|key| hex(&key)))
 }
 
-fn asked(verb: Verb, request: &Request, reason: &str) -> Order {
-    Order::new(verb)
+fn asked(verb: CommandKind, request: &Request, reason: &str) -> AdminCommand {
+    AdminCommand::new(verb)
         .with("request", &request.id)
         .with("reason", reason)
 }
 
-fn of_account(verb: Verb, request: &Request, reason: &str, account: &AccountId) -> Order {
+fn of_account(verb: CommandKind, request: &Request, reason: &str, account: &AccountId) -> AdminCommand {
     asked(verb, request, reason).with("account", account)
 }
 
-fn of_amount(verb: Verb, request: &Request, reason: &str, account: &AccountId, amount: NanoUsd) -> Order {
+fn of_amount(
+    verb: CommandKind,
+    request: &Request,
+    reason: &str,
+    account: &AccountId,
+    amount: NanoUsd,
+) -> AdminCommand {
     of_account(verb, request, reason, account).with("amount", amount)
 }
 
-fn with_guard(order: Order, scope: &GuardScope, guard: &Guard) -> Order {
+fn with_guard(order: AdminCommand, scope: &GuardScope, guard: &Guard) -> AdminCommand {
     let replaces = (guard.version != 0).then_some(guard.version);
     order
         .with("guard", verify::named(scope, guard.clone()))
         .with_each("replaces", replaces)
 }
 
-fn decision(decide: &Decide) -> Option<Order> {
-    let order = asked(Verb::Decide, &decide.request, &decide.note)
+fn decision(decide: &Decide) -> Option<AdminCommand> {
+    let order = asked(CommandKind::Decide, &decide.request, &decide.note)
         .with("approval", &decide.approval)
         .with("ruling", decide.ruling.word())
         .with("shown", decide.info_digest);
     match &decide.ruling {
-        Ruling::Reject => None,
-        Ruling::Approve | Ruling::Defer | Ruling::Escalate => Some(order),
-        Ruling::Modify(successor) => Some(
+        ApprovalDecision::Reject => None,
+        ApprovalDecision::Approve | ApprovalDecision::Defer | ApprovalDecision::Escalate => Some(order),
+        ApprovalDecision::Modify(successor) => Some(
             order
                 .with("arguments", successor.digest)
                 .with("call_number", successor.call_number)

@@ -2,7 +2,7 @@
 
 use decision::{Facts, Reason, SessionId, Status, Timestamp, Verdict, decide};
 
-use crate::active_halts::Stops;
+use crate::active_halts::ActiveHalts;
 use crate::guard::path::GuardPath;
 use crate::row::{Call, Fault, Phase, Rows, Session, SessionStatus};
 
@@ -10,7 +10,7 @@ use crate::row::{Call, Fault, Phase, Rows, Session, SessionStatus};
 ///
 /// # Errors
 /// The rows cannot be read.
-pub fn stands_against(
+pub fn rejection_reason(
     rows: &(impl Rows + ?Sized),
     now: Timestamp,
     session_id: &SessionId,
@@ -19,7 +19,7 @@ pub fn stands_against(
     ticket_id: &str,
 ) -> Result<Option<Reason>, Fault> {
     let path = GuardPath::of(rows, session)?;
-    let stops = Stops::on(rows, session, Some(session_id), &path)?;
+    let stops = ActiveHalts::on(rows, session, Some(session_id), &path)?;
     let failed = failed_check(now, &path, session, stops.epoch, call, ticket_id);
     let decision = decide(&Facts {
         halt: stops.any_call().cloned(),
@@ -58,7 +58,7 @@ fn failed_check(
         Some("ticket_redeemed")
     } else if now >= ticket.expires_at {
         Some("ticket_expired")
-    } else if call.phase != Phase::Held {
+    } else if call.phase != Phase::Allowed {
         Some("ticket_settled")
     } else if ticket.policy_digest != path.digest()
         || ticket.halt_epoch < halted_at

@@ -2,7 +2,7 @@
 //! active at its place in the log, never as the newest that the binary has.
 
 use crate::command::{
-    Command, Identities, Init, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Register,
+    Command, Init, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Register, SetRevocation,
 };
 use crate::row::reply::Refusal;
 use crate::row::{Fault, Guard};
@@ -139,7 +139,7 @@ impl Feature {
 /// What to do about it.
 pub fn is_known(command: &Command, active: u32) -> Result<(), Refusal> {
     match command {
-        Command::ResetLatch(_) | Command::RetireKey(_) | Command::Identities(_) if active < 4 => {
+        Command::ResetLatch(_) | Command::RetireKey(_) | Command::SetRevocation(_) if active < 4 => {
             Err(too_new("this order", active))
         }
         Command::IssueCredential(_) | Command::RevokeCredential(_) if active < 8 => {
@@ -152,12 +152,12 @@ pub fn is_known(command: &Command, active: u32) -> Result<(), Refusal> {
             Err(too_new("labels", active))
         }
         Command::PutBundle(_) if active < 10 => Err(too_new("a bundle", active)),
-        Command::SetMeter(_) | Command::Carve(_) | Command::ReturnSlice(_)
+        Command::SetMeter(_) | Command::AllocateBudget(_) | Command::ReturnSlice(_)
             if !Feature::Meters.is_in(active) =>
         {
             Err(too_new("meters and slices", active))
         }
-        Command::ChannelTold(_) if active < 9 => Err(too_new("approval channels", active)),
+        Command::AdvanceChannelCursor(_) if active < 9 => Err(too_new("approval channels", active)),
         Command::SetAuthorities(_) if !Feature::OrdersAreSigned.is_in(active) => {
             Err(too_new("signed orders", active))
         }
@@ -218,11 +218,11 @@ pub fn suited(mut command: Command, active: u32) -> Result<Command, Refusal> {
             ..init
         })),
         Command::OpenConsole(it) if !signs => Ok(Command::OpenConsole(OpenConsole { key: None, ..it })),
-        Command::Identities(Identities {
+        Command::SetRevocation(SetRevocation {
             two_person: Some(true),
             ..
         }) if !Feature::TwoRestore.is_in(active) => Err(too_new("a revocation for two people", active)),
-        Command::Identities(order) => Ok(Command::Identities(Identities {
+        Command::SetRevocation(order) => Ok(Command::SetRevocation(SetRevocation {
             judged_at: order
                 .judged_at
                 .filter(|_| Feature::RevocationsInTurn.is_in(active)),

@@ -18,11 +18,11 @@ use decision::{
     OrganizationId, Reason, SessionId, Terminal, Timestamp, ToolName, Transition, decide,
 };
 use machine::command::{AgentPattern, Init, Limit, Params, PreExec, Principal, Successor};
-use machine::reply::{Place, Reply, VerdictReply};
+use machine::reply::{CommitPosition, Reply, VerdictReply};
 use machine::row::{Account, Call, Key, LastCall, Nonces, Phase, Row, Session, Trip, Waiting};
 use machine::row::{Approval, ApprovalStatus};
 use machine::{AccountId, Batch, Command, Guard, GuardScope, Position, VERSION, apply};
-use machine::{Change, Working};
+use machine::{Change, Overlay};
 
 type Rows = BTreeMap<Key, Row>;
 
@@ -133,7 +133,7 @@ fn ask(cluster: &Rows, line: &str) -> Result<String, Kind> {
     let answer = pre_exec(&rows, call);
     let expected = ["expected_verdict", "expected_reason"].map(|key| case.field(key).and_then(Value::as_str));
     let reason = answer.reason.word().into_owned();
-    assert_eq!([Some(answer.verdict.word()), Some(&reason)], expected, "{line}");
+    assert_eq!([Some(answer.verdict.as_str()), Some(&reason)], expected, "{line}");
     assert_also(&answer, &core, line);
     Ok(reason)
 }
@@ -408,7 +408,11 @@ fn hold_for(rows: &mut Rows, session: &mut Session, call: &PreExec, approval: Ap
     let held = Call {
         request: None,
         nonce: approval.nonce,
-        phase: if over { Phase::Cancelled } else { Phase::Waiting },
+        phase: if over {
+            Phase::Cancelled
+        } else {
+            Phase::AwaitingApproval
+        },
         answer: VerdictReply {
             session: id(),
             call_number: 1,
@@ -420,7 +424,7 @@ fn hold_for(rows: &mut Rows, session: &mut Session, call: &PreExec, approval: Ap
             approval_id: Some(approval_id.clone()),
             blocked_by: None,
             replayed: false,
-            place: Place::default(),
+            place: CommitPosition::default(),
             warnings: Vec::new(),
             authorization: None,
             retry_after: None,
@@ -460,7 +464,7 @@ fn run(rows: &Rows, command: Command) -> (Reply, Vec<Change>) {
         clock: None,
         commands: vec![command],
     };
-    let mut working = Working::over(rows);
+    let mut working = Overlay::over(rows);
     let mut applied = apply(&mut working, Position { term: 1, index: 1 }, &batch).unwrap();
     (applied.replies.pop().unwrap(), working.into_changes())
 }

@@ -16,7 +16,7 @@ use decision::{
 };
 use machine::command::{AgentPattern, Init, Limit, Params, PreExec, Principal, Register, Request, SetBudget};
 use machine::row::{Fault, Key, Row, Rows, bytes};
-use machine::{AccountId, Batch, Change, Command, Guard, Position, Reply, VERSION, Working, apply};
+use machine::{AccountId, Batch, Change, Command, Guard, Overlay, Position, Reply, VERSION, apply};
 
 /// Rows that count how often they are read.
 #[derive(Default)]
@@ -61,7 +61,7 @@ impl Counted {
 
     /// What a node does with a batch, but for its disk.
     fn carry_out(&self, at: Position, batch: &Batch) -> (Vec<Reply>, Vec<Change>) {
-        let mut working = Working::over(self);
+        let mut working = Overlay::over(self);
         let applied = apply(&mut working, at, batch).unwrap();
         let changes = working.into_changes();
         (applied.replies, changes)

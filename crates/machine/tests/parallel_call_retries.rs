@@ -9,7 +9,9 @@ mod log;
 use std::collections::BTreeMap;
 
 use decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, ToolName, Verdict};
-use machine::command::{AgentPattern, Decide, Init, Params, PreExec, Principal, Register, Request, Ruling};
+use machine::command::{
+    AgentPattern, ApprovalDecision, Decide, Init, Params, PreExec, Principal, Register, Request,
+};
 use machine::reply::Reply;
 use machine::row::{ApprovalStatus, Key, Row};
 use machine::{Command, Guard, ToolLimit};
@@ -56,7 +58,7 @@ impl World {
             by: by("org/acme/approver/ada", &[]),
             request: request(&format!("decide-{approval}")),
             approval,
-            ruling: Ruling::Approve,
+            ruling: ApprovalDecision::Approve,
             info_digest,
             note: String::new(),
         });

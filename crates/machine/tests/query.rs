@@ -12,12 +12,12 @@ use decision::{
 use machine::Guard;
 use machine::command::{Limit, Principal};
 use machine::query::{
-    AccountsWanted, Listed, Page, SessionsWanted, accounts, approvals, guard, guards, halted, halts, latched,
+    AccountsWanted, Listed, Page, SessionFilter, accounts, approvals, guard, guards, halted, halts, latched,
     open_holds, revoked, sessions,
 };
 use machine::row::{
-    Account, Approval, ApprovalStatus, Halt, HaltMode, Hold, Key, Latch, Revoked, Row, Session,
-    SessionStatus, Tally,
+    Account, Approval, ApprovalStatus, Halt, HaltMode, Hold, Key, Latch, Revoked, Row, ScopeState, Session,
+    SessionStatus,
 };
 use machine::{AccountId, GuardScope, Scope, Unsettled};
 
@@ -190,7 +190,7 @@ fn lists_hold_what_is_of_the_callers_organization() {
 #[test]
 fn pages_follow_each_other_and_the_last_has_no_token() {
     let rows = table();
-    let mut wanted = SessionsWanted {
+    let mut wanted = SessionFilter {
         of: None,
         statuses: Vec::new(),
         tripped: false,
@@ -216,7 +216,7 @@ fn pages_follow_each_other_and_the_last_has_no_token() {
         "two pages of two, and no third"
     );
 
-    let mut theirs = SessionsWanted {
+    let mut theirs = SessionFilter {
         page: page(10, None),
         ..wanted.clone()
     };
@@ -237,10 +237,10 @@ fn what_a_session_that_is_gone_has_latched_is_told_to_its_own() {
         session: id("gone"),
     });
     let tripped = |latch| {
-        Row::Tally(Tally {
+        Row::ScopeState(ScopeState {
             tripped: 1,
             latch,
-            ..Tally::default()
+            ..ScopeState::default()
         })
     };
     for (place, latch) in [
@@ -326,7 +326,7 @@ fn told(rows: &Table, by: &Principal, limit: usize) -> Vec<String> {
             break;
         }
     }
-    let of_all = |page| SessionsWanted {
+    let of_all = |page| SessionFilter {
         of: None,
         statuses: Vec::new(),
         tripped: false,

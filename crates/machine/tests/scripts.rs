@@ -21,14 +21,14 @@ use decision::{
 use format::{recorded, told};
 use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use machine::command::{
-    Act, AgentPattern, ChannelTold, EndSession, Engage, Identities, Init, IssueCredential, Params, PostExec,
-    PreExec, Principal, PutGuard, Redeem, RefusedAtEdge, Register, RegisterKey, Release, Request, ResetLatch,
-    RetireKey, RevokeCredential, Seen, SessionAct, Usage,
+    AdvanceChannelCursor, AgentPattern, EndSession, Engage, Init, IssueCredential, Params, PostExec, PreExec,
+    Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register, RegisterKey, Release,
+    Request, ResetLatch, RetireKey, RevokeCredential, SessionAct, SessionAction, SetRevocation, Usage,
 };
 use machine::reply::{Reply, VerdictReply};
 use machine::row::{CREDENTIAL_LEAST, Chain, HaltMode, Key, Row};
 use machine::{Applied, Batch, Command, Position, VERSION, invariants};
-use machine::{Change, Working};
+use machine::{Change, Overlay};
 use parse::{Failed, flag, guard, id, number, operator, request, required, root, signer, span};
 use test_each_file::test_each_path;
 
@@ -159,7 +159,7 @@ impl Script {
             "call" => Command::PreExec(self.pre_exec(args)?),
             "judged" | "saw" | "clear" | "bundle" => self.of_content(name, args)?,
             "post" => Command::PostExec(self.post_exec(args)?),
-            "seen" => Command::Seen(Seen {
+            "seen" => Command::RecordHeartbeats(RecordHeartbeats {
                 sessions: vec![self.session(args.next_pos().unwrap_or("1"))?],
             }),
             "end" => {
@@ -207,10 +207,10 @@ impl Script {
                 by: operator(args)?,
                 session: self.session(args.next_pos().unwrap_or("1"))?,
                 act: match name {
-                    "reset" => Act::ResetCircuit,
-                    "pause" => Act::Pause,
-                    "resume" => Act::Resume,
-                    _ => Act::Terminate,
+                    "reset" => SessionAction::ResetCircuit,
+                    "pause" => SessionAction::Pause,
+                    "resume" => SessionAction::Resume,
+                    _ => SessionAction::Terminate,
                 },
                 justification: "looked at".to_owned(),
                 request: required(request(args)?, &format!("{name}{}", self.index)),
@@ -221,7 +221,7 @@ impl Script {
                 justification: "looked at".to_owned(),
                 request: required(request(args)?, &format!("unlatch{}", self.index)),
             }),
-            "revoke" | "restore" => Command::Identities(Identities {
+            "revoke" | "restore" => Command::SetRevocation(SetRevocation {
                 by: operator(args)?,
                 mark: args.next_pos().ok_or("which identity?")?.to_owned(),
                 revoke: name == "revoke",
@@ -243,7 +243,7 @@ impl Script {
                 })
             }
             "link" | "open" | "used" | "leave" => person_at_console(name, args)?,
-            "told" => Command::ChannelTold(ChannelTold {
+            "told" => Command::AdvanceChannelCursor(AdvanceChannelCursor {
                 channel: args.next_pos().ok_or("which channel?")?.to_owned(),
                 to: args.take_key("to").ok_or("to=?")?.parse()?,
             }),
@@ -266,7 +266,7 @@ impl Script {
                     seed => signer(seed.unwrap_or("1"))?.public(),
                 },
             }),
-            "refused" => Command::Refused(RefusedAtEdge {
+            "refused" => Command::Refused(RecordAuthFailure {
                 by: operator(args)?,
                 rpc: "Halts.Release".to_owned(),
                 why: "needs role admin".to_owned(),
@@ -481,8 +481,8 @@ impl Script {
             term: self.term,
             index: self.index,
         };
-        let mut working = Working::over(&self.rows);
-        let context = machine::Context {
+        let mut working = Overlay::over(&self.rows);
+        let context = machine::ApplyInput {
             at,
             members: &[],
             entries: &self.entries.as_slice(),

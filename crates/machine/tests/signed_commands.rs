@@ -21,13 +21,13 @@ mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use audit::signed_command::{Authorities, Signature, Verb, browser_key, marks, person};
+use audit::signed_command::{CommandKind, Signature, TrustStore, browser_key, marks, person};
 use audit::{Entry, Kind};
 use authority::{Authority, Person, statement};
 use decision::{CredentialId, Digest, NanoUsd, OrganizationId, Timestamp};
 use generator::{Cast, Rows};
-use machine::command::{EndConsole, GrantBudget, Identities, OpenConsole, Principal, SetAuthorities};
-use machine::signed_command::{self, Orders, Unordered};
+use machine::command::{EndConsole, GrantBudget, OpenConsole, Principal, SetAuthorities, SetRevocation};
+use machine::signed_command::{self, SignedCommandError, SignedCommandVerifier};
 use machine::{Command, Reply};
 use names::request;
 use proptest::collection::vec;
@@ -47,7 +47,7 @@ struct World {
 }
 
 impl World {
-    fn under(authority: &Authority, authorities: Option<Authorities>) -> Self {
+    fn under(authority: &Authority, authorities: Option<TrustStore>) -> Self {
         let mut world = Self {
             now: 3_600 * SECOND,
             ..Self::default()
@@ -96,8 +96,8 @@ impl World {
     }
 }
 
-fn checked(chain: &[Entry]) -> Result<(u64, u64), Unordered> {
-    let mut orders = Orders::default();
+fn checked(chain: &[Entry]) -> Result<(u64, u64), SignedCommandError> {
+    let mut orders = SignedCommandVerifier::default();
     chain.iter().try_for_each(|entry| orders.push(entry))?;
     Ok((orders.signed, orders.vouched))
 }
@@ -120,7 +120,7 @@ fn grant(by: Principal, id: &str) -> Command {
     })
 }
 
-fn set(authorities: Authorities, id: &str) -> Command {
+fn set(authorities: TrustStore, id: &str) -> Command {
     Command::SetAuthorities(SetAuthorities {
         by: named(ROOT),
         authorities,
@@ -130,7 +130,7 @@ fn set(authorities: Authorities, id: &str) -> Command {
 }
 
 /// Random commands, signed by whom they name; and of each verb the first that was carried out, with the world before it.
-fn signed_at_random(authority: &Authority) -> (World, BTreeMap<Verb, (World, Command)>) {
+fn signed_at_random(authority: &Authority) -> (World, BTreeMap<CommandKind, (World, Command)>) {
     let (mut runner, steps) = (TestRunner::deterministic(), vec(step::step(), 1..9));
     let (mut world, mut cast, mut firsts) = (
         World::under(authority, Some(authority.alone())),
@@ -216,7 +216,7 @@ fn whoever_has_all_signing_keys_changes_no_order_in_an_export() {
         },
     ];
     for (verb, (before, _)) in firsts {
-        let mut orders = Orders::default();
+        let mut orders = SignedCommandVerifier::default();
         before.chain.iter().for_each(|entry| orders.push(entry).unwrap());
         let honest = world.chain[before.chain.len()..]
             .iter()
@@ -231,7 +231,7 @@ fn whoever_has_all_signing_keys_changes_no_order_in_an_export() {
             );
         }
         assert_eq!(orders.push(honest), Ok(()));
-        let again = (verb != Verb::ChangeMembers).then_some(Unordered::Again);
+        let again = (verb != CommandKind::ChangeMembers).then_some(SignedCommandError::Again);
         assert_eq!(orders.push(honest).err(), again, "{verb}");
     }
 }
@@ -295,7 +295,7 @@ fn a_signature_counts_of_that_person_in_that_role_here_and_now() {
     );
 
     let mark = marks(&root.certificate).remove(1);
-    let revoke = Command::Identities(Identities {
+    let revoke = Command::SetRevocation(SetRevocation {
         by: named("cluster/admin/eve"),
         mark,
         revoke: true,
@@ -418,7 +418,7 @@ fn no_unsigned_command_spoils_the_export_or_takes_a_second_person_away() {
     world.refuses(Command::OpenConsole(open), "not for its role");
 
     let order = |by: Principal, mark: &str, revoke, two_person, id: &str| {
-        Command::Identities(Identities {
+        Command::SetRevocation(SetRevocation {
             by,
             mark: format!("org/acme/operator/{mark}"),
             revoke,

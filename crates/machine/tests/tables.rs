@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use decision::{AgentId, Digest, DurationNs, HitlRule, NanoUsd, OrganizationId, Reason, SessionId, ToolName};
 use machine::command::{
-    Act, AgentPattern, Engage, Init, Limit, Params, PostExec, PreExec, Principal, PutGuard, Register,
-    Request, SessionAct, SetBudget,
+    AgentPattern, Engage, Init, Limit, Params, PostExec, PreExec, Principal, PutGuard, Register, Request,
+    SessionAct, SessionAction, SetBudget,
 };
 use machine::reply::{Refusal, Reply};
 use machine::row::{Key, Row};
@@ -386,7 +386,7 @@ fn halted(world: &mut World) {
     }));
 }
 
-fn act(world: &mut World, act: Act) {
+fn act(world: &mut World, act: SessionAction) {
     let session = world.session.clone();
     world.apply(Command::Session(SessionAct {
         by: root(),
@@ -398,11 +398,11 @@ fn act(world: &mut World, act: Act) {
 }
 
 fn ended(world: &mut World) {
-    act(world, Act::Terminate);
+    act(world, SessionAction::Terminate);
 }
 
 fn paused(world: &mut World) {
-    act(world, Act::Pause);
+    act(world, SessionAction::Pause);
 }
 
 fn suspend(world: &mut World, account: &str) {
@@ -594,7 +594,7 @@ fn a_reset_clears_the_counter_that_tripped_and_no_other() {
     assert_eq!(world.call(first), Ok(Reason::WithinThresholds));
     let second = world.plain(2);
     assert_eq!(world.call(second), Ok(Reason::MaxRepeatExceeded));
-    act(&mut world, Act::ResetCircuit);
+    act(&mut world, SessionAction::ResetCircuit);
     let third = world.plain(3);
     assert_eq!(world.call(third), Ok(Reason::WithinThresholds));
     // Two calls in all, as before the reset.
@@ -642,7 +642,7 @@ fn a_guard_that_says_nothing_of_sessions_has_the_shipped_bounds() {
         for (open, opens) in [(most - 1, true), (most, false)] {
             let mut world = World::under(Guard::default());
             let place = Key::Tally(place.parse().unwrap());
-            let Some(Row::Tally(tally)) = world.rows.get_mut(&place) else {
+            let Some(Row::ScopeState(tally)) = world.rows.get_mut(&place) else {
                 panic!("{place:?}")
             };
             // Instead of so many registrations.

@@ -11,7 +11,7 @@ use machine::command::{ActivateVersion, Engage, Init, Members, Principal, Regist
 use machine::row::{Answer, Fault, HaltMode, Key, Read as _, Row, bytes};
 use machine::version::OLDEST;
 use machine::{
-    Batch, Change, Command, Context, Guard, Position, Refusal, Reply, Scope, VERSION, Working, apply,
+    ApplyInput, Batch, Change, Command, Guard, Overlay, Position, Refusal, Reply, Scope, VERSION, apply,
 };
 use minicbor::Encode;
 
@@ -43,7 +43,7 @@ impl World {
         vouched_by: Vec<Option<String>>,
     ) -> Result<Vec<Reply>, Fault> {
         self.index += 1;
-        let context = Context {
+        let context = ApplyInput {
             at: Position {
                 term: 1,
                 index: self.index,
@@ -59,7 +59,7 @@ impl World {
             vouched_by,
             clock: None,
         };
-        let mut working = Working::over(&self.rows);
+        let mut working = Overlay::over(&self.rows);
         let applied = apply(&mut working, context, &batch)?;
         for change in working.into_changes() {
             match change {
@@ -161,7 +161,7 @@ fn a_version_is_raised_where_all_members_have_it_and_never_lowered() {
     }
     let replies = world.send(OLDEST, vec![by_tenant]).unwrap();
     assert!(
-        matches!(replies[0], Reply::Refused(Refusal::NotYours(_))),
+        matches!(replies[0], Reply::Refused(Refusal::PermissionDenied(_))),
         "{replies:?}"
     );
     assert_eq!(world.version(), OLDEST);
@@ -269,7 +269,7 @@ fn the_digest_of_changes_is_of_batches_however_they_are_run() {
         let before = digest(&world);
         if together {
             // Two batches over one working set, as a run of log entries is applied.
-            let mut working = Working::over(&world.rows);
+            let mut working = Overlay::over(&world.rows);
             for (index, change) in [(2, "a"), (3, "b")] {
                 let batch = Batch {
                     proposed: Timestamp::from_nanos(index),
@@ -368,7 +368,7 @@ fn an_engagement_brings_its_halt_and_the_retry_memory_keeps_none() {
         assert_eq!((stood, halt.history.len()), (before, changes), "{id}");
     }
     let kept = |row: &Row| match row {
-        Row::Recorded(recorded) => matches!(&recorded.answer, Answer::Reply(reply)
+        Row::IdempotencyRecord(recorded) => matches!(&recorded.answer, Answer::Reply(reply)
             if matches!(&**reply, Reply::Halt(reply) if reply.halt.is_none())),
         _ => false,
     };

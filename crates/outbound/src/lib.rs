@@ -32,7 +32,7 @@ const ANSWER_BYTES_MAX: usize = 256 * 1024;
 
 /// A way out.
 #[derive(Clone)]
-pub struct Outbound {
+pub struct HttpClient {
     tls: TlsConnector,
     /// Private addresses may be asked, too, and without TLS.
     private: bool,
@@ -40,7 +40,7 @@ pub struct Outbound {
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
-pub enum Failed {
+pub enum HttpError {
     #[error("{0} is no address to ask: https://HOST/PATH is")]
     Address(String),
     #[error("{0} leads to a private address, and `private` is not set")]
@@ -63,7 +63,7 @@ pub struct NoAuthority {
     why: String,
 }
 
-impl fmt::Debug for Outbound {
+impl fmt::Debug for HttpClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Outbound")
             .field("private", &self.private)
@@ -71,7 +71,7 @@ impl fmt::Debug for Outbound {
     }
 }
 
-impl Outbound {
+impl HttpClient {
     /// Trusts the authorities in a file; without one, those that this machine trusts.
     ///
     /// # Errors
@@ -118,14 +118,14 @@ impl Outbound {
     ///
     /// # Errors
     /// Nobody answered, or nobody may be asked.
-    pub async fn send(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, Failed> {
+    pub async fn send(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, HttpError> {
         let answer = tokio::time::timeout(PATIENCE, self.ask(request));
-        answer.await.unwrap_or(Err(Failed::Slow))
+        answer.await.unwrap_or(Err(HttpError::Slow))
     }
 
-    async fn ask(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, Failed> {
+    async fn ask(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, HttpError> {
         let (mut parts, body) = request.into_parts();
-        let wrong = || Failed::Address(parts.uri.to_string());
+        let wrong = || HttpError::Address(parts.uri.to_string());
         let is_tls = match parts.uri.scheme_str() {
             Some("https") => true,
             Some("http") if self.private => false,
@@ -155,7 +155,7 @@ impl Outbound {
         }
     }
 
-    async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, Failed> {
+    async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, HttpError> {
         let found: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await?.collect();
         // What is connected to is what was looked at: the name is not asked again.
         let may: Vec<SocketAddr> = found
@@ -163,7 +163,7 @@ impl Outbound {
             .filter(|address| self.private || is_public(address.ip()))
             .collect();
         if may.is_empty() {
-            return Err(Failed::Private(host.to_owned()));
+            return Err(HttpError::Private(host.to_owned()));
         }
         Ok(TcpStream::connect(may.as_slice()).await?)
     }
@@ -172,15 +172,15 @@ impl Outbound {
 async fn talk(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,
-) -> Result<Response<Vec<u8>>, Failed> {
+) -> Result<Response<Vec<u8>>, HttpError> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let asking = async {
         let (parts, body) = sender.send_request(request).await?.into_parts();
         let whole = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
         let whole = whole.map_err(|error| match error.downcast::<hyper::Error>() {
-            Ok(error) => Failed::Http(*error),
-            Err(other) if other.is::<LengthLimitError>() => Failed::Large,
-            Err(other) => Failed::Connection(io::Error::other(other)),
+            Ok(error) => HttpError::Http(*error),
+            Err(other) if other.is::<LengthLimitError>() => HttpError::Large,
+            Err(other) => HttpError::Connection(io::Error::other(other)),
         })?;
         Ok(Response::from_parts(parts, whole.to_bytes().into()))
     };

@@ -3,7 +3,7 @@ use std::time::Instant;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-use super::{ANSWER_BYTES_MAX, Failed, Outbound};
+use super::{ANSWER_BYTES_MAX, HttpClient, HttpError};
 
 /// Answers one request with these bytes; gives its address.
 async fn answering(with: Vec<u8>) -> String {
@@ -24,7 +24,7 @@ fn post(uri: &str) -> hyper::Request<Vec<u8>> {
 
 #[tokio::test]
 async fn what_comes_back_is_given_whatever_its_status() {
-    let outbound = Outbound::new(None, true).unwrap();
+    let outbound = HttpClient::new(None, true).unwrap();
     let moved = "HTTP/1.1 302 Found\r\nLocation: http://169.254.169.254/\r\nContent-Length: 2\r\n\r\nno";
     let answer = outbound.send(post(&answering(moved.into()).await)).await.unwrap();
     assert_eq!(
@@ -35,7 +35,7 @@ async fn what_comes_back_is_given_whatever_its_status() {
 
 #[tokio::test]
 async fn nobody_private_is_asked_unless_that_is_set() {
-    let outbound = Outbound::new(None, false).unwrap();
+    let outbound = HttpClient::new(None, false).unwrap();
     for address in [
         "https://127.0.0.1/",
         "https://localhost:1/",
@@ -44,33 +44,33 @@ async fn nobody_private_is_asked_unless_that_is_set() {
     ] {
         let refused = outbound.send(post(address)).await;
         assert!(
-            matches!(refused, Err(Failed::Private(_))),
+            matches!(refused, Err(HttpError::Private(_))),
             "{address}: {refused:?}"
         );
     }
     let refused = outbound.send(post("http://example.com/")).await;
-    assert!(matches!(refused, Err(Failed::Address(_))), "{refused:?}");
+    assert!(matches!(refused, Err(HttpError::Address(_))), "{refused:?}");
 }
 
 #[tokio::test]
 async fn answers_have_an_end() {
-    let outbound = Outbound::new(None, true).unwrap();
+    let outbound = HttpClient::new(None, true).unwrap();
     let mut long = b"HTTP/1.1 200 OK\r\n\r\n".to_vec();
     long.resize(long.len() + ANSWER_BYTES_MAX + 1, b'x');
     let refused = outbound.send(post(&answering(long).await)).await;
-    assert!(matches!(refused, Err(Failed::Large)), "{refused:?}");
+    assert!(matches!(refused, Err(HttpError::Large)), "{refused:?}");
     let cut = b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf".to_vec();
     let refused = outbound.send(post(&answering(cut).await)).await;
-    assert!(matches!(refused, Err(Failed::Http(_))), "{refused:?}");
+    assert!(matches!(refused, Err(HttpError::Http(_))), "{refused:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn whoever_never_answers_is_left() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}/", listener.local_addr().unwrap());
-    let outbound = Outbound::new(None, true).unwrap();
+    let outbound = HttpClient::new(None, true).unwrap();
     let begun = Instant::now();
     let refused = outbound.send(post(&address)).await;
-    assert!(matches!(refused, Err(Failed::Slow)), "{refused:?}");
+    assert!(matches!(refused, Err(HttpError::Slow)), "{refused:?}");
     assert!(begun.elapsed().as_secs() < 5);
 }

@@ -9,18 +9,18 @@ use audit::ChainHead;
 use decision::{Digest, Timestamp};
 use machine::restore::Restore;
 use machine::row::Row;
-use machine::{Position, Working};
+use machine::{Overlay, Position};
 use openraft::impls::leader_id_adv::LeaderId;
 use sha2::{Digest as _, Sha256};
 
-use crate::data_dir::{DirectoryHome, Home as _};
+use crate::data_dir::{DataDir as _, DirectoryHome};
 use crate::error::StoreError;
 use crate::keys;
-use crate::kv::{Disk, Durability, Op, Space};
+use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::raft::codec;
 use crate::raft::type_config::{LogId, Member, Membership, StoredMembership, Vote};
 use crate::snapshot::{self, MAGIC, SnapshotData};
-use crate::state::current::{Live, Progress};
+use crate::state::current::{CurrentState, Progress};
 use crate::state::row_cache::StateDisk;
 use crate::state::rows::DiskRows;
 use crate::store::Options;
@@ -69,7 +69,7 @@ impl Backup {
         let first = data.chunk(0).and_then(|chunk| snapshot::records(&chunk.bytes));
         let first = first.map(|(records, _)| records).unwrap_or_default();
         let mut rows = first.iter().map(|op| match op {
-            Op::Put(Space::Rows, _, row) => codec::exact::<Row>(row).ok(),
+            Op::Put(Keyspace::Rows, _, row) => codec::exact::<Row>(row).ok(),
             _ => None,
         });
         let (Some(Row::Cluster(cluster)), Some(Row::Chain(chain))) =
@@ -152,19 +152,19 @@ impl Restoring {
         let membership = codec::encode_membership(&StoredMembership::new(Some(at), alone));
         let put = |space, key: &[u8], value| Op::Put(space, key.to_vec(), value);
         let place = [
-            put(Space::StateMeta, keys::APPLIED, codec::encode_log_id(&at)),
-            put(Space::StateMeta, keys::MEMBERSHIP, membership),
+            put(Keyspace::StateMeta, keys::APPLIED, codec::encode_log_id(&at)),
+            put(Keyspace::StateMeta, keys::MEMBERSHIP, membership),
         ];
         state.write(&place, Durability::Synced)?;
         let vote = Vote::new(BEGINS.term, raft_id);
         let log = [
-            put(Space::LogMeta, keys::VOTE, codec::encode_vote(&vote)),
-            put(Space::LogMeta, keys::PURGED, codec::encode_log_id(&at)),
+            put(Keyspace::LogMeta, keys::VOTE, codec::encode_vote(&vote)),
+            put(Keyspace::LogMeta, keys::PURGED, codec::encode_log_id(&at)),
         ];
         home.open_log()?.write(&log, Durability::Synced)?;
         home.set_cluster_id(&restore.chain_id)?;
         // No log leads to this state: whoever joins needs a snapshot.
-        let live = Live::over(StateDisk::over(state, 0), Some(at), Progress::default());
+        let live = CurrentState::over(StateDisk::over(state, 0), Some(at), Progress::default());
         snapshot::build(&live, &home)?;
         Point::RestoreDone.reached();
         home.restored()
@@ -172,21 +172,21 @@ impl Restoring {
 }
 
 /// Makes the old cluster's rows the new one's, and begins its chain.
-fn renew(state: &dyn Disk, restore: &Restore) -> Result<(), StoreError> {
+fn renew(state: &dyn KvStore, restore: &Restore) -> Result<(), StoreError> {
     let (first, last) = (keys::number(0), keys::number(u64::MAX));
-    let old_chain = Op::DeleteRange(Space::Audit, first.to_vec(), last.to_vec());
+    let old_chain = Op::DeleteRange(Keyspace::Audit, first.to_vec(), last.to_vec());
     state.write(&[old_chain], Durability::Unsynced)?;
     let rows = DiskRows(state);
     let mut next = Some(Restore::FIRST);
     while let Some(from) = next {
-        let mut working = Working::over(&rows);
+        let mut working = Overlay::over(&rows);
         let step = restore.step(&mut working, BEGINS, &from);
         let step = step.map_err(|fault| StoreError::Restore(fault.to_string()))?;
         let step = step.map_err(|refusal| StoreError::Restore(refusal.to_string()))?;
         let mut ops = StateDisk::ops(&mut working.into_changes());
         ops.extend(step.entries.iter().map(|entry| {
             let key = keys::number(entry.sequence).to_vec();
-            Op::Put(Space::Audit, key, machine::row::bytes(entry))
+            Op::Put(Keyspace::Audit, key, machine::row::bytes(entry))
         }));
         state.write(&ops, Durability::Unsynced)?;
         Point::RestoreHalfDone.reached();

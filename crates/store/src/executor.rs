@@ -8,7 +8,7 @@ use tokio::task::{block_in_place, spawn_blocking};
 /// Where long work runs: RocksDB's on the blocking threads, the memory twin's in place (a simulation has
 /// one thread).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Work {
+pub(crate) enum Executor {
     Threads,
     Inline,
 }
@@ -16,7 +16,7 @@ pub(crate) enum Work {
 /// How nice work is that nobody waits for (`nice`): it gets a third of what a thread of calls gets.
 const NICE_ASIDE: i32 = 10;
 
-impl Work {
+impl Executor {
     pub async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         match self {
             Self::Threads => spawn_blocking(work).await.map_err(io::Error::other),
@@ -25,7 +25,10 @@ impl Work {
     }
 
     /// Runs what takes seconds behind the calls. The thread is its own: none gets its priority back.
-    pub async fn aside<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    pub async fn spawn_low_priority<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
         if self == Self::Inline {
             return Ok(work());
         }

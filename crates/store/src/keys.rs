@@ -7,7 +7,7 @@ use decision::{
     AgentId, ApprovalId, CredentialId, GuardId, InvalidId, OrganizationId, RequestId, SessionId, SessionKey,
     Timestamp,
 };
-use machine::row::{DueWork, Key, Requester};
+use machine::row::{Key, Requester, Timer};
 use machine::{AccountId, GuardScope, Scope};
 
 /// Tables of `Space::Rows`, the first byte of a key. Never reuse a number.
@@ -240,20 +240,20 @@ impl Writer {
         }
     }
 
-    fn due_work(&mut self, work: &DueWork) -> &mut Self {
+    fn due_work(&mut self, work: &Timer) -> &mut Self {
         match work {
-            DueWork::HoldExpiry(id, number) => self.byte(0).text(id.as_str()).number(*number),
-            DueWork::SessionIdle(id) => self.byte(1).text(id.as_str()),
-            DueWork::SessionEnd(id) => self.byte(2).text(id.as_str()),
-            DueWork::SessionRemoval(id) => self.byte(3).text(id.as_str()),
-            DueWork::RequestExpiry(by, id) => self.byte(4).requester(by).text(id.as_str()),
-            DueWork::ApprovalExpiry(id) => self.byte(5).text(id.as_str()),
-            DueWork::ApprovalRemoval(id) => self.byte(6).text(id.as_str()),
-            DueWork::DrainEnd(scope) => self.byte(7).scope(scope),
-            DueWork::CredentialExpiry(id) => self.byte(8).text(id.as_str()),
-            DueWork::LabelsExpiry(of, agent) => self.byte(9).text(of.as_str()).text(agent.as_str()),
-            DueWork::OlderGuards => self.byte(13),
-            DueWork::PeriodEnd(id) => self.byte(14).account(id),
+            Timer::HoldExpiry(id, number) => self.byte(0).text(id.as_str()).number(*number),
+            Timer::SessionIdle(id) => self.byte(1).text(id.as_str()),
+            Timer::SessionEnd(id) => self.byte(2).text(id.as_str()),
+            Timer::SessionRemoval(id) => self.byte(3).text(id.as_str()),
+            Timer::RequestExpiry(by, id) => self.byte(4).requester(by).text(id.as_str()),
+            Timer::ApprovalExpiry(id) => self.byte(5).text(id.as_str()),
+            Timer::ApprovalRemoval(id) => self.byte(6).text(id.as_str()),
+            Timer::DrainEnd(scope) => self.byte(7).scope(scope),
+            Timer::CredentialExpiry(id) => self.byte(8).text(id.as_str()),
+            Timer::LabelsExpiry(of, agent) => self.byte(9).text(of.as_str()).text(agent.as_str()),
+            Timer::OlderGuards => self.byte(13),
+            Timer::PeriodEnd(id) => self.byte(14).account(id),
         }
     }
 }
@@ -355,20 +355,20 @@ impl Reader<'_> {
         }
     }
 
-    fn due_work(&mut self) -> Result<DueWork, KeyError> {
+    fn due_work(&mut self) -> Result<Timer, KeyError> {
         match self.byte()? {
-            0 => Ok(DueWork::HoldExpiry(self.session()?, self.number()?)),
-            1 => Ok(DueWork::SessionIdle(self.session()?)),
-            2 => Ok(DueWork::SessionEnd(self.session()?)),
-            3 => Ok(DueWork::SessionRemoval(self.session()?)),
-            4 => Ok(DueWork::RequestExpiry(self.requester()?, self.request()?)),
-            5 => Ok(DueWork::ApprovalExpiry(self.approval()?)),
-            6 => Ok(DueWork::ApprovalRemoval(self.approval()?)),
-            7 => Ok(DueWork::DrainEnd(self.scope()?)),
-            8 => Ok(DueWork::CredentialExpiry(self.credential()?)),
-            9 => Ok(DueWork::LabelsExpiry(self.organization()?, self.agent()?)),
-            13 => Ok(DueWork::OlderGuards),
-            14 => Ok(DueWork::PeriodEnd(self.account()?)),
+            0 => Ok(Timer::HoldExpiry(self.session()?, self.number()?)),
+            1 => Ok(Timer::SessionIdle(self.session()?)),
+            2 => Ok(Timer::SessionEnd(self.session()?)),
+            3 => Ok(Timer::SessionRemoval(self.session()?)),
+            4 => Ok(Timer::RequestExpiry(self.requester()?, self.request()?)),
+            5 => Ok(Timer::ApprovalExpiry(self.approval()?)),
+            6 => Ok(Timer::ApprovalRemoval(self.approval()?)),
+            7 => Ok(Timer::DrainEnd(self.scope()?)),
+            8 => Ok(Timer::CredentialExpiry(self.credential()?)),
+            9 => Ok(Timer::LabelsExpiry(self.organization()?, self.agent()?)),
+            13 => Ok(Timer::OlderGuards),
+            14 => Ok(Timer::PeriodEnd(self.account()?)),
             _ => Err(KeyError::Malformed),
         }
     }

@@ -8,7 +8,7 @@ use std::io;
 
 /// Where a key lives; the log's spaces and the state's are on disks of their own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Space {
+pub enum Keyspace {
     /// Vote, committed and purged log ids.
     LogMeta,
     /// Log entries by index.
@@ -21,7 +21,7 @@ pub enum Space {
     Audit,
 }
 
-impl Space {
+impl Keyspace {
     pub const LOG: &[Self] = &[Self::LogMeta, Self::LogEntries];
     pub const STATE: &[Self] = &[Self::StateMeta, Self::Rows, Self::Audit];
 }
@@ -29,10 +29,10 @@ impl Space {
 /// One change; a batch of them is written as one.
 #[derive(Debug, Clone)]
 pub enum Op {
-    Put(Space, Vec<u8>, Vec<u8>),
-    Delete(Space, Vec<u8>),
+    Put(Keyspace, Vec<u8>, Vec<u8>),
+    Delete(Keyspace, Vec<u8>),
     /// Deletes `from <= key < until`.
-    DeleteRange(Space, Vec<u8>, Vec<u8>),
+    DeleteRange(Keyspace, Vec<u8>, Vec<u8>),
 }
 
 /// The bytes of their keys and values.
@@ -72,21 +72,21 @@ pub type Visitor<'v> = &'v mut dyn FnMut(&[u8], &[u8]) -> bool;
 
 /// Reads, from a disk as it is or from a view of it.
 pub trait Read {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError>;
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError>;
     /// Visits `from <= key < until` in order; no `until` means to the end.
     fn visit(
         &self,
-        space: Space,
+        space: Keyspace,
         from: &[u8],
         until: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), DiskError>;
     /// Gives the greatest key and its value.
-    fn last(&self, space: Space) -> Result<Option<Record>, DiskError>;
+    fn last(&self, space: Keyspace) -> Result<Option<Record>, DiskError>;
 }
 
 /// An ordered key-value engine. Batches are atomic, and a crash keeps a prefix of them in order.
-pub trait Disk: Read + fmt::Debug + Send + Sync {
+pub trait KvStore: Read + fmt::Debug + Send + Sync {
     fn write(&self, batch: &[Op], durability: Durability) -> Result<(), DiskError>;
     /// Makes all that was written survive power loss.
     fn flush(&self) -> Result<(), DiskError>;
@@ -96,7 +96,7 @@ pub trait Disk: Read + fmt::Debug + Send + Sync {
         Backlog::default()
     }
     /// Gives back the room of what was deleted below this key, which may take a while.
-    fn compact(&self, space: Space, until: &[u8]) -> Result<(), DiskError>;
+    fn compact(&self, space: Keyspace, until: &[u8]) -> Result<(), DiskError>;
     /// A view that later writes do not change.
     fn view(&self) -> Box<dyn Read + '_>;
     /// The same for who reads much, once: it pushes nothing out of a cache.

@@ -36,22 +36,23 @@ mod testing;
 
 pub use audit::archive::{Archive, Gap, RECENT_ENTRIES};
 pub use backup::{Backup, Restoring};
-pub use data_dir::disk_space::{DiskSpace, Room, RoomFor};
+pub use data_dir::disk_space::{DiskMonitor, DiskPressure, DiskSpace};
 pub use data_dir::metadata::Identity;
 pub use error::StoreError;
-pub use kv::memory::{Kept, MemoryDisk, MemoryNode};
-pub use pending_params::{HELD_BYTES_MAX, HeldArguments, HeldPart};
+pub use kv::memory::{CrashSurvival, MemoryDisk, MemoryNode};
+pub use pending_params::{HELD_BYTES_MAX, ParamsKind, PendingParams};
 pub use raft::codec::decode_entry;
 pub use raft::log_store::{LogReader, LogStore};
 pub use raft::state_machine::StateMachine;
 pub use raft::type_config::{
-    Answers, Entry, LogId, Member, Membership, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership, Vote,
+    ApplyResponse, Entry, LogId, Member, Membership, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership,
+    Vote,
 };
 pub use snapshot::{
     CHUNK_BYTES, Chunk, Receiving, SnapshotBuilder, SnapshotData, SnapshotInfo, Snapshots, Stage,
 };
 pub use state::current::Progress;
 pub use state::reader::{StateHash, StateReader, StateView};
-pub use state::row_cache::Glance;
-pub use store::{Options, Owner, Store};
+pub use state::row_cache::CachedReader;
+pub use store::{IdentityHandle, Options, Store};
 pub use testing::injected_bugs::Bug;

@@ -22,7 +22,7 @@ const BYTES_MAX: usize = 256 << 20;
 
 /// Whose arguments they are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum HeldPart {
+pub enum ParamsKind {
     /// Of the call that was asked about.
     Call,
     /// Of the call that a person put in its place, by their digest: each of two who edit at once has theirs kept before
@@ -30,7 +30,7 @@ pub enum HeldPart {
     Successor(Digest),
 }
 
-impl HeldPart {
+impl ParamsKind {
     /// The successor that has these arguments; none where no call can have them.
     pub fn successor(params: &[u8]) -> Option<Self> {
         decision::params::inspect(params).digest.map(Self::Successor)
@@ -46,12 +46,12 @@ impl HeldPart {
 
 /// What waits for a decision on this node.
 #[derive(Debug, Clone)]
-pub struct HeldArguments(Arc<Guarded<Kept>>);
+pub struct PendingParams(Arc<Guarded<Kept>>);
 
 #[derive(Debug)]
 struct Kept {
     place: Place,
-    known: BTreeMap<(ApprovalId, HeldPart), Known>,
+    known: BTreeMap<(ApprovalId, ParamsKind), Known>,
     total: usize,
     by_organization: BTreeMap<OrganizationId, usize>,
 }
@@ -66,10 +66,10 @@ struct Known {
 enum Place {
     /// A file each; the organization's name is its first line.
     Directory(PathBuf),
-    Memory(BTreeMap<(ApprovalId, HeldPart), Vec<u8>>),
+    Memory(BTreeMap<(ApprovalId, ParamsKind), Vec<u8>>),
 }
 
-impl HeldArguments {
+impl PendingParams {
     /// Opens the directory, or makes it, and takes in what is there.
     pub(crate) fn in_directory(dir: PathBuf) -> Result<Self, StoreError> {
         fs::create_dir_all(&dir).map_err(StoreError::file(format!("making {}", dir.display())))?;
@@ -107,7 +107,7 @@ impl HeldArguments {
         &self,
         organization: &OrganizationId,
         approval: &ApprovalId,
-        part: HeldPart,
+        part: ParamsKind,
         bytes: &[u8],
     ) -> Result<(), StoreError> {
         let mut kept = self.0.lock();
@@ -129,7 +129,7 @@ impl HeldArguments {
     }
 
     /// Gives arguments back; none where this node has none. Whoever shows them compares them with their digest.
-    pub fn get(&self, approval: &ApprovalId, part: HeldPart) -> Option<Vec<u8>> {
+    pub fn get(&self, approval: &ApprovalId, part: ParamsKind) -> Option<Vec<u8>> {
         let kept = self.0.lock();
         let key = (approval.clone(), part);
         kept.known.get(&key)?;
@@ -140,20 +140,20 @@ impl HeldArguments {
     }
 
     /// What this node has of an approval.
-    pub fn parts(&self, approval: &ApprovalId) -> Vec<HeldPart> {
+    pub fn parts(&self, approval: &ApprovalId) -> Vec<ParamsKind> {
         let kept = self.0.lock();
-        let keys = kept.known.range((approval.clone(), HeldPart::Call)..);
+        let keys = kept.known.range((approval.clone(), ParamsKind::Call)..);
         keys.map_while(|((of, part), _)| (of == approval).then_some(*part))
             .collect()
     }
 
     /// Lets go of a part.
-    pub fn remove(&self, approval: &ApprovalId, part: HeldPart) {
+    pub fn remove(&self, approval: &ApprovalId, part: ParamsKind) {
         self.0.lock().remove(&(approval.clone(), part));
     }
 
     /// Lets go of everything that this says no to.
-    pub fn retain(&self, mut keep: impl FnMut(&ApprovalId, HeldPart) -> bool) {
+    pub fn retain(&self, mut keep: impl FnMut(&ApprovalId, ParamsKind) -> bool) {
         let mut kept = self.0.lock();
         let over: Vec<_> = kept
             .known
@@ -175,7 +175,7 @@ impl Kept {
         }
     }
 
-    fn path(&self, (approval, part): &(ApprovalId, HeldPart)) -> Option<PathBuf> {
+    fn path(&self, (approval, part): &(ApprovalId, ParamsKind)) -> Option<PathBuf> {
         match &self.place {
             // An approval's id is letters, digits, dots and hyphens, and does not begin with a dot.
             Place::Directory(dir) => Some(dir.join(format!("{approval}.{}", part.suffix()))),
@@ -185,7 +185,7 @@ impl Kept {
 
     fn write(
         &mut self,
-        key: &(ApprovalId, HeldPart),
+        key: &(ApprovalId, ParamsKind),
         organization: &OrganizationId,
         bytes: &[u8],
     ) -> io::Result<()> {
@@ -204,14 +204,14 @@ impl Kept {
         }
     }
 
-    fn note(&mut self, key: (ApprovalId, HeldPart), organization: OrganizationId, bytes: usize) {
+    fn note(&mut self, key: (ApprovalId, ParamsKind), organization: OrganizationId, bytes: usize) {
         self.total = self.total.saturating_add(bytes);
         let of_organization = self.by_organization.entry(organization.clone()).or_default();
         *of_organization = of_organization.saturating_add(bytes);
         self.known.insert(key, Known { organization, bytes });
     }
 
-    fn remove(&mut self, key: &(ApprovalId, HeldPart)) {
+    fn remove(&mut self, key: &(ApprovalId, ParamsKind)) {
         let Some(Known { organization, bytes }) = self.known.remove(key) else {
             return;
         };
@@ -236,7 +236,7 @@ impl Kept {
 }
 
 /// What a file holds; none where it is not a whole one of ours.
-fn read(path: &Path) -> Option<((ApprovalId, HeldPart), OrganizationId, Vec<u8>)> {
+fn read(path: &Path) -> Option<((ApprovalId, ParamsKind), OrganizationId, Vec<u8>)> {
     let name = path.file_name()?.to_str()?;
     let (approval, suffix) = name.rsplit_once('.')?;
     let text = fs::read(path).ok()?;
@@ -246,10 +246,10 @@ fn read(path: &Path) -> Option<((ApprovalId, HeldPart), OrganizationId, Vec<u8>)
     let approval = ApprovalId::parse(approval).ok()?;
     let bytes = bytes.get(1..)?;
     let part = match suffix {
-        "call" => HeldPart::Call,
+        "call" => ParamsKind::Call,
         // Of a release that kept one successor.
-        "successor" => HeldPart::successor(bytes)?,
-        digest => HeldPart::Successor(Digest::from_hex(digest)?),
+        "successor" => ParamsKind::successor(bytes)?,
+        digest => ParamsKind::Successor(Digest::from_hex(digest)?),
     };
     Some(((approval, part), organization, bytes.to_vec()))
 }
@@ -258,7 +258,7 @@ fn read(path: &Path) -> Option<((ApprovalId, HeldPart), OrganizationId, Vec<u8>)
 mod tests {
     use decision::{ApprovalId, OrganizationId};
 
-    use super::{HELD_BYTES_MAX, HeldArguments, HeldPart, ORGANIZATION_BYTES_MAX};
+    use super::{HELD_BYTES_MAX, ORGANIZATION_BYTES_MAX, ParamsKind, PendingParams};
 
     fn approval(number: usize) -> ApprovalId {
         ApprovalId::parse(&format!("appr-{number}.x")).unwrap()
@@ -272,30 +272,31 @@ mod tests {
     fn what_is_kept_is_there_after_a_restart_and_gone_when_it_is_let_go_of() {
         let dir = std::env::temp_dir().join(format!("haltgate-held-{}", std::process::id()));
         let acme = organization("acme");
-        let held = HeldArguments::in_directory(dir.clone()).unwrap();
-        held.put(&acme, &approval(1), HeldPart::Call, b"{\"a\":1}\n{}")
+        let held = PendingParams::in_directory(dir.clone()).unwrap();
+        held.put(&acme, &approval(1), ParamsKind::Call, b"{\"a\":1}\n{}")
             .unwrap();
-        let [edit, older] = ["{}", "{\"a\":2}"].map(|params| HeldPart::successor(params.as_bytes()).unwrap());
+        let [edit, older] =
+            ["{}", "{\"a\":2}"].map(|params| ParamsKind::successor(params.as_bytes()).unwrap());
         held.put(&acme, &approval(1), edit, b"{}").unwrap();
         std::fs::write(dir.join("appr-1.x.successor"), "acme\n{\"a\":2}").unwrap();
-        held.put(&acme, &approval(2), HeldPart::Call, b"").unwrap();
+        held.put(&acme, &approval(2), ParamsKind::Call, b"").unwrap();
         std::fs::write(dir.join("appr-3.call"), "cut off").unwrap();
 
-        let held = HeldArguments::in_directory(dir.clone()).unwrap();
+        let held = PendingParams::in_directory(dir.clone()).unwrap();
         assert_eq!(
-            held.get(&approval(1), HeldPart::Call).as_deref(),
+            held.get(&approval(1), ParamsKind::Call).as_deref(),
             Some(b"{\"a\":1}\n{}".as_slice())
         );
         assert_eq!(
-            held.get(&approval(2), HeldPart::Call).as_deref(),
+            held.get(&approval(2), ParamsKind::Call).as_deref(),
             Some(b"".as_slice())
         );
-        assert_eq!(held.get(&approval(3), HeldPart::Call), None);
+        assert_eq!(held.get(&approval(3), ParamsKind::Call), None);
         assert_eq!(held.get(&approval(1), edit).unwrap(), b"{}");
         assert_eq!(held.get(&approval(1), older).unwrap(), b"{\"a\":2}");
         assert_eq!(held.parts(&approval(1)).len(), 3);
         held.remove(&approval(1), older);
-        held.remove(&approval(1), HeldPart::Call);
+        held.remove(&approval(1), ParamsKind::Call);
         held.retain(|approval, _| approval.as_str() == "appr-1.x");
         let names: Vec<_> = std::fs::read_dir(&dir)
             .unwrap()
@@ -307,30 +308,31 @@ mod tests {
 
     #[test]
     fn one_organization_fills_its_share_and_nobody_elses() {
-        let held = HeldArguments::in_memory();
+        let held = PendingParams::in_memory();
         let (acme, other) = (organization("acme"), organization("other"));
         let large = vec![0; HELD_BYTES_MAX];
         let fit = ORGANIZATION_BYTES_MAX / HELD_BYTES_MAX;
         for number in 0..fit {
-            held.put(&acme, &approval(number), HeldPart::Call, &large)
+            held.put(&acme, &approval(number), ParamsKind::Call, &large)
                 .unwrap();
         }
-        assert!(held.put(&acme, &approval(fit), HeldPart::Call, b"{}").is_err());
-        held.put(&other, &approval(fit), HeldPart::Call, &large).unwrap();
+        assert!(held.put(&acme, &approval(fit), ParamsKind::Call, b"{}").is_err());
+        held.put(&other, &approval(fit), ParamsKind::Call, &large)
+            .unwrap();
         assert!(
             held.put(
                 &other,
                 &approval(fit + 1),
-                HeldPart::Call,
+                ParamsKind::Call,
                 &vec![0; HELD_BYTES_MAX + 1]
             )
             .is_err()
         );
-        held.remove(&approval(0), HeldPart::Call);
-        held.put(&acme, &approval(fit + 2), HeldPart::Call, &large)
+        held.remove(&approval(0), ParamsKind::Call);
+        held.put(&acme, &approval(fit + 2), ParamsKind::Call, &large)
             .unwrap();
         // The same again takes no more room.
-        held.put(&acme, &approval(fit + 2), HeldPart::Call, &large)
+        held.put(&acme, &approval(fit + 2), ParamsKind::Call, &large)
             .unwrap();
     }
 }

@@ -2,19 +2,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::audit::archive::{Archive, RECENT_ENTRIES};
-use crate::data_dir::disk_space::Room;
+use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
-use crate::data_dir::{DirectoryHome, Home};
+use crate::data_dir::{DataDir, DirectoryHome};
 use crate::error::StoreError;
-use crate::executor::Work;
-use crate::kv::Disk;
+use crate::executor::Executor;
+use crate::kv::KvStore;
 use crate::kv::memory::MemoryNode;
-use crate::pending_params::HeldArguments;
+use crate::pending_params::PendingParams;
 use crate::raft::log_store::LogStore;
 use crate::raft::log_writer::Writer;
 use crate::raft::state_machine::StateMachine;
 use crate::snapshot::{Snapshots, Stage};
-use crate::state::current::{Live, Progress, read_meta};
+use crate::state::current::{CurrentState, Progress, read_meta};
 use crate::state::reader::StateReader;
 use crate::state::row_cache::{ROW_BYTES, StateDisk};
 use crate::state::rows::DiskRows;
@@ -27,9 +27,9 @@ pub struct Store {
     pub reader: StateReader,
     pub snapshots: Snapshots,
     pub archive: Archive,
-    pub held: HeldArguments,
-    pub room: Room,
-    pub owner: Owner,
+    pub held: PendingParams,
+    pub room: DiskMonitor,
+    pub owner: IdentityHandle,
 }
 
 /// How much memory the store may use.
@@ -72,9 +72,9 @@ impl Default for Options {
 
 /// Whose the data is.
 #[derive(Debug, Clone)]
-pub struct Owner(Arc<dyn Home>);
+pub struct IdentityHandle(Arc<dyn DataDir>);
 
-impl Owner {
+impl IdentityHandle {
     pub fn identity(&self) -> Identity {
         self.0.identity()
     }
@@ -103,7 +103,7 @@ impl Store {
         let state = home.open_state()?;
         let writer =
             Writer::on_thread(Arc::clone(&log)).map_err(StoreError::file("starting the log's writer"))?;
-        Self::over(home, [log, state], writer, Work::Threads, options)
+        Self::over(home, [log, state], writer, Executor::Threads, options)
     }
 
     /// Opens a simulated node: no threads, no clock, no runtime of its own.
@@ -113,21 +113,21 @@ impl Store {
     pub fn in_memory(node: &MemoryNode, options: Options) -> Result<Self, StoreError> {
         let log = node.log().attach();
         let writer = Writer::inline(log.clone());
-        let disks: [Arc<dyn Disk>; 2] = [Arc::new(log), Arc::new(node.state().attach())];
-        Self::over(Arc::new(node.clone()), disks, writer, Work::Inline, options)
+        let disks: [Arc<dyn KvStore>; 2] = [Arc::new(log), Arc::new(node.state().attach())];
+        Self::over(Arc::new(node.clone()), disks, writer, Executor::Inline, options)
     }
 
     fn over(
-        home: Arc<dyn Home>,
-        [log, state]: [Arc<dyn Disk>; 2],
+        home: Arc<dyn DataDir>,
+        [log, state]: [Arc<dyn KvStore>; 2],
         writer: Writer,
-        work: Work,
+        work: Executor,
         options: Options,
     ) -> Result<Self, StoreError> {
         let (applied, _) = read_meta(state.view().as_ref())?;
         let progress = Progress::of(&DiskRows(state.view().as_ref()), applied)
             .map_err(|fault| StoreError::Damaged(fault.to_string()))?;
-        let live = Arc::new(Live::over(
+        let live = Arc::new(CurrentState::over(
             StateDisk::over(state, options.rows_max),
             applied,
             progress,
@@ -178,7 +178,7 @@ impl Store {
             reader,
             held: home.held(),
             room: home.room(),
-            owner: Owner(home),
+            owner: IdentityHandle(home),
         })
     }
 }

@@ -13,11 +13,11 @@ use decision::{
     CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, OrganizationId, SessionId, Timestamp,
 };
 use machine::command::{
-    Act, Carve, ClearLabels, Correct, EndConsole, Engage, GrantBudget, Identities, IssueCredential, Limit,
+    AdjustSpend, AllocateBudget, ClearLabels, EndConsole, Engage, GrantBudget, IssueCredential, Limit,
     MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey, ReturnSlice, RevokeCredential,
-    SessionAct, SetBudget, SetMeter,
+    SessionAct, SessionAction, SetBudget, SetMeter, SetRevocation,
 };
-use machine::query::{AccountsWanted, CredentialPlace, SessionsWanted};
+use machine::query::{AccountsWanted, CredentialPlace, SessionFilter};
 use machine::row::{Account, Credential, Halt, HaltMode, MARK_BYTES_MAX, Revoked};
 use machine::{AccountId, Guard, GuardScope, InvalidScope, Scope};
 
@@ -29,8 +29,8 @@ use crate::money;
 use crate::pagination::{self, Page, page};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::proto::shackle::v1::GuardConfig;
-use crate::request_fingerprint::{Payload, required_request};
-use crate::validate::{Invalid, bounded, id, known, label};
+use crate::request_fingerprint::{Fingerprint, required_request};
+use crate::validate::{ValidationError, bounded, id, known, label};
 
 /// Longest reason or justification, bytes: a sentence for whoever reads the audit chain.
 pub const REASON_BYTES_MAX: usize = 1_024;
@@ -40,7 +40,7 @@ pub const TICKET_BYTES_MAX: usize = 256;
 // --- the kill switch --------------------------------------------------------------------------------
 
 /// Reads an order to halt a scope. A mode that is not said is the strongest: a stop must not fail for a word.
-pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Engage, Invalid> {
+pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Engage, ValidationError> {
     let scope = scope("scope", &message.scope)?;
     let mode = match known("mode", message.mode)? {
         proto::HaltMode::Unspecified | proto::HaltMode::Halt => HaltMode::Halt,
@@ -48,12 +48,15 @@ pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Enga
         proto::HaltMode::Drain => HaltMode::Drain,
     };
     if message.ttl_seconds > 0 && mode != HaltMode::Drain {
-        return Err(Invalid::new("ttl_seconds", "only a drain may end by itself"));
+        return Err(ValidationError::new(
+            "ttl_seconds",
+            "only a drain may end by itself",
+        ));
     }
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     label("ticket", &message.ticket, 0, TICKET_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Payload::of("engage")
+        Fingerprint::of("engage")
             .text(&scope.to_string())
             .text(&message.reason)
             .text(&message.ticket)
@@ -74,12 +77,12 @@ pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Enga
 }
 
 /// Reads an order to let a scope go on.
-pub fn release(message: &proto::HaltsReleaseRequest, by: Principal) -> Result<Release, Invalid> {
+pub fn release(message: &proto::HaltsReleaseRequest, by: Principal) -> Result<Release, ValidationError> {
     let scope = scope("scope", &message.scope)?;
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
     label("ticket", &message.ticket, 0, TICKET_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Payload::of("release")
+        Fingerprint::of("release")
             .text(&scope.to_string())
             .text(&message.justification)
             .text(&message.ticket)
@@ -141,12 +144,12 @@ fn halt_mode(mode: HaltMode) -> proto::HaltMode {
 // --- accounts ---------------------------------------------------------------------------------------
 
 /// Reads an order to set an account's limit. There is no 0: it is said as `suspended`.
-pub fn set_budget(message: &proto::BudgetsSetRequest, by: Principal) -> Result<SetBudget, Invalid> {
+pub fn set_budget(message: &proto::BudgetsSetRequest, by: Principal) -> Result<SetBudget, ValidationError> {
     let account = account_id("scope", &message.scope)?;
     let limit = limit(message.limit.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        let payload = Payload::of("set_budget")
+        let payload = Fingerprint::of("set_budget")
             .text(&account.to_string())
             .text(&message.justification);
         match limit {
@@ -164,13 +167,13 @@ pub fn set_budget(message: &proto::BudgetsSetRequest, by: Principal) -> Result<S
     })
 }
 
-fn limit(said: Option<&proto::budgets_set_request::Limit>) -> Result<Limit, Invalid> {
+fn limit(said: Option<&proto::budgets_set_request::Limit>) -> Result<Limit, ValidationError> {
     use proto::budgets_set_request::Limit as Said;
     match said {
         Some(Said::AmountNanos(nanos)) => above_zero("amount_nanos", *nanos).map(Limit::Amount),
         Some(Said::Unlimited(())) => Ok(Limit::Unlimited),
         Some(Said::Suspended(())) => Ok(Limit::Suspended),
-        Some(Said::Meter(_) | Said::RemoveMeter(_)) | None => Err(Invalid::new(
+        Some(Said::Meter(_) | Said::RemoveMeter(_)) | None => Err(ValidationError::new(
             "limit",
             "must be one of amount_nanos, unlimited, suspended",
         )),
@@ -178,12 +181,15 @@ fn limit(said: Option<&proto::budgets_set_request::Limit>) -> Result<Limit, Inva
 }
 
 /// Reads an order to add to an account's limit.
-pub fn grant_budget(message: &proto::BudgetsGrantRequest, by: Principal) -> Result<GrantBudget, Invalid> {
+pub fn grant_budget(
+    message: &proto::BudgetsGrantRequest,
+    by: Principal,
+) -> Result<GrantBudget, ValidationError> {
     let account = account_id("scope", &message.scope)?;
     let amount = above_zero("amount_nanos", message.amount_nanos)?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Payload::of("grant_budget")
+        Fingerprint::of("grant_budget")
             .text(&account.to_string())
             .amount(Some(amount))
             .text(&message.justification)
@@ -198,21 +204,24 @@ pub fn grant_budget(message: &proto::BudgetsGrantRequest, by: Principal) -> Resu
 }
 
 /// Reads an order to correct what an account was charged, by an entry of its own.
-pub fn correct_budget(message: &proto::BudgetsCorrectRequest, by: Principal) -> Result<Correct, Invalid> {
+pub fn correct_budget(
+    message: &proto::BudgetsCorrectRequest,
+    by: Principal,
+) -> Result<AdjustSpend, ValidationError> {
     let account = account_id("scope", &message.scope)?;
     let size = money::exact("amount_nanos", message.amount_nanos.saturating_abs())
-        .map_err(|_| Invalid::new("amount_nanos", "must be at most 9.2e9 USD, either way"))?;
+        .map_err(|_| ValidationError::new("amount_nanos", "must be at most 9.2e9 USD, either way"))?;
     if size == NanoUsd::ZERO {
-        return Err(Invalid::new("amount_nanos", "must not be 0"));
+        return Err(ValidationError::new("amount_nanos", "must not be 0"));
     }
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Payload::of("correct_budget")
+        Fingerprint::of("correct_budget")
             .text(&account.to_string())
             .text(&message.amount_nanos.to_string())
             .text(&message.justification)
     })?;
-    Ok(Correct {
+    Ok(AdjustSpend {
         by,
         account,
         amount: NanoUsd::new(message.amount_nanos),
@@ -222,7 +231,10 @@ pub fn correct_budget(message: &proto::BudgetsCorrectRequest, by: Principal) -> 
 }
 
 /// Reads an order about a meter; none where the message is about the account's own limit.
-pub fn set_meter(message: &proto::BudgetsSetRequest, by: Principal) -> Result<Option<SetMeter>, Invalid> {
+pub fn set_meter(
+    message: &proto::BudgetsSetRequest,
+    by: Principal,
+) -> Result<Option<SetMeter>, ValidationError> {
     use proto::budgets_set_request::Limit as Said;
     let change = match &message.limit {
         Some(Said::Meter(said)) => MeterChange::Put(meter::read(said).map_err(|it| it.within("meter"))?),
@@ -243,15 +255,15 @@ pub fn set_meter(message: &proto::BudgetsSetRequest, by: Principal) -> Result<Op
     }))
 }
 
-pub fn carve(message: &proto::BudgetsCarveRequest, by: Principal) -> Result<Carve, Invalid> {
+pub fn carve(message: &proto::BudgetsCarveRequest, by: Principal) -> Result<AllocateBudget, ValidationError> {
     let (account, justification, payload) = about_account("carve", &message.scope, &message.justification)?;
     let guard = id("guard_id", GuardId::parse(&message.guard_id))?;
     let amount = above_zero("amount_nanos", message.amount_nanos)
-        .map_err(|_| Invalid::new("amount_nanos", "must be above 0, and at most 9.2e9 USD"))?;
+        .map_err(|_| ValidationError::new("amount_nanos", "must be above 0, and at most 9.2e9 USD"))?;
     let request = required_request(&message.request_id, || {
         payload.text(guard.as_str()).amount(Some(amount))
     })?;
-    Ok(Carve {
+    Ok(AllocateBudget {
         by,
         account,
         guard,
@@ -261,7 +273,10 @@ pub fn carve(message: &proto::BudgetsCarveRequest, by: Principal) -> Result<Carv
     })
 }
 
-pub fn return_slice(message: &proto::BudgetsReturnRequest, by: Principal) -> Result<ReturnSlice, Invalid> {
+pub fn return_slice(
+    message: &proto::BudgetsReturnRequest,
+    by: Principal,
+) -> Result<ReturnSlice, ValidationError> {
     let (account, justification, payload) = about_account("return", &message.scope, &message.justification)?;
     let request = required_request(&message.request_id, || payload)?;
     Ok(ReturnSlice {
@@ -272,20 +287,24 @@ pub fn return_slice(message: &proto::BudgetsReturnRequest, by: Principal) -> Res
     })
 }
 
-fn about_account(rpc: &str, scope: &str, why: &str) -> Result<(AccountId, String, Payload), Invalid> {
+fn about_account(
+    rpc: &str,
+    scope: &str,
+    why: &str,
+) -> Result<(AccountId, String, Fingerprint), ValidationError> {
     bounded("justification", why, 0, REASON_BYTES_MAX)?;
     Ok((
         account_id("scope", scope)?,
         why.to_owned(),
-        Payload::of(rpc).text(scope).text(why),
+        Fingerprint::of(rpc).text(scope).text(why),
     ))
 }
 
-pub fn account_id(field: &'static str, text: &str) -> Result<AccountId, Invalid> {
+pub fn account_id(field: &'static str, text: &str) -> Result<AccountId, ValidationError> {
     parsed(field, text)
 }
 
-pub fn accounts_wanted(message: &proto::BudgetsListRequest) -> Result<AccountsWanted, Invalid> {
+pub fn accounts_wanted(message: &proto::BudgetsListRequest) -> Result<AccountsWanted, ValidationError> {
     let below = match message.scope.as_str() {
         "" => None,
         text => Some(account_id("scope", text)?),
@@ -325,9 +344,9 @@ pub fn account(id: &AccountId, account: &Account, open_holds: u64, now: Timestam
     }
 }
 
-fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, Invalid> {
+fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, ValidationError> {
     match money::exact(field, nanos)? {
-        NanoUsd::ZERO => Err(Invalid::new(
+        NanoUsd::ZERO => Err(ValidationError::new(
             field,
             "must be above 0: say unlimited or suspended instead",
         )),
@@ -337,11 +356,11 @@ fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, Invalid> {
 
 // --- guards -----------------------------------------------------------------------------------------
 
-pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<PutGuard, Invalid> {
+pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<PutGuard, ValidationError> {
     let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Payload::of("put_guard")
+        Fingerprint::of("put_guard")
             .text(&scope.to_string())
             .bytes(guard.digest().as_bytes())
             .text(&message.justification)
@@ -358,13 +377,13 @@ pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<Put
 pub(crate) fn scoped_guard(
     scope: &str,
     config: Option<&GuardConfig>,
-) -> Result<(GuardScope, Guard), Invalid> {
+) -> Result<(GuardScope, Guard), ValidationError> {
     let scope = guard_scope("scope", scope)?;
-    let config = config.ok_or_else(|| Invalid::new("config", "is needed"))?;
+    let config = config.ok_or_else(|| ValidationError::new("config", "is needed"))?;
     Ok((scope, guard(config).map_err(|invalid| invalid.within("config"))?))
 }
 
-pub fn guard_scope(field: &'static str, text: &str) -> Result<GuardScope, Invalid> {
+pub fn guard_scope(field: &'static str, text: &str) -> Result<GuardScope, ValidationError> {
     parsed(field, text)
 }
 
@@ -380,13 +399,13 @@ pub fn stored_guard(scope: &GuardScope, guard: &Guard) -> proto::Guard {
 
 // --- sessions ---------------------------------------------------------------------------------------
 
-pub fn sessions_wanted(message: &proto::SessionsListRequest) -> Result<SessionsWanted, Invalid> {
+pub fn sessions_wanted(message: &proto::SessionsListRequest) -> Result<SessionFilter, ValidationError> {
     let of = match message.scope.as_str() {
         "" => None,
         text => match scope("scope", text)? {
             of @ (Scope::Organization(_) | Scope::Agent(..)) => Some(of),
             Scope::Global | Scope::Session(_) | Scope::Guard(..) => {
-                return Err(Invalid::new(
+                return Err(ValidationError::new(
                     "scope",
                     "must be org/ORG, org/ORG/agent/AGENT, or empty",
                 ));
@@ -399,7 +418,7 @@ pub fn sessions_wanted(message: &proto::SessionsListRequest) -> Result<SessionsW
         .map(|status| read_session_status("statuses", *status))
         .collect::<Result<_, _>>()?;
     let page = page(message.page_size, &message.page_token)?;
-    Ok(SessionsWanted {
+    Ok(SessionFilter {
         of,
         statuses,
         tripped: message.tripped,
@@ -410,24 +429,26 @@ pub fn sessions_wanted(message: &proto::SessionsListRequest) -> Result<SessionsW
 /// An order about one session, as each of the four messages carries it.
 #[derive(Debug, Clone, Copy)]
 pub struct SessionOrder<'a> {
-    pub act: Act,
+    pub act: SessionAction,
     pub request_id: &'a str,
     pub session_id: &'a str,
     pub justification: &'a str,
 }
 
 /// Reads an order about one session. Closing a circuit needs a justification.
-pub fn session_act(order: SessionOrder<'_>, by: Principal) -> Result<SessionAct, Invalid> {
+pub fn session_act(order: SessionOrder<'_>, by: Principal) -> Result<SessionAct, ValidationError> {
     let session = id("session_id", SessionId::parse(order.session_id))?;
     let (word, justified) = match order.act {
-        Act::ResetCircuit => ("reset_circuit", 1),
-        Act::Pause => ("pause", 0),
-        Act::Resume => ("resume", 0),
-        Act::Terminate => ("terminate", 0),
+        SessionAction::ResetCircuit => ("reset_circuit", 1),
+        SessionAction::Pause => ("pause", 0),
+        SessionAction::Resume => ("resume", 0),
+        SessionAction::Terminate => ("terminate", 0),
     };
     bounded("justification", order.justification, justified, REASON_BYTES_MAX)?;
     let request = required_request(order.request_id, || {
-        Payload::of(word).text(session.as_str()).text(order.justification)
+        Fingerprint::of(word)
+            .text(session.as_str())
+            .text(order.justification)
     })?;
     Ok(SessionAct {
         by,
@@ -441,12 +462,12 @@ pub fn session_act(order: SessionOrder<'_>, by: Principal) -> Result<SessionAct,
 pub fn clear_labels(
     message: &proto::SessionsClearLabelsRequest,
     by: Principal,
-) -> Result<ClearLabels, Invalid> {
+) -> Result<ClearLabels, ValidationError> {
     let session = id("session_id", SessionId::parse(&message.session_id))?;
     let labels = labels::named(&message.labels)?;
     justification(&message.justification)?;
     let request = required_request(&message.request_id, || {
-        Payload::of("clear_labels")
+        Fingerprint::of("clear_labels")
             .text(session.as_str())
             .text(&message.labels.join(" "))
             .text(&message.justification)
@@ -464,14 +485,17 @@ pub fn clear_labels(
 pub fn reset_latch(
     message: &proto::SessionsResetCircuitRequest,
     by: Principal,
-) -> Result<ResetLatch, Invalid> {
+) -> Result<ResetLatch, ValidationError> {
     if !message.session_id.is_empty() {
-        return Err(Invalid::new("scope", "must be empty where a session is named"));
+        return Err(ValidationError::new(
+            "scope",
+            "must be empty where a session is named",
+        ));
     }
     let scope = account_id("scope", &message.scope)?;
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Payload::of("reset_latch")
+        Fingerprint::of("reset_latch")
             .text(&scope.to_string())
             .text(&message.justification)
     })?;
@@ -485,7 +509,10 @@ pub fn reset_latch(
 
 // --- identities -------------------------------------------------------------------------------------
 
-pub fn revoke(message: &proto::IdentitiesRevokeRequest, by: Principal) -> Result<Identities, Invalid> {
+pub fn revoke(
+    message: &proto::IdentitiesRevokeRequest,
+    by: Principal,
+) -> Result<SetRevocation, ValidationError> {
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     let two_person = message.two_person.then_some(true);
     identities(
@@ -499,7 +526,10 @@ pub fn revoke(message: &proto::IdentitiesRevokeRequest, by: Principal) -> Result
 }
 
 /// Reads an order to take a revoked certificate back in.
-pub fn restore(message: &proto::IdentitiesRestoreRequest, by: Principal) -> Result<Identities, Invalid> {
+pub fn restore(
+    message: &proto::IdentitiesRestoreRequest,
+    by: Principal,
+) -> Result<SetRevocation, ValidationError> {
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
     identities(
         &message.request_id,
@@ -518,17 +548,17 @@ fn identities(
     revoke: bool,
     two_person: Option<bool>,
     by: Principal,
-) -> Result<Identities, Invalid> {
+) -> Result<SetRevocation, ValidationError> {
     label("identity", mark, 1, MARK_BYTES_MAX)?;
     let request = required_request(id, || {
-        let said = Payload::of("identities").text(mark).flag(revoke).text(reason);
+        let said = Fingerprint::of("identities").text(mark).flag(revoke).text(reason);
         // Where it is not set, the request is what it was before there was this field.
         match two_person {
             Some(two_person) => said.flag(two_person),
             None => said,
         }
     })?;
-    Ok(Identities {
+    Ok(SetRevocation {
         by,
         mark: as_certificates_have_it(mark),
         revoke,
@@ -572,13 +602,13 @@ pub fn issue_credential(
     by: Principal,
     holder: Principal,
     (id, secret): (CredentialId, Digest),
-) -> Result<IssueCredential, Invalid> {
+) -> Result<IssueCredential, ValidationError> {
     let request = required_request(&message.request_id, || {
         message
             .agents
             .iter()
             .fold(
-                Payload::of("issue_credential").text(&message.identity),
+                Fingerprint::of("issue_credential").text(&message.identity),
                 |said, agent| said.text(agent),
             )
             .number(u64::from(message.ttl_seconds))
@@ -596,11 +626,11 @@ pub fn issue_credential(
 pub fn revoke_credential(
     message: &proto::CredentialsRevokeRequest,
     by: Principal,
-) -> Result<RevokeCredential, Invalid> {
+) -> Result<RevokeCredential, ValidationError> {
     let named = id("key_id", CredentialId::parse(&message.key_id))?;
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Payload::of("revoke_credential")
+        Fingerprint::of("revoke_credential")
             .text(&message.key_id)
             .text(&message.reason)
     })?;
@@ -617,7 +647,7 @@ pub fn end_console(
     message: &proto::CredentialsEndConsoleRequest,
     by: Principal,
     person: Principal,
-) -> Result<EndConsole, Invalid> {
+) -> Result<EndConsole, ValidationError> {
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     Ok(EndConsole {
         by,
@@ -627,7 +657,9 @@ pub fn end_console(
     })
 }
 
-pub fn credentials_page(message: &proto::CredentialsListRequest) -> Result<Page<CredentialPlace>, Invalid> {
+pub fn credentials_page(
+    message: &proto::CredentialsListRequest,
+) -> Result<Page<CredentialPlace>, ValidationError> {
     pagination::parse(message.page_size, &message.page_token, |token| {
         let (organization, id) = token.split_once('/')?;
         Some((
@@ -657,11 +689,14 @@ pub fn credential(id: &CredentialId, credential: &Credential) -> proto::Credenti
 
 // --- the cluster ------------------------------------------------------------------------------------
 
-pub fn retire_key(message: &proto::ClusterRetireKeyRequest, by: Principal) -> Result<RetireKey, Invalid> {
+pub fn retire_key(
+    message: &proto::ClusterRetireKeyRequest,
+    by: Principal,
+) -> Result<RetireKey, ValidationError> {
     label("key_id", &message.key_id, 1, TICKET_BYTES_MAX)?;
     justification(&message.justification)?;
     let request = required_request(&message.request_id, || {
-        Payload::of("retire_key")
+        Fingerprint::of("retire_key")
             .text(&message.key_id)
             .text(&message.justification)
     })?;
@@ -674,15 +709,15 @@ pub fn retire_key(message: &proto::ClusterRetireKeyRequest, by: Principal) -> Re
 }
 
 /// Reads the reason of a change that cannot be taken back.
-pub fn justification(text: &str) -> Result<(), Invalid> {
+pub fn justification(text: &str) -> Result<(), ValidationError> {
     bounded("justification", text, 1, REASON_BYTES_MAX)
 }
 
-fn scope(field: &'static str, text: &str) -> Result<Scope, Invalid> {
+fn scope(field: &'static str, text: &str) -> Result<Scope, ValidationError> {
     parsed(field, text)
 }
 
-fn parsed<T: FromStr<Err = InvalidScope>>(field: &'static str, text: &str) -> Result<T, Invalid> {
+fn parsed<T: FromStr<Err = InvalidScope>>(field: &'static str, text: &str) -> Result<T, ValidationError> {
     text.parse()
-        .map_err(|error: InvalidScope| Invalid::new(field, error.to_string()))
+        .map_err(|error: InvalidScope| ValidationError::new(field, error.to_string()))
 }

@@ -19,12 +19,12 @@ use unicode_normalization::is_nfkc;
 use unicode_security::{MixedScript as _, skeleton};
 
 use crate::enum_map;
-use crate::error::Failure;
+use crate::error::RpcError;
 use crate::guard_config::guard_config;
 use crate::money;
 use crate::proto::shackle::v1 as proto;
-use crate::request_fingerprint::{Payload, request, request_id};
-use crate::validate::{Invalid, bounded, bounded_pairs, id, is_visible, label, optional};
+use crate::request_fingerprint::{Fingerprint, request, request_id};
+use crate::validate::{ValidationError, bounded, bounded_pairs, id, is_visible, label, optional};
 use crate::version::{Version, negotiate};
 
 /// Longest `params_json`, bytes: parameters of a tool call; larger ones go by their digest.
@@ -40,7 +40,7 @@ const LABEL_BYTES_MAX: usize = 256;
 ///
 /// # Errors
 /// INVALID_REQUEST, or PROTOCOL_VERSION_MISMATCH.
-pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Register, Version), Failure> {
+pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Register, Version), RpcError> {
     let version = negotiate(&message.protocol_version)?;
     let organization = match (message.organization_id.as_str(), by.organization.as_ref()) {
         ("", Some(own)) => own.clone(),
@@ -53,16 +53,16 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
     let resume = optional("session_id", &message.session_id, SessionId::parse)?;
     let session_key = optional("session_key", &message.session_key, SessionKey::parse)?;
     if resume.is_some() && session_key.is_some() {
-        return Err(Invalid::new("session_key", "must be empty where a session_id is named").into());
+        return Err(ValidationError::new("session_key", "must be empty where a session_id is named").into());
     }
     if resume.is_some() && message.many_runs {
-        return Err(Invalid::new("many_runs", "must be false where a session_id is named").into());
+        return Err(ValidationError::new("many_runs", "must be false where a session_id is named").into());
     }
     let software = software(message)?;
     bounded_pairs("metadata", message.metadata.iter())?;
     let guard = optional("guard_id", &message.guard_id, GuardId::parse)?;
     let request = request(&message.request_id, || {
-        let payload = Payload::of("register")
+        let payload = Fingerprint::of("register")
             .text(organization.as_str())
             .text(agent.as_str())
             .text(&message.session_id)
@@ -104,7 +104,7 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
     ))
 }
 
-fn software(message: &proto::RegisterRequest) -> Result<Option<Software>, Invalid> {
+fn software(message: &proto::RegisterRequest) -> Result<Option<Software>, ValidationError> {
     let software = Software {
         agent_version: said("agent_version", &message.agent_version)?.unwrap_or_default(),
         framework: said("framework", &message.framework)?.unwrap_or_default(),
@@ -115,17 +115,17 @@ fn software(message: &proto::RegisterRequest) -> Result<Option<Software>, Invali
 
 /// A question about one call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Question<'m> {
+pub struct ParsedPreExec<'m> {
     pub call: PreExec,
     /// Only asks: nothing is written, and the answer is never ALLOW.
     pub dry_run: bool,
     /// What rules look at; it stays at the edge.
-    pub looked_at: LookedAt<'m>,
+    pub looked_at: RuleInput<'m>,
 }
 
 /// What rules look at besides the tool.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LookedAt<'m> {
+pub struct RuleInput<'m> {
     pub tags: &'m HashMap<String, String>,
     /// The arguments' object; none where only a digest came, or where they are malformed.
     pub params: Option<Value<'m>>,
@@ -136,7 +136,10 @@ pub struct LookedAt<'m> {
 /// # Errors
 /// Anything that is not a well-formed call. Parameters that cannot be canonicalized, or that are not what their
 /// digest says, are no error: they are denied, and recorded (R1).
-pub fn pre_exec(message: &proto::PreExecRequest, by: Principal) -> Result<Question<'_>, Invalid> {
+pub fn pre_exec(
+    message: &proto::PreExecRequest,
+    by: Principal,
+) -> Result<ParsedPreExec<'_>, ValidationError> {
     let session = id("session_id", SessionId::parse(&message.session_id))?;
     // What a request names, the cluster can number.
     if message.request_id.is_empty() {
@@ -160,7 +163,7 @@ pub fn pre_exec(message: &proto::PreExecRequest, by: Principal) -> Result<Questi
     let parent_guard = said("parent_guard_id", &message.parent_guard_id)?;
     let approval = optional("approval_id", &message.approval_id, ApprovalId::parse)?;
     let request = request(&message.request_id, || {
-        let payload = Payload::of("pre_exec")
+        let payload = Fingerprint::of("pre_exec")
             .number(message.call_number)
             .text(tool.as_str())
             .amount(estimate)
@@ -199,10 +202,10 @@ pub fn pre_exec(message: &proto::PreExecRequest, by: Principal) -> Result<Questi
         model: said("model", &message.model)?,
         tokens: (message.estimated_tokens > 0).then_some(message.estimated_tokens),
     };
-    Ok(Question {
+    Ok(ParsedPreExec {
         call,
         dry_run: message.dry_run,
-        looked_at: LookedAt {
+        looked_at: RuleInput {
             tags: &message.tags,
             params: value,
         },
@@ -210,7 +213,7 @@ pub fn pre_exec(message: &proto::PreExecRequest, by: Principal) -> Result<Questi
 }
 
 /// Reads a name that may be left out.
-fn said(field: &'static str, text: &str) -> Result<Option<String>, Invalid> {
+fn said(field: &'static str, text: &str) -> Result<Option<String>, ValidationError> {
     label(field, text, 0, LABEL_BYTES_MAX)?;
     Ok((!text.is_empty()).then(|| text.to_owned()))
 }
@@ -223,16 +226,15 @@ struct Inspected<'m> {
 }
 
 /// Finds what the log may know of the parameters.
-fn inspect<'m>(given: &[u8], params_json: &'m [u8]) -> Result<Inspected<'m>, Invalid> {
+fn inspect<'m>(given: &[u8], params_json: &'m [u8]) -> Result<Inspected<'m>, ValidationError> {
     let given = match given {
         [] => None,
-        bytes => Some(
-            Digest::from_slice(bytes)
-                .ok_or_else(|| Invalid::new("tool_params_hash", "must be a SHA-256 digest of 32 bytes"))?,
-        ),
+        bytes => Some(Digest::from_slice(bytes).ok_or_else(|| {
+            ValidationError::new("tool_params_hash", "must be a SHA-256 digest of 32 bytes")
+        })?),
     };
     if params_json.len() > PARAMS_BYTES_MAX {
-        return Err(Invalid::new(
+        return Err(ValidationError::new(
             "params_json",
             format!("must be at most {PARAMS_BYTES_MAX} bytes: send the digest of larger parameters"),
         ));
@@ -245,7 +247,7 @@ fn inspect<'m>(given: &[u8], params_json: &'m [u8]) -> Result<Inspected<'m>, Inv
     };
     if params_json.is_empty() {
         let needed = "is needed, or params_json: `{}` where there are none";
-        let digest = given.ok_or_else(|| Invalid::new("tool_params_hash", needed))?;
+        let digest = given.ok_or_else(|| ValidationError::new("tool_params_hash", needed))?;
         return Ok(bare(Some(digest), Params::HashOnly));
     }
     let inspected = params::inspect(params_json);
@@ -268,12 +270,12 @@ fn inspect<'m>(given: &[u8], params_json: &'m [u8]) -> Result<Inspected<'m>, Inv
 ///
 /// # Errors
 /// Anything that is not a well-formed report.
-pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result<PostExec, Invalid> {
+pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result<PostExec, ValidationError> {
     let session = id("session_id", SessionId::parse(&message.session_id))?;
     let call = optional("call_request_id", &message.call_request_id, RequestId::parse)?;
     match call {
         Some(_) if message.call_number > 0 => {
-            return Err(Invalid::new(
+            return Err(ValidationError::new(
                 "call_request_id",
                 "must be empty where a call_number is named",
             ));
@@ -300,19 +302,18 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
         ERROR_MESSAGE_BYTES_MAX,
     )?;
     let usage = usage(message)?;
-    let result =
-        match message.result_hash.as_slice() {
-            [] => None,
-            bytes => Some(Digest::from_slice(bytes).ok_or_else(|| {
-                Invalid::new("result_hash", "must be a SHA-256 digest of 32 bytes, or empty")
-            })?),
-        };
+    let result = match message.result_hash.as_slice() {
+        [] => None,
+        bytes => Some(Digest::from_slice(bytes).ok_or_else(|| {
+            ValidationError::new("result_hash", "must be a SHA-256 digest of 32 bytes, or empty")
+        })?),
+    };
     let error_signal = has_error_signal(&message.error_message);
     let request = request(&message.request_id, || {
         report(message, actual, error_signal, call.as_ref())
     })?;
     if message.partial && request.is_none() {
-        return Err(Invalid::new(
+        return Err(ValidationError::new(
             "request_id",
             "a partial report needs one, so that it counts once",
         ));
@@ -336,15 +337,18 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
     })
 }
 
-fn usage(message: &proto::PostExecNotification) -> Result<Option<Usage>, Invalid> {
+fn usage(message: &proto::PostExecNotification) -> Result<Option<Usage>, ValidationError> {
     if message.tokens_cached > message.tokens_in {
-        return Err(Invalid::new("tokens_cached", "must be a part of tokens_in"));
+        return Err(ValidationError::new(
+            "tokens_cached",
+            "must be a part of tokens_in",
+        ));
     }
     let usage = Usage {
         tokens_cached: message.tokens_cached,
         model: said("model_used", &message.model_used)?.unwrap_or_default(),
         duration_ms: u64::try_from(message.duration_ms)
-            .map_err(|_| Invalid::new("duration_ms", "must be 0 or more"))?,
+            .map_err(|_| ValidationError::new("duration_ms", "must be 0 or more"))?,
     };
     Ok((usage != Usage::default()).then_some(usage))
 }
@@ -355,8 +359,8 @@ fn report(
     actual: Option<NanoUsd>,
     error_signal: bool,
     call: Option<&RequestId>,
-) -> Payload {
-    let payload = Payload::of("post_exec")
+) -> Fingerprint {
+    let payload = Fingerprint::of("post_exec")
         .number(message.call_number)
         .amount(actual)
         .flag(message.success)
@@ -386,7 +390,7 @@ fn report(
 
 /// A sign of life, and what the agent reckons it has left.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pulse {
+pub struct ParsedHeartbeat {
     pub session: SessionId,
     /// Compared with the cluster's figure, never believed.
     pub reckoned: NanoUsd,
@@ -394,7 +398,7 @@ pub struct Pulse {
 
 /// Reads a tool's name: one that people, and whoever writes rules, read as what it is. Characters that do not show, blanks
 /// around it, forms that Unicode holds for the same, and letters of other scripts that spell an ASCII name are refused.
-pub(crate) fn tool_name(text: &str) -> Result<ToolName, Invalid> {
+pub(crate) fn tool_name(text: &str) -> Result<ToolName, ValidationError> {
     const FIELD: &str = "tool_name";
     let name = id(FIELD, ToolName::parse(text))?;
     if text.is_ascii() && text.trim() == text {
@@ -413,7 +417,7 @@ pub(crate) fn tool_name(text: &str) -> Result<ToolName, Invalid> {
     } else {
         return Ok(name);
     };
-    Err(Invalid::new(FIELD, wrong))
+    Err(ValidationError::new(FIELD, wrong))
 }
 
 /// Marks and fillers that a skeleton leaves out. One of them makes a picture of the symbol before it, as in "⚙️".
@@ -431,8 +435,8 @@ fn mixes_look_alikes(word: &str) -> bool {
     word.chars().any(|c| c.is_ascii()) && word.chars().filter(is_foreign).any(looks_ascii)
 }
 
-pub fn heartbeat(message: &proto::Heartbeat) -> Result<Pulse, Invalid> {
-    Ok(Pulse {
+pub fn heartbeat(message: &proto::Heartbeat) -> Result<ParsedHeartbeat, ValidationError> {
+    Ok(ParsedHeartbeat {
         session: id("session_id", SessionId::parse(&message.session_id))?,
         reckoned: money::signed("local_budget_remaining", message.local_budget_remaining)?,
     })
@@ -441,7 +445,7 @@ pub fn heartbeat(message: &proto::Heartbeat) -> Result<Pulse, Invalid> {
 /// Reads the wish to end a session.
 ///
 /// It carries no retry key: ending twice is one end.
-pub fn end_session(message: &proto::EndSessionRequest, by: Principal) -> Result<EndSession, Invalid> {
+pub fn end_session(message: &proto::EndSessionRequest, by: Principal) -> Result<EndSession, ValidationError> {
     if !message.request_id.is_empty() {
         request_id(&message.request_id)?;
     }
@@ -451,7 +455,7 @@ pub fn end_session(message: &proto::EndSessionRequest, by: Principal) -> Result<
     })
 }
 
-pub fn session_id(text: &str) -> Result<SessionId, Invalid> {
+pub fn session_id(text: &str) -> Result<SessionId, ValidationError> {
     id("session_id", SessionId::parse(text))
 }
 
@@ -510,7 +514,7 @@ pub fn pre_exec_response(answer: &VerdictReply) -> proto::PreExecResponse {
         warnings: answer
             .warnings
             .iter()
-            .map(|warning| warning.word().to_owned())
+            .map(|warning| warning.as_str().to_owned())
             .collect(),
         replayed: answer.replayed,
         log_index: answer.place.log_index,
@@ -536,7 +540,7 @@ fn shown_reason(reason: &Reason) -> Reason {
 /// Writes the answer to a heartbeat: what the session's account has left (none: unlimited), and the reason of the
 /// halt that covers it.
 pub fn heartbeat_ack(
-    pulse: &Pulse,
+    pulse: &ParsedHeartbeat,
     available: Option<NanoUsd>,
     halt_reason: Option<String>,
     now: Timestamp,
@@ -565,10 +569,10 @@ pub fn nanoseconds(time: Timestamp) -> i64 {
     i64::try_from(time.nanos()).unwrap_or(i64::MAX)
 }
 
-fn above_zero(field: &'static str, value: u64) -> Result<(), Invalid> {
+fn above_zero(field: &'static str, value: u64) -> Result<(), ValidationError> {
     if value > 0 {
         Ok(())
     } else {
-        Err(Invalid::new(field, "must be 1 or more"))
+        Err(ValidationError::new(field, "must be 1 or more"))
     }
 }

@@ -8,7 +8,7 @@ use crate::enum_map;
 use crate::money;
 use crate::proto::haltgate::audit::v1 as proto;
 use crate::proto::shackle::v1 as shackle;
-use crate::validate::{Invalid, known};
+use crate::validate::{ValidationError, known};
 
 /// Which entries are wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,17 +20,22 @@ pub struct Range {
     pub follow: bool,
 }
 
-pub fn range(message: &proto::AuditStreamRequest) -> Result<Range, Invalid> {
+pub fn range(message: &proto::AuditStreamRequest) -> Result<Range, ValidationError> {
     let from = message.from_sequence.max(1);
     let to = match message.to_sequence {
         0 => None,
         _ if message.follow => {
-            return Err(Invalid::new(
+            return Err(ValidationError::new(
                 "to_sequence",
                 "has no meaning with follow: leave one of them out",
             ));
         }
-        to if to < from => return Err(Invalid::new("to_sequence", "must not be below from_sequence")),
+        to if to < from => {
+            return Err(ValidationError::new(
+                "to_sequence",
+                "must not be below from_sequence",
+            ));
+        }
         to => Some(to),
     };
     Ok(Range {
@@ -63,7 +68,7 @@ pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry 
         signature: seal.map(|(_, signature)| signature.to_vec()).unwrap_or_default(),
         previous_entry_hash: entry.previous_hash.to_vec(),
         sequence: entry.sequence,
-        kind: entry.kind.word().to_owned(),
+        kind: entry.kind.as_str().to_owned(),
         reason: entry.reason.clone(),
         all_reasons: entry.all_reasons.clone(),
         log_term: entry.log_term,
@@ -93,16 +98,16 @@ pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry 
 ///
 /// # Errors
 /// A value that no entry can have. That it is the right one only verification can tell.
-pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, Invalid> {
+pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, ValidationError> {
     Ok(Entry {
         sequence: message.sequence,
         kind: Kind::from_word(&message.kind)
-            .ok_or_else(|| Invalid::new("kind", "is not a kind that this version knows"))?,
+            .ok_or_else(|| ValidationError::new("kind", "is not a kind that this version knows"))?,
         entry_id: parse_uuid(&message.entry_id)
-            .ok_or_else(|| Invalid::new("entry_id", "must be a UUID in lower case"))?,
+            .ok_or_else(|| ValidationError::new("entry_id", "must be a UUID in lower case"))?,
         timestamp: Timestamp::from_nanos(
             u64::try_from(message.timestamp_ns)
-                .map_err(|_| Invalid::new("timestamp_ns", "must be 0 or more"))?,
+                .map_err(|_| ValidationError::new("timestamp_ns", "must be 0 or more"))?,
         ),
         session_id: message.session_id.clone(),
         agent_id: message.agent_id.clone(),
@@ -149,7 +154,7 @@ pub fn seal_message(seal: &Seal) -> proto::Seal {
     }
 }
 
-pub fn seal(message: &proto::Seal) -> Result<Seal, Invalid> {
+pub fn seal(message: &proto::Seal) -> Result<Seal, ValidationError> {
     let seal = Seal {
         from: message.from,
         to: message.to,
@@ -162,7 +167,7 @@ pub fn seal(message: &proto::Seal) -> Result<Seal, Invalid> {
         chain_signature: exactly("chain_signature", &message.chain_signature)?,
     };
     seal.check_shape()
-        .map_err(|error| Invalid::new("signatures", error.to_string()))?;
+        .map_err(|error| ValidationError::new("signatures", error.to_string()))?;
     Ok(seal)
 }
 
@@ -176,10 +181,10 @@ pub fn key_message(key: &PublicKey) -> proto::PublicKey {
     }
 }
 
-pub fn key(message: &proto::PublicKey) -> Result<PublicKey, Invalid> {
+pub fn key(message: &proto::PublicKey) -> Result<PublicKey, ValidationError> {
     let public = exactly("public_key", &message.public_key)?;
     if audit::crypto::signer::key_id(&public) != message.key_id {
-        return Err(Invalid::new("key_id", "is not made from this public key"));
+        return Err(ValidationError::new("key_id", "is not made from this public key"));
     }
     Ok(PublicKey {
         key_id: message.key_id.clone(),
@@ -202,7 +207,7 @@ pub fn checkpoint_message(checkpoint: &Checkpoint, key_ids: Vec<String>) -> prot
     }
 }
 
-fn parse_verdict(value: i32) -> Result<Option<Verdict>, Invalid> {
+fn parse_verdict(value: i32) -> Result<Option<Verdict>, ValidationError> {
     Ok(match known("verdict", value)? {
         shackle::Verdict::Unspecified => None,
         shackle::Verdict::Allow => Some(Verdict::Allow),
@@ -211,16 +216,16 @@ fn parse_verdict(value: i32) -> Result<Option<Verdict>, Invalid> {
     })
 }
 
-fn exactly<const N: usize>(field: &'static str, bytes: &[u8]) -> Result<[u8; N], Invalid> {
+fn exactly<const N: usize>(field: &'static str, bytes: &[u8]) -> Result<[u8; N], ValidationError> {
     bytes
         .try_into()
-        .map_err(|_| Invalid::new(field, format!("must be {N} bytes")))
+        .map_err(|_| ValidationError::new(field, format!("must be {N} bytes")))
 }
 
-fn digest_or_empty(field: &'static str, bytes: &[u8]) -> Result<Vec<u8>, Invalid> {
+fn digest_or_empty(field: &'static str, bytes: &[u8]) -> Result<Vec<u8>, ValidationError> {
     match bytes.len() {
         0 | 32 => Ok(bytes.to_vec()),
-        _ => Err(Invalid::new(field, "must be 32 bytes or empty")),
+        _ => Err(ValidationError::new(field, "must be 32 bytes or empty")),
     }
 }
 

@@ -7,7 +7,7 @@ use machine::{BudgetScope, LatchScope, PauseScope, TripPolicy, Unsettled};
 
 use crate::guard_config::setting::Setting;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{Invalid, known};
+use crate::validate::{ValidationError, known};
 
 /// A row reads: the function that writes, the one that reads, our enum, the wire's, and their values in pairs.
 macro_rules! same {
@@ -16,12 +16,12 @@ macro_rules! same {
             match value { $($ours::$our => proto::$theirs::$their,)* }
         }
 
-        pub fn $read(field: &'static str, value: i32) -> Result<$ours, Invalid> {
+        pub fn $read(field: &'static str, value: i32) -> Result<$ours, ValidationError> {
             Ok(match known(field, value)? { $(proto::$theirs::$their => $ours::$our,)* })
         }
 
         impl Setting<i32> for $ours {
-            fn read(field: &'static str, wire: i32, _: Self) -> Result<Self, Invalid> {
+            fn read(field: &'static str, wire: i32, _: Self) -> Result<Self, ValidationError> {
                 $read(field, wire)
             }
 

@@ -7,7 +7,7 @@ use tonic::{Code as Grpc, Status};
 use machine::Refusal;
 
 use crate::proto::haltgate::error::v1 as proto;
-use crate::validate::Invalid;
+use crate::validate::ValidationError;
 
 /// The trailing metadata that carries the encoded `haltgate.error.v1.Error`.
 pub const METADATA_KEY: &str = "haltgate-error-bin";
@@ -95,7 +95,7 @@ pub struct Leader {
 /// A failed RPC, on either side of it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {message}", code.word())]
-pub struct Failure {
+pub struct RpcError {
     pub code: Code,
     /// What is wrong, where, and what to do. No secret, no parameter of a tool call.
     pub message: String,
@@ -106,7 +106,7 @@ pub struct Failure {
     pub retry_after_ms: u64,
 }
 
-impl Failure {
+impl RpcError {
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
             code,
@@ -202,8 +202,8 @@ pub fn without_detail(grpc: Grpc) -> Code {
     }
 }
 
-impl From<Invalid> for Failure {
-    fn from(invalid: Invalid) -> Self {
+impl From<ValidationError> for RpcError {
+    fn from(invalid: ValidationError) -> Self {
         let message = invalid.to_string();
         Self {
             field: invalid.field.into_owned(),
@@ -212,7 +212,7 @@ impl From<Invalid> for Failure {
     }
 }
 
-impl From<Refusal> for Failure {
+impl From<Refusal> for RpcError {
     fn from(refusal: Refusal) -> Self {
         let message = refusal.to_string();
         let code = match refusal {
@@ -220,7 +220,7 @@ impl From<Refusal> for Failure {
             Refusal::NotInitialized => Code::DaemonUnavailable,
             Refusal::AlreadyInitialized | Refusal::Precondition(_) => Code::FailedPrecondition,
             Refusal::SessionNotFound => Code::SessionNotFound,
-            Refusal::NotYours(_) => Code::PermissionDenied,
+            Refusal::PermissionDenied(_) => Code::PermissionDenied,
             Refusal::Conflict(_) => Code::RequestConflict,
             Refusal::Invalid(_) => Code::InvalidRequest,
             Refusal::NotFound(_) => Code::NotFound,
@@ -237,16 +237,16 @@ impl From<Refusal> for Failure {
     }
 }
 
-impl From<Failure> for Status {
-    fn from(failure: Failure) -> Self {
+impl From<RpcError> for Status {
+    fn from(failure: RpcError) -> Self {
         failure.to_status()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Code, Failure, Leader};
-    use crate::validate::Invalid;
+    use super::{Code, Leader, RpcError};
+    use crate::validate::ValidationError;
     use machine::Refusal;
     use tonic::{Code as Grpc, Status};
 
@@ -295,7 +295,7 @@ mod tests {
     #[test]
     fn a_failure_reads_back_from_its_status() {
         for code in Code::ALL {
-            let failure = Failure {
+            let failure = RpcError {
                 code,
                 message: "a ä\n\"b\"".into(),
                 field: "config.budget_usd".into(),
@@ -306,7 +306,7 @@ mod tests {
                 }),
                 retry_after_ms: 5,
             };
-            assert_eq!(Failure::from_status(&failure.to_status()), failure);
+            assert_eq!(RpcError::from_status(&failure.to_status()), failure);
         }
     }
 
@@ -323,8 +323,8 @@ mod tests {
         ];
         for (grpc, code) in rows {
             assert_eq!(
-                Failure::from_status(&Status::new(grpc, "x")),
-                Failure::new(code, "x")
+                RpcError::from_status(&Status::new(grpc, "x")),
+                RpcError::new(code, "x")
             );
         }
     }
@@ -336,7 +336,11 @@ mod tests {
             (Refusal::NotInitialized, Code::DaemonUnavailable, ""),
             (Refusal::AlreadyInitialized, Code::FailedPrecondition, ""),
             (Refusal::SessionNotFound, Code::SessionNotFound, ""),
-            (Refusal::NotYours(text.clone()), Code::PermissionDenied, ""),
+            (
+                Refusal::PermissionDenied(text.clone()),
+                Code::PermissionDenied,
+                "",
+            ),
             (Refusal::Conflict(text.clone()), Code::RequestConflict, ""),
             (
                 Refusal::Invalid(text.clone()),
@@ -352,10 +356,10 @@ mod tests {
             (Refusal::Precondition(text), Code::FailedPrecondition, ""),
         ];
         for (refusal, code, field) in rows {
-            let failure = Failure::from(refusal);
+            let failure = RpcError::from(refusal);
             assert_eq!((failure.code, failure.field.as_str()), (code, field));
         }
-        let failure = Failure::from(Invalid::new("budget_usd", "must be money").within("config"));
+        let failure = RpcError::from(ValidationError::new("budget_usd", "must be money").within("config"));
         assert_eq!(failure.field, "config.budget_usd");
         assert_eq!(failure.message, "config.budget_usd: must be money");
     }

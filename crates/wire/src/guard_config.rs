@@ -20,7 +20,7 @@ use prost_types::field_descriptor_proto::{Label, Type};
 
 use crate::proto::DESCRIPTORS;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::Invalid;
+use crate::validate::ValidationError;
 use setting::Setting;
 
 /// The shipped guard: what a file's absent keys are.
@@ -43,7 +43,7 @@ macro_rules! settings {
         ///
         /// # Errors
         /// Whatever is out of its range, by the name of its field.
-        pub fn guard(config: &proto::GuardConfig) -> Result<Guard, Invalid> {
+        pub fn guard(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
             let proto::GuardConfig { $($theirs $(, $more)*),* } = config.clone();
             let shipped = Guard::default();
             Ok(Guard {
@@ -131,19 +131,19 @@ pub fn keys() -> BTreeMap<String, bool> {
         .collect()
 }
 
-fn tools(field: &'static str, texts: &[String]) -> Result<Vec<ToolPattern>, Invalid> {
+fn tools(field: &'static str, texts: &[String]) -> Result<Vec<ToolPattern>, ValidationError> {
     texts.iter().map(|text| tool(field, text)).collect()
 }
 
-fn tool(field: &'static str, text: &str) -> Result<ToolPattern, Invalid> {
-    ToolPattern::parse(text).map_err(|invalid| Invalid::new(field, invalid.to_string()))
+fn tool(field: &'static str, text: &str) -> Result<ToolPattern, ValidationError> {
+    ToolPattern::parse(text).map_err(|invalid| ValidationError::new(field, invalid.to_string()))
 }
 
-fn pattern(field: &'static str, text: &str) -> Result<Pattern, Invalid> {
-    Pattern::parse(text).map_err(|invalid| Invalid::new(field, invalid.to_string()))
+fn pattern(field: &'static str, text: &str) -> Result<Pattern, ValidationError> {
+    Pattern::parse(text).map_err(|invalid| ValidationError::new(field, invalid.to_string()))
 }
 
-fn patterns(field: &'static str, texts: &[String]) -> Result<Vec<Pattern>, Invalid> {
+fn patterns(field: &'static str, texts: &[String]) -> Result<Vec<Pattern>, ValidationError> {
     at_most(field, texts.len())?;
     texts.iter().map(|text| pattern(field, text)).collect()
 }
@@ -158,14 +158,18 @@ fn any<T>(list: Vec<T>) -> Option<Vec<T>> {
 }
 
 /// Reads a list; what is wrong in one of its rows is named with the row's place.
-fn at<T, U>(field: &str, rows: &[T], read: impl Fn(&T) -> Result<U, Invalid>) -> Result<Vec<U>, Invalid> {
+fn at<T, U>(
+    field: &str,
+    rows: &[T],
+    read: impl Fn(&T) -> Result<U, ValidationError>,
+) -> Result<Vec<U>, ValidationError> {
     let row = |(place, row)| read(row).map_err(|invalid| invalid.within(&format!("{field}[{place}]")));
     rows.iter().enumerate().map(row).collect()
 }
 
-fn at_most(field: &'static str, length: usize) -> Result<(), Invalid> {
+fn at_most(field: &'static str, length: usize) -> Result<(), ValidationError> {
     if length > LIST_MAX {
-        return Err(Invalid::new(field, format!("must be at most {LIST_MAX}")));
+        return Err(ValidationError::new(field, format!("must be at most {LIST_MAX}")));
     }
     Ok(())
 }

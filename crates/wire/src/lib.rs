@@ -1,4 +1,4 @@
-//! The only place that knows protobuf. A message becomes a domain type or an [`Invalid`], once; nothing
+//! The only place that knows protobuf. A message becomes a domain type or an [`ValidationError`], once; nothing
 //! behind this crate sees a generated type.
 //!
 //! ```text
@@ -29,6 +29,6 @@ pub mod rpc;
 pub mod validate;
 pub mod version;
 
-pub use error::{Code, Failure, Leader};
+pub use error::{Code, Leader, RpcError};
 pub use request_fingerprint::request_id;
-pub use validate::Invalid;
+pub use validate::ValidationError;

@@ -2,7 +2,7 @@
 
 use decision::{NanoUsd, PerBillion};
 
-use crate::validate::Invalid;
+use crate::validate::ValidationError;
 
 /// Largest amount that is taken, USD: it fits into an `i64` of nano-dollars with room to spare.
 const DOLLARS_MAX: f64 = 9.2e9;
@@ -21,11 +21,11 @@ pub fn amount(
     usd: f64,
     nanos_field: &'static str,
     nanos: Option<i64>,
-) -> Result<Option<NanoUsd>, Invalid> {
+) -> Result<Option<NanoUsd>, ValidationError> {
     let rounded = dollars(usd_field, usd)?;
     let exact = nanos.map(|nanos| exact(nanos_field, nanos)).transpose()?;
     match exact {
-        Some(exact) if rounded != NanoUsd::ZERO && rounded != exact => Err(Invalid::new(
+        Some(exact) if rounded != NanoUsd::ZERO && rounded != exact => Err(ValidationError::new(
             nanos_field,
             format!("is another amount than {usd_field}: set one of them"),
         )),
@@ -35,11 +35,11 @@ pub fn amount(
 }
 
 /// Reads exact nano-dollars: 0 or more, at most 9.2e9 USD.
-pub fn exact(field: &'static str, nanos: i64) -> Result<NanoUsd, Invalid> {
+pub fn exact(field: &'static str, nanos: i64) -> Result<NanoUsd, ValidationError> {
     if (0..=NANOS_MAX).contains(&nanos) {
         Ok(NanoUsd::new(nanos))
     } else {
-        Err(Invalid::new(
+        Err(ValidationError::new(
             field,
             format!("must be 0 to {NANOS_MAX} nano-dollars"),
         ))
@@ -47,7 +47,7 @@ pub fn exact(field: &'static str, nanos: i64) -> Result<NanoUsd, Invalid> {
 }
 
 /// The same of a balance, which may be below zero.
-pub fn signed(field: &'static str, usd: f64) -> Result<NanoUsd, Invalid> {
+pub fn signed(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError> {
     let amount = dollars(field, usd.abs())?;
     Ok(if usd < 0.0 {
         NanoUsd::ZERO.saturating_sub(amount)
@@ -60,9 +60,12 @@ pub fn signed(field: &'static str, usd: f64) -> Result<NanoUsd, Invalid> {
 ///
 /// # Errors
 /// NaN, an infinity, less than 0, more than 9.2e9 USD, and what rounds to 0 without being 0.
-pub fn dollars(field: &'static str, usd: f64) -> Result<NanoUsd, Invalid> {
+pub fn dollars(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError> {
     if !(0.0..=DOLLARS_MAX).contains(&usd) {
-        return Err(Invalid::new(field, "must be a finite amount from 0 to 9.2e9 USD"));
+        return Err(ValidationError::new(
+            field,
+            "must be a finite amount from 0 to 9.2e9 USD",
+        ));
     }
     // Whole and fraction apart: both are exact, so large amounts are rounded no worse than small ones.
     let fraction = integer((usd.fract() * NANOS_PER_DOLLAR).round());
@@ -70,7 +73,7 @@ pub fn dollars(field: &'static str, usd: f64) -> Result<NanoUsd, Invalid> {
         .saturating_mul(integer(NANOS_PER_DOLLAR))
         .saturating_add(fraction);
     if nanos == 0 && usd != 0.0 {
-        return Err(Invalid::new(
+        return Err(ValidationError::new(
             field,
             "is above 0 and below half a nano-dollar: send 0 or a real amount",
         ));
@@ -87,18 +90,18 @@ pub fn to_dollars(amount: NanoUsd) -> f64 {
 ///
 /// # Errors
 /// NaN, less than 0, more than 1, and what rounds to 0 parts per billion without being 0.
-pub fn ratio(field: &'static str, value: f64) -> Result<PerBillion, Invalid> {
+pub fn ratio(field: &'static str, value: f64) -> Result<PerBillion, ValidationError> {
     if !(0.0..=1.0).contains(&value) {
-        return Err(Invalid::new(field, "must be a ratio from 0.0 to 1.0"));
+        return Err(ValidationError::new(field, "must be a ratio from 0.0 to 1.0"));
     }
     let parts = u32::try_from(integer((value * PARTS_PER_WHOLE).round())).unwrap_or(u32::MAX);
     if parts == 0 && value != 0.0 {
-        return Err(Invalid::new(
+        return Err(ValidationError::new(
             field,
             "is above 0 and below half a billionth: send 0 or a real ratio",
         ));
     }
-    PerBillion::new(parts).ok_or_else(|| Invalid::new(field, "must be a ratio from 0.0 to 1.0"))
+    PerBillion::new(parts).ok_or_else(|| ValidationError::new(field, "must be a ratio from 0.0 to 1.0"))
 }
 
 /// Gives a ratio from 0 to 1.

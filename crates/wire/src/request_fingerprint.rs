@@ -3,16 +3,16 @@
 use decision::{Digest, NanoUsd, RequestId};
 use machine::command::Request;
 
-use crate::validate::{Invalid, id};
+use crate::validate::{ValidationError, id};
 
 /// Separates these digests from everything else that is hashed. Digests rest in the retry table: a change of
 /// the bytes below makes conflicts of retries that cross an upgrade.
 const LABEL: &[u8] = b"haltgate request payload v1\n";
 
 /// Fields of one request, each with its length, in one order. `approval_id` and `request_id` are not among them.
-pub(crate) struct Payload(Vec<u8>);
+pub(crate) struct Fingerprint(Vec<u8>);
 
-impl Payload {
+impl Fingerprint {
     pub fn of(rpc: &str) -> Self {
         Self(LABEL.to_vec()).text(rpc)
     }
@@ -70,7 +70,10 @@ impl Payload {
 }
 
 /// Reads the retry key of a request that may go without one; the payload is only worked out where there is one.
-pub(crate) fn request(text: &str, payload: impl FnOnce() -> Payload) -> Result<Option<Request>, Invalid> {
+pub(crate) fn request(
+    text: &str,
+    payload: impl FnOnce() -> Fingerprint,
+) -> Result<Option<Request>, ValidationError> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -78,7 +81,10 @@ pub(crate) fn request(text: &str, payload: impl FnOnce() -> Payload) -> Result<O
 }
 
 /// Reads the retry key of a request that must have one.
-pub(crate) fn required_request(text: &str, payload: impl FnOnce() -> Payload) -> Result<Request, Invalid> {
+pub(crate) fn required_request(
+    text: &str,
+    payload: impl FnOnce() -> Fingerprint,
+) -> Result<Request, ValidationError> {
     Ok(Request {
         id: request_id(text)?,
         payload: payload().digest(),
@@ -86,6 +92,6 @@ pub(crate) fn required_request(text: &str, payload: impl FnOnce() -> Payload) ->
 }
 
 /// Reads the retry key of an order of which no answer is kept: it is well formed, and no more.
-pub fn request_id(text: &str) -> Result<RequestId, Invalid> {
+pub fn request_id(text: &str) -> Result<RequestId, ValidationError> {
     id("request_id", RequestId::parse(text))
 }

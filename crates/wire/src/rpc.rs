@@ -113,7 +113,7 @@ pub trait Unary: prost::Message + Clone + Default + 'static {
 }
 
 /// A request that a stream answers.
-pub trait Followed: prost::Message + Clone + Default + 'static {
+pub trait ServerStreaming: prost::Message + Clone + Default + 'static {
     const RPC: Rpc;
     type Reply: prost::Message + Default + 'static;
 }
@@ -147,7 +147,7 @@ macro_rules! message {
         }
     };
     (many $rpc:ident $request:path => $reply:path) => {
-        impl Followed for $request {
+        impl ServerStreaming for $request {
             const RPC: Rpc = Rpc::$rpc;
             type Reply = $reply;
         }

@@ -3,14 +3,14 @@ use std::borrow::Cow;
 /// A message that says something no domain type can hold; answered as INVALID_REQUEST, nothing written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {why}")]
-pub struct Invalid {
+pub struct ValidationError {
     /// Path of the field, such as `config.budget_usd`.
     pub field: Cow<'static, str>,
     /// What the field must be. Never what it was: messages may hold what nobody else should read.
     pub why: String,
 }
 
-impl Invalid {
+impl ValidationError {
     pub fn new(field: &'static str, why: impl Into<String>) -> Self {
         Self {
             field: Cow::Borrowed(field),
@@ -29,22 +29,30 @@ impl Invalid {
 }
 
 /// Refuses text that is longer than `max` bytes, or empty where `min` is 1.
-pub(crate) fn bounded(field: &'static str, text: &str, min: usize, max: usize) -> Result<(), Invalid> {
+pub(crate) fn bounded(
+    field: &'static str,
+    text: &str,
+    min: usize,
+    max: usize,
+) -> Result<(), ValidationError> {
     if (min..=max).contains(&text.len()) {
         Ok(())
     } else {
-        Err(Invalid::new(field, format!("must be {min} to {max} bytes")))
+        Err(ValidationError::new(
+            field,
+            format!("must be {min} to {max} bytes"),
+        ))
     }
 }
 
 /// Refuses a name that would deceive who reads it: one with control, format or separator characters other than a space, or
 /// with another length than it may have. What people write in sentences may have them, and is made visible when it is shown.
-pub(crate) fn label(field: &'static str, text: &str, min: usize, max: usize) -> Result<(), Invalid> {
+pub(crate) fn label(field: &'static str, text: &str, min: usize, max: usize) -> Result<(), ValidationError> {
     bounded(field, text, min, max)?;
     if text.chars().all(is_visible) {
         Ok(())
     } else {
-        Err(Invalid::new(
+        Err(ValidationError::new(
             field,
             "is a name: without control, format or separator characters",
         ))
@@ -81,14 +89,14 @@ pub const PAIR_VALUE_BYTES_MAX: usize = 256;
 pub(crate) fn bounded_pairs<'a>(
     field: &'static str,
     pairs: impl ExactSizeIterator<Item = (&'a String, &'a String)>,
-) -> Result<(), Invalid> {
+) -> Result<(), ValidationError> {
     if pairs.len() > PAIRS_MAX {
-        return Err(Invalid::new(field, format!("at most {PAIRS_MAX} pairs")));
+        return Err(ValidationError::new(field, format!("at most {PAIRS_MAX} pairs")));
     }
     for (key, value) in pairs {
         label(field, key, 1, PAIR_KEY_BYTES_MAX)?;
         if value.len() > PAIR_VALUE_BYTES_MAX {
-            return Err(Invalid::new(
+            return Err(ValidationError::new(
                 field,
                 format!("a value must be at most {PAIR_VALUE_BYTES_MAX} bytes"),
             ));
@@ -98,8 +106,8 @@ pub(crate) fn bounded_pairs<'a>(
 }
 
 /// Reads an enum; a number that this version does not know is refused, not taken for 0.
-pub(crate) fn known<E: TryFrom<i32>>(field: &'static str, value: i32) -> Result<E, Invalid> {
-    E::try_from(value).map_err(|_| Invalid::new(field, "is not a value that this version knows"))
+pub(crate) fn known<E: TryFrom<i32>>(field: &'static str, value: i32) -> Result<E, ValidationError> {
+    E::try_from(value).map_err(|_| ValidationError::new(field, "is not a value that this version knows"))
 }
 
 /// Reads an id that may be left out.
@@ -107,7 +115,7 @@ pub(crate) fn optional<T>(
     field: &'static str,
     text: &str,
     parse: impl FnOnce(&str) -> Result<T, decision::InvalidId>,
-) -> Result<Option<T>, Invalid> {
+) -> Result<Option<T>, ValidationError> {
     match text {
         "" => Ok(None),
         named => id(field, parse(named)).map(Some),
@@ -115,6 +123,9 @@ pub(crate) fn optional<T>(
 }
 
 /// Reads an id, under the name of its field.
-pub(crate) fn id<T>(field: &'static str, parsed: Result<T, decision::InvalidId>) -> Result<T, Invalid> {
-    parsed.map_err(|error| Invalid::new(field, format!("must be {}", error.rule)))
+pub(crate) fn id<T>(
+    field: &'static str,
+    parsed: Result<T, decision::InvalidId>,
+) -> Result<T, ValidationError> {
+    parsed.map_err(|error| ValidationError::new(field, format!("must be {}", error.rule)))
 }

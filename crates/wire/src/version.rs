@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use crate::error::{Code, Failure};
-use crate::validate::Invalid;
+use crate::error::{Code, RpcError};
+use crate::validate::ValidationError;
 
 /// A version of SP/1.0's text: `major.minor.patch`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,12 +30,12 @@ const UNSAID: Version = Version {
 ///
 /// # Errors
 /// INVALID_REQUEST for what is no version; PROTOCOL_VERSION_MISMATCH for another major.
-pub fn negotiate(offered: &str) -> Result<Version, Failure> {
+pub fn negotiate(offered: &str) -> Result<Version, RpcError> {
     if offered.is_empty() {
         return Ok(UNSAID);
     }
     let offered = parse(offered).ok_or_else(|| {
-        Invalid::new(
+        ValidationError::new(
             "protocol_version",
             "must be three numbers such as 1.0.0, or empty",
         )
@@ -43,7 +43,7 @@ pub fn negotiate(offered: &str) -> Result<Version, Failure> {
     if offered.major == OURS.major {
         Ok(offered.min(OURS))
     } else {
-        Err(Failure::new(
+        Err(RpcError::new(
             Code::ProtocolVersionMismatch,
             format!("this daemon speaks SP/{OURS}, and version 1 is all it has in common with anyone"),
         ))

@@ -3,8 +3,8 @@
 use audit::{Entry, Kind, Seal, Signer, link, seal};
 use decision::{DenyReason, NanoUsd, OrganizationId, Timestamp, Verdict};
 use machine::Scope;
-use machine::command::{Act, Limit, Principal};
-use machine::query::ScopePlace;
+use machine::command::{Limit, Principal, SessionAction};
+use machine::query::ScopeCursor;
 use machine::row::{Account, Halt, HaltChange, HaltMode, SessionStatus};
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::proto::haltgate::audit::v1 as chain;
@@ -139,16 +139,16 @@ fn orders_with_one_request_id_differ_in_their_payload() {
         };
         admin::session_act(order, root()).unwrap().request.payload
     };
-    assert_ne!(act(Act::Pause), act(Act::Resume));
+    assert_ne!(act(SessionAction::Pause), act(SessionAction::Resume));
 }
 
 #[test]
 fn closing_a_circuit_needs_a_justification() {
     let rows = [
-        (Act::ResetCircuit, false),
-        (Act::Pause, true),
-        (Act::Resume, true),
-        (Act::Terminate, true),
+        (SessionAction::ResetCircuit, false),
+        (SessionAction::Pause, true),
+        (SessionAction::Resume, true),
+        (SessionAction::Terminate, true),
     ];
     for (act, passes) in rows {
         let order = admin::SessionOrder {
@@ -187,7 +187,7 @@ fn a_guard_is_invalid_with_the_path_of_its_field() {
 #[test]
 fn pages_are_bounded_and_tokens_are_places() {
     let page = |page_size, page_token: &str| {
-        wire::pagination::page::<ScopePlace>(page_size, page_token)
+        wire::pagination::page::<ScopeCursor>(page_size, page_token)
             .map(|page| page.limit)
             .map_err(|invalid| invalid.field.into_owned())
     };

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use decision::{AgentId, Digest, HaltScope, NanoUsd, OrganizationId, Reason, SessionId, Timestamp, Verdict};
 use machine::command::{AgentPattern, Params, Principal};
-use machine::reply::{Place, VerdictReply};
+use machine::reply::{CommitPosition, VerdictReply};
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, agent, guard_config};
 
@@ -470,7 +470,7 @@ fn answer(verdict: Verdict, reason: Reason) -> VerdictReply {
         authorization: None,
         retry_after: None,
         replayed: false,
-        place: Place {
+        place: CommitPosition {
             log_index: 8,
             sequence: 9,
             halt_epoch: 3,
@@ -592,7 +592,7 @@ fn drift_is_more_than_a_nano() {
         (None, 7, false),
     ];
     for (available, reckoned, drift) in rows {
-        let pulse = agent::Pulse {
+        let pulse = agent::ParsedHeartbeat {
             session: SessionId::below_all(),
             reckoned: NanoUsd::new(reckoned),
         };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use decision::policy::{Asked, Effect, Rule, evaluate};
+use decision::policy::{CallInput, Effect, Rule, evaluate};
 use decision::{HitlRule, NanoUsd, RuleId, ToolPattern};
 use machine::command::Principal;
 use machine::row::price::{Prices, ToolPrice};
@@ -107,7 +107,7 @@ fn no_spelling_escapes_what_limits_the_name() {
         assert_eq!(guard.prices.of_tool(called), Some(NanoUsd::new(7)), "{name:?}");
         assert_eq!(guard.max_repeats_of(called), Some(1), "{name:?}");
         assert_eq!(guard.hitl_of(called), HitlRule::Always, "{name:?}");
-        let asked = Asked {
+        let asked = CallInput {
             tool: &question.call.tool,
             tags: &BTreeMap::new(),
             params: None,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
 
 use decision::{CredentialId, Digest, OrganizationId, SessionId, Timestamp, ToolName};
-use machine::command::{Act, Principal, Request};
+use machine::command::{Principal, Request, SessionAction};
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use wire::agent::ticket::Ticket;
@@ -265,7 +265,7 @@ fn of_sessions(left: &mut BTreeMap<String, BTreeSet<String>>) {
     };
     let request = |message: &admin::SessionsResetCircuitRequest| {
         let order = wire::admin::SessionOrder {
-            act: Act::ResetCircuit,
+            act: SessionAction::ResetCircuit,
             request_id: &message.request_id,
             session_id: &message.session_id,
             justification: &message.justification,
@@ -290,9 +290,9 @@ fn of_sessions(left: &mut BTreeMap<String, BTreeSet<String>>) {
     );
     assert!(seen.insert(request(&first).payload.to_string()));
     for (name, act) in [
-        ("SessionsPauseRequest", Act::Pause),
-        ("SessionsResumeRequest", Act::Resume),
-        ("SessionsTerminateRequest", Act::Terminate),
+        ("SessionsPauseRequest", SessionAction::Pause),
+        ("SessionsResumeRequest", SessionAction::Resume),
+        ("SessionsTerminateRequest", SessionAction::Terminate),
     ] {
         let first = [text("ses_1"), text("so")];
         let request = |[session_id, justification]: &[String; 2]| {
@@ -551,12 +551,12 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
     );
     assert_ne!(revoke(&first).payload, request(&back).payload);
 
-    let known = audit::signed_command::Order::parse(include_str!(
+    let known = audit::signed_command::AdminCommand::parse(include_str!(
         "../../audit/src/signed_command/golden/authorities.txt"
     ));
     let first = admin::IdentitiesSetAuthoritiesRequest {
         request_id: text("r"),
-        authorities: audit::signed_command::Authorities::of(&known.unwrap())
+        authorities: audit::signed_command::TrustStore::of(&known.unwrap())
             .map(wire::admin::signed_command::authorities),
         justification: text("so"),
     };

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use decision::catalogue::{Dialect, Inspect, Kind};
-use decision::fuel::Steps;
+use decision::fuel::Fuel;
 use decision::inspect::Inspectors;
 use decision::params::json::Value;
-use decision::policy::{Around, Asked, Expr};
+use decision::policy::{CallContext, CallInput, Expr};
 use decision::{Pattern, Signal, Signals, ToolName, params};
 
 /// Of the argument `it`: each kind in each of its dialects.
@@ -99,11 +99,11 @@ pub fn json(bytes: &[u8]) -> Option<()> {
 pub fn expr(bytes: &[u8]) -> Option<()> {
     let expr = Expr::parse(&letters(bytes)).ok()?;
     let params = r#"{"a":[1,-2.5,"x",[null]],"b":true,"n":9223372036854775807,"o":{"e":1e300},"s":"aä"}"#;
-    let asked = Asked {
+    let asked = CallInput {
         tool: &ToolName::parse("pay").unwrap(),
         tags: &BTreeMap::new(),
         params: Some(&Value::parse(params.as_bytes(), 8).unwrap()),
     };
-    expr.holds(&asked, &Around::default(), &mut Steps::default())
+    expr.holds(&asked, &CallContext::default(), &mut Fuel::default())
         .map(drop)
 }

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use audit::signed_command::{Authorities, Order, Proof};
+use audit::signed_command::{AdminCommand, Proof, TrustStore};
 use audit::transparency::merkle;
 use audit::transparency::witness::Inclusion;
 use audit::{Checkpoint, Detail, Entry, KeyRing, Start, Unsealed, Verifier, WitnessKey};
@@ -157,15 +157,15 @@ pub fn checkpoint(bytes: &[u8]) -> Option<()> {
 
 /// What people sign, and their certificates. The keys under these authorities have signed one statement: no other holds.
 pub fn order(bytes: &[u8]) -> Option<()> {
-    static KNOWN: LazyLock<(Authorities, Proof)> = LazyLock::new(|| {
+    static KNOWN: LazyLock<(TrustStore, Proof)> = LazyLock::new(|| {
         let authorities = include_str!("../../../crates/audit/src/signed_command/golden/authorities.txt");
         let proof = include_str!("../../../crates/audit/src/signed_command/golden/ed25519.txt");
-        let authorities = Authorities::of(&Order::parse(authorities).unwrap());
+        let authorities = TrustStore::of(&AdminCommand::parse(authorities).unwrap());
         (authorities.unwrap(), Proof::parse(proof).unwrap())
     });
     _ = audit::signed_command::marks(bytes);
     let (text, (authorities, signed)) = (str::from_utf8(bytes).ok()?, &*KNOWN);
-    if let Some(set) = Order::parse(text).as_ref().and_then(Authorities::of) {
+    if let Some(set) = AdminCommand::parse(text).as_ref().and_then(TrustStore::of) {
         _ = set.check_form();
     }
     let proof = Proof::parse(text)?;

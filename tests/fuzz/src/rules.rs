@@ -55,7 +55,7 @@ fn rules(f: &Facts<'_>) -> Answer {
 
 #[rustfmt::skip]
 fn transition(t: &Transition, f: &Facts<'_>) -> Answer {
-    let is = |word| t.decision.word() == word;
+    let is = |word| t.decision.as_str() == word;
     let (nonce, digest) =
         if is("modify") { (t.successor_nonce, t.successor_digest) } else { (t.original_nonce, t.original_digest) };
     let is_original = f.nonce.is_some_and(|it| t.original_nonce == Some(it));

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{Node, Urgency};
+use cluster::{Node, Priority};
 use machine::reply::VerdictReply;
 use machine::row::Read as _;
 use machine::{Command, Reply};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
-use store::{HeldPart, StateReader};
+use store::{ParamsKind, StateReader};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use turmoil::net::{TcpListener, TcpStream};
 
@@ -40,8 +40,8 @@ pub(super) async fn serve_door(node: Node) -> io::Result<()> {
                 return;
             };
             let urgency = match command {
-                Command::Engage(_) | Command::Release(_) => Urgency::Urgent,
-                _ => Urgency::Call,
+                Command::Engage(_) | Command::Release(_) => Priority::Urgent,
+                _ => Priority::Call,
             };
             if let Ok(reply) = node.propose(command, urgency, NODE_PATIENCE).await {
                 hold(&node, &reply).await;
@@ -68,7 +68,7 @@ async fn hold(node: &Node, reply: &Reply) {
         node.hold_arguments(
             session.organization,
             approval.clone(),
-            HeldPart::Call,
+            ParamsKind::Call,
             vec![b' '; PARAMS_BYTES],
         )
         .await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use audit::Signer;
 use cluster::{
-    Clock, Connecting, Connector, Entropy, Founding, Io, Node, Options, PeerIdentity, Rejoined, Setup,
+    BootstrapConfig, Clock, Connecting, Connector, Entropy, Io, Node, Options, PeerIdentity, Rejoined, Setup,
 };
 use decision::Timestamp;
 use machine::Guard;
@@ -131,7 +131,7 @@ async fn rejoin(node: Node, names: Vec<String>) {
 }
 
 async fn found(node: Node, names: Vec<String>) {
-    let founding = Founding {
+    let founding = BootstrapConfig {
         by: Principal::of_cluster("cluster/admin/sim"),
         members: names.iter().map(|name| member(name)).collect(),
         default_guard: Guard::default(),
@@ -139,7 +139,7 @@ async fn found(node: Node, names: Vec<String>) {
         authorities: None,
     };
     loop {
-        match node.found(founding.clone(), Duration::from_secs(10)).await {
+        match node.bootstrap(founding.clone(), Duration::from_secs(10)).await {
             Ok(()) | Err(cluster::MemberError::Taken { .. }) => return,
             Err(_again) => tokio::time::sleep(Duration::from_millis(500)).await,
         }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use audit::Kind;
-use cluster::{Node, Options, Urgency};
+use cluster::{Node, Options, Priority};
 use decision::DurationNs;
 use machine::Command;
 use machine::row::Read as _;
@@ -218,8 +218,8 @@ impl Run {
 /// It has calls and orders decided, and reads.
 async fn serves(node: &Node) -> bool {
     let decides = async |urgency| node.propose(Command::Due, urgency, PATIENCE).await.is_ok();
-    decides(Urgency::Call).await
-        && decides(Urgency::Urgent).await
+    decides(Priority::Call).await
+        && decides(Priority::Urgent).await
         && node.read(PATIENCE, |_| ()).await.is_ok()
 }
 

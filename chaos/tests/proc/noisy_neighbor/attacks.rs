@@ -9,7 +9,7 @@ use chaos::cluster::Cluster;
 use chaos::grpc_ops::search;
 use client::{Registration, request_id};
 use futures::future::join_all;
-use outbound::Outbound;
+use outbound::HttpClient;
 use rustls::crypto::{CryptoProvider, SupportedKxGroup, ring};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -338,7 +338,7 @@ fn large(number: u64) -> String {
 pub async fn http(cluster: Arc<Cluster>, node: usize) {
     let issued = cluster.json("hostile", &["key", "issue", "org/acme/agent/bot-1"]);
     let key = format!("Bearer {}", issued["key"].as_str().expect("a key"));
-    let way = Outbound::new(Some(&cluster.credentials("agent").ca), true).expect("the authority");
+    let way = HttpClient::new(Some(&cluster.credentials("agent").ca), true).expect("the authority");
     let ask = |number| {
         let call = format!(
             r#"{{"session_key":"run-{}","tool":"pay","params":{}}}"#,
@@ -356,7 +356,7 @@ pub async fn http(cluster: Arc<Cluster>, node: usize) {
 
 /// A list, by one browser's cookie.
 pub async fn console(cluster: Arc<Cluster>, node: usize) {
-    let way = Outbound::new(Some(&cluster.credentials("agent").ca), true).expect("the authority");
+    let way = HttpClient::new(Some(&cluster.credentials("agent").ca), true).expect("the authority");
     let get = |url: &str, cookie: &str| {
         let request = web::Request::get(url).header("cookie", cookie);
         way.send(request.body(Vec::new()).expect("a request"))

@@ -4,7 +4,7 @@ use decision::{
     Rule, RuleSet, Status, Terminal, Timestamp, Transition, hex, unhex,
 };
 
-use super::{About, Basis, Bytes, Grounds, Map as _, Software, Used, lines};
+use super::{Bytes, CallMetadata, CostSource, DecisionInputs, Map as _, Software, Usage, lines};
 use crate::canonical::canonical_bytes;
 use crate::entry::{Entry, Kind};
 
@@ -59,11 +59,11 @@ fn a_verdict_has_these_bytes_and_reads_back() {
         policy_denied: Some("r"),
         ..enforced.clone()
     };
-    let grounds = Grounds {
-        about: About {
+    let grounds = DecisionInputs {
+        about: CallMetadata {
             guards: vec![Digest::new([1; 32])],
             model: Some("m"),
-            ..About::default()
+            ..CallMetadata::default()
         },
         enforced,
         observed: Some(observed),
@@ -76,7 +76,7 @@ fn a_verdict_has_these_bytes_and_reads_back() {
     ));
     assert_eq!(hex(&grounds.bytes(Some(7), None)), hex(&bytes));
     let entry = entry(Kind::Verdict, bytes);
-    assert_eq!(Grounds::of(&entry), Some(grounds));
+    assert_eq!(DecisionInputs::of(&entry), Some(grounds));
     let lines = lines(&entry).unwrap();
     for (name, value) in [("on_deny_rules", "P2"), ("observed_policy_denied", "r")] {
         assert!(lines.contains(&(name.to_owned(), value.to_owned())), "{lines:?}");
@@ -85,19 +85,19 @@ fn a_verdict_has_these_bytes_and_reads_back() {
 
 #[test]
 fn settlements_and_registrations_have_these_bytes() {
-    let used = Used {
-        basis: Some(Basis::Priced),
+    let used = Usage {
+        basis: Some(CostSource::Priced),
         success: Some(false),
         model: "m",
         tokens_in: 300,
         duration_ms: 2,
-        ..Used::default()
+        ..Usage::default()
     };
     let settled = entry(
         Kind::Settlement,
         golden("01 bf 0001 01f4 02616d 0319012c 0502 ff"),
     );
-    assert_eq!(Used::of(&settled), Some(used));
+    assert_eq!(Usage::of(&settled), Some(used));
     let software = Software {
         framework: "f".to_owned(),
         ..Software::default()
@@ -107,7 +107,7 @@ fn settlements_and_registrations_have_these_bytes() {
 
 #[test]
 fn facts_have_one_spelling() {
-    let reads = |text| Grounds::of(&entry(Kind::Verdict, golden(text))).is_some();
+    let reads = |text| DecisionInputs::of(&entry(Kind::Verdict, golden(text))).is_some();
     assert!(reads("01 bfff bf 0105 04f5 ff"));
     for (text, what) in [
         ("02 bfff bf 0105 04f5 ff", "another version"),

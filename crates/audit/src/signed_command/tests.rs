@@ -1,7 +1,7 @@
 use decision::{Timestamp, hex};
 use proptest::prelude::proptest;
 
-use super::{Authorities, Order, Proof, Statement, Verb, browser_key};
+use super::{AdminCommand, CommandKind, Proof, Statement, TrustStore, browser_key};
 
 /// Made by openssl, with keys that nobody has any more.
 const AUTHORITIES: &str = include_str!("golden/authorities.txt");
@@ -12,13 +12,13 @@ const PROOFS: [&str; 4] = [
     include_str!("golden/ed25519.txt"),
 ];
 
-fn authorities() -> Authorities {
-    Authorities::of(&Order::parse(AUTHORITIES).unwrap()).unwrap()
+fn authorities() -> TrustStore {
+    TrustStore::of(&AdminCommand::parse(AUTHORITIES).unwrap()).unwrap()
 }
 
 #[test]
 fn what_is_signed_is_golden_and_each_kind_of_key_signs() {
-    let order = Order::new(Verb::Release)
+    let order = AdminCommand::new(CommandKind::Release)
         .with("request", "r1")
         .with("reason", "100% sure\nagain");
     let statement = Statement {
@@ -66,7 +66,7 @@ fn who_need_not_sign_is_a_person_or_a_role() {
         ("", false),
     ];
     for (name, is_good) in rows {
-        let row = Authorities {
+        let row = TrustStore {
             unsigned: vec![name.into()],
             ..authorities()
         };
@@ -78,7 +78,7 @@ proptest! {
     #[test]
     fn no_value_makes_a_line_of_its_own(reason in "(%|%25|%0A|0A|25|\n|\r| |scope global|signature AA==){0,6}") {
         let mut proof = Proof::parse(PROOFS[0]).unwrap();
-        proof.signed[0].0.order = Order::new(Verb::Release).with("reason", reason);
+        proof.signed[0].0.order = AdminCommand::new(CommandKind::Release).with("reason", reason);
         assert_eq!(Proof::parse(&proof.to_string()), Some(proof));
     }
 }

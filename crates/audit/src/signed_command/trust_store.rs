@@ -8,7 +8,7 @@ use minicbor::bytes::ByteVec;
 use rustls_pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime};
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert, ring};
 
-use super::{CHAIN_BYTES_MAX, Order, Proof, Statement, Verb};
+use super::{AdminCommand, CHAIN_BYTES_MAX, CommandKind, Proof, Statement};
 use crate::crypto::signer::verifies;
 
 /// The authorities' certificates together: a dozen usual ones, and an order that names them stays among the small commands.
@@ -36,7 +36,7 @@ static WAYS: &[&dyn SignatureVerificationAlgorithm] = &[
 
 decision::stored! {
     /// Who says who people are, where they order something. The same on every replica, as files of nodes are not.
-    pub struct Authorities {
+    pub struct TrustStore {
         0 trust_domain: String,
         /// DER.
         1 certificates: Vec<ByteVec>,
@@ -49,7 +49,7 @@ decision::stored! {
 
 /// Why a proof shows nothing. The words are hashed with the refusal, so they are ours and no library's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unproven {
+pub enum SignatureError {
     #[error("its certificate cannot be read, or is too large")]
     Unreadable,
     #[error(
@@ -64,7 +64,7 @@ pub enum Unproven {
     SignIn,
 }
 
-impl Authorities {
+impl TrustStore {
     /// # Errors
     /// What no row may have.
     pub fn check_form(&self) -> Result<(), String> {
@@ -94,15 +94,15 @@ impl Authorities {
     }
 
     /// Says whether a node's word is not enough for this order of this person.
-    pub fn demand(&self, verb: Verb, by: &str) -> bool {
+    pub fn demand(&self, verb: CommandKind, by: &str) -> bool {
         let names = |name: &String| {
             name.strip_suffix('*')
                 .map_or(name == by, |start| by.starts_with(start))
         };
         match verb {
-            Verb::SetAuthorities => true,
+            CommandKind::SetAuthorities => true,
             // Who has no key there can look, and stop.
-            Verb::OpenConsole => false,
+            CommandKind::OpenConsole => false,
             _ => self.required && !self.unsigned.iter().any(names),
         }
     }
@@ -118,9 +118,9 @@ impl Authorities {
     ///
     /// # Errors
     /// Whom it names did not sign it, as far as these authorities can tell.
-    pub fn check(&self, proof: &Proof) -> Result<Vec<String>, Unproven> {
+    pub fn check(&self, proof: &Proof) -> Result<Vec<String>, SignatureError> {
         let (Some((first, signature)), Some((last, _))) = (proof.signed.first(), proof.signed.last()) else {
-            return Err(Unproven::Signature);
+            return Err(SignatureError::Signature);
         };
         let chain = Vec::from_iter(
             proof
@@ -129,29 +129,32 @@ impl Authorities {
                 .map(|der| CertificateDer::from(der.as_slice())),
         );
         let fits = bytes(&proof.certificates) <= CHAIN_BYTES_MAX;
-        let (der, between) = chain.split_first().filter(|_| fits).ok_or(Unproven::Unreadable)?;
-        let own = EndEntityCert::try_from(der).map_err(|_| Unproven::Unreadable)?;
+        let (der, between) = chain
+            .split_first()
+            .filter(|_| fits)
+            .ok_or(SignatureError::Unreadable)?;
+        let own = EndEntityCert::try_from(der).map_err(|_| SignatureError::Unreadable)?;
         self.trust(&own, between, last)?;
         let text = first.to_string();
         if !WAYS
             .iter()
             .any(|way| own.verify_signature(*way, text.as_bytes(), signature).is_ok())
         {
-            return Err(Unproven::Signature);
+            return Err(SignatureError::Signature);
         }
         if proof.signed.len() > SIGNED_MAX {
-            return Err(Unproven::SignIn);
+            return Err(SignatureError::SignIn);
         }
         for ((before, _), (next, signature)) in proof.signed.iter().zip(proof.signed.iter().skip(1)) {
-            let goes_on = before.order.verb == Verb::OpenConsole
+            let goes_on = before.order.verb == CommandKind::OpenConsole
                 && before.by == next.by
                 && before.cluster == next.cluster;
             let key = before.order.values("key").next().filter(|_| goes_on);
             let key = key
                 .and_then(|key| unhex(key)?.try_into().ok())
-                .ok_or(Unproven::SignIn)?;
+                .ok_or(SignatureError::SignIn)?;
             if !verifies(&key, next.to_string().as_bytes(), signature) {
-                return Err(Unproven::Signature);
+                return Err(SignatureError::Signature);
             }
         }
         Ok(marks(der))
@@ -162,7 +165,7 @@ impl Authorities {
         own: &EndEntityCert<'_>,
         between: &[CertificateDer<'_>],
         statement: &Statement,
-    ) -> Result<(), Unproven> {
+    ) -> Result<(), SignatureError> {
         let known = Vec::from_iter(
             self.certificates
                 .iter()
@@ -171,17 +174,17 @@ impl Authorities {
         let anchors = Vec::from_iter(known.iter().filter_map(|der| anchor_from_trusted_cert(der).ok()));
         let at = UnixTime::since_unix_epoch(Duration::from_nanos(statement.at.nanos()));
         own.verify_for_usage(WAYS, &anchors, between, at, KeyUsage::client_auth(), None, None)
-            .map_err(|_| Unproven::Untrusted)?;
+            .map_err(|_| SignatureError::Untrusted)?;
         let name = format!("spiffe://{}/{}", self.trust_domain, statement.by);
         match own.valid_uri_names().eq([name.as_str()]) {
             true => Ok(()),
-            false => Err(Unproven::OtherPerson),
+            false => Err(SignatureError::OtherPerson),
         }
     }
 
     /// The order that makes them the cluster's.
-    pub fn order(&self) -> Order {
-        Order::new(Verb::SetAuthorities)
+    pub fn order(&self) -> AdminCommand {
+        AdminCommand::new(CommandKind::SetAuthorities)
             .with("trust_domain", &self.trust_domain)
             .with_each(
                 "authority",
@@ -192,8 +195,8 @@ impl Authorities {
     }
 
     /// Those that an order names.
-    pub fn of(order: &Order) -> Option<Self> {
-        (order.verb == Verb::SetAuthorities).then_some(())?;
+    pub fn of(order: &AdminCommand) -> Option<Self> {
+        (order.verb == CommandKind::SetAuthorities).then_some(())?;
         let certificates = order
             .values("authority")
             .map(|digits| Some(Base64::decode_vec(digits).ok()?.into()));

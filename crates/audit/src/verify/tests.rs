@@ -7,7 +7,7 @@ use crate::chain::{ChainHead, link};
 use crate::crypto::keyring::{KeyChange, KeyRing};
 use crate::crypto::signer::Signer;
 use crate::entry::{Entry, Kind};
-use crate::error::{Broken, Error};
+use crate::error::{ChainError, Error};
 use crate::seal::{Seal, seal};
 use crate::transparency::checkpoint::Checkpoint;
 use crate::transparency::merkle::Frontier;
@@ -93,11 +93,16 @@ fn trusted() -> KeyRing {
     ring
 }
 
-fn verify(chain: &Chain) -> Result<Verified, Broken> {
+fn verify(chain: &Chain) -> Result<Verified, ChainError> {
     verify_from(chain, Start::Genesis, trusted(), Unsealed::Allow)
 }
 
-fn verify_from(chain: &Chain, start: Start, ring: KeyRing, unsealed: Unsealed) -> Result<Verified, Broken> {
+fn verify_from(
+    chain: &Chain,
+    start: Start,
+    ring: KeyRing,
+    unsealed: Unsealed,
+) -> Result<Verified, ChainError> {
     let mut verifier = Verifier::new(start, ring);
     if let Some(checkpoint) = &chain.checkpoint {
         verifier = verifier.against(checkpoint.clone());
@@ -155,7 +160,7 @@ fn an_unsealed_tail_is_refused_unless_it_is_allowed() {
     let refused = verify_from(&chain, Start::Genesis, trusted(), Unsealed::Refuse);
     assert_eq!(
         refused,
-        Err(Broken {
+        Err(ChainError {
             sequence: 11,
             what: Error::Unsealed { to: 12 }
         })
@@ -169,7 +174,7 @@ fn a_chain_without_a_trusted_key_is_not_believed() {
     let refused = verify_from(&chain(), Start::Genesis, KeyRing::default(), Unsealed::Allow);
     assert_eq!(
         refused,
-        Err(Broken {
+        Err(ChainError {
             sequence: 1,
             what: unknown(&a())
         })
@@ -215,7 +220,7 @@ fn a_part_verifies_behind_a_trusted_head_or_where_it_is_told_to_begin() {
     let refused = verify_from(&part, wrong, ring.clone(), Unsealed::Allow);
     assert_eq!(
         refused,
-        Err(Broken {
+        Err(ChainError {
             sequence: 6,
             what: Error::Unlinked
         })
@@ -228,7 +233,7 @@ fn a_part_verifies_behind_a_trusted_head_or_where_it_is_told_to_begin() {
     let refused = verify_from(&part, after.clone(), ring.clone(), Unsealed::Allow);
     assert_eq!(
         refused,
-        Err(Broken {
+        Err(ChainError {
             sequence: 4,
             what: Error::CheckpointNotCompared { size: 4 }
         })
@@ -253,7 +258,7 @@ fn a_part_verifies_behind_a_trusted_head_or_where_it_is_told_to_begin() {
     let refused = verify_from(&part, after, ring.clone(), Unsealed::Allow);
     assert_eq!(
         refused,
-        Err(Broken {
+        Err(ChainError {
             sequence: 6,
             what: Error::HeadCut { found: 7 }
         })
@@ -261,7 +266,7 @@ fn a_part_verifies_behind_a_trusted_head_or_where_it_is_told_to_begin() {
     let refused = verify_from(&part, Start::Genesis, ring, Unsealed::Allow);
     assert_eq!(
         refused,
-        Err(Broken {
+        Err(ChainError {
             sequence: 1,
             what: Error::HeadCut { found: 7 }
         })
@@ -304,7 +309,7 @@ fn nothing_to_verify_is_no_proof() {
         let refused = Verifier::new(start, trusted()).finish(Unsealed::Allow);
         assert_eq!(
             refused,
-            Err(Broken {
+            Err(ChainError {
                 sequence,
                 what: Error::Empty
             })

@@ -7,7 +7,7 @@ use wire::proto::shackle::v1::{ApprovalStatus, Successor};
 
 use crate::args::{Approvals, DecideApproval, Output};
 use crate::connection::Remote;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::export::{hex, unhex};
 use crate::output;
 
@@ -16,7 +16,7 @@ const FIELDS: &str = "approval status reason short_meter noticed signals labels 
      organization agent requested_by session call_number opened_at expires_at \
      decided_by decided_at note successor nonce params_hash info_digest";
 
-pub async fn run(command: Approvals, output: Output) -> Result<(), Failed> {
+pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
     use admin::Ruling;
     match command {
         Approvals::List { remote, all } => list(&Remote::open(&remote)?, all, output).await,
@@ -44,7 +44,7 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), Failed> {
     }
 }
 
-async fn list(remote: &Remote, all: bool, output: Output) -> Result<(), Failed> {
+async fn list(remote: &Remote, all: bool, output: Output) -> Result<(), CliError> {
     let wanted = admin::ApprovalsListRequest {
         all,
         ..Default::default()
@@ -58,22 +58,22 @@ async fn list(remote: &Remote, all: bool, output: Output) -> Result<(), Failed> 
     Ok(())
 }
 
-async fn show(remote: &Remote, approval_id: String) -> Result<admin::Approval, Failed> {
+async fn show(remote: &Remote, approval_id: String) -> Result<admin::Approval, CliError> {
     let request = admin::ApprovalsGetRequest { approval_id };
     let answer = remote.call(request).await?;
     let shown = answer
         .approval
-        .ok_or_else(|| Failed::refused("the node answered nothing".to_owned()))?;
+        .ok_or_else(|| CliError::refused("the node answered nothing".to_owned()))?;
     // What is echoed has to be of what was seen here, not of what the node says that it showed.
     let is_open = matches!(
         shown.status(),
         ApprovalStatus::Pending | ApprovalStatus::Deferred | ApprovalStatus::Escalated
     );
     if is_open {
-        let seen =
-            wire::admin::approval::info_digest(&shown).map_err(|error| Failed::refused(error.to_string()))?;
+        let seen = wire::admin::approval::info_digest(&shown)
+            .map_err(|error| CliError::refused(error.to_string()))?;
         if seen.as_bytes() != shown.info_digest.as_slice() {
-            return Err(Failed::refused(
+            return Err(CliError::refused(
                 "info_digest is not of what the node showed: do not decide on it".to_owned(),
             ));
         }
@@ -86,11 +86,11 @@ async fn rule(
     ruling: admin::Ruling,
     successor: Option<Successor>,
     output: Output,
-) -> Result<(), Failed> {
+) -> Result<(), CliError> {
     let remote = Remote::open(&decide.remote)?;
     let info_digest = match decide.info_digest {
         Some(hex) => unhex(&hex, "info_digest")
-            .map_err(|_| Failed::usage(format!("{hex:?} is not a digest in hex")))?,
+            .map_err(|_| CliError::usage(format!("{hex:?} is not a digest in hex")))?,
         // Whoever names no digest is told what it is of, before it counts.
         None => {
             let shown = show(&remote, decide.approval.clone()).await?;
@@ -128,10 +128,10 @@ async fn rule(
     Ok(())
 }
 
-async fn watch(remote: &Remote, output: Output) -> Result<(), Failed> {
+async fn watch(remote: &Remote, output: Output) -> Result<(), CliError> {
     let mut stream = remote.follow(admin::ApprovalsWatchRequest {}).await?;
     loop {
-        let next = stream.message().await.map_err(Failed::from)?;
+        let next = stream.message().await.map_err(CliError::from)?;
         let Some(next) = next else { return Ok(()) };
         let Some(approval) = next.approval else {
             match output {

@@ -16,7 +16,7 @@ use wire::proto::shackle::v1::AuditEntry;
 use crate::args::{Audit, Output};
 use crate::atomic_file::NewFile;
 use crate::connection::Remote;
-use crate::error::{End, Failed, file};
+use crate::error::{CliError, ExitStatus, file};
 use crate::export::{EntryLine, KeyLine, Line, SealLine};
 use crate::output;
 
@@ -30,7 +30,7 @@ const TAIL: u64 = 10;
 /// The same where it looks for what is about one scope.
 const LOOKED_THROUGH: u64 = 10_000;
 
-pub async fn run(command: Audit, output: Output) -> Result<(), Failed> {
+pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
     match command {
         Audit::Tail {
             remote,
@@ -39,12 +39,12 @@ pub async fn run(command: Audit, output: Output) -> Result<(), Failed> {
             no_follow,
         } => {
             if scope.as_ref().is_some_and(|scope| scope.contains("/guard/")) {
-                return Err(Failed::usage("name an organization, an agent or a session"));
+                return Err(CliError::usage("name an organization, an agent or a session"));
             }
             let of = scope.map(|scope| {
                 scope
                     .parse::<Scope>()
-                    .map_err(|error| Failed::usage(error.to_string()))
+                    .map_err(|error| CliError::usage(error.to_string()))
             });
             tail(
                 &Remote::open(&remote)?,
@@ -103,7 +103,7 @@ async fn tail(
     of: Option<&Scope>,
     follow: bool,
     output: Output,
-) -> Result<(), Failed> {
+) -> Result<(), CliError> {
     let from_sequence = match from {
         Some(from) => from.max(1),
         None => checkpoint::of_one(remote, 0)
@@ -148,10 +148,10 @@ async fn tail(
 }
 
 /// Reads the entry that follows so many.
-fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, Failed> {
+fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, CliError> {
     let entry = wire::audit::entry(message).map_err(malformed)?;
     if entry.sequence != entries.saturating_add(1) {
-        return Err(Failed::refused(
+        return Err(CliError::refused(
             "this certificate sees the entries of its organization only: the whole chain is a cluster auditor's",
         ));
     }
@@ -160,7 +160,7 @@ fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, Failed> {
 
 /// Writes the whole chain as it is now, with its keys; gives the number of entries. Where no node signs any more, what is
 /// signed is written all the same.
-pub async fn export(remote: &Remote, to: &Path) -> Result<u64, Failed> {
+pub async fn export(remote: &Remote, to: &Path) -> Result<u64, CliError> {
     let size = match checkpoint::of_one(remote, 0).await {
         Ok(checkpoint) => checkpoint.size,
         Err(failed) => unsigned_size(remote).await.ok_or(failed)?,
@@ -173,7 +173,7 @@ pub async fn export(remote: &Remote, to: &Path) -> Result<u64, Failed> {
             break;
         };
         let Some(item) = item? else {
-            return Err(Failed::refused(
+            return Err(CliError::refused(
                 "the node ended the stream before all entries were signed",
             ));
         };
@@ -195,7 +195,7 @@ pub async fn export(remote: &Remote, to: &Path) -> Result<u64, Failed> {
 }
 
 /// Writes all that one node has, also what nobody has signed: without a quorum nobody will. Gives the number of entries.
-pub async fn export_alone(remote: &Remote, to: &Path) -> Result<u64, Failed> {
+pub async fn export_alone(remote: &Remote, to: &Path) -> Result<u64, CliError> {
     let mut export = Export::to(to)?;
     let mut items = remote.follow(from_the_first(false)).await?;
     while let Some(item) = items.message().await? {
@@ -228,7 +228,7 @@ struct Export<'p> {
 }
 
 impl<'p> Export<'p> {
-    fn to(to: &'p Path) -> Result<Self, Failed> {
+    fn to(to: &'p Path) -> Result<Self, CliError> {
         Ok(Self {
             to,
             new: NewFile::create(to).map_err(file(to))?,
@@ -239,7 +239,7 @@ impl<'p> Export<'p> {
         })
     }
 
-    fn take(&mut self, item: proto::AuditStreamResponse) -> Result<(), Failed> {
+    fn take(&mut self, item: proto::AuditStreamResponse) -> Result<(), CliError> {
         match item.item {
             Some(Item::Entry(message)) => {
                 let entry = next_entry(&message, self.entries)?;
@@ -260,11 +260,11 @@ impl<'p> Export<'p> {
         Ok(())
     }
 
-    fn write(&mut self, line: &Line) -> Result<(), Failed> {
+    fn write(&mut self, line: &Line) -> Result<(), CliError> {
         writeln!(self.new.out, "{}", to_json(line)?).map_err(file(self.to))
     }
 
-    fn finish(mut self) -> Result<(), Failed> {
+    fn finish(mut self) -> Result<(), CliError> {
         for key in std::mem::take(&mut self.keys).iter() {
             self.write(&Line::Key(KeyLine::from(key)))?;
         }
@@ -279,19 +279,19 @@ async fn unsigned_size(remote: &Remote) -> Option<u64> {
     Some(head.sequence)
 }
 
-fn not_sealed(entries: u64, written: &str) -> Failed {
+fn not_sealed(entries: u64, written: &str) -> CliError {
     let words = format!(
         "the last {entries} entries are not sealed, and no node signs them: {written}; see `haltgate audit key list`"
     );
-    Failed::new(End::Unavailable, words)
+    CliError::new(ExitStatus::Unavailable, words)
 }
 
-fn malformed(error: wire::Invalid) -> Failed {
-    Failed::refused(error.to_string())
+fn malformed(error: wire::ValidationError) -> CliError {
+    CliError::refused(error.to_string())
 }
 
-fn to_json(line: &impl serde::Serialize) -> Result<Value, Failed> {
-    serde_json::to_value(line).map_err(|error| Failed::refused(error.to_string()))
+fn to_json(line: &impl serde::Serialize) -> Result<Value, CliError> {
+    serde_json::to_value(line).map_err(|error| CliError::refused(error.to_string()))
 }
 
 const HEADER: [&str; 7] = ["SEQUENCE", "TIME", "KIND", "WHO", "VERDICT", "REASON", "DETAIL"];
@@ -309,9 +309,9 @@ fn row(entry: &Entry) -> String {
     columns([
         &entry.sequence.to_string(),
         &output::utc(i128::from(entry.timestamp.nanos())),
-        entry.kind.word(),
+        entry.kind.as_str(),
         &who,
-        entry.verdict.map_or("-", decision::Verdict::word),
+        entry.verdict.map_or("-", decision::Verdict::as_str),
         or_dash(&reason),
         or_dash(&detail),
     ])

@@ -8,10 +8,10 @@ use x509_parser::prelude::{FromDer as _, Pem, X509Certificate};
 
 use crate::args::{Authorities, Output, SetAuthorities};
 use crate::connection::{Remote, credentials};
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 use crate::output;
 
-pub async fn run(command: Authorities, output: Output) -> Result<(), Failed> {
+pub async fn run(command: Authorities, output: Output) -> Result<(), CliError> {
     let now = match command {
         Authorities::Show { remote } => get(&Remote::open(&remote)?).await?,
         Authorities::Set(args) => set(args).await?,
@@ -20,7 +20,7 @@ pub async fn run(command: Authorities, output: Output) -> Result<(), Failed> {
     Ok(())
 }
 
-async fn get(remote: &Remote) -> Result<Option<admin::Authorities>, Failed> {
+async fn get(remote: &Remote) -> Result<Option<admin::Authorities>, CliError> {
     Ok(remote
         .call(admin::IdentitiesGetAuthoritiesRequest {})
         .await?
@@ -28,7 +28,7 @@ async fn get(remote: &Remote) -> Result<Option<admin::Authorities>, Failed> {
 }
 
 /// What is not said stays as it is.
-async fn set(args: SetAuthorities) -> Result<Option<admin::Authorities>, Failed> {
+async fn set(args: SetAuthorities) -> Result<Option<admin::Authorities>, CliError> {
     let remote = Remote::open(&args.remote)?;
     let before = get(&remote).await?;
     let from = args.from.as_ref().or(before.is_none().then_some(&args.remote.ca));
@@ -39,7 +39,7 @@ async fn set(args: SetAuthorities) -> Result<Option<admin::Authorities>, Failed>
     if let Some(path) = from {
         let text = std::fs::read(path).map_err(file(path))?;
         let blocks = Pem::iter_from_buffer(&text).collect::<Result<Vec<_>, _>>();
-        let blocks = blocks.map_err(|error| Failed::usage(format!("{}: {error}", path.display())))?;
+        let blocks = blocks.map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
         // A key that lies in the same file stays there.
         let certificates = blocks.into_iter().filter(|block| block.label == "CERTIFICATE");
         new.certificates = certificates.map(|block| block.contents).collect();

@@ -13,7 +13,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use crate::args::{Output, nodes};
 use crate::command::audit::{export, export_alone};
 use crate::connection::Remote;
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 use crate::export::hex;
 use crate::output;
 
@@ -21,9 +21,9 @@ use crate::output;
 const STATE: &str = "state";
 const RECORD: &str = "audit.jsonl";
 
-pub async fn take(args: nodes::Backup, output: Output) -> Result<(), Failed> {
+pub async fn take(args: nodes::Backup, output: Output) -> Result<(), CliError> {
     if args.alone && args.remote.endpoints.len() != 1 {
-        return Err(Failed::usage("--alone asks one node: name it with --endpoints"));
+        return Err(CliError::usage("--alone asks one node: name it with --endpoints"));
     }
     let (folder, remote) = (&args.folder, Remote::open(&args.remote)?);
     let (state, record) = (folder.join(STATE), folder.join(RECORD));
@@ -31,7 +31,7 @@ pub async fn take(args: nodes::Backup, output: Output) -> Result<(), Failed> {
     // But for what a try left that failed.
     if state.exists() || record.exists() && !part.exists() {
         let there = folder.display();
-        return Err(Failed::usage(format!(
+        return Err(CliError::usage(format!(
             "a backup is there already, in {there}: name another folder"
         )));
     }
@@ -47,7 +47,7 @@ pub async fn take(args: nodes::Backup, output: Output) -> Result<(), Failed> {
     };
     if let Some(entries) = entries.filter(|entries| *entries < backup.head.sequence) {
         let why = format!("the node ended its audit log with entry {entries}, before the state's: try again");
-        return Err(Failed::refused(why));
+        return Err(CliError::refused(why));
     }
     let named = fs::rename(&part, &state).and_then(|()| File::open(folder)?.sync_all());
     named.map_err(file(&state))?;
@@ -55,7 +55,7 @@ pub async fn take(args: nodes::Backup, output: Output) -> Result<(), Failed> {
     Ok(())
 }
 
-async fn receive(remote: &Remote, alone: bool, to: &Path) -> Result<(), Failed> {
+async fn receive(remote: &Remote, alone: bool, to: &Path) -> Result<(), CliError> {
     let mut parts = remote.follow(admin::ClusterBackupRequest { alone }).await?;
     let mut private = OpenOptions::new();
     private.write(true).create(true).truncate(true).mode(0o600);
@@ -66,11 +66,11 @@ async fn receive(remote: &Remote, alone: bool, to: &Path) -> Result<(), Failed> 
     out.sync_all().map_err(file(to))
 }
 
-pub async fn restore(args: nodes::Restore, output: Output) -> Result<(), Failed> {
+pub async fn restore(args: nodes::Restore, output: Output) -> Result<(), CliError> {
     let backup = open(&args.folder.join(STATE))?;
     let digest = backup.digest().to_string();
     if args.digest.is_some_and(|wanted| wanted != digest) {
-        return Err(Failed::refused(format!(
+        return Err(CliError::refused(format!(
             "this is another backup: its digest is {digest}"
         )));
     }
@@ -80,13 +80,13 @@ pub async fn restore(args: nodes::Restore, output: Output) -> Result<(), Failed>
     };
     let config = Config::load(&config)?;
     let restored = daemon::restore(&config, &backup, justification, &args.revoke).await;
-    let cluster_id = restored.map_err(|error| Failed::refused(error.to_string()))?;
+    let cluster_id = restored.map_err(|error| CliError::refused(error.to_string()))?;
     tell(output, &backup, Some(&cluster_id));
     Ok(())
 }
 
-fn open(state: &Path) -> Result<Backup, Failed> {
-    Backup::open(state).map_err(|error| Failed::refused(error.to_string()))
+fn open(state: &Path) -> Result<Backup, CliError> {
+    Backup::open(state).map_err(|error| CliError::refused(error.to_string()))
 }
 
 /// Says what a backup is, and which cluster was made of it.

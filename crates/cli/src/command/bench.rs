@@ -19,7 +19,7 @@ use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use workload::{Call, Calls, Decider, Measured, Pool, Shared, Verdict, ask};
 
 use crate::args::{Bench, Output};
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::output;
 use crate::process_cluster::Running;
 
@@ -33,9 +33,9 @@ const UNDER_WAY_MAX: usize = 256;
 const SETTINGS: &str = "\n[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n\
      calls_per_second_per_session = 0\n";
 
-pub async fn run(args: Bench, output: Output) -> Result<(), Failed> {
+pub async fn run(args: Bench, output: Output) -> Result<(), CliError> {
     if args.connections == 0 || args.seconds == 0 || args.repeat == 0 || args.repeat > 4 {
-        return Err(Failed::usage(
+        return Err(CliError::usage(
             "--connections and --seconds must be above 0, --repeat 1 to 4",
         ));
     }
@@ -56,7 +56,7 @@ struct Ran {
 }
 
 /// Sets up, which is not timed, and runs.
-async fn measure(cluster: &mut Running, args: &Bench) -> Result<Ran, Failed> {
+async fn measure(cluster: &mut Running, args: &Bench) -> Result<Ran, CliError> {
     for place in cluster.places() {
         cluster.spawn(place)?;
     }
@@ -117,7 +117,7 @@ async fn measure(cluster: &mut Running, args: &Bench) -> Result<Ran, Failed> {
         all.add(
             connection
                 .await
-                .map_err(|error| Failed::refused(error.to_string()))?,
+                .map_err(|error| CliError::refused(error.to_string()))?,
         );
     }
     Ok(Ran {
@@ -127,7 +127,7 @@ async fn measure(cluster: &mut Running, args: &Bench) -> Result<Ran, Failed> {
     })
 }
 
-fn report(args: &Bench, output: Output, ran: Ran) -> Result<(), Failed> {
+fn report(args: &Bench, output: Output, ran: Ran) -> Result<(), CliError> {
     let Ran {
         measured,
         spent,
@@ -158,7 +158,7 @@ fn report(args: &Bench, output: Output, ran: Ran) -> Result<(), Failed> {
     if counts {
         Ok(())
     } else {
-        Err(Failed::refused(
+        Err(CliError::refused(
             "the run does not count: mismatches, errors, or no operation at all",
         ))
     }
@@ -332,7 +332,7 @@ fn verdict(answer: sp::PreExecResponse) -> Verdict {
 /// A full queue says when to come again, and soon; a node that is gone, or has no leader, does not.
 fn is_refusal(status: &tonic::Status) -> bool {
     status.code() == tonic::Code::Unavailable
-        && (1..=100).contains(&wire::Failure::from_status(status).retry_after_ms)
+        && (1..=100).contains(&wire::RpcError::from_status(status).retry_after_ms)
 }
 
 fn words(status: &tonic::Status) -> String {

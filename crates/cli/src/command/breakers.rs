@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::args::{Breakers, Output};
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 use crate::output::{self, outln};
 
 /// A file larger than this is none of sessions.
@@ -71,7 +71,7 @@ const REPORTED: [(Reported, &str); 4] = [
 /// A file's sessions, with how their tools are named.
 type Named = (&'static str, Vec<Session>);
 
-pub fn run(command: &Breakers, output: Output) -> Result<(), Failed> {
+pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
     let Breakers::Try {
         file: path,
         guard,
@@ -137,13 +137,13 @@ pub fn run(command: &Breakers, output: Output) -> Result<(), Failed> {
 }
 
 /// What one setting does, in one row where both namings fare alike.
-fn rows_of(namings: &[Named], name: &str, varied: &Guard) -> Result<Vec<String>, Failed> {
+fn rows_of(namings: &[Named], name: &str, varied: &Guard) -> Result<Vec<String>, CliError> {
     let rows = namings.iter().map(|(naming, sessions)| {
         let silent = Rates::of(sessions, varied, Reported::Nothing)?;
         let reported = Rates::of(sessions, varied, Reported::AsRecorded)?;
         Ok((*naming, reported.cells(), silent.fresh.to_string()))
     });
-    Ok(match rows.collect::<Result<Vec<_>, Failed>>()?.as_slice() {
+    Ok(match rows.collect::<Result<Vec<_>, CliError>>()?.as_slice() {
         [(_, one, silent), (_, other, renamed)] if one == other && silent == renamed => {
             vec![format!("| {name} | both | {one} | {silent} |")]
         }
@@ -164,7 +164,7 @@ fn rates_json(
     reported: Reported,
     what: &str,
     words: &str,
-) -> Result<Vec<Value>, Failed> {
+) -> Result<Vec<Value>, CliError> {
     let count =
         |count: Count| json!({ "stopped": count.stopped, "tripped": count.tripped, "all": count.all });
     let row = |(naming, sessions): &Named| {
@@ -179,16 +179,16 @@ fn rates_json(
     namings.iter().map(row).collect()
 }
 
-fn read_guard(path: &Path) -> Result<Guard, Failed> {
+fn read_guard(path: &Path) -> Result<Guard, CliError> {
     let text = std::fs::read_to_string(path).map_err(file(path))?;
-    let wrong = |error: &dyn std::fmt::Display| Failed::usage(format!("{}: {error}", path.display()));
+    let wrong = |error: &dyn std::fmt::Display| CliError::usage(format!("{}: {error}", path.display()));
     let config = toml::from_str(&text).map_err(|error| wrong(&error))?;
     wire::guard_config::guard(&config).map_err(|error| wrong(&error))
 }
 
 /// The sessions as they are, and as they would be of an agent that does everything with one tool, a shell: that is where
 /// breakers that count names fail.
-fn read(path: &Path) -> Result<[Named; 2], Failed> {
+fn read(path: &Path) -> Result<[Named; 2], CliError> {
     let bytes = std::fs::read(path).map_err(file(path))?;
     let mut text = String::new();
     let read = if bytes.starts_with(&[0x1f, 0x8b]) {
@@ -204,7 +204,7 @@ fn read(path: &Path) -> Result<[Named; 2], Failed> {
         .filter(|(_, line)| !line.trim().is_empty())
     {
         let at = |error: &dyn std::fmt::Display| {
-            Failed::usage(format!(
+            CliError::usage(format!(
                 "{}, line {}: {error}",
                 path.display(),
                 number.saturating_add(1)
@@ -269,11 +269,11 @@ struct Rates {
 }
 
 impl Rates {
-    fn of(sessions: &[Session], guard: &Guard, reported: Reported) -> Result<Self, Failed> {
+    fn of(sessions: &[Session], guard: &Guard, reported: Reported) -> Result<Self, CliError> {
         let mut rates = Self::default();
         for session in sessions {
             let (stopped, tripped) =
-                replay(session, guard, reported).map_err(|error| Failed::refused(error.to_string()))?;
+                replay(session, guard, reported).map_err(|error| CliError::refused(error.to_string()))?;
             let groups = [
                 (session.solved, &mut rates.solved),
                 (!session.repeats(), &mut rates.fresh),
@@ -394,9 +394,9 @@ const TRIED: [(&str, &[u32]); 9] = [
 ];
 
 /// Where a session is first stopped, and by which settings: those that stop it there alone, too.
-fn stop_of(session: &Session, guard: &Guard) -> Result<Option<Value>, Failed> {
+fn stop_of(session: &Session, guard: &Guard) -> Result<Option<Value>, CliError> {
     let play = |guard: &Guard| {
-        replay(session, guard, Reported::AsRecorded).map_err(|error| Failed::refused(error.to_string()))
+        replay(session, guard, Reported::AsRecorded).map_err(|error| CliError::refused(error.to_string()))
     };
     let (Some(at), tripped) = play(guard)? else {
         return Ok(None);

@@ -11,14 +11,14 @@ use wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
 
 use crate::args::{Budget, Meter, Output, SetMeter};
 use crate::connection::{Remote, dollars};
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::output;
 
 const COLUMNS: &str = "scope limit spent held available overdraft estimated carved slice_of";
 const METER_COLUMNS: &str =
     "scope meter amount unit period spent held available period_end tools models alerts";
 
-pub async fn run(command: Budget, output: Output) -> Result<(), Failed> {
+pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
     let shown = match command {
         Budget::Set {
             remote,
@@ -102,7 +102,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), Failed> {
     Ok(())
 }
 
-async fn meter(command: Meter, output: Output) -> Result<(), Failed> {
+async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
     let (limit, on) = match command {
         Meter::Set(set) => (Limit::Meter(meter_of(&set)?), set.on),
         Meter::Remove { on, name } => (Limit::RemoveMeter(name), on),
@@ -127,8 +127,8 @@ async fn meter(command: Meter, output: Output) -> Result<(), Failed> {
     Ok(())
 }
 
-fn meter_of(set: &SetMeter) -> Result<admin::Meter, Failed> {
-    let no_number = |_| Failed::usage(format!("{:?} is no whole number of {}", set.amount, set.unit));
+fn meter_of(set: &SetMeter) -> Result<admin::Meter, CliError> {
+    let no_number = |_| CliError::usage(format!("{:?} is no whole number of {}", set.amount, set.unit));
     Ok(admin::Meter {
         name: set.name.clone(),
         unit: wire::admin::meter::unit(set.unit).into(),
@@ -154,8 +154,8 @@ pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
             let [tools, models] = [&meter.tools, &meter.models]
                 .map(|list| Value::from_iter(list.iter().map(ToString::to_string)));
             json!({
-                "scope": account.scope, "meter": meter.name.as_str(), "unit": meter.unit.word(),
-                "period": meter.period.word(), "offset_minutes": meter.offset_minutes,
+                "scope": account.scope, "meter": meter.name.as_str(), "unit": meter.unit.as_str(),
+                "period": meter.period.as_str(), "offset_minutes": meter.offset_minutes,
                 "period_start_ns": state.period_start_ns, "period_end_ns": state.period_end_ns,
                 "amount": amount, "spent": spent, "held": held, "available": available,
                 "tools": tools, "models": models, "alerts": meter.alerts,
@@ -173,14 +173,14 @@ pub fn print_meters(output: Output, meters: &[Value]) {
     }
 }
 
-async fn list(remote: &Remote, output: Output) -> Result<(), Failed> {
+async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
     let accounts = remote.list(admin::BudgetsListRequest::default()).await?;
     let rows: Vec<Value> = accounts.iter().map(account).collect();
     output::list(output, &rows, COLUMNS);
     Ok(())
 }
 
-fn limit_of(text: &str) -> Result<Limit, Failed> {
+fn limit_of(text: &str) -> Result<Limit, CliError> {
     Ok(match text {
         "unlimited" => Limit::Unlimited(()),
         "suspended" => Limit::Suspended(()),
@@ -188,8 +188,8 @@ fn limit_of(text: &str) -> Result<Limit, Failed> {
     })
 }
 
-fn correction(text: &str) -> Result<NanoUsd, Failed> {
-    let wrong = |why: &dyn std::fmt::Display| Failed::usage(format!("{text:?}: {why}"));
+fn correction(text: &str) -> Result<NanoUsd, CliError> {
+    let wrong = |why: &dyn std::fmt::Display| CliError::usage(format!("{text:?}: {why}"));
     match text.parse::<NanoUsd>() {
         Ok(NanoUsd::ZERO) => Err(wrong(&"a correction is not zero")),
         Ok(correction) => Ok(correction),

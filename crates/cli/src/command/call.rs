@@ -10,7 +10,7 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::args::{Call, Output};
 use crate::connection::{Remote, credentials, dollars};
-use crate::error::{End, Failed};
+use crate::error::{CliError, ExitStatus};
 use crate::export::hex;
 use crate::output::{self, Look};
 
@@ -21,7 +21,7 @@ const AGAIN: Duration = Duration::from_millis(500);
 const FIELDS: &str = "session call_number request_id nonce approval_id blocked_by_scope repeat_count budget_remaining_usd \
      replayed audit_sequence log_index halt_epoch";
 
-pub async fn run(call: Call, output: Output) -> Result<(), Failed> {
+pub async fn run(call: Call, output: Output) -> Result<(), CliError> {
     let client =
         Client::open(&call.remote.endpoints, &credentials(&call.remote))?.within(call.remote.timeout);
     let asked = request(&call).await?;
@@ -33,14 +33,17 @@ pub async fn run(call: Call, output: Output) -> Result<(), Failed> {
             if output == Output::Table {
                 output::outln!("{}", go_on(&asked));
             }
-            Err(Failed::new(End::NeedsHuman, answer.human_readable_reason))
+            Err(CliError::new(
+                ExitStatus::NeedsHuman,
+                answer.human_readable_reason,
+            ))
         }
-        sp::Verdict::Deny | sp::Verdict::Unspecified => Err(Failed::refused(answer.human_readable_reason)),
+        sp::Verdict::Deny | sp::Verdict::Unspecified => Err(CliError::refused(answer.human_readable_reason)),
     }
 }
 
 /// The call that the command line tells: the same line with a request id is the same call.
-async fn request(call: &Call) -> Result<sp::PreExecRequest, Failed> {
+async fn request(call: &Call) -> Result<sp::PreExecRequest, CliError> {
     let estimated_cost_nanos = match &call.cost {
         Some(cost) => Some(dollars(cost)?.nanos()),
         None => None,
@@ -63,12 +66,12 @@ async fn request(call: &Call) -> Result<sp::PreExecRequest, Failed> {
 }
 
 /// The session that is named, or the one that was opened for this request id.
-async fn session(call: &Call, request_id: &str) -> Result<String, Failed> {
+async fn session(call: &Call, request_id: &str) -> Result<String, CliError> {
     let (organization, agent) = match (&call.session, &call.org, &call.agent) {
         (Some(session), _, _) => return Ok(session.clone()),
         (None, Some(organization), Some(agent)) => (organization, agent),
         (None, _, _) => {
-            return Err(Failed::usage(
+            return Err(CliError::usage(
                 "name a --session, or --org and --agent to open one",
             ));
         }
@@ -104,7 +107,7 @@ async fn answered(
     client: &Client,
     mut asked: sp::PreExecRequest,
     wait: Option<Duration>,
-) -> Result<(sp::PreExecRequest, sp::PreExecResponse), Failed> {
+) -> Result<(sp::PreExecRequest, sp::PreExecResponse), CliError> {
     let until = wait.map(|wait| Instant::now() + wait);
     let mut told = String::new();
     loop {

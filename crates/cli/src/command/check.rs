@@ -1,20 +1,20 @@
 //! `haltgate check`: one text through the inspectors and rules that a node has, without a node.
 
 use daemon::Offline;
-use decision::labels::Noticed;
+use decision::labels::Findings;
 use serde_json::json;
 use wire::proto::shackle::v1::{Inspect, PreExecRequest, ToolFact};
 
 use crate::args::{Check, Output, Preset};
 use crate::command::guard::files;
 use crate::command::policy::ended;
-use crate::error::{End, Failed};
+use crate::error::{CliError, ExitStatus};
 use crate::output;
 
-pub fn run(check: Check, output: Output) -> Result<(), Failed> {
+pub fn run(check: Check, output: Output) -> Result<(), CliError> {
     let mut guard = match &check.guard {
         Some(path) => files::read(path)?,
-        None => files::parse(&files::presets(&[Preset::Team])).map_err(Failed::usage)?,
+        None => files::parse(&files::presets(&[Preset::Team])).map_err(CliError::usage)?,
     };
     let of_kind = |inspect: &&Inspect| inspect.r#as == check.kind;
     let described = guard.tools.iter().find_map(|row| {
@@ -48,10 +48,10 @@ pub fn run(check: Check, output: Output) -> Result<(), Failed> {
         ..PreExecRequest::default()
     };
     let asked = Offline::under(&guard, "local", "agent").and_then(|mut session| session.ask(call));
-    let (answer, signals) = asked.map_err(|failure| Failed::usage(failure.to_string()))?;
-    let noticed = Noticed {
+    let (answer, signals) = asked.map_err(|failure| CliError::usage(failure.to_string()))?;
+    let noticed = Findings {
         signals,
-        ..Noticed::default()
+        ..Findings::default()
     };
     let shown = json!({
         "verdict": answer.verdict().as_str_name(),
@@ -63,10 +63,10 @@ pub fn run(check: Check, output: Output) -> Result<(), Failed> {
     ended(answer.verdict())?;
     match signals
         .iter()
-        .any(|signal| signal.word().ends_with(".unresolved"))
+        .any(|signal| signal.as_str().ends_with(".unresolved"))
     {
-        true => Err(Failed::new(
-            End::NeedsHuman,
+        true => Err(CliError::new(
+            ExitStatus::NeedsHuman,
             "the guard allows it, and nobody can tell what it does",
         )),
         false => Ok(()),

@@ -11,7 +11,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use crate::args::{self, ActivateVersion, Drain, OfNode, Output, Status};
 use crate::command::{kill, members, session};
 use crate::connection::{Remote, credentials};
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::export::hex;
 use crate::output::{self, Look};
 
@@ -24,7 +24,7 @@ const AHEAD_SHOWN: u64 = 5;
 /// Audit entries without a signature that are nothing to speak of: a leader signs all there are several times a second.
 const UNSIGNED_MAX: u64 = 5_000;
 
-pub async fn init(args: OfNode, output: Output) -> Result<(), Failed> {
+pub async fn init(args: OfNode, output: Output) -> Result<(), CliError> {
     let answer = form(&args).await?;
     let members: Vec<String> = answer
         .members
@@ -41,7 +41,7 @@ pub async fn init(args: OfNode, output: Output) -> Result<(), Failed> {
 }
 
 /// Forms the cluster: asks the node of the configuration, with that node's own certificate.
-pub async fn form(args: &OfNode) -> Result<admin::ClusterInitResponse, Failed> {
+pub async fn form(args: &OfNode) -> Result<admin::ClusterInitResponse, CliError> {
     let config = Config::load(&args.config)?;
     let credentials = Credentials {
         ca: config.tls.ca.clone(),
@@ -56,7 +56,7 @@ pub async fn form(args: &OfNode) -> Result<admin::ClusterInitResponse, Failed> {
     Ok(pool.call(&request, args.timeout).await?)
 }
 
-pub async fn status(args: Status, output: Output) -> Result<(), Failed> {
+pub async fn status(args: Status, output: Output) -> Result<(), CliError> {
     let (answer, mut wrong) = ask(&args.remote, args.state_hash).await?;
     if !args.alone {
         wrong.extend(beside(&args.remote, &answer).await?);
@@ -91,7 +91,7 @@ pub async fn status(args: Status, output: Output) -> Result<(), Failed> {
 }
 
 /// What an operator has to see to, whichever node knows it.
-pub async fn examine(args: &args::Remote) -> Result<Vec<String>, Failed> {
+pub async fn examine(args: &args::Remote) -> Result<Vec<String>, CliError> {
     let (answer, mut wrong) = ask(args, false).await?;
     wrong.extend(beside(args, &answer).await?);
     Ok(wrong)
@@ -101,7 +101,7 @@ pub async fn examine(args: &args::Remote) -> Result<Vec<String>, Failed> {
 async fn ask(
     args: &args::Remote,
     with_state_hash: bool,
-) -> Result<(admin::ClusterStatusResponse, Vec<String>), Failed> {
+) -> Result<(admin::ClusterStatusResponse, Vec<String>), CliError> {
     let remote = Remote::open(args)?;
     let answer = remote
         .call(admin::ClusterStatusRequest { with_state_hash })
@@ -112,7 +112,7 @@ async fn ask(
 }
 
 /// What the other nodes say, and what is stopped.
-async fn beside(args: &args::Remote, answer: &admin::ClusterStatusResponse) -> Result<Vec<String>, Failed> {
+async fn beside(args: &args::Remote, answer: &admin::ClusterStatusResponse) -> Result<Vec<String>, CliError> {
     let mut told = Vec::new();
     if answer.ready {
         told.extend(others_say(args, answer).await);
@@ -431,7 +431,7 @@ fn status_json(answer: &admin::ClusterStatusResponse, wrong: &[String]) -> Value
     })
 }
 
-pub async fn drain(args: Drain, output: Output) -> Result<(), Failed> {
+pub async fn drain(args: Drain, output: Output) -> Result<(), CliError> {
     let request = admin::ClusterTransferLeaderRequest {
         request_id: request_id(),
         to_raft_id: args.to.unwrap_or(0),
@@ -446,7 +446,7 @@ pub async fn drain(args: Drain, output: Output) -> Result<(), Failed> {
     Ok(())
 }
 
-pub async fn activate_version(args: ActivateVersion, output: Output) -> Result<(), Failed> {
+pub async fn activate_version(args: ActivateVersion, output: Output) -> Result<(), CliError> {
     let remote = Remote::open(&args.remote)?;
     // What is signed names the version.
     let version = match args.version {

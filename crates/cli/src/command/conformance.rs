@@ -5,12 +5,12 @@ use std::path::Path;
 
 use flate2::read::GzDecoder;
 
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 
 /// A file of vectors larger than this is none.
 const FILE_MAX: u64 = 1 << 30;
 
-pub fn run(path: &Path) -> Result<(), Failed> {
+pub fn run(path: &Path) -> Result<(), CliError> {
     let bytes = std::fs::read(path).map_err(file(path))?;
     let bytes = if bytes.starts_with(&[0x1f, 0x8b]) {
         let mut plain = Vec::new();
@@ -23,7 +23,7 @@ pub fn run(path: &Path) -> Result<(), Failed> {
         bytes
     };
     let outcomes = conformance::run_file(&bytes)
-        .map_err(|error| Failed::usage(format!("{}: {error}", path.display())))?;
+        .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
     let passed = outcomes.iter().filter(|outcome| outcome.passed()).count();
     for outcome in &outcomes {
         crate::output::outln!("{outcome}");
@@ -33,7 +33,7 @@ pub fn run(path: &Path) -> Result<(), Failed> {
     if failed == 0 && passed > 0 {
         Ok(())
     } else {
-        Err(Failed::refused(format!(
+        Err(CliError::refused(format!(
             "{}: {failed} of {} vectors differ",
             path.display(),
             outcomes.len()

@@ -5,21 +5,23 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Console, EndConsole, Output};
 use crate::connection::Remote;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::output::{self, Look};
 
-pub async fn run(console: Console, output: Output) -> Result<(), Failed> {
+pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
     match (console.command, console.remote) {
         (Some(EndConsole::Revoke { remote, name, reason }), _) => {
             end(&Remote::open(&remote)?, name, reason, output).await
         }
         (None, Some(remote)) => open(&Remote::open(&remote)?, output).await,
-        (None, None) => Err(Failed::usage("--ca, --cert and --key say who you are".to_owned())),
+        (None, None) => Err(CliError::usage(
+            "--ca, --cert and --key say who you are".to_owned(),
+        )),
     }
 }
 
-async fn open(remote: &Remote, output: Output) -> Result<(), Failed> {
-    let secret = daemon::Pass::draw().secret().to_owned();
+async fn open(remote: &Remote, output: Output) -> Result<(), CliError> {
+    let secret = daemon::ConsoleToken::draw().secret().to_owned();
     let opened = remote
         .call(admin::CredentialsOpenConsoleRequest { secret })
         .await?;
@@ -44,7 +46,7 @@ async fn end(
     name: Option<String>,
     reason: Option<String>,
     output: Output,
-) -> Result<(), Failed> {
+) -> Result<(), CliError> {
     let (whose, ended, log_index) = match name {
         Some(identity) => {
             let request = admin::CredentialsEndConsoleRequest {

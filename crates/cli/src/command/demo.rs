@@ -12,13 +12,13 @@ use crate::command::audit::export;
 use crate::command::audit::key::keys;
 use crate::command::audit::verify::{Known, verify};
 use crate::connection::Remote;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::process_cluster::{PATIENCE, Running};
 
 const NODES: usize = 3;
 
-pub async fn run() -> Result<(), Failed> {
-    let mut show = Show::start()?;
+pub async fn run() -> Result<(), CliError> {
+    let mut show = Demo::start()?;
     let outcome = show.play().await;
     match &outcome {
         Ok(()) => what_next(),
@@ -36,19 +36,19 @@ fn what_next() {
     say("starts one node with a funded agent, and prints what to paste for curl, Python and Claude Code");
 }
 
-struct Show {
+struct Demo {
     cluster: Running,
     operator: Remote,
 }
 
-impl Show {
-    fn start() -> Result<Self, Failed> {
+impl Demo {
+    fn start() -> Result<Self, CliError> {
         let cluster = Running::prepare("demo", NODES, "")?;
         let operator = cluster.remote("admin")?;
         Ok(Self { cluster, operator })
     }
 
-    async fn play(&mut self) -> Result<(), Failed> {
+    async fn play(&mut self) -> Result<(), CliError> {
         self.form_the_cluster().await?;
         self.loop_of_death().await?;
         self.to_the_nano_dollar().await?;
@@ -57,7 +57,7 @@ impl Show {
         self.chain_verifies().await
     }
 
-    async fn form_the_cluster(&mut self) -> Result<(), Failed> {
+    async fn form_the_cluster(&mut self) -> Result<(), CliError> {
         chapter("Three nodes, mutual TLS, one Raft log");
         for place in self.cluster.places() {
             self.cluster.spawn(place)?;
@@ -72,7 +72,7 @@ impl Show {
         self.set_budget("org/acme", "5.00").await
     }
 
-    async fn loop_of_death(&self) -> Result<(), Failed> {
+    async fn loop_of_death(&self) -> Result<(), CliError> {
         chapter("An agent in the loop of death");
         let agent = self.agent("agent", "bot-1").await?;
         for attempt in 1..=5_u32 {
@@ -86,16 +86,16 @@ impl Show {
             match ran {
                 Err(Refused::Tool(error)) => say(&format!("call {attempt}: ALLOW, ran, failed: {error}")),
                 Err(refused) => say(&format!("call {attempt}: {refused}")),
-                Ok(()) => return Err(Failed::refused("a tool that fails succeeded")),
+                Ok(()) => return Err(CliError::refused("a tool that fails succeeded")),
             }
             if attempt == 5 && ran_is_allowed(&agent).await {
-                return Err(Failed::refused("the loop of death was not stopped"));
+                return Err(CliError::refused("the loop of death was not stopped"));
             }
         }
         Ok(())
     }
 
-    async fn to_the_nano_dollar(&self) -> Result<(), Failed> {
+    async fn to_the_nano_dollar(&self) -> Result<(), CliError> {
         chapter("A budget, to the nano-dollar");
         self.set_budget("org/acme/agent/bot-2", "0.500000001").await?;
         say("bot-2 may spend 0.500000001");
@@ -120,7 +120,7 @@ impl Show {
                 Err(refused) => say(&format!("{cost:>11}: {refused}")),
             }
             if ran.is_ok() != expected {
-                return Err(Failed::refused(format!(
+                return Err(CliError::refused(format!(
                     "the call of {cost} should have been the other way"
                 )));
             }
@@ -128,7 +128,7 @@ impl Show {
         Ok(())
     }
 
-    async fn leader_dies(&mut self) -> Result<(), Failed> {
+    async fn leader_dies(&mut self) -> Result<(), CliError> {
         chapter("The leader is killed (SIGKILL)");
         let leader = self.cluster.leader().await?;
         let agent = self.agent("agent", "bot-1").await?;
@@ -146,7 +146,7 @@ impl Show {
             {
                 Ok(()) => break,
                 Err(refused) if killed.elapsed() > PATIENCE => {
-                    return Err(Failed::refused(format!("no leader took over: {refused}")));
+                    return Err(CliError::refused(format!("no leader took over: {refused}")));
                 }
                 Err(_asked_again) => {}
             }
@@ -164,7 +164,7 @@ impl Show {
         self.cluster.all_even().await
     }
 
-    async fn organization_is_stopped(&self) -> Result<(), Failed> {
+    async fn organization_is_stopped(&self) -> Result<(), CliError> {
         chapter("Stop everything of one organization");
         let agent = self.agent("agent", "bot-1").await?;
         let request = admin::HaltsEngageRequest {
@@ -195,12 +195,12 @@ impl Show {
             .await
         {
             Err(refused) => say(&format!("bot-1: {refused}")),
-            Ok(()) => return Err(Failed::refused("a call ran in a stopped organization")),
+            Ok(()) => return Err(CliError::refused("a call ran in a stopped organization")),
         }
         Ok(())
     }
 
-    async fn chain_verifies(&self) -> Result<(), Failed> {
+    async fn chain_verifies(&self) -> Result<(), CliError> {
         chapter("The record");
         let file = self.cluster.dir.join("audit.jsonl");
         let entries = export(&self.operator, &file).await?;
@@ -226,11 +226,11 @@ impl Show {
                 ));
                 Ok(())
             }
-            Ok(_) => Err(Failed::refused("a forged record verified")),
+            Ok(_) => Err(CliError::refused("a forged record verified")),
         }
     }
 
-    async fn agent(&self, credentials: &str, agent: &str) -> Result<Guarded, Failed> {
+    async fn agent(&self, credentials: &str, agent: &str) -> Result<Guarded, CliError> {
         let layout = &self.cluster.layout;
         let client = Client::open(&layout.endpoints(), &layout.credentials(credentials)?)?;
         let registration = Registration {
@@ -241,7 +241,7 @@ impl Show {
         Ok(client.guarded(&registration).await?)
     }
 
-    async fn set_budget(&self, scope: &str, amount: &str) -> Result<(), Failed> {
+    async fn set_budget(&self, scope: &str, amount: &str) -> Result<(), CliError> {
         let limit = admin::budgets_set_request::Limit::AmountNanos(usd(amount)?.nanos());
         let request = admin::BudgetsSetRequest {
             request_id: request_id(),
@@ -269,9 +269,9 @@ async fn ran_is_allowed(agent: &Guarded) -> bool {
 #[error("{0}")]
 struct ToolFailed(&'static str);
 
-fn usd(text: &str) -> Result<NanoUsd, Failed> {
+fn usd(text: &str) -> Result<NanoUsd, CliError> {
     text.parse()
-        .map_err(|error| Failed::refused(format!("{text}: {error}")))
+        .map_err(|error| CliError::refused(format!("{text}: {error}")))
 }
 
 fn chapter(title: &str) {

@@ -13,7 +13,7 @@ use crate::args::{Dev, Output};
 use crate::command::local_cluster::{self, Ports};
 use crate::command::pki;
 use crate::connection::{Remote, dollars};
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 use crate::output::{self, outln};
 
 const ORGANIZATION: &str = "acme";
@@ -34,7 +34,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const ENVIRONMENT: &str = "agent-env";
 const KEY: &str = "HALTGATE_API_KEY";
 
-pub async fn run(args: Dev, output: Output) -> Result<(), Failed> {
+pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
     let file = args.dir.join("node-1.toml");
     if !file.exists() {
         let ports = match args.base_port {
@@ -46,7 +46,7 @@ pub async fn run(args: Dev, output: Output) -> Result<(), Failed> {
     let mut config = Config::load(&file)?;
     let made_for = config.listen.grpc.port();
     if args.base_port.is_some_and(|base| base != 0 && base != made_for) {
-        return Err(Failed::usage(format!(
+        return Err(CliError::usage(format!(
             "{} was made for --base-port {made_for}: use that, or another directory",
             args.dir.display()
         )));
@@ -60,7 +60,7 @@ pub async fn run(args: Dev, output: Output) -> Result<(), Failed> {
     // Relative to where the command runs, not to the configuration.
     if let Some(socket) = args.socket {
         let socket = std::path::absolute(socket);
-        config.listen.socket = Some(socket.map_err(|error| Failed::usage(format!("--socket: {error}")))?);
+        config.listen.socket = Some(socket.map_err(|error| CliError::usage(format!("--socket: {error}")))?);
     }
     let dir = args.dir.canonicalize().map_err(crate::error::file(&args.dir))?;
     let hosted = Hosted {
@@ -78,10 +78,10 @@ pub async fn run(args: Dev, output: Output) -> Result<(), Failed> {
     let node = daemon::run(config, || {});
     tokio::pin!(node);
     tokio::select! {
-        ended = &mut node => return ended.map_err(|error| Failed::refused(error.to_string())),
+        ended = &mut node => return ended.map_err(|error| CliError::refused(error.to_string())),
         welcomed = hosted.welcome(output) => welcomed?,
     }
-    node.await.map_err(|error| Failed::refused(error.to_string()))
+    node.await.map_err(|error| CliError::refused(error.to_string()))
 }
 
 const PREFIX: &str = "haltgate-dev-";
@@ -95,7 +95,7 @@ struct Memory {
 }
 
 impl Memory {
-    fn new() -> Result<Self, Failed> {
+    fn new() -> Result<Self, CliError> {
         let shared = Path::new("/dev/shm");
         let parent = if shared.is_dir() {
             shared.to_owned()
@@ -140,7 +140,7 @@ struct Hosted {
 
 impl Hosted {
     /// Gives the agent money and a key, and says how to begin.
-    async fn welcome(&self, output: Output) -> Result<(), Failed> {
+    async fn welcome(&self, output: Output) -> Result<(), CliError> {
         let admin = |end| self.dir.join(format!("clients/admin.{end}"));
         let credentials = Credentials {
             ca: self.dir.join("ca.crt"),
@@ -166,7 +166,7 @@ impl Hosted {
     }
 
     /// The agent's key: that of an earlier start where it still holds.
-    async fn key(&self, remote: &Remote) -> Result<String, Failed> {
+    async fn key(&self, remote: &Remote) -> Result<String, CliError> {
         let path = self.dir.join(ENVIRONMENT);
         let before = std::fs::read_to_string(&path).ok().filter(|_| self.keeps);
         if let Some(key) = before.as_deref().and_then(key_in) {

@@ -13,7 +13,7 @@ use wire::proto::shackle::v1::GuardMode;
 use crate::args::{Doctor, Output};
 use crate::command::cluster;
 use crate::connection::Remote;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::output;
 
 /// Whoever looks once a week hears of a key in time.
@@ -55,7 +55,7 @@ const MENDS: [(&str, &str); 9] = [
 /// Something to see to, and the command that mends it.
 type Finding = (String, String);
 
-pub async fn run(args: Doctor, output: Output) -> Result<(), Failed> {
+pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
     let mut found = match cluster::examine(&args.remote).await {
         Ok(wrong) => wrong.into_iter().map(of_status).collect(),
         Err(failed) => vec![(
@@ -90,8 +90,8 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), Failed> {
     }
     match found.len() {
         0 => Ok(()),
-        1 => Err(Failed::refused("1 thing to see to")),
-        more => Err(Failed::refused(format!("{more} things to see to"))),
+        1 => Err(CliError::refused("1 thing to see to")),
+        more => Err(CliError::refused(format!("{more} things to see to"))),
     }
 }
 
@@ -143,7 +143,7 @@ async fn of_keys(remote: &Remote, shown: Option<&str>) -> Vec<Finding> {
 }
 
 /// Agents that have had a key for a day, and no verdict.
-async fn of_idle(remote: &Remote, keys: &[admin::Credential]) -> Result<Vec<Finding>, Failed> {
+async fn of_idle(remote: &Remote, keys: &[admin::Credential]) -> Result<Vec<Finding>, CliError> {
     let since = nanos(SystemTime::now() - IDLE);
     let old = keys
         .iter()
@@ -170,7 +170,7 @@ async fn without_verdict(
     remote: &Remote,
     mut agents: BTreeSet<String>,
     since: i64,
-) -> Result<BTreeSet<String>, Failed> {
+) -> Result<BTreeSet<String>, CliError> {
     if agents.is_empty() {
         return Ok(agents);
     }
@@ -205,7 +205,7 @@ async fn without_verdict(
 }
 
 /// Silence says that nothing was found, never that nobody looked.
-fn unread(what: &str, failed: &Failed) -> Vec<Finding> {
+fn unread(what: &str, failed: &CliError) -> Vec<Finding> {
     let mend = "`haltgate doctor` again, as an admin, once the cluster answers";
     vec![(format!("the {what} could not be read: {failed}"), mend.to_owned())]
 }

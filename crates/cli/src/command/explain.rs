@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::io::BufReader;
 use std::path::Path;
 
-use audit::facts::{About, Grounds};
+use audit::facts::{CallMetadata, DecisionInputs};
 use audit::replay::decide_again;
 use audit::signed_command::{Proof, marks};
 use audit::{Entry, Kind};
-use decision::labels::Noticed;
+use decision::labels::Findings;
 use decision::{Digest, Rule, hex};
 use machine::Guard;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ use wire::proto::haltgate::audit::v1::AuditGetEntryRequest;
 
 use crate::args::{Explain, Output};
 use crate::connection::Remote;
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 use crate::export::Line;
 use crate::output::{self, Look};
 
@@ -27,13 +27,13 @@ const FIELDS: &str = "sequence kind time by signed organization agent session to
 
 type Guards = BTreeMap<Digest, Guard>;
 
-pub async fn run(args: Explain, output: Output) -> Result<(), Failed> {
+pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let sequence = args.sequence;
     let mut guards = Guards::new();
     let entry = match (&args.file, &args.remote) {
         (Some(path), _) => find(path, sequence, &mut guards)?,
         (None, Some(remote)) => fetch(&Remote::open(remote)?, sequence, &mut guards).await?,
-        (None, None) => return Err(Failed::usage("name a cluster, or a --file")),
+        (None, None) => return Err(CliError::usage("name a cluster, or a --file")),
     };
     let unreadable = || {
         wrong(format!(
@@ -48,9 +48,9 @@ pub async fn run(args: Explain, output: Output) -> Result<(), Failed> {
     let again = (entry.kind == Kind::Verdict && entry.facts.is_some()).then(|| decide_again(&entry));
     let decision = again.iter().flatten().next().map(|(decision, _)| decision);
     let facts = Value::from_iter(facts.into_iter().filter(|(name, _)| name != "rules"));
-    let about = Grounds::of(&entry).unwrap_or_default().about;
+    let about = DecisionInputs::of(&entry).unwrap_or_default().about;
     let rules = matched(&entry, &about, &guards);
-    let noticed = Noticed {
+    let noticed = Findings {
         signals: about.signals,
         labels: about.labels,
     };
@@ -75,9 +75,9 @@ pub async fn run(args: Explain, output: Output) -> Result<(), Failed> {
         ))
     });
     let shown = json!({
-        "sequence": sequence, "kind": entry.kind.word(), "time_ns": entry.timestamp.nanos(),
+        "sequence": sequence, "kind": entry.kind.as_str(), "time_ns": entry.timestamp.nanos(),
         "by": entry.operator_id, "organization": entry.organization_id, "agent": entry.agent_id,
-        "session": entry.session_id, "tool": entry.tool_name, "verdict": entry.verdict.map(|it| it.word()),
+        "session": entry.session_id, "tool": entry.tool_name, "verdict": entry.verdict.map(|it| it.as_str()),
         "reason": entry.reason, "all_reasons": entry.all_reasons, "detail": entry.detail,
         "rule": decision.map(|it| format!("{:?}", it.rule)), "why": why,
         "signed": signed,
@@ -107,7 +107,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), Failed> {
 }
 
 /// The rules that matched, or could not be judged: by their ids, or by their numbers where their guard is not at hand.
-fn matched(entry: &Entry, about: &About<'_>, guards: &Guards) -> Vec<String> {
+fn matched(entry: &Entry, about: &CallMetadata<'_>, guards: &Guards) -> Vec<String> {
     let only = Digest::from_slice(&entry.policy_digest);
     let mut said = Vec::new();
     for (digest, hits) in about.guards.iter().chain(&only).zip(&about.rules) {
@@ -135,10 +135,10 @@ fn matched(entry: &Entry, about: &About<'_>, guards: &Guards) -> Vec<String> {
 }
 
 /// An entry of a cluster; where rules had a say, with the guards that are in force.
-async fn fetch(remote: &Remote, sequence: u64, guards: &mut Guards) -> Result<Entry, Failed> {
+async fn fetch(remote: &Remote, sequence: u64, guards: &mut Guards) -> Result<Entry, CliError> {
     let answer = remote.call(AuditGetEntryRequest { sequence }).await?;
     let entry = wire::audit::entry(&answer.entry.unwrap_or_default()).map_err(wrong)?;
-    if Grounds::of(&entry).is_some_and(|grounds| !grounds.about.rules.is_empty()) {
+    if DecisionInputs::of(&entry).is_some_and(|grounds| !grounds.about.rules.is_empty()) {
         for listed in remote.list(GuardsListRequest::default()).await? {
             if let Ok(guard) = wire::guard_config::guard(&listed.config.unwrap_or_default()) {
                 guards.insert(guard.digest(), guard);
@@ -149,7 +149,7 @@ async fn fetch(remote: &Remote, sequence: u64, guards: &mut Guards) -> Result<En
 }
 
 /// An entry of an export, and the guards before it, as they stand there: `audit verify` says whether the file is whole.
-fn find(path: &Path, sequence: u64, guards: &mut Guards) -> Result<Entry, Failed> {
+fn find(path: &Path, sequence: u64, guards: &mut Guards) -> Result<Entry, CliError> {
     let lines = BufReader::new(std::fs::File::open(path).map_err(file(path))?);
     for line in serde_json::Deserializer::from_reader(lines).into_iter() {
         let Line::Entry(line) = line.map_err(wrong)? else {
@@ -167,6 +167,6 @@ fn find(path: &Path, sequence: u64, guards: &mut Guards) -> Result<Entry, Failed
     Err(wrong(format!("{} has no entry {sequence}", path.display())))
 }
 
-fn wrong(why: impl std::fmt::Display) -> Failed {
-    Failed::refused(why.to_string())
+fn wrong(why: impl std::fmt::Display) -> CliError {
+    CliError::refused(why.to_string())
 }

@@ -11,13 +11,13 @@ use wire::proto::shackle::v1::GuardConfig;
 
 use crate::args::{Guard, Output, Tools};
 use crate::connection::Remote;
-use crate::error::{End, Failed};
+use crate::error::{CliError, ExitStatus};
 use crate::output;
 
 const COLUMNS: &str =
     "scope version mode budget_usd max_repeat_calls max_total_calls timeout_seconds hitl_mode rules";
 
-pub async fn run(command: Guard, output: Output) -> Result<(), Failed> {
+pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
     match command {
         Guard::Put {
             remote,
@@ -88,7 +88,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), Failed> {
 }
 
 /// The guard that held until now, which a put replaces whole: the scope's own, else the one above it.
-async fn replaced(remote: &Remote, scope: &str) -> Result<Option<GuardConfig>, Failed> {
+async fn replaced(remote: &Remote, scope: &str) -> Result<Option<GuardConfig>, CliError> {
     for effective in [false, true] {
         let request = admin::GuardsGetRequest {
             scope: scope.to_owned(),
@@ -96,7 +96,7 @@ async fn replaced(remote: &Remote, scope: &str) -> Result<Option<GuardConfig>, F
         };
         match remote.call(request).await {
             Ok(answer) => return Ok(answer.guard.and_then(|guard| guard.config)),
-            Err(failed) if failed.end() == End::Refused => {}
+            Err(failed) if failed.end() == ExitStatus::Refused => {}
             Err(failed) => return Err(failed),
         }
     }
@@ -127,7 +127,7 @@ fn lost(before: &GuardConfig, after: &GuardConfig) -> Vec<String> {
 }
 
 /// Prints a guard: for people the file that `put` takes back.
-fn show(output: Output, scope: &str, guard: Option<admin::Guard>) -> Result<(), Failed> {
+fn show(output: Output, scope: &str, guard: Option<admin::Guard>) -> Result<(), CliError> {
     let guard = guard.unwrap_or_default();
     match output {
         Output::Json => output::outln!("{}", json(guard)?),
@@ -137,7 +137,7 @@ fn show(output: Output, scope: &str, guard: Option<admin::Guard>) -> Result<(), 
 }
 
 /// The guard as a file. Where another guard is in force, its version is not the one that a put would replace.
-fn as_file(scope: &str, guard: admin::Guard) -> Result<String, Failed> {
+fn as_file(scope: &str, guard: admin::Guard) -> Result<String, CliError> {
     let mut config = guard.config.unwrap_or_default();
     let mut head = format!("# {}, version {}\n", guard.scope, config.version);
     if guard.scope != scope {
@@ -149,7 +149,7 @@ fn as_file(scope: &str, guard: admin::Guard) -> Result<String, Failed> {
 }
 
 /// The same keys as in a file, and whose guard it is.
-fn json(guard: admin::Guard) -> Result<Value, Failed> {
+fn json(guard: admin::Guard) -> Result<Value, CliError> {
     let config = guard.config.unwrap_or_default();
     let mut value = serde_json::to_value(&config).map_err(newer)?;
     if let Some(fields) = value.as_object_mut() {
@@ -167,8 +167,8 @@ fn count_rules(row: &mut Value) {
     }
 }
 
-fn newer(error: impl std::fmt::Display) -> Failed {
-    Failed::refused(format!("the guard cannot be shown: {error}"))
+fn newer(error: impl std::fmt::Display) -> CliError {
+    CliError::refused(format!("the guard cannot be shown: {error}"))
 }
 
 #[cfg(test)]

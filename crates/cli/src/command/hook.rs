@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::args::ClaudeCode;
-use crate::error::Failed;
+use crate::error::CliError;
 
 /// What Claude Code stops a tool for. After any other end of its hook it runs the tool.
 const BLOCK: i32 = 2;
@@ -30,7 +30,7 @@ const ANSWER_MAX: usize = 1 << 20;
 
 type Wrong = Box<dyn std::error::Error + Send + Sync>;
 
-pub async fn claude_code(args: ClaudeCode) -> Result<(), Failed> {
+pub async fn claude_code(args: ClaudeCode) -> Result<(), CliError> {
     std::panic::set_hook(Box::new(|panic| {
         block(&format!("Haltgate's hook failed: {panic}"))
     }));

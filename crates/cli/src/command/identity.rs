@@ -7,12 +7,12 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Identity, Output};
 use crate::connection::Remote;
-use crate::error::{End, Failed};
+use crate::error::{CliError, ExitStatus};
 use crate::output::{self, Look};
 
 const COLUMNS: &str = "identity revoked_at revoked_by reason two_person restore_asked_by";
 
-pub async fn run(command: Identity, output: Output) -> Result<(), Failed> {
+pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
     match command {
         Identity::Revoke {
             remote,
@@ -51,7 +51,7 @@ pub async fn run(command: Identity, output: Output) -> Result<(), Failed> {
             let answer = Remote::open(&remote)?.call(request).await?;
             if answer.needs_second {
                 let waits = format!("{identity} stays cut off: another person has to restore it, too");
-                return Err(Failed::new(End::NeedsHuman, waits));
+                return Err(CliError::new(ExitStatus::NeedsHuman, waits));
             }
             let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
             told(output, &identity, false, &missing, answer.log_index);

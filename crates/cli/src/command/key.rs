@@ -6,12 +6,12 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Key, Output};
 use crate::connection::Remote;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::output::{self, Look};
 
 const COLUMNS: &str = "id identity agents issued_at issued_by expires_at";
 
-pub async fn run(command: Key, output: Output) -> Result<(), Failed> {
+pub async fn run(command: Key, output: Output) -> Result<(), CliError> {
     match command {
         Key::Issue {
             remote,

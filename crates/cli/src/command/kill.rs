@@ -13,13 +13,13 @@ use wire::proto::haltgate::admin::v1::HaltMode;
 
 use crate::args::{Kill, KillMode, Output};
 use crate::connection::{Listed as _, Remote};
-use crate::error::{End, Failed};
+use crate::error::{CliError, ExitStatus};
 use crate::output::{self, Look};
 
 /// What a drill may take: a node that hangs is waited for.
 const DRILL: Duration = Duration::from_secs(30);
 
-pub async fn run(command: Kill, output: Output) -> Result<(), Failed> {
+pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
     match command {
         Kill::Engage {
             remote,
@@ -65,7 +65,7 @@ pub async fn run(command: Kill, output: Output) -> Result<(), Failed> {
     }
 }
 
-async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Output) -> Result<(), Failed> {
+async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Output) -> Result<(), CliError> {
     let scope = request.scope.clone();
     let asked = request.mode();
     let answer = remote.pool.call(&request, remote.timeout).await;
@@ -97,7 +97,7 @@ async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Out
     );
     if answer.nothing_there {
         let words = format!("nothing of {scope} is there: if the name is wrong, what you meant goes on");
-        return Err(Failed::new(End::NothingThere, words));
+        return Err(CliError::new(ExitStatus::NothingThere, words));
     }
     Ok(())
 }
@@ -110,20 +110,24 @@ fn until(nanos: i64) -> String {
 }
 
 /// First that it goes on, then why, then what to do.
-fn not_engaged(status: Status) -> Failed {
+fn not_engaged(status: Status) -> CliError {
     let answered = error_detail(&status).is_some();
-    let failed = Failed::from(status);
+    let failed = CliError::from(status);
     let then = match (failed.end(), answered) {
-        (End::Unavailable, true) => {
+        (ExitStatus::Unavailable, true) => {
             "; nothing is decided while there is no quorum, but agents go on when a node returns: repeat this"
         }
-        (End::Unavailable, false) => "; no node could be asked, and agents may go on: repeat this",
+        (ExitStatus::Unavailable, false) => "; no node could be asked, and agents may go on: repeat this",
         _ => "",
     };
-    Failed::new(failed.end(), format!("NOT stopped: {failed}{then}"))
+    CliError::new(failed.end(), format!("NOT stopped: {failed}{then}"))
 }
 
-async fn release(remote: &Remote, request: admin::HaltsReleaseRequest, output: Output) -> Result<(), Failed> {
+async fn release(
+    remote: &Remote,
+    request: admin::HaltsReleaseRequest,
+    output: Output,
+) -> Result<(), CliError> {
     let scope = request.scope.clone();
     let answer = remote.call(request).await?;
     let needs_second = answer.needs_second;
@@ -143,13 +147,13 @@ async fn release(remote: &Remote, request: admin::HaltsReleaseRequest, output: O
     );
     if needs_second {
         let waits = format!("{scope} waits for the release of another person");
-        return Err(Failed::new(End::NeedsHuman, waits));
+        return Err(CliError::new(ExitStatus::NeedsHuman, waits));
     }
     Ok(())
 }
 
 /// The halts in force, outermost scope first.
-pub async fn in_force(remote: &Remote) -> Result<Vec<admin::Halt>, Failed> {
+pub async fn in_force(remote: &Remote) -> Result<Vec<admin::Halt>, CliError> {
     remote.list(admin::HaltsListRequest::default()).await
 }
 
@@ -159,7 +163,7 @@ pub fn in_words(halt: &admin::Halt) -> String {
     format!("{} is {state}", halt.scope)
 }
 
-async fn list(remote: &Remote, output: Output) -> Result<(), Failed> {
+async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
     let page = |token| admin::HaltsListRequest::default().page(token);
     // Every page tells anew what the nodes have applied: a halt is on a node that has reached its epoch.
     let rows = |answer: admin::HaltsListResponse| {
@@ -177,7 +181,7 @@ async fn list(remote: &Remote, output: Output) -> Result<(), Failed> {
     Ok(())
 }
 
-async fn drill(remote: &Remote, output: Output) -> Result<(), Failed> {
+async fn drill(remote: &Remote, output: Output) -> Result<(), CliError> {
     let request = admin::HaltsDrillRequest {
         request_id: request_id(),
     };
@@ -216,19 +220,19 @@ async fn drill(remote: &Remote, output: Output) -> Result<(), Failed> {
     if passed {
         Ok(())
     } else {
-        Err(Failed::refused(words))
+        Err(CliError::refused(words))
     }
 }
 
-fn not_drilled(status: Status, members: &[admin::Member]) -> Failed {
-    let failed = Failed::from(status);
+fn not_drilled(status: Status, members: &[admin::Member]) -> CliError {
+    let failed = CliError::from(status);
     let silent = members.iter().filter(|member| !member.reachable);
     let silent: Vec<String> = silent.map(|member| member.node_id.to_string()).collect();
     let who = match silent.as_slice() {
         [] => String::new(),
         silent => format!("; {}", no_answer(silent)),
     };
-    Failed::new(failed.end(), format!("the drill did not end: {failed}{who}"))
+    CliError::new(failed.end(), format!("the drill did not end: {failed}{who}"))
 }
 
 /// What a drill has shown. Where a wider halt was in force already, every node denied, and how fast is not known.
@@ -360,17 +364,21 @@ fn halt(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use super::{End, Status, admin, drill_words, not_engaged};
+    use super::{ExitStatus, Status, admin, drill_words, not_engaged};
 
     #[test]
     fn what_is_not_stopped_is_said_first() {
         for (status, end, last) in [
             (
                 Status::unavailable("no route"),
-                End::Unavailable,
+                ExitStatus::Unavailable,
                 "agents may go on: repeat this",
             ),
-            (Status::permission_denied("an agent"), End::Refused, "an agent"),
+            (
+                Status::permission_denied("an agent"),
+                ExitStatus::Refused,
+                "an agent",
+            ),
         ] {
             let failed = not_engaged(status);
             assert_eq!(failed.end(), end);

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use time::Duration;
 
 use crate::args::{LocalCluster, Output};
-use crate::command::pki::{Authority, Files, Wanted, folder};
-use crate::error::{Failed, file};
+use crate::command::pki::{Authority, CertificateSpec, Files, folder};
+use crate::error::{CliError, file};
 
 /// Ports between one node's and the next one's.
 const PORT_STEP: u16 = 10;
@@ -51,7 +51,7 @@ pub struct Ports {
     pub https: u16,
 }
 
-pub fn run(args: &LocalCluster, output: Output) -> Result<(), Failed> {
+pub fn run(args: &LocalCluster, output: Output) -> Result<(), CliError> {
     let layout = write(&args.dir, &ports(args.base_port, args.nodes)?, "")?;
     match output {
         Output::Json => crate::output::outln!("{}", layout.to_json()),
@@ -72,10 +72,12 @@ pub fn run(args: &LocalCluster, output: Output) -> Result<(), Failed> {
 }
 
 /// The ports of so many nodes; 0: whatever is free.
-pub fn ports(base: u16, nodes: u16) -> Result<Vec<Ports>, Failed> {
+pub fn ports(base: u16, nodes: u16) -> Result<Vec<Ports>, CliError> {
     match base {
         0 => free(usize::from(nodes)),
-        base => from(base, nodes).ok_or_else(|| Failed::usage("--base-port is too high for that many nodes")),
+        base => {
+            from(base, nodes).ok_or_else(|| CliError::usage("--base-port is too high for that many nodes"))
+        }
     }
 }
 
@@ -94,9 +96,9 @@ fn from(base: u16, nodes: u16) -> Option<Vec<Ports>> {
 }
 
 /// Ports that are free now.
-pub fn free(nodes: usize) -> Result<Vec<Ports>, Failed> {
+pub fn free(nodes: usize) -> Result<Vec<Ports>, CliError> {
     let ports = local::free_ports(nodes.saturating_mul(4));
-    let ports = ports.map_err(|error| Failed::refused(format!("no free port: {error}")))?;
+    let ports = ports.map_err(|error| CliError::refused(format!("no free port: {error}")))?;
     let (fours, _) = ports.as_chunks::<4>();
     let four = |&[grpc, peer, http, https]: &[u16; 4]| Ports {
         grpc,
@@ -108,7 +110,7 @@ pub fn free(nodes: usize) -> Result<Vec<Ports>, Failed> {
 }
 
 /// Writes everything into a directory; `settings` are further lines of every node's configuration.
-pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, Failed> {
+pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, CliError> {
     folder(&dir.join("clients"))?;
     let dir = &dir.canonicalize().map_err(file(dir))?;
     let authority = Authority::create(dir)?;
@@ -118,7 +120,7 @@ pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, Fail
         let name = format!("node-{id}");
         let identity = format!("node/{id}");
         authority.issue(
-            &Wanted {
+            &CertificateSpec {
                 identity: &identity,
                 agents: &[],
                 hosts: &hosts,
@@ -180,12 +182,12 @@ fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
 }
 
 /// Someone for every role.
-fn clients(authority: &Authority, dir: &Path) -> Result<BTreeMap<&'static str, Client>, Failed> {
+fn clients(authority: &Authority, dir: &Path) -> Result<BTreeMap<&'static str, Client>, CliError> {
     let bench_agents = ["agt-*".to_owned()];
     let mut clients = BTreeMap::new();
     let mut issue = |name: &'static str, identity: &str, org, agent| {
         let agents: &[String] = if name == "sidecar" { &bench_agents } else { &[] };
-        let wanted = Wanted {
+        let wanted = CertificateSpec {
             identity,
             agents,
             hosts: &[],
@@ -194,7 +196,7 @@ fn clients(authority: &Authority, dir: &Path) -> Result<BTreeMap<&'static str, C
         };
         let files = authority.issue(&wanted, &dir.join(name))?;
         clients.insert(name, Client { files, org, agent });
-        Ok::<(), Failed>(())
+        Ok::<(), CliError>(())
     };
     issue("agent", "org/acme/agent/bot-1", Some("acme"), Some("bot-1"))?;
     issue("agent2", "org/acme/agent/bot-2", Some("acme"), Some("bot-2"))?;
@@ -245,11 +247,11 @@ impl Layout {
     }
 
     /// What a client shows, by its name in the layout.
-    pub fn credentials(&self, name: &str) -> Result<client::Credentials, Failed> {
+    pub fn credentials(&self, name: &str) -> Result<client::Credentials, CliError> {
         let client = self
             .clients
             .get(name)
-            .ok_or_else(|| Failed::refused(format!("no client {name}")))?;
+            .ok_or_else(|| CliError::refused(format!("no client {name}")))?;
         Ok(client::Credentials {
             ca: self.ca.clone(),
             cert: client.files.cert.clone(),

@@ -10,22 +10,22 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Join, Members, OnMember, Output, Remote as RemoteArgs};
 use crate::connection::Remote;
-use crate::error::{End, Failed};
+use crate::error::{CliError, ExitStatus};
 use crate::output;
 
 const COLUMNS: &str = "node role reachable matched_index grpc peer http raft_id";
 /// How often a node that joins is looked after.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
-pub async fn run(args: Members, output: Output) -> Result<(), Failed> {
+pub async fn run(args: Members, output: Output) -> Result<(), CliError> {
     let remote = Remote::open(&args.remote)?;
     let answer = remote.call(admin::ClusterMembersRequest {}).await?;
     let named = || match args.member {
         Some(id) => raft_id(&answer.members, id),
-        None => Err(Failed::usage("name the member, by its node id or its Raft id")),
+        None => Err(CliError::usage("name the member, by its node id or its Raft id")),
     };
     match args.action {
-        OnMember::List if answer.members.is_empty() => Err(Failed::refused(
+        OnMember::List if answer.members.is_empty() => Err(CliError::refused(
             "the node that was asked is in no cluster: name others with --endpoints",
         )),
         OnMember::List => {
@@ -56,7 +56,7 @@ pub async fn run(args: Members, output: Output) -> Result<(), Failed> {
             let raft_id = named()?;
             let why = args
                 .justification
-                .ok_or_else(|| Failed::usage("remove needs a --justification"))?;
+                .ok_or_else(|| CliError::usage("remove needs a --justification"))?;
             let request = admin::ClusterRemoveRequest {
                 request_id: request_id(),
                 raft_id,
@@ -80,7 +80,7 @@ fn is_named(member: &admin::Member, id: u64) -> bool {
 }
 
 /// Finds a member by either of its ids. A node that lost its data may be listed twice under one node id.
-fn raft_id(members: &[admin::Member], id: u64) -> Result<u64, Failed> {
+fn raft_id(members: &[admin::Member], id: u64) -> Result<u64, CliError> {
     let named: Vec<u64> = members
         .iter()
         .filter(|member| is_named(member, id))
@@ -88,10 +88,10 @@ fn raft_id(members: &[admin::Member], id: u64) -> Result<u64, Failed> {
         .collect();
     match named.as_slice() {
         [one] => Ok(*one),
-        [] => Err(Failed::refused(format!(
+        [] => Err(CliError::refused(format!(
             "there is no member {id}: see `haltgate members`"
         ))),
-        several => Err(Failed::usage(format!(
+        several => Err(CliError::usage(format!(
             "node {id} is there with the Raft ids {several:?}: name one of them"
         ))),
     }
@@ -122,7 +122,7 @@ pub fn row(member: &admin::Member, leader_id: u64) -> Value {
 }
 
 /// Takes a running, pristine node in, and waits until it votes. What was begun goes on by itself where this ends early.
-pub async fn join(args: Join, output: Output) -> Result<(), Failed> {
+pub async fn join(args: Join, output: Output) -> Result<(), CliError> {
     let config = Config::load(&args.config)?;
     let own = Remote::open(&RemoteArgs {
         endpoints: vec![config.member().client],
@@ -158,7 +158,7 @@ pub async fn join(args: Join, output: Output) -> Result<(), Failed> {
 
 /// Asks for the next step until the node votes, and says what it waits for. A step may take longer than its request: then
 /// the list of members says how it ended.
-async fn voting(remote: &Remote, joining: &admin::Member, within: Duration) -> Result<u64, Failed> {
+async fn voting(remote: &Remote, joining: &admin::Member, within: Duration) -> Result<u64, CliError> {
     let until = Instant::now() + within;
     let mut told = String::new();
     loop {
@@ -185,7 +185,7 @@ async fn voting(remote: &Remote, joining: &admin::Member, within: Duration) -> R
         let waits = match waits {
             Ok(waits) => waits,
             // A node that is busy or away, or another change of members that is under way.
-            Err(failed) if failed.end() == End::Unavailable => format!("waits: {failed}"),
+            Err(failed) if failed.end() == ExitStatus::Unavailable => format!("waits: {failed}"),
             // The node asks to be let in itself: what it has reached meanwhile is looked at before this counts.
             Err(failed) if !told.ends_with(&failed.to_string()) => format!("refused: {failed}"),
             Err(failed) => return Err(failed),
@@ -199,13 +199,13 @@ async fn voting(remote: &Remote, joining: &admin::Member, within: Duration) -> R
                 "node {} does not vote yet ({told}); what was begun goes on",
                 joining.node_id
             );
-            return Err(Failed::new(End::Unavailable, words));
+            return Err(CliError::new(ExitStatus::Unavailable, words));
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }
 }
 
-async fn add(remote: &Remote, joining: &admin::Member) -> Result<(), Failed> {
+async fn add(remote: &Remote, joining: &admin::Member) -> Result<(), CliError> {
     let request = admin::ClusterAddLearnerRequest {
         request_id: request_id(),
         member: Some(joining.clone()),
@@ -213,7 +213,7 @@ async fn add(remote: &Remote, joining: &admin::Member) -> Result<(), Failed> {
     remote.call(request).await.map(drop)
 }
 
-async fn promote(remote: &Remote, joining: &admin::Member) -> Result<(), Failed> {
+async fn promote(remote: &Remote, joining: &admin::Member) -> Result<(), CliError> {
     let request = admin::ClusterPromoteRequest {
         request_id: request_id(),
         raft_id: joining.raft_id,

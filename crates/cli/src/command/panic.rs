@@ -3,23 +3,26 @@
 use std::io::ErrorKind;
 
 use daemon::Config;
-use daemon::emergency_stop::{Order, order};
+use daemon::emergency_stop::{ControlCommand, order};
 use serde_json::json;
 
 use crate::args::{Output, Panic};
-use crate::error::{End, Failed, file};
+use crate::error::{CliError, ExitStatus, file};
 use crate::output;
 
-pub fn run(args: &Panic, output: Output) -> Result<(), Failed> {
+pub fn run(args: &Panic, output: Output) -> Result<(), CliError> {
     let config = Config::load(&args.config)?;
     let given = match (args.lift, args.show) {
-        (true, _) => Order::Lift,
-        (false, true) => Order::Tell,
-        (false, false) => Order::Stop,
+        (true, _) => ControlCommand::Lift,
+        (false, true) => ControlCommand::Tell,
+        (false, false) => ControlCommand::Stop,
     };
     let data_dir = &config.node.data_dir;
     let (engaged, running) = order(data_dir, given).map_err(|error| match error.kind() {
-        ErrorKind::TimedOut => Failed::new(End::Unavailable, format!("node {}: {error}", config.node.id)),
+        ErrorKind::TimedOut => CliError::new(
+            ExitStatus::Unavailable,
+            format!("node {}: {error}", config.node.id),
+        ),
         _ => file(data_dir)(error),
     })?;
     match output {

@@ -17,7 +17,7 @@ use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::args::{Output, Pki};
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 use crate::output;
 
 /// The trust domain of certificates made here; a configuration can name another.
@@ -27,7 +27,7 @@ const AUTHORITY_DAYS: i64 = 3_650;
 /// The name of its files.
 const AUTHORITY: &str = "ca";
 
-pub fn run(command: Pki, output: Output) -> Result<(), Failed> {
+pub fn run(command: Pki, output: Output) -> Result<(), CliError> {
     match command {
         Pki::Init { dir } => {
             let authority = Authority::create(&dir)?;
@@ -42,16 +42,18 @@ pub fn run(command: Pki, output: Output) -> Result<(), Failed> {
                     "--name {:?}: must be a file's name, and not {AUTHORITY:?}",
                     issue.name
                 );
-                return Err(Failed::usage(wrong));
+                return Err(CliError::usage(wrong));
             }
             let days = Duration::days(i64::from(issue.days));
             let lasts = match issue.lasts {
-                Some(lasts) => Duration::try_from(lasts).map_err(|_| Failed::usage("--lasts is too long"))?,
+                Some(lasts) => {
+                    Duration::try_from(lasts).map_err(|_| CliError::usage("--lasts is too long"))?
+                }
                 None => days,
             };
             let authority = Authority::open(&issue.dir)?;
             let files = authority.issue(
-                &Wanted {
+                &CertificateSpec {
                     identity: &issue.identity,
                     agents: &issue.agent,
                     hosts: &issue.host,
@@ -75,7 +77,7 @@ pub struct Authority {
 }
 
 /// What a certificate shall say.
-pub struct Wanted<'w> {
+pub struct CertificateSpec<'w> {
     /// A path below the trust domain.
     pub identity: &'w str,
     /// Agents, by name or by a prefix with `*`, that a sidecar may speak for.
@@ -95,7 +97,7 @@ pub struct Files {
 
 impl Authority {
     /// Makes an authority, and its directory; refuses to replace one.
-    pub fn create(dir: &Path) -> Result<Self, Failed> {
+    pub fn create(dir: &Path) -> Result<Self, CliError> {
         folder(dir)?;
         let files = Files::named(&dir.join(AUTHORITY));
         let key = KeyPair::generate().map_err(failed)?;
@@ -119,7 +121,7 @@ impl Authority {
     }
 
     /// Opens the authority of a directory.
-    pub fn open(dir: &Path) -> Result<Self, Failed> {
+    pub fn open(dir: &Path) -> Result<Self, CliError> {
         let (cert, key) = (dir.join("ca.crt"), dir.join("ca.key"));
         let cert = std::fs::read_to_string(&cert).map_err(file(&cert))?;
         let key = std::fs::read_to_string(&key).map_err(file(&key))?;
@@ -135,7 +137,7 @@ impl Authority {
     }
 
     /// Issues a certificate into `NAME.crt` and `NAME.key`. Only a node's can answer as a server.
-    pub fn issue(&self, wanted: &Wanted<'_>, name: &Path) -> Result<Files, Failed> {
+    pub fn issue(&self, wanted: &CertificateSpec<'_>, name: &Path) -> Result<Files, CliError> {
         let (identity, uris) = identity(wanted)?;
         let mut params = CertificateParams::new(wanted.hosts.to_vec()).map_err(failed)?;
         params
@@ -167,7 +169,7 @@ impl Authority {
 }
 
 /// The URI names that a certificate shall have; refuses those that no node would take for anybody.
-fn identity(wanted: &Wanted<'_>) -> Result<(Identity, Vec<String>), Failed> {
+fn identity(wanted: &CertificateSpec<'_>) -> Result<(Identity, Vec<String>), CliError> {
     let uri = |path: &str| format!("spiffe://{TRUST_DOMAIN}/{path}");
     let mut uris = vec![uri(wanted.identity)];
     if !wanted.agents.is_empty() {
@@ -175,12 +177,12 @@ fn identity(wanted: &Wanted<'_>) -> Result<(Identity, Vec<String>), Failed> {
             .identity
             .strip_prefix("org/")
             .and_then(|rest| rest.split('/').next())
-            .ok_or_else(|| Failed::usage("only an identity org/ORG/sidecar/NAME speaks for agents"))?;
+            .ok_or_else(|| CliError::usage("only an identity org/ORG/sidecar/NAME speaks for agents"))?;
         let agents = wanted.agents.iter();
         uris.extend(agents.map(|agent| uri(&format!("org/{organization}/agent/{agent}"))));
     }
     let identity = Identity::of_uris(TRUST_DOMAIN, uris.iter().map(String::as_str));
-    let identity = identity.map_err(|error| Failed::usage(format!("{}: {error}", wanted.identity)))?;
+    let identity = identity.map_err(|error| CliError::usage(format!("{}: {error}", wanted.identity)))?;
     Ok((identity, uris))
 }
 
@@ -192,7 +194,7 @@ impl Files {
         }
     }
 
-    fn remove(&self) -> Result<(), Failed> {
+    fn remove(&self) -> Result<(), CliError> {
         for path in [&self.key, &self.cert] {
             match std::fs::remove_file(path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(file(path)(error)),
@@ -203,9 +205,9 @@ impl Files {
     }
 }
 
-fn inspect(path: &Path, output: Output) -> Result<(), Failed> {
+fn inspect(path: &Path, output: Output) -> Result<(), CliError> {
     let bytes = std::fs::read(path).map_err(file(path))?;
-    let invalid = |error: &dyn std::fmt::Display| Failed::usage(format!("{}: {error}", path.display()));
+    let invalid = |error: &dyn std::fmt::Display| CliError::usage(format!("{}: {error}", path.display()));
     let (_, pem) = x509_parser::pem::parse_x509_pem(&bytes).map_err(|error| invalid(&error))?;
     let (_, cert) = X509Certificate::from_der(&pem.contents).map_err(|error| invalid(&error))?;
     let names = cert.subject_alternative_name().map_err(|error| invalid(&error))?;
@@ -237,7 +239,7 @@ fn inspect(path: &Path, output: Output) -> Result<(), Failed> {
     let further: Vec<_> = further.skip(1).map(|pem| pem.contents).collect();
     // A file of authorities may be as long as it likes.
     match wire::cert_chain_limit::check(&further) {
-        Err(long) if !cert.is_ca() => Err(Failed::refused(format!("{}: {long}", path.display()))),
+        Err(long) if !cert.is_ca() => Err(CliError::refused(format!("{}: {long}", path.display()))),
         _ => Ok(()),
     }
 }
@@ -260,32 +262,32 @@ fn valid(params: &mut CertificateParams, lasts: Duration) {
 }
 
 /// Makes a directory that only its owner may look into; one that is there stays as it is.
-pub fn folder(path: &Path) -> Result<(), Failed> {
+pub fn folder(path: &Path) -> Result<(), CliError> {
     let mut builder = std::fs::DirBuilder::new();
     builder.recursive(true).mode(0o700);
     builder.create(path).map_err(file(path))
 }
 
 /// Writes a certificate and its key, and replaces neither.
-fn write(files: &Files, cert: &str, key: &str) -> Result<(), Failed> {
+fn write(files: &Files, cert: &str, key: &str) -> Result<(), CliError> {
     if let Some(there) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
         let there = there.display();
-        return Err(Failed::refused(format!("{there} exists, and is not replaced")));
+        return Err(CliError::refused(format!("{there} exists, and is not replaced")));
     }
     own(&files.key, key)?;
     own(&files.cert, cert)
 }
 
 /// Writes a new file that is its owner's alone.
-pub fn own(path: &Path, text: &str) -> Result<(), Failed> {
+pub fn own(path: &Path, text: &str) -> Result<(), CliError> {
     let mut options = std::fs::OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
     let mut opened = options.open(path).map_err(file(path))?;
     opened.write_all(text.as_bytes()).map_err(file(path))
 }
 
-fn failed(error: impl std::fmt::Display) -> Failed {
-    Failed::refused(error.to_string())
+fn failed(error: impl std::fmt::Display) -> CliError {
+    CliError::refused(error.to_string())
 }
 
 #[cfg(test)]
@@ -297,7 +299,7 @@ mod tests {
     use time::Duration;
     use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-    use super::{Authority, Pki, Wanted, run};
+    use super::{Authority, CertificateSpec, Pki, run};
     use crate::args::Output;
     use crate::args::nodes::PkiIssue;
 
@@ -315,8 +317,8 @@ mod tests {
         }
     }
 
-    fn wanted(identity: &str) -> Wanted<'_> {
-        Wanted {
+    fn wanted(identity: &str) -> CertificateSpec<'_> {
+        CertificateSpec {
             identity,
             agents: &[],
             hosts: &[],
@@ -367,7 +369,7 @@ mod tests {
                 "{identity}"
             );
         }
-        let person = Wanted {
+        let person = CertificateSpec {
             agents: &agents,
             ..wanted("org/acme/admin/ann")
         };

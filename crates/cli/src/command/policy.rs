@@ -10,21 +10,21 @@ use wire::proto::shackle::v1::Verdict;
 
 use crate::args::{CheckPolicy, Output, Policy};
 use crate::connection::{Remote, dollars};
-use crate::error::{End, Failed};
+use crate::error::{CliError, ExitStatus};
 use crate::output;
 
-pub async fn run(command: Policy, output: Output) -> Result<(), Failed> {
+pub async fn run(command: Policy, output: Output) -> Result<(), CliError> {
     match command {
         Policy::Check(asked) => check(*asked, output).await,
         Policy::Test { file, guard } => cases::run(&file, guard, output),
     }
 }
 
-async fn check(check: CheckPolicy, output: Output) -> Result<(), Failed> {
+async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
     let subject = match (check.session, check.agent) {
         (Some(session), _) => Subject::SessionId(session),
         (None, Some(agent)) => Subject::Agent(agent),
-        (None, None) => return Err(Failed::usage("name a --session or an --agent")),
+        (None, None) => return Err(CliError::usage("name a --session or an --agent")),
     };
     let estimated_cost_nanos = match &check.cost {
         Some(cost) => Some(dollars(cost)?.nanos()),
@@ -58,7 +58,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), Failed> {
     });
     if let (Output::Json, Some(fields)) = (output, shown.as_object_mut()) {
         let effective = serde_json::to_value(answer.effective.unwrap_or_default())
-            .map_err(|error| Failed::refused(format!("the guard cannot be shown: {error}")))?;
+            .map_err(|error| CliError::refused(format!("the guard cannot be shown: {error}")))?;
         fields.insert("effective".to_owned(), effective);
     }
     let fields =
@@ -68,10 +68,10 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), Failed> {
 }
 
 /// The exit code of a verdict.
-pub fn ended(verdict: Verdict) -> Result<(), Failed> {
+pub fn ended(verdict: Verdict) -> Result<(), CliError> {
     match verdict {
         Verdict::Allow => Ok(()),
-        Verdict::Hitl => Err(Failed::new(End::NeedsHuman, "a person would be asked")),
-        Verdict::Deny | Verdict::Unspecified => Err(Failed::refused("the call would be denied")),
+        Verdict::Hitl => Err(CliError::new(ExitStatus::NeedsHuman, "a person would be asked")),
+        Verdict::Deny | Verdict::Unspecified => Err(CliError::refused("the call would be denied")),
     }
 }

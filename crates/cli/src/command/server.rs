@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::args::{Probe, Server};
-use crate::error::{End, Failed};
+use crate::error::{CliError, ExitStatus};
 use crate::output;
 
 /// Longest answer of a node, bytes.
@@ -21,10 +21,10 @@ const ANSWER_MAX: u64 = 64 << 10;
 /// How long a node may take to say how it is.
 const PROBE: Duration = Duration::from_secs(2);
 
-pub async fn run(args: Server) -> Result<(), Failed> {
+pub async fn run(args: Server) -> Result<(), CliError> {
     let config = Config::load(&args.config)?;
     if args.check {
-        daemon::check(&config).map_err(|error| Failed::usage(error.to_string()))?;
+        daemon::check(&config).map_err(|error| CliError::usage(error.to_string()))?;
         output::outln!("{}: valid", args.config.display());
         return Ok(());
     }
@@ -36,7 +36,7 @@ pub async fn run(args: Server) -> Result<(), Failed> {
     };
     daemon::run(config, listens)
         .await
-        .map_err(|error| Failed::refused(error.to_string()))
+        .map_err(|error| CliError::refused(error.to_string()))
 }
 
 /// Tells the service manager that the node listens, where it waits for that (systemd's `Type=notify`).
@@ -54,13 +54,13 @@ fn tell_manager() -> io::Result<()> {
 }
 
 /// Asks the node of this machine, by its HTTP port. What it says is said again.
-pub async fn probe(args: Probe) -> Result<(), Failed> {
+pub async fn probe(args: Probe) -> Result<(), CliError> {
     let mut http = Config::load(&args.config)?.listen.http;
     if http.ip().is_unspecified() {
         http.set_ip(IpAddr::V4(Ipv4Addr::LOCALHOST));
     }
     let path = if args.live { "/livez" } else { "/readyz" };
-    let unavailable = |why: String| Failed::new(End::Unavailable, why);
+    let unavailable = |why: String| CliError::new(ExitStatus::Unavailable, why);
     let answer = timeout(PROBE, look(http, path)).await;
     let answer = answer.map_err(|_elapsed| unavailable(format!("{http} says nothing")))?;
     let answer = answer.map_err(|error| unavailable(format!("{http}: {error}")))?;

@@ -10,7 +10,7 @@ use wire::proto::shackle::v1 as sp;
 use crate::args::{Output, ResetCircuit, Session, SessionLabels};
 use crate::command::budget;
 use crate::connection::{Listed as _, Remote, credentials};
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::output;
 
 /// What `show` tells, most urgent first.
@@ -21,7 +21,7 @@ const FIELDS: &str = "session status halted_by circuit labels open_approvals org
 const COLUMNS: &str = "session organization agent status last_activity halted_by total_calls budget_spent_usd \
      budget_remaining_usd open_approvals circuit guards";
 
-pub async fn run(command: Session, output: Output) -> Result<(), Failed> {
+pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
     /// The orders about one session: their messages are alike.
     macro_rules! act {
         ($request:ident, $act:ident) => {{
@@ -77,7 +77,7 @@ pub async fn run(command: Session, output: Output) -> Result<(), Failed> {
 }
 
 /// The accounts on a session's path: their meters may stop it while its own budget is full.
-async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<admin::Account>, Failed> {
+async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<admin::Account>, CliError> {
     let organization = format!("org/{}", session.organization_id);
     let mut scopes = vec![format!("session/{}", session.session_id)];
     scopes.extend(
@@ -103,7 +103,7 @@ async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<adm
     Ok(accounts)
 }
 
-async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), Failed> {
+async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), CliError> {
     let wanted = admin::SessionsListRequest {
         scope: scope.to_owned(),
         ..Default::default()
@@ -127,7 +127,7 @@ async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), Failed
     Ok(())
 }
 
-async fn labels(args: SessionLabels, output: Output) -> Result<(), Failed> {
+async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
     let (remote, session_id) = (Remote::open(&args.on.remote)?, args.on.session);
     if let Some((labels, justification)) = args.clear.zip(args.justification) {
         let clear = admin::SessionsClearLabelsRequest {
@@ -162,7 +162,7 @@ fn stays_stopped(scope: &str) -> String {
 }
 
 /// The agents and guards that a session which is gone has stopped.
-pub async fn latched(remote: &Remote) -> Result<Vec<String>, Failed> {
+pub async fn latched(remote: &Remote) -> Result<Vec<String>, CliError> {
     let request = admin::SessionsListRequest {
         page_size: 1,
         ..admin::SessionsListRequest::default()
@@ -171,7 +171,7 @@ pub async fn latched(remote: &Remote) -> Result<Vec<String>, Failed> {
 }
 
 /// Closes one session's circuit, or what it has latched above itself.
-async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), Failed> {
+async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), CliError> {
     let (session_id, scope) = (reset.session.unwrap_or_default(), reset.scope.unwrap_or_default());
     let request = admin::SessionsResetCircuitRequest {
         request_id: request_id(),

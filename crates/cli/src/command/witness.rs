@@ -14,19 +14,19 @@ use axum::http::{Request, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use decision::Digest;
-use outbound::Outbound;
+use outbound::HttpClient;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 
 use crate::args::{self, Output, ServeWitness};
 use crate::atomic_file::NewFile;
-use crate::error::{End, Failed, file};
+use crate::error::{CliError, ExitStatus, file};
 use crate::{output, trust_anchors};
 
 pub const ADD: &str = "/add-checkpoint";
 
-pub async fn run(command: args::Witness, output: Output) -> Result<(), Failed> {
+pub async fn run(command: args::Witness, output: Output) -> Result<(), CliError> {
     match command {
         args::Witness::Serve(args) => serve(args, output).await,
         args::Witness::Latest {
@@ -37,7 +37,7 @@ pub async fn run(command: args::Witness, output: Output) -> Result<(), Failed> {
             let (status, note) = ask(&url, &path_of_latest(&chain), None).await?;
             let read = Checkpoint::parse(&note).ok().filter(|it| it.chain_id == chain);
             let checkpoint = read.ok_or_else(|| {
-                Failed::refused(format!("{url} gave no checkpoint of that chain ({status})"))
+                CliError::refused(format!("{url} gave no checkpoint of that chain ({status})"))
             })?;
             let witnesses = trust_anchors::witnessed(&checkpoint, &[witness_key])?;
             match output {
@@ -60,27 +60,27 @@ fn path_of_latest(chain_id: &str) -> String {
 }
 
 /// Asks a witness, once more where no answer comes: no request does harm a second time.
-pub async fn ask(url: &str, path: &str, body: Option<String>) -> Result<(StatusCode, String), Failed> {
-    let out = Outbound::new(None, true).map_err(|error| Failed::usage(error.to_string()))?;
+pub async fn ask(url: &str, path: &str, body: Option<String>) -> Result<(StatusCode, String), CliError> {
+    let out = HttpClient::new(None, true).map_err(|error| CliError::usage(error.to_string()))?;
     let request = Request::builder()
         .method(if body.is_some() { "POST" } else { "GET" })
         .uri(format!("{}{path}", url.trim_end_matches('/')))
         .body(body.unwrap_or_default().into_bytes())
-        .map_err(|error| Failed::usage(format!("{url}: {error}")))?;
+        .map_err(|error| CliError::usage(format!("{url}: {error}")))?;
     let answer = match out.send(request.clone()).await {
         Err(_) => out.send(request).await,
         answer => answer,
     };
-    let answer = answer.map_err(|error| Failed::new(End::Unavailable, format!("{url}: {error}")))?;
+    let answer = answer.map_err(|error| CliError::new(ExitStatus::Unavailable, format!("{url}: {error}")))?;
     Ok((
         answer.status(),
         String::from_utf8_lossy(answer.body()).into_owned(),
     ))
 }
 
-async fn serve(args: ServeWitness, output: Output) -> Result<(), Failed> {
-    let desk = Desk::open(&args)?;
-    let no_port = |error| Failed::refused(format!("{}: {error}", args.listen));
+async fn serve(args: ServeWitness, output: Output) -> Result<(), CliError> {
+    let desk = WitnessServer::open(&args)?;
+    let no_port = |error| CliError::refused(format!("{}: {error}", args.listen));
     let listener = TcpListener::bind(args.listen).await.map_err(no_port)?;
     let url = format!("http://{}", listener.local_addr().map_err(no_port)?);
     let key = desk.witness.key.to_string();
@@ -96,17 +96,20 @@ async fn serve(args: ServeWitness, output: Output) -> Result<(), Failed> {
         )
         .route(
             &path_of_latest(&args.chain),
-            get(async |State(desk)| in_turn(desk, Desk::show).await),
+            get(async |State(desk)| in_turn(desk, WitnessServer::show).await),
         )
         .layer(DefaultBodyLimit::max(NOTE_BYTES_MAX))
         .with_state(Arc::new(Mutex::new(desk)));
-    axum::serve(daemon::Few::of(listener), routes)
+    axum::serve(daemon::LimitedListener::of(listener), routes)
         .await
         .map_err(no_port)
 }
 
 /// One request at a time, and each to its end: two that began from the same checkpoint could be signed both.
-async fn in_turn(desk: Arc<Mutex<Desk>>, work: impl FnOnce(&Desk) -> Result<Response, Failed>) -> Response {
+async fn in_turn(
+    desk: Arc<Mutex<WitnessServer>>,
+    work: impl FnOnce(&WitnessServer) -> Result<Response, CliError>,
+) -> Response {
     let desk = desk.lock().await;
     tokio::task::block_in_place(|| work(&desk)).unwrap_or_else(|failed| {
         output::note(&failed.to_string());
@@ -115,7 +118,7 @@ async fn in_turn(desk: Arc<Mutex<Desk>>, work: impl FnOnce(&Desk) -> Result<Resp
 }
 
 /// A witness and its files, which are all that it remembers.
-struct Desk {
+struct WitnessServer {
     witness: Witness,
     /// Locked.
     dir: File,
@@ -126,25 +129,25 @@ struct Desk {
 /// What stands in place of the first checkpoint. A file that is empty or gone was lost.
 const NOTHING_YET: &str = "nothing yet\n";
 
-impl Desk {
-    fn open(args: &ServeWitness) -> Result<Self, Failed> {
+impl WitnessServer {
+    fn open(args: &ServeWitness) -> Result<Self, CliError> {
         trust_anchors::keys(&args.keys)?;
         let dir = fs::create_dir_all(&args.dir)
             .and_then(|()| File::open(&args.dir))
             .map_err(file(&args.dir))?;
         dir.try_lock()
-            .map_err(|_| Failed::refused(format!("{} is in use by another witness", args.dir.display())))?;
+            .map_err(|_| CliError::refused(format!("{} is in use by another witness", args.dir.display())))?;
         let [latest, secret] = ["checkpoint", "witness.key"].map(|name| args.dir.join(name));
         // INVARIANT: only a new key begins from nothing.
         if !secret.exists() && !latest.exists() {
             NewFile::write(&latest, NOTHING_YET.as_bytes()).map_err(file(&latest))?;
         }
-        let seed = daemon::signing_seed(&secret).map_err(|error| Failed::usage(error.to_string()))?;
+        let seed = daemon::signing_seed(&secret).map_err(|error| CliError::usage(error.to_string()))?;
         dir.sync_all().map_err(file(&args.dir))?;
         let signer = Signer::from_seed(&seed);
         let witness = Witness {
             key: WitnessKey::new(&args.name, signer.public())
-                .map_err(|error| Failed::usage(error.to_string()))?,
+                .map_err(|error| CliError::usage(error.to_string()))?,
             signer,
             chain_id: args.chain.clone(),
             signers: args.signers.get(),
@@ -158,7 +161,7 @@ impl Desk {
         desk.latest().map(|_| desk)
     }
 
-    fn latest(&self) -> Result<Option<Checkpoint>, Failed> {
+    fn latest(&self) -> Result<Option<Checkpoint>, CliError> {
         let note = fs::read_to_string(&self.latest).map_err(file(&self.latest))?;
         let Witness { key, chain_id, .. } = &self.witness;
         match Checkpoint::parse(&note) {
@@ -166,14 +169,14 @@ impl Desk {
                 Ok(Some(it))
             }
             _ if note == NOTHING_YET => Ok(None),
-            _ => Err(Failed::usage(format!(
+            _ => Err(CliError::usage(format!(
                 "{} is damaged, or of another chain, name or key",
                 self.latest.display()
             ))),
         }
     }
 
-    fn show(&self) -> Result<Response, Failed> {
+    fn show(&self) -> Result<Response, CliError> {
         Ok(self
             .latest()?
             .map(|it| it.to_note())
@@ -181,7 +184,7 @@ impl Desk {
             .into_response())
     }
 
-    fn add(&self, request: &str) -> Result<Response, Failed> {
+    fn add(&self, request: &str) -> Result<Response, CliError> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let latest = self.latest()?;
         let added = self

@@ -7,39 +7,39 @@
 use std::time::Duration;
 
 use machine::Command;
-use store::{DiskSpace, RoomFor};
+use store::{DiskPressure, DiskSpace};
 use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::error::Unavailable;
 use crate::node::Node;
-use crate::proposal::batcher::Urgency;
+use crate::proposal::batcher::Priority;
 
 /// How often the own disk is looked at: at full load some megabytes are written meanwhile.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// What is written, by who must be able to write it when little room is left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Writes {
+pub(crate) enum WriteClass {
     Calls,
     /// What the cluster does by itself: it waits as long as it must.
     Upkeep,
     Orders,
 }
 
-impl Writes {
-    pub fn of(command: &Command, urgency: Urgency) -> Self {
+impl WriteClass {
+    pub fn of(command: &Command, urgency: Priority) -> Self {
         match command {
-            Command::Due | Command::Seal(_) | Command::Seen(_) => Self::Upkeep,
-            _ if urgency == Urgency::Urgent => Self::Orders,
+            Command::Due | Command::Seal(_) | Command::RecordHeartbeats(_) => Self::Upkeep,
+            _ if urgency == Priority::Urgent => Self::Orders,
             _ => Self::Calls,
         }
     }
 
-    fn fits(self, room_for: RoomFor) -> bool {
+    fn fits(self, room_for: DiskPressure) -> bool {
         match room_for {
-            RoomFor::Everything => true,
-            RoomFor::NoCalls => self != Self::Calls,
-            RoomFor::OrdersOnly => self == Self::Orders,
+            DiskPressure::Everything => true,
+            DiskPressure::NoCalls => self != Self::Calls,
+            DiskPressure::OrdersOnly => self == Self::Orders,
         }
     }
 }
@@ -47,14 +47,14 @@ impl Writes {
 /// Minds this node's disk.
 pub(crate) async fn watch(node: Node) {
     // In a simulation there is nothing to mind.
-    while node.runs() && node.room().has_an_end() {
+    while node.is_running() && node.room().has_an_end() {
         let room = node.room().clone();
         room.look();
         // Writing the file that keeps some back may take a while; where it fails, there is less in need.
-        let _done = tokio::task::spawn_blocking(move || room.keep_back()).await;
+        let _done = tokio::task::spawn_blocking(move || room.create_reserve()).await;
         let status = node.status();
         let voters = status.members.iter().filter(|member| member.voter);
-        let said: Vec<Option<RoomFor>> = voters.map(|voter| node.room_of(voter.raft_id)).collect();
+        let said: Vec<Option<DiskPressure>> = voters.map(|voter| node.room_of(voter.raft_id)).collect();
         node.standing().majority_has_room_for(of_majority(&said));
         tokio::time::sleep(LOOK_EVERY).await;
     }
@@ -68,15 +68,15 @@ impl Node {
 
     /// Why agents' calls are refused for want of room; none where they are not.
     pub fn lacks_room(&self) -> Option<String> {
-        self.check_room(Writes::Calls).err()
+        self.check_room(WriteClass::Calls).err()
     }
 
     /// Refuses what this node's disk, or those that a quorum needs, have no room for.
-    pub(crate) fn has_room_for(&self, writes: Writes) -> Result<(), Unavailable> {
+    pub(crate) fn has_room_for(&self, writes: WriteClass) -> Result<(), Unavailable> {
         self.check_room(writes).map_err(Unavailable::Storage)
     }
 
-    fn check_room(&self, writes: Writes) -> Result<(), String> {
+    fn check_room(&self, writes: WriteClass) -> Result<(), String> {
         let space = self.disk_space();
         if !writes.fits(space.room_for) {
             let mib = |bytes: u64| bytes >> 20;
@@ -96,19 +96,19 @@ impl Node {
     }
 
     /// Whether others can do what this node's disk has no room for: it should not lead.
-    pub(crate) fn is_cramped(&self) -> bool {
+    pub(crate) fn has_less_space_than_quorum(&self) -> bool {
         let majority = self.standing().majority_room();
         majority.is_some_and(|majority| majority < self.disk_space().room_for)
     }
 
     /// Whether this node may leave the log's entries to the others: they have room, and this one has none to spare.
     pub(crate) fn leaves_entries_to_others(&self) -> bool {
-        self.disk_space().room_for == RoomFor::OrdersOnly
-            && self.standing().majority_room() == Some(RoomFor::Everything)
+        self.disk_space().room_for == DiskPressure::OrdersOnly
+            && self.standing().majority_room() == Some(DiskPressure::Everything)
     }
 
     /// What a node has room for; none where nothing was heard from it lately.
-    pub(crate) fn room_of(&self, raft_id: u64) -> Option<RoomFor> {
+    pub(crate) fn room_of(&self, raft_id: u64) -> Option<DiskPressure> {
         match raft_id == self.raft_id() {
             true => Some(self.disk_space().room_for),
             false => self.standing().room_of(raft_id),
@@ -117,26 +117,26 @@ impl Node {
 }
 
 /// As it is told between nodes.
-pub(crate) fn to_wire(room_for: RoomFor) -> peer::RoomFor {
+pub(crate) fn to_wire(room_for: DiskPressure) -> peer::RoomFor {
     match room_for {
-        RoomFor::Everything => peer::RoomFor::Unspecified,
-        RoomFor::NoCalls => peer::RoomFor::NoCalls,
-        RoomFor::OrdersOnly => peer::RoomFor::OrdersOnly,
+        DiskPressure::Everything => peer::RoomFor::Unspecified,
+        DiskPressure::NoCalls => peer::RoomFor::NoCalls,
+        DiskPressure::OrdersOnly => peer::RoomFor::OrdersOnly,
     }
 }
 
 /// What another node says. One that says nothing of it knows nothing of it.
-pub(crate) fn from_wire(room_for: peer::RoomFor) -> RoomFor {
+pub(crate) fn from_wire(room_for: peer::RoomFor) -> DiskPressure {
     match room_for {
-        peer::RoomFor::Unspecified => RoomFor::Everything,
-        peer::RoomFor::NoCalls => RoomFor::NoCalls,
-        peer::RoomFor::OrdersOnly => RoomFor::OrdersOnly,
+        peer::RoomFor::Unspecified => DiskPressure::Everything,
+        peer::RoomFor::NoCalls => DiskPressure::NoCalls,
+        peer::RoomFor::OrdersOnly => DiskPressure::OrdersOnly,
     }
 }
 
 /// What a majority of the voters has room for; none where no majority says anything, which is another trouble.
-fn of_majority(said: &[Option<RoomFor>]) -> Option<RoomFor> {
-    let mut heard: Vec<RoomFor> = said.iter().copied().flatten().collect();
+fn of_majority(said: &[Option<DiskPressure>]) -> Option<DiskPressure> {
+    let mut heard: Vec<DiskPressure> = said.iter().copied().flatten().collect();
     heard.sort();
     // The last of the best that make a majority.
     heard.get(said.len() / 2).copied()
@@ -144,14 +144,14 @@ fn of_majority(said: &[Option<RoomFor>]) -> Option<RoomFor> {
 
 #[cfg(test)]
 mod tests {
-    use store::RoomFor::{self, Everything, NoCalls, OrdersOnly};
+    use store::DiskPressure::{self, Everything, NoCalls, OrdersOnly};
 
     use super::of_majority;
 
     #[test]
     fn one_full_disk_stops_nobody_and_two_of_three_stop_calls() {
-        type Said<'s> = &'s [Option<RoomFor>];
-        let rows: &[(Said<'_>, Option<RoomFor>)] = &[
+        type Said<'s> = &'s [Option<DiskPressure>];
+        let rows: &[(Said<'_>, Option<DiskPressure>)] = &[
             (&[Some(Everything)], Some(Everything)),
             (
                 &[Some(OrdersOnly), Some(Everything), Some(Everything)],

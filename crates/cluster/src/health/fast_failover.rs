@@ -13,7 +13,7 @@ use wire::proto::haltgate::peer::v1 as peer;
 use crate::node::Node;
 use crate::status::Status;
 use crate::time::log_time::is_off;
-use crate::transport::connection::Lane;
+use crate::transport::connection::TrafficClass;
 
 /// How long the request stays open, so that no connection lasts for its sake.
 pub(crate) const ATTENDED: Duration = Duration::from_secs(60);
@@ -30,7 +30,7 @@ const TURN: Duration = Duration::from_millis(150);
 /// Minds the leader that this node follows, until Raft ends.
 pub(crate) async fn watch(node: Node) {
     let mut changed = node.changed();
-    while node.runs() {
+    while node.is_running() {
         let status = changed.borrow_and_update().clone();
         let Some((raft_id, leader)) = status.leader.as_ref().filter(|(id, _)| *id != status.raft_id) else {
             if changed.changed().await.is_err() {
@@ -59,7 +59,7 @@ async fn attend(node: &Node, raft_id: u64, leader: &Member) -> bool {
         sender: Some(node.whoami().sender(raft_id)),
     };
     loop {
-        let mut client = node.peers().client(leader, Lane::Urgent);
+        let mut client = node.peers().client(leader, TrafficClass::Urgent);
         let Ok(attending) = client.attend(request()).await else {
             return false;
         };
@@ -122,6 +122,8 @@ async fn take_over(node: &Node, led: &Status, ended: u64, vote: Vote) {
 impl Node {
     /// Whether this node stands for election where others can lead, too.
     fn may_lead(&self) -> bool {
-        self.in_service().is_ok() && !self.is_cramped() && !self.clock_skew().is_some_and(is_off)
+        self.in_service().is_ok()
+            && !self.has_less_space_than_quorum()
+            && !self.clock_skew().is_some_and(is_off)
     }
 }

@@ -39,14 +39,14 @@ const LAST_RESORT: u32 = 5;
 pub(crate) async fn peers(node: Node) {
     let mut led = Instant::now();
     let mut offered: Option<Instant> = None;
-    while node.runs() {
+    while node.is_running() {
         let round = ask_all(&node).await;
         if round.led {
             led = Instant::now();
         }
         node.standing().found(round.verdict(&node));
         let diverged = node.in_service().is_err();
-        let unfit = is_off_even_read_again(&node) || node.is_cramped();
+        let unfit = is_off_even_read_again(&node) || node.has_less_space_than_quorum();
         let last_resort = led.elapsed() > node.options().election_max * LAST_RESORT;
         node.raft()
             .runtime_config()
@@ -273,7 +273,7 @@ pub(crate) async fn leading(node: Node) {
     let mut since: Option<Instant> = None;
     let mut silent_until: Option<Instant> = None;
     let mut alone: Option<Instant> = None;
-    while node.runs() {
+    while node.is_running() {
         let now = Instant::now();
         let leading = match node.leader() {
             Leader::Here => Leading::Yes,

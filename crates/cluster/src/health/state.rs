@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use store::RoomFor;
+use store::DiskPressure;
 use tokio::time::Instant;
 
 use crate::error::OutOfService;
@@ -19,7 +19,7 @@ const ROOM_HEARD: Duration = Duration::from_secs(4);
 
 /// Read by everyone who answers; written by the node's own watch over its peers.
 #[derive(Debug, Default)]
-pub struct Standing(Mutex<State>);
+pub struct NodeHealth(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -30,16 +30,16 @@ struct State {
     silent: bool,
     /// The term whose leader's process this node saw end, and when.
     ended: Option<(u64, Instant)>,
-    building: Building,
+    building: SnapshotState,
     snapshots_failed: u64,
     /// What the other nodes' disks have room for, by Raft id, and when they said so.
-    room: BTreeMap<u64, (RoomFor, Instant)>,
-    majority_room: Option<RoomFor>,
+    room: BTreeMap<u64, (DiskPressure, Instant)>,
+    majority_room: Option<DiskPressure>,
 }
 
 /// How far this node is with its next snapshot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Building {
+pub(crate) enum SnapshotState {
     #[default]
     No,
     Wanted,
@@ -73,7 +73,7 @@ impl Comparison {
     }
 }
 
-impl Standing {
+impl NodeHealth {
     /// Why nothing that this node holds may be answered; none where it serves.
     pub fn out_of_service(&self) -> Option<OutOfService> {
         self.lock().out_of_service.clone()
@@ -131,11 +131,11 @@ impl Standing {
         state.out_of_service = found;
     }
 
-    pub(crate) fn building(&self) -> Building {
+    pub(crate) fn building(&self) -> SnapshotState {
         self.lock().building
     }
 
-    pub(crate) fn builds(&self, building: Building) {
+    pub(crate) fn builds(&self, building: SnapshotState) {
         self.lock().building = building;
     }
 
@@ -150,25 +150,25 @@ impl Standing {
     }
 
     /// Takes what another node says of its disk.
-    pub(crate) fn hears_room(&self, raft_id: u64, room_for: RoomFor) {
+    pub(crate) fn hears_room(&self, raft_id: u64, room_for: DiskPressure) {
         let mut state = self.lock();
         state.room.retain(|_, (_, at)| at.elapsed() < ROOM_HEARD);
         state.room.insert(raft_id, (room_for, Instant::now()));
     }
 
     /// None where nothing was heard from it lately.
-    pub(crate) fn room_of(&self, raft_id: u64) -> Option<RoomFor> {
+    pub(crate) fn room_of(&self, raft_id: u64) -> Option<DiskPressure> {
         let state = self.lock();
         let (room_for, at) = state.room.get(&raft_id)?;
         (at.elapsed() < ROOM_HEARD).then_some(*room_for)
     }
 
-    pub(crate) fn majority_has_room_for(&self, room_for: Option<RoomFor>) {
+    pub(crate) fn majority_has_room_for(&self, room_for: Option<DiskPressure>) {
         self.lock().majority_room = room_for;
     }
 
     /// What a majority of the voters has room for; none where that is not known.
-    pub(crate) fn majority_room(&self) -> Option<RoomFor> {
+    pub(crate) fn majority_room(&self) -> Option<DiskPressure> {
         self.lock().majority_room
     }
 
@@ -179,7 +179,7 @@ impl Standing {
 
 #[cfg(test)]
 mod tests {
-    use super::{Comparison, Standing};
+    use super::{Comparison, NodeHealth};
     use crate::error::OutOfService;
 
     #[test]
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_state_that_diverged_stays_so() {
-        let standing = Standing::default();
+        let standing = NodeHealth::default();
         standing.found(Some(OutOfService::Removed));
         standing.found(None);
         assert_eq!(standing.out_of_service(), None);

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use audit::signed_command::Authorities;
+use audit::signed_command::TrustStore;
 use machine::command::{Init, Principal};
 use machine::row::cluster::AlwaysFalse;
 use machine::{Command, Guard, Reply};
@@ -18,19 +18,19 @@ use crate::membership::change::FOUNDING;
 use crate::node::Node;
 use crate::raft::Leader;
 use crate::status::MemberStatus;
-use crate::transport::connection::Lane;
+use crate::transport::connection::TrafficClass;
 use crate::transport::hello::{AGAIN, HELLO};
 
 /// What a cluster begins with.
 #[derive(Debug, Clone)]
-pub struct Founding {
+pub struct BootstrapConfig {
     /// Who founds it, for the audit log.
     pub by: Principal,
     /// All members, this node among them.
     pub members: Vec<Member>,
     pub default_guard: Guard,
     pub unfunded_organizations: bool,
-    pub authorities: Option<Authorities>,
+    pub authorities: Option<TrustStore>,
 }
 
 /// How a node came back to its cluster.
@@ -46,7 +46,7 @@ impl Node {
     ///
     /// # Errors
     /// A member does not answer within `within`, or already belongs to a cluster.
-    pub async fn found(&self, founding: Founding, within: Duration) -> Result<(), MemberError> {
+    pub async fn bootstrap(&self, founding: BootstrapConfig, within: Duration) -> Result<(), MemberError> {
         let deadline = Instant::now() + within;
         let known = self.cluster_id();
         if self.reader().chain()?.is_some() {
@@ -176,7 +176,7 @@ impl Node {
             last_log_index: self.status().last_log,
             machine_version: self.options().machine_version,
         };
-        let mut client = self.peers().client(member, Lane::Urgent);
+        let mut client = self.peers().client(member, TrafficClass::Urgent);
         match tokio::time::timeout(HELLO, client.join(request)).await {
             Ok(answer) => answer.map(tonic::Response::into_inner),
             Err(_elapsed) => Err(tonic::Status::deadline_exceeded("no answer")),

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use crate::error::{MemberError, Unavailable};
 use crate::health::monitor::BEHIND_MAX;
 use crate::node::Node;
-use crate::proposal::batcher::Urgency;
-use crate::status::Heard;
+use crate::proposal::batcher::Priority;
+use crate::status::MemberReport;
 use crate::transport::hello::{AGAIN, HELLO};
 
 /// How long a new leader may take to be elected, the state's first entry to be applied, and a change of membership
@@ -347,7 +347,7 @@ impl Node {
             version,
             members,
         });
-        match self.propose(activate, Urgency::Urgent, FOUNDING).await? {
+        match self.propose(activate, Priority::Urgent, FOUNDING).await? {
             Reply::Done(place) => Ok((version, place.log_index)),
             Reply::Refused(refusal) => Err(MemberError::Refused(refusal.to_string())),
             other => Err(MemberError::Refused(format!("{other:?}"))),
@@ -355,7 +355,7 @@ impl Node {
     }
 
     /// Asks every member how it stands; one that does not answer is listed, too.
-    pub async fn hear(&self, within: Duration) -> Vec<Heard> {
+    pub async fn hear(&self, within: Duration) -> Vec<MemberReport> {
         let asking = self.status().members.into_iter().map(|known| async move {
             let said = if known.raft_id == self.raft_id() {
                 Some((self.progress().halt_epoch, self.missing_entries()))
@@ -363,7 +363,7 @@ impl Node {
                 let hello = self.hello_of(&known, within).await;
                 hello.map(|hello| (hello.halt_epoch, hello.missing_entries))
             };
-            Heard {
+            MemberReport {
                 raft_id: known.raft_id,
                 member: known.member,
                 halt_epoch: said.map(|(halt_epoch, _)| halt_epoch),
@@ -439,7 +439,7 @@ impl Node {
         deadline: Instant,
     ) -> Result<Reply, Unavailable> {
         loop {
-            match self.propose(command.clone(), Urgency::Urgent, FOUNDING).await {
+            match self.propose(command.clone(), Priority::Urgent, FOUNDING).await {
                 Ok(reply) => return Ok(reply),
                 Err(unavailable) if Instant::now() > deadline => return Err(unavailable),
                 Err(_) => tokio::time::sleep(AGAIN).await,

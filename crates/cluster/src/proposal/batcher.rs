@@ -16,8 +16,8 @@ use store::{Bug, Payload, Progress};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::error::{Lost, Unavailable};
-use crate::proposal::queue::{Entry, Line, Queue, Waiting, queue};
+use crate::error::{ProposeError, Unavailable};
+use crate::proposal::queue::{BatchBuilder, Queue, QueueReceiver, QueuedCommand, queue};
 use crate::proposal::trace::EntrySpans;
 use crate::raft::{Options, RaftNode};
 use crate::time::peer_clocks::{Clocks, Voters};
@@ -49,7 +49,7 @@ const ORDER_BYTES_MAX: usize = 64 << 10;
 
 /// Whether a command waits with the agents' calls or goes before them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Urgency {
+pub enum Priority {
     Call,
     /// A call that asks again until its time is over where the leader's queue is full: others wait behind it.
     Patient,
@@ -91,12 +91,12 @@ impl Queues {
         vouched_by: String,
         command: Command,
         bytes: usize,
-        urgency: Urgency,
-    ) -> Result<impl Future<Output = Result<Reply, Lost>>, Lost> {
-        self.fits(bytes).map_err(Lost::Unavailable)?;
+        urgency: Priority,
+    ) -> Result<impl Future<Output = Result<Reply, ProposeError>>, ProposeError> {
+        self.fits(bytes).map_err(ProposeError::Unavailable)?;
         let queue = match urgency {
-            Urgency::Urgent if bytes <= ORDER_BYTES_MAX => &self.urgent,
-            Urgency::Urgent | Urgency::Call | Urgency::Patient => &self.calls,
+            Priority::Urgent if bytes <= ORDER_BYTES_MAX => &self.urgent,
+            Priority::Urgent | Priority::Call | Priority::Patient => &self.calls,
         };
         let reply = queue.put(vouched_by, command, bytes)?;
         Ok(async move {
@@ -107,8 +107,8 @@ impl Queues {
     }
 }
 
-fn stopped(why: &str) -> Lost {
-    Lost::Unavailable(Unavailable::Stopped(why.to_owned()))
+fn stopped(why: &str) -> ProposeError {
+    ProposeError::Unavailable(Unavailable::Stopped(why.to_owned()))
 }
 
 /// Takes what waits, stamps it once, and proposes it as one entry.
@@ -117,8 +117,8 @@ pub(crate) struct Proposer {
     clocks: Arc<Clocks>,
     entropy: Arc<dyn Entropy>,
     progress: watch::Receiver<Progress>,
-    calls: Line,
-    urgent: Line,
+    calls: QueueReceiver,
+    urgent: QueueReceiver,
     entry_bytes: usize,
     /// What a cluster without a state begins with.
     first_version: Arc<AtomicU32>,
@@ -204,7 +204,7 @@ impl Proposer {
             return None;
         }
         let Some(batch) = self.stamp(commands, vouched_by) else {
-            refuse_all(answers, || Lost::Unavailable(Unavailable::NoClock));
+            refuse_all(answers, || ProposeError::Unavailable(Unavailable::NoClock));
             return None;
         };
         let (raft, payload) = (self.raft.clone(), Payload::of(&batch));
@@ -225,8 +225,8 @@ impl Proposer {
     }
 
     /// What waits now, operators' commands first, as much as one entry holds.
-    fn take(&mut self) -> Vec<Waiting> {
-        let mut entry = Entry::new(BATCH_MAX, self.entry_bytes);
+    fn take(&mut self) -> Vec<QueuedCommand> {
+        let mut entry = BatchBuilder::new(BATCH_MAX, self.entry_bytes);
         entry.fill(&mut self.urgent, BATCH_MAX);
         let each = match self.calls.is_shared() {
             true => CALLS_EACH_MAX,
@@ -262,12 +262,12 @@ fn linger(commands: usize, applied_in: Duration) -> Option<Duration> {
     ((LINGER_FROM..BATCH_MAX).contains(&commands) && span >= Duration::from_millis(1)).then_some(span)
 }
 
-fn answer_all(answers: Vec<oneshot::Sender<Result<Reply, Lost>>>, replies: Vec<Reply>) {
+fn answer_all(answers: Vec<oneshot::Sender<Result<Reply, ProposeError>>>, replies: Vec<Reply>) {
     let mut replies = replies.into_iter();
     for answer in answers {
         let reply = match replies.next() {
             // Another version was activated while this was on its way: nothing was decided, and it is proposed again.
-            Some(Reply::OtherVersion(_)) => Err(Lost::NotLeader),
+            Some(Reply::OtherVersion(_)) => Err(ProposeError::NotLeader),
             Some(reply) => Ok(reply),
             None => Err(stopped("an applied entry answered too few commands")),
         };
@@ -275,18 +275,18 @@ fn answer_all(answers: Vec<oneshot::Sender<Result<Reply, Lost>>>, replies: Vec<R
     }
 }
 
-fn refuse_all(answers: Vec<oneshot::Sender<Result<Reply, Lost>>>, why: impl Fn() -> Lost) {
+fn refuse_all(answers: Vec<oneshot::Sender<Result<Reply, ProposeError>>>, why: impl Fn() -> ProposeError) {
     for answer in answers {
         // A caller that has gone away needs no answer.
         let _gone = answer.send(Err(why()));
     }
 }
 
-fn lost(error: &RaftError<store::Raft, ClientWriteError<store::Raft>>) -> Lost {
+fn lost(error: &RaftError<store::Raft, ClientWriteError<store::Raft>>) -> ProposeError {
     match error {
         RaftError::APIError(
             ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_),
-        ) => Lost::Moved,
+        ) => ProposeError::Moved,
         RaftError::APIError(other) => stopped(&other.to_string()),
         RaftError::Fatal(fatal) => stopped(&fatal.to_string()),
     }

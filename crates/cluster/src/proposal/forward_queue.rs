@@ -8,9 +8,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
-use crate::error::{Lost, Unavailable};
+use crate::error::{ProposeError, Unavailable};
 use crate::proposal::trace;
-use crate::transport::connection::Line;
+use crate::transport::connection::PeerConnection;
 
 /// Calls in one message, each of at most so many bytes: larger commands travel alone. Together they fit into a message.
 pub(crate) const TOGETHER_MAX: usize = 256;
@@ -20,18 +20,18 @@ const WAITING_MAX: usize = 4_096;
 
 /// Where calls are handed over, while there is a stream to the leader.
 #[derive(Default)]
-pub(crate) struct Relay(Mutex<Option<Way>>);
+pub(crate) struct ForwardQueue(Mutex<Option<ForwardSender>>);
 
-struct Way {
+struct ForwardSender {
     leader: u64,
-    line: Line,
+    line: PeerConnection,
     calls: mpsc::Sender<Call>,
     /// Ends with this.
     _open: oneshot::Sender<()>,
 }
 
 /// The other end.
-pub(crate) struct Taken {
+pub(crate) struct ForwardReceiver {
     pub calls: mpsc::Receiver<Call>,
     /// Comes when no more calls do.
     pub closed: oneshot::Receiver<()>,
@@ -44,14 +44,14 @@ pub(crate) struct Call {
     pub answer: oneshot::Sender<peer::ForwardResponse>,
 }
 
-impl Relay {
+impl ForwardQueue {
     /// Sends a command with others. None where it has to travel alone; the answer is none where the stream broke.
     pub fn send(
         &self,
         leader: u64,
         command: &Bytes,
         deadline: Instant,
-    ) -> Option<Result<impl Future<Output = Option<peer::ForwardResponse>> + use<>, Lost>> {
+    ) -> Option<Result<impl Future<Output = Option<peer::ForwardResponse>> + use<>, ProposeError>> {
         let way = self.way();
         let way = way.as_ref().filter(|way| way.leader == leader)?;
         if command.len() > CALL_BYTES_MAX {
@@ -66,22 +66,24 @@ impl Relay {
         };
         match way.calls.try_send(call) {
             Ok(()) => Some(Ok(answered.map(Result::ok))),
-            Err(mpsc::error::TrySendError::Full(_)) => Some(Err(Lost::Unavailable(Unavailable::Overloaded))),
+            Err(mpsc::error::TrySendError::Full(_)) => {
+                Some(Err(ProposeError::Unavailable(Unavailable::Overloaded)))
+            }
             Err(mpsc::error::TrySendError::Closed(_)) => None,
         }
     }
 
     /// Takes calls for this leader from now on; whoever gives them out carries them over this line.
-    pub fn open(&self, leader: u64, line: Line) -> Taken {
+    pub fn open(&self, leader: u64, line: PeerConnection) -> ForwardReceiver {
         let (sender, calls) = mpsc::channel(WAITING_MAX);
         let (open, closed) = oneshot::channel();
-        *self.way() = Some(Way {
+        *self.way() = Some(ForwardSender {
             leader,
             line,
             calls: sender,
             _open: open,
         });
-        Taken { calls, closed }
+        ForwardReceiver { calls, closed }
     }
 
     /// Takes no more calls; another stream is opened. What was sent is still answered.
@@ -99,7 +101,7 @@ impl Relay {
         is_silent
     }
 
-    fn way(&self) -> MutexGuard<'_, Option<Way>> {
+    fn way(&self) -> MutexGuard<'_, Option<ForwardSender>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -8,46 +8,46 @@ use machine::{Command, Reply};
 use opentelemetry::Context;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::error::{Lost, Unavailable};
-use crate::proposal::round_robin::Fair;
+use crate::error::{ProposeError, Unavailable};
+use crate::proposal::round_robin::RoundRobinQueue;
 use crate::proposal::trace;
-use crate::quota::{Place, Room, Who};
+use crate::quota::{Permit, QuotaKey, QuotaPool};
 
 /// A command that waits for its log entry.
-pub(crate) struct Waiting {
+pub(crate) struct QueuedCommand {
     pub command: Command,
     /// The node that vouches for whoever the command says it is from.
     pub vouched_by: String,
-    pub answer: oneshot::Sender<Result<Reply, Lost>>,
+    pub answer: oneshot::Sender<Result<Reply, ProposeError>>,
     pub trace: Option<Context>,
     bytes: usize,
-    _place: Place,
+    _place: Permit,
 }
 
 /// The end where commands come in.
 pub(crate) struct Queue {
-    commands: mpsc::UnboundedSender<Waiting>,
-    room: Arc<Room>,
+    commands: mpsc::UnboundedSender<QueuedCommand>,
+    room: Arc<QuotaPool>,
     /// What the smallest command takes of the room: it is bounded in number, too.
     least: usize,
 }
 
 /// The end where log entries are filled.
-pub(crate) struct Line {
-    coming: mpsc::UnboundedReceiver<Waiting>,
-    in_turn: Fair<Option<OrganizationId>, Waiting>,
+pub(crate) struct QueueReceiver {
+    coming: mpsc::UnboundedReceiver<QueuedCommand>,
+    in_turn: RoundRobinQueue<Option<OrganizationId>, QueuedCommand>,
 }
 
 /// A queue of so many bytes, and of so many commands.
-pub(crate) fn queue(bytes: usize, most: usize) -> (Queue, Line) {
+pub(crate) fn queue(bytes: usize, most: usize) -> (Queue, QueueReceiver) {
     let (commands, coming) = mpsc::unbounded_channel();
     let queue = Queue {
         commands,
-        room: Room::new(bytes),
+        room: QuotaPool::new(bytes),
         least: bytes.checked_div(most).unwrap_or(bytes),
     };
-    let in_turn = Fair::new();
-    (queue, Line { coming, in_turn })
+    let in_turn = RoundRobinQueue::new();
+    (queue, QueueReceiver { coming, in_turn })
 }
 
 impl Queue {
@@ -57,27 +57,27 @@ impl Queue {
         vouched_by: String,
         command: Command,
         bytes: usize,
-    ) -> Result<oneshot::Receiver<Result<Reply, Lost>>, Lost> {
+    ) -> Result<oneshot::Receiver<Result<Reply, ProposeError>>, ProposeError> {
         let who = match command.by() {
-            Some(by) => Who::new(by.organization.as_ref().map(OrganizationId::as_str), &by.name),
-            None => Who::new(None, &vouched_by),
+            Some(by) => QuotaKey::new(by.organization.as_ref().map(OrganizationId::as_str), &by.name),
+            None => QuotaKey::new(None, &vouched_by),
         };
         let place = self.room.take(&who, bytes.max(self.least));
         let (answer, reply) = oneshot::channel();
-        let sent = self.commands.send(Waiting {
+        let sent = self.commands.send(QueuedCommand {
             command,
             vouched_by,
             answer,
             trace: trace::current(),
             bytes,
-            _place: place.ok_or(Lost::Unavailable(Unavailable::Overloaded))?,
+            _place: place.ok_or(ProposeError::Unavailable(Unavailable::Overloaded))?,
         });
-        sent.map_err(|_closed| Lost::Unavailable(Unavailable::Stopped("proposer ended".to_owned())))?;
+        sent.map_err(|_closed| ProposeError::Unavailable(Unavailable::Stopped("proposer ended".to_owned())))?;
         Ok(reply)
     }
 }
 
-impl Line {
+impl QueueReceiver {
     /// Of what was taken in: what has only come is not counted before `comes` or an entry looks at it.
     pub fn is_empty(&self) -> bool {
         self.in_turn.is_empty()
@@ -101,21 +101,21 @@ impl Line {
         }
     }
 
-    fn join(&mut self, waiting: Waiting) {
+    fn join(&mut self, waiting: QueuedCommand) {
         let organization = waiting.command.by().and_then(|by| by.organization.clone());
         self.in_turn.push(organization, waiting);
     }
 }
 
 /// The commands of one log entry.
-pub(crate) struct Entry {
-    pub commands: Vec<Waiting>,
+pub(crate) struct BatchBuilder {
+    pub commands: Vec<QueuedCommand>,
     bytes: usize,
     most: usize,
     most_bytes: usize,
 }
 
-impl Entry {
+impl BatchBuilder {
     pub const fn new(most: usize, most_bytes: usize) -> Self {
         Self {
             commands: Vec::new(),
@@ -127,7 +127,7 @@ impl Entry {
 
     /// Takes from a line what the entry has room for, in turn, at most so many commands of each organization; callers
     /// that gave up are left out. One command alone may be larger than an entry.
-    pub fn fill(&mut self, line: &mut Line, each: usize) {
+    pub fn fill(&mut self, line: &mut QueueReceiver, each: usize) {
         line.take_in();
         line.in_turn.aged();
         for _round in 0..each {
@@ -169,10 +169,10 @@ mod tests {
     use decision::{OrganizationId, SessionId};
     use machine::Command;
     use machine::command::Principal;
-    use machine::command::{EndSession, Seen};
+    use machine::command::{EndSession, RecordHeartbeats};
 
-    use super::{Entry, Line, Queue, encoded_bytes, queue};
-    use crate::error::{Lost, Unavailable};
+    use super::{BatchBuilder, Queue, QueueReceiver, encoded_bytes, queue};
+    use crate::error::{ProposeError, Unavailable};
 
     const LEAST: usize = 8 << 10;
 
@@ -198,13 +198,13 @@ mod tests {
         let put = || queue.put("node/1".to_owned(), command.clone(), bytes);
         std::iter::from_fn(|| match put() {
             Ok(reply) => Some(reply),
-            Err(Lost::Unavailable(Unavailable::Overloaded)) => None,
+            Err(ProposeError::Unavailable(Unavailable::Overloaded)) => None,
             Err(other) => panic!("{other:?}"),
         })
         .collect()
     }
 
-    fn organizations(line: &mut Line, entry: &mut Entry, each: usize) -> Vec<String> {
+    fn organizations(line: &mut QueueReceiver, entry: &mut BatchBuilder, each: usize) -> Vec<String> {
         entry.fill(line, each);
         let of = |command: &Command| command.by().unwrap().organization.clone().unwrap();
         entry
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn bytes_are_those_that_travel() {
         for sessions in [0, 1, 100, 2_048] {
-            let command = Command::Seen(Seen {
+            let command = Command::RecordHeartbeats(RecordHeartbeats {
                 sessions: (0..sessions).map(session).collect(),
             });
             assert_eq!(
@@ -246,7 +246,7 @@ mod tests {
         let kept = fill(&queue, &by("acme", 1), 64 * LEAST);
         assert_eq!(kept.len(), 8, "half of the room, for one alone");
         assert!(line.comes().await);
-        let mut entry = Entry::new(1, 1);
+        let mut entry = BatchBuilder::new(1, 1);
         entry.fill(&mut line, 1);
         assert_eq!(
             entry.commands.len(),
@@ -266,14 +266,14 @@ mod tests {
             let put = |_| queue.put("node/1".to_owned(), command.clone(), 10);
             (0..count).map(put).collect::<Vec<_>>()
         });
-        let mut entry = Entry::new(6, 1_000);
+        let mut entry = BatchBuilder::new(6, 1_000);
         let first = organizations(&mut line, &mut entry, 2);
         assert_eq!(first, ["acme", "globex", "initech", "acme", "initech"]);
-        let mut entry = Entry::new(6, 25);
+        let mut entry = BatchBuilder::new(6, 25);
         let second = organizations(&mut line, &mut entry, 9);
         assert_eq!(second, ["acme", "initech"], "no third fits in bytes");
         drop(waiting);
-        let mut entry = Entry::new(6, 1_000);
+        let mut entry = BatchBuilder::new(6, 1_000);
         assert!(
             organizations(&mut line, &mut entry, 9).is_empty(),
             "nobody waits any longer"

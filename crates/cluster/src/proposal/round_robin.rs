@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// One line for each owner; within a line, first come is first served.
 #[derive(Debug)]
-pub(crate) struct Fair<K, T> {
+pub(crate) struct RoundRobinQueue<K, T> {
     lines: BTreeMap<K, Line<T>>,
     /// Owners of lines in which something waits, the next one first.
     turns: VecDeque<K>,
@@ -22,7 +22,7 @@ struct Line<T> {
 /// How often `aged` is called before an owner who does not come again is forgotten.
 const AGES: u64 = 256;
 
-impl<K: Ord + Clone, T> Fair<K, T> {
+impl<K: Ord + Clone, T> RoundRobinQueue<K, T> {
     pub const fn new() -> Self {
         Self {
             lines: BTreeMap::new(),
@@ -86,11 +86,11 @@ impl<K: Ord + Clone, T> Fair<K, T> {
 
 #[cfg(test)]
 mod tests {
-    use super::{AGES, Fair};
+    use super::{AGES, RoundRobinQueue};
 
     #[test]
     fn one_call_does_not_wait_behind_a_thousand_of_somebody_else() {
-        let mut fair = Fair::new();
+        let mut fair = RoundRobinQueue::new();
         for number in 0..1_000 {
             fair.push("acme", number);
         }
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn who_does_not_come_again_is_forgotten() {
-        let mut fair = Fair::new();
+        let mut fair = RoundRobinQueue::new();
         fair.push("acme", 1);
         fair.push("globex", 2);
         assert_eq!(

@@ -15,16 +15,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status as Refused, Streaming};
 use wire::proto::haltgate::peer::v1 as peer;
 
-use crate::error::{Lost, Unavailable};
-use crate::health::disk_space::Writes;
+use crate::error::{ProposeError, Unavailable};
+use crate::health::disk_space::WriteClass;
 use crate::node::{Leading, Node};
-use crate::proposal::batcher::Urgency;
+use crate::proposal::batcher::Priority;
 use crate::proposal::forward_queue::{Call, TOGETHER_MAX};
 use crate::proposal::queue::encoded_bytes;
 use crate::proposal::trace;
 use crate::raft::Leader;
 use crate::status::Status;
-use crate::transport::connection::{Lane, Line};
+use crate::transport::connection::{PeerConnection, TrafficClass};
 
 /// How long a leader may take to open a stream for calls.
 const OPEN: Duration = Duration::from_millis(500);
@@ -45,7 +45,7 @@ impl Node {
     pub async fn propose(
         &self,
         command: Command,
-        urgency: Urgency,
+        urgency: Priority,
         within: Duration,
     ) -> Result<Reply, Unavailable> {
         let deadline = Instant::now() + within;
@@ -61,7 +61,7 @@ impl Node {
         };
         let encoded = Bytes::from(machine::row::bytes(&command));
         self.queues().fits(encoded.len())?;
-        self.has_room_for(Writes::of(&command, urgency))?;
+        self.has_room_for(WriteClass::of(&command, urgency))?;
         let mut changed = self.changed();
         loop {
             let lost = match self.try_once(&command, &encoded, urgency, deadline).await {
@@ -69,16 +69,16 @@ impl Node {
                 Err(lost) => lost,
             };
             let unavailable = match lost {
-                Lost::NotLeader if self.is_leaderless() => return Err(Unavailable::NoLeader),
-                Lost::NotLeader => Unavailable::NoLeader,
-                Lost::Moved if may_be_repeated(&command) => Unavailable::Lost,
-                Lost::Moved => return Err(Unavailable::Lost),
-                Lost::Unavailable(Unavailable::NoClock) => Unavailable::NoClock,
+                ProposeError::NotLeader if self.is_leaderless() => return Err(Unavailable::NoLeader),
+                ProposeError::NotLeader => Unavailable::NoLeader,
+                ProposeError::Moved if may_be_repeated(&command) => Unavailable::Lost,
+                ProposeError::Moved => return Err(Unavailable::Lost),
+                ProposeError::Unavailable(Unavailable::NoClock) => Unavailable::NoClock,
                 // It was never queued.
-                Lost::Unavailable(Unavailable::Overloaded) if urgency == Urgency::Patient => {
+                ProposeError::Unavailable(Unavailable::Overloaded) if urgency == Priority::Patient => {
                     Unavailable::Overloaded
                 }
-                Lost::Unavailable(unavailable) => return Err(unavailable),
+                ProposeError::Unavailable(unavailable) => return Err(unavailable),
             };
             if let Some(why) = self.ended() {
                 return Err(Unavailable::Stopped(why));
@@ -98,28 +98,32 @@ impl Node {
         &self,
         command: &Command,
         encoded: &Bytes,
-        urgency: Urgency,
+        urgency: Priority,
         deadline: Instant,
-    ) -> Result<Reply, Lost> {
+    ) -> Result<Reply, ProposeError> {
         match self.leader() {
             Leader::Here => {
                 let own = self.member().name.clone();
                 let replying = self.propose_for(own, command.clone(), encoded.len(), urgency);
                 tokio::time::timeout_at(deadline, trace::step("propose", replying))
                     .await
-                    .unwrap_or(Err(Lost::Unavailable(Unavailable::Deadline)))
+                    .unwrap_or(Err(ProposeError::Unavailable(Unavailable::Deadline)))
             }
-            Leader::HereAlone => Err(Lost::Unavailable(Unavailable::NoQuorum)),
+            Leader::HereAlone => Err(ProposeError::Unavailable(Unavailable::NoQuorum)),
             Leader::There(raft_id, member) => {
                 let forwarding = self.forward(raft_id, &member, encoded, urgency, deadline);
                 trace::step("forward", forwarding).await
             }
-            Leader::Unknown => Err(Lost::NotLeader),
+            Leader::Unknown => Err(ProposeError::NotLeader),
         }
     }
 
     /// As `propose_for`, of this node's own chores.
-    pub(crate) async fn propose_here(&self, command: Command, urgency: Urgency) -> Result<Reply, Lost> {
+    pub(crate) async fn propose_here(
+        &self,
+        command: Command,
+        urgency: Priority,
+    ) -> Result<Reply, ProposeError> {
         let (own, bytes) = (self.member().name.clone(), encoded_bytes(&command));
         self.propose_for(own, command, bytes, urgency).await
     }
@@ -132,23 +136,23 @@ impl Node {
         vouched_by: String,
         command: Command,
         bytes: usize,
-        urgency: Urgency,
-    ) -> Result<Reply, Lost> {
+        urgency: Priority,
+    ) -> Result<Reply, ProposeError> {
         // What this node holds decides: where that is not what the others hold, it decides nothing for anybody.
-        self.in_service().map_err(|_| Lost::NotLeader)?;
+        self.in_service().map_err(|_| ProposeError::NotLeader)?;
         match self.leader() {
             Leader::Here => self.now_leading(Leading::Yes),
-            Leader::HereAlone => return Err(Lost::Unavailable(Unavailable::NoQuorum)),
-            Leader::There(..) | Leader::Unknown => return Err(Lost::NotLeader),
+            Leader::HereAlone => return Err(ProposeError::Unavailable(Unavailable::NoQuorum)),
+            Leader::There(..) | Leader::Unknown => return Err(ProposeError::NotLeader),
         }
-        let has_room = self.has_room_for(Writes::of(&command, urgency));
-        has_room.map_err(Lost::Unavailable)?;
+        let has_room = self.has_room_for(WriteClass::of(&command, urgency));
+        has_room.map_err(ProposeError::Unavailable)?;
         let reply = self.queues().put(vouched_by, command, bytes, urgency)?;
         tokio::select! {
             reply = reply => reply,
             leading = self.stops_leading() => Err(match leading {
-                Leading::Alone => Lost::Unavailable(Unavailable::NoQuorum),
-                Leading::Yes | Leading::No => Lost::Moved,
+                Leading::Alone => ProposeError::Unavailable(Unavailable::NoQuorum),
+                Leading::Yes | Leading::No => ProposeError::Moved,
             }),
         }
     }
@@ -158,7 +162,7 @@ impl Node {
         &self,
         raft_id: u64,
         leader: &Member,
-        lane: Lane,
+        lane: TrafficClass,
         command: Bytes,
         deadline: Instant,
     ) -> Option<peer::ForwardResponse> {
@@ -166,7 +170,7 @@ impl Node {
             sender: Some(self.whoami().sender(raft_id)),
             command,
             deadline_ms: left(deadline),
-            urgent: lane == Lane::Urgent,
+            urgent: lane == TrafficClass::Urgent,
             traceparent: trace::traceparent(),
         };
         let answer = self.peers().client(leader, lane).forward(request).await;
@@ -178,16 +182,18 @@ impl Node {
         raft_id: u64,
         leader: &Member,
         command: &Bytes,
-        urgency: Urgency,
+        urgency: Priority,
         deadline: Instant,
-    ) -> Result<Reply, Lost> {
+    ) -> Result<Reply, ProposeError> {
         let lane = match urgency {
-            Urgency::Call | Urgency::Patient => Lane::Calls,
-            Urgency::Urgent => Lane::Urgent,
+            Priority::Call | Priority::Patient => TrafficClass::Calls,
+            Priority::Urgent => TrafficClass::Urgent,
         };
         let together = match urgency {
-            Urgency::Call | Urgency::Patient => self.relay().send(raft_id, command, deadline).transpose()?,
-            Urgency::Urgent => None,
+            Priority::Call | Priority::Patient => {
+                self.relay().send(raft_id, command, deadline).transpose()?
+            }
+            Priority::Urgent => None,
         };
         let goes_alone = together.is_none();
         let answering = async {
@@ -218,26 +224,26 @@ impl Node {
             // Refused, or the connection broke: before or after the leader took it, nobody can say.
             Ok(None) => {
                 self.leader_lost();
-                return Err(Lost::Moved);
+                return Err(ProposeError::Moved);
             }
             Err(_elapsed) => {
                 if no_answer() {
                     self.leader_lost();
                 }
-                return Err(Lost::Unavailable(Unavailable::Deadline));
+                return Err(ProposeError::Unavailable(Unavailable::Deadline));
             }
         };
         self.leader_found();
         match answer.outcome {
             Some(peer::forward_response::Outcome::Reply(reply)) => {
                 minicbor::decode(&reply).map_err(|error| {
-                    Lost::Unavailable(Unavailable::Storage(format!(
+                    ProposeError::Unavailable(Unavailable::Storage(format!(
                         "the leader's reply is unreadable: {error}"
                     )))
                 })
             }
-            Some(peer::forward_response::Outcome::Unavailable(word)) => Err(Lost::from_wire(word)),
-            Some(peer::forward_response::Outcome::Error(_)) | None => Err(Lost::Moved),
+            Some(peer::forward_response::Outcome::Unavailable(word)) => Err(ProposeError::from_wire(word)),
+            Some(peer::forward_response::Outcome::Error(_)) | None => Err(ProposeError::Moved),
         }
     }
 }
@@ -245,7 +251,7 @@ impl Node {
 /// Keeps a stream open to whoever leads elsewhere.
 pub(crate) async fn carry_calls(node: Node) {
     let mut changed = node.changed();
-    while node.runs() {
+    while node.is_running() {
         let leader = changed.borrow_and_update().leader.clone();
         if let Some((raft_id, member)) = leader.as_ref().filter(|(id, _)| *id != node.raft_id()) {
             let is_replaced = changed.wait_for(|now| now.leader != leader);
@@ -263,7 +269,7 @@ pub(crate) async fn carry_calls(node: Node) {
 /// A stream to the leader, and who waits for its answers.
 struct CallStream {
     leader: u64,
-    line: Line,
+    line: PeerConnection,
     messages: mpsc::Sender<peer::ForwardCallsRequest>,
     answers: Streaming<peer::ForwardCallsResponse>,
     sent: BTreeMap<u64, Call>,
@@ -273,7 +279,7 @@ struct CallStream {
 impl CallStream {
     /// The leader answers before the first call is sent: none is lost at one that does not know this way.
     async fn open(node: &Node, leader: u64, member: &Member) -> Option<Self> {
-        let line = node.peers().line(member, Lane::Calls);
+        let line = node.peers().line(member, TrafficClass::Calls);
         let (messages, outgoing) = mpsc::channel(1);
         let mut client = line.client();
         let opening = client.forward_calls(ReceiverStream::new(outgoing));
@@ -317,7 +323,8 @@ impl CallStream {
         }
         // These may be sent again, whatever they are.
         for call in waiting {
-            let outcome = peer::forward_response::Outcome::Unavailable(Lost::NotLeader.to_wire().into());
+            let outcome =
+                peer::forward_response::Outcome::Unavailable(ProposeError::NotLeader.to_wire().into());
             let _given_up = call.answer.send(peer::ForwardResponse {
                 outcome: Some(outcome),
             });

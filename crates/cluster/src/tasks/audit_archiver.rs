@@ -12,7 +12,7 @@ use tonic::{Status, Streaming};
 use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::node::Node;
-use crate::transport::connection::Lane;
+use crate::transport::connection::TrafficClass;
 
 /// How often a node looks what can be archived, and whether it lacks something.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ impl Node {
             to: gap.to,
         };
         let late = |_elapsed| Status::deadline_exceeded("no answer in time");
-        let mut client = self.peers().client(member, Lane::Snapshots);
+        let mut client = self.peers().client(member, TrafficClass::Snapshots);
         let asking = tokio::time::timeout(NEXT, client.read_archive(request));
         let mut parts = asking.await.map_err(late)??.into_inner();
         while let Some((seal, entries)) = tokio::time::timeout(NEXT, next(&mut parts))
@@ -75,7 +75,7 @@ async fn next(
 /// Moves entries to the archive, and fills its gaps.
 pub(crate) async fn keep(node: Node) {
     let mut complained = String::new();
-    while node.runs() {
+    while node.is_running() {
         tokio::time::sleep(LOOK_EVERY).await;
         // A node of the release before would take a snapshot's entries for all there are.
         if node.progress().version < ARCHIVED_SINCE {

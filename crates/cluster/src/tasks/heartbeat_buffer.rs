@@ -7,9 +7,9 @@ use decision::SessionId;
 
 /// Sessions heard from since the last `Seen` command of this node.
 #[derive(Debug, Default)]
-pub(crate) struct Heard(Mutex<BTreeSet<SessionId>>);
+pub(crate) struct HeartbeatBuffer(Mutex<BTreeSet<SessionId>>);
 
-impl Heard {
+impl HeartbeatBuffer {
     pub fn note(&self, session: SessionId) {
         self.0
             .lock()

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use audit::Signer;
 use audit::seal::SEAL_ENTRIES_MAX;
-use machine::command::{RegisterKey, Seen};
+use machine::command::{RecordHeartbeats, RegisterKey};
 use machine::{Command, Refusal, Reply};
 use store::{Bug, StateReader};
 use tokio::time::Instant;
 
-use crate::health::disk_space::Writes;
+use crate::health::disk_space::WriteClass;
 use crate::node::Node;
-use crate::proposal::batcher::Urgency;
+use crate::proposal::batcher::Priority;
 
 /// How often the leader looks for due work: a tenth of the shortest span that it serves.
 const DUE_EVERY: Duration = Duration::from_millis(250);
@@ -33,12 +33,12 @@ const HANDED_ON_MAX: u32 = 3;
 const PATIENCE: Duration = Duration::from_secs(5);
 
 pub(crate) async fn due(node: Node) {
-    while node.runs() {
+    while node.is_running() {
         tokio::time::sleep(DUE_EVERY).await;
         while node.leads() && is_due(&node) {
             let began = Instant::now();
             // What fails now is due still at the next look.
-            match node.propose_here(Command::Due, Urgency::Urgent).await {
+            match node.propose_here(Command::Due, Priority::Urgent).await {
                 Ok(Reply::Due(true)) => tokio::time::sleep(began.elapsed() * DUE_REST).await,
                 Ok(_) | Err(_) => break,
             }
@@ -56,7 +56,7 @@ pub(crate) async fn seal(node: Node) {
     let mut progress = node.reader().progress();
     let mut signer = node.0.signer.subscribe();
     let mut handed_on = 0;
-    while node.runs() {
+    while node.is_running() {
         // An auditor takes a new key's word once a known one has signed that it came: that is another node's to do.
         if node.leads()
             && handed_on < HANDED_ON_MAX
@@ -102,7 +102,7 @@ async fn seal_next(node: &Node) -> Option<usize> {
     let seal = signing.await.ok()??;
     let entries = seal.to.saturating_sub(seal.from).saturating_add(1);
     // A refusal says that another seal came first: the next look finds where it ended.
-    let sealed = node.propose_here(Command::Seal(seal), Urgency::Urgent).await;
+    let sealed = node.propose_here(Command::Seal(seal), Priority::Urgent).await;
     sealed
         .ok()
         .map(|_| usize::try_from(entries).unwrap_or(usize::MAX))
@@ -127,7 +127,7 @@ fn next_seal(reader: &StateReader, signer: &Signer) -> Option<audit::Seal> {
 /// Makes this node's public key known, and each that takes its place.
 pub(crate) async fn register_key(node: Node) {
     let mut signers = node.0.signer.subscribe();
-    while node.runs() {
+    while node.is_running() {
         let signer = signers.borrow_and_update().clone();
         if is_key_settled(&node, &signer).await {
             // Whoever changes it lives as long as the node.
@@ -151,7 +151,7 @@ async fn is_key_settled(node: &Node, signer: &Signer) -> bool {
         node: node.member().name.clone(),
         public: signer.public(),
     };
-    let registered = node.propose(Command::RegisterKey(command), Urgency::Urgent, PATIENCE);
+    let registered = node.propose(Command::RegisterKey(command), Priority::Urgent, PATIENCE);
     match registered.await {
         Ok(Reply::Done(_)) => true,
         Ok(Reply::Refused(refusal)) if refusal != Refusal::NotInitialized => {
@@ -163,17 +163,17 @@ async fn is_key_settled(node: &Node, signer: &Signer) -> bool {
 }
 
 pub(crate) async fn write_seen(node: Node) {
-    while node.runs() {
+    while node.is_running() {
         tokio::time::sleep(SEEN_EVERY).await;
         // What is not taken out stays noted until there is room.
-        while node.has_room_for(Writes::Upkeep).is_ok() {
+        while node.has_room_for(WriteClass::Upkeep).is_ok() {
             let sessions = node.heard().take(SEEN_MAX);
             if sessions.is_empty() {
                 break;
             }
             let seen = sessions.clone();
-            let command = Command::Seen(Seen { sessions });
-            if node.propose(command, Urgency::Call, PATIENCE).await.is_err() {
+            let command = Command::RecordHeartbeats(RecordHeartbeats { sessions });
+            if node.propose(command, Priority::Call, PATIENCE).await.is_err() {
                 seen.into_iter().for_each(|session| node.heard().note(session));
                 break;
             }
@@ -183,7 +183,7 @@ pub(crate) async fn write_seen(node: Node) {
 
 /// Finishes changes of members that were left half-way, by whoever leads.
 pub(crate) async fn finish_changes(node: Node) {
-    while node.runs() {
+    while node.is_running() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         if node.leads()
             && node.status().changing

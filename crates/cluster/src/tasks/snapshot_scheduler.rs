@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::error::Unavailable;
-use crate::health::state::Building;
+use crate::health::state::SnapshotState;
 use crate::node::Node;
 
 /// How often a node looks whether a snapshot is due.
@@ -73,14 +73,14 @@ impl Node {
     /// Takes the turn to build, where no other node has it. Whoever wants it says so before it asks; of two that want
     /// it the lower id goes first, and of two that took it at the same moment neither does.
     async fn takes_turn(&self) -> bool {
-        self.standing().builds(Building::Wanted);
+        self.standing().builds(SnapshotState::Wanted);
         let first = |raft_id, hello: &peer::HelloResponse| {
             hello.builds_snapshot || hello.wants_snapshot && raft_id < self.raft_id()
         };
         if self.any_other(first).await {
             return false;
         }
-        self.standing().builds(Building::UnderWay);
+        self.standing().builds(SnapshotState::UnderWay);
         !self.any_other(|_, hello| hello.builds_snapshot).await
     }
 
@@ -103,7 +103,7 @@ pub(crate) async fn keep(node: Node) {
     let mut failed: Option<Instant> = None;
     // The start may have purged, too.
     let mut given_back = 0;
-    while node.runs() {
+    while node.is_running() {
         tokio::time::sleep(LOOK_EVERY).await;
         let purged = node.status().purged;
         if purged > given_back {
@@ -114,7 +114,7 @@ pub(crate) async fn keep(node: Node) {
         }
         let rests = failed.is_some_and(|at| at.elapsed() < AFTER_FAILURE);
         if rests || !node.is_snapshot_due() || !node.takes_turn().await {
-            node.standing().builds(Building::No);
+            node.standing().builds(SnapshotState::No);
             continue;
         }
         failed = match node.snapshot().await {
@@ -125,6 +125,6 @@ pub(crate) async fn keep(node: Node) {
                 Some(Instant::now())
             }
         };
-        node.standing().builds(Building::No);
+        node.standing().builds(SnapshotState::No);
     }
 }

@@ -20,7 +20,7 @@ const REMEMBERED: Duration = Duration::from_secs(600);
 /// This node's clock, and what is known of the others'.
 pub(crate) struct Clocks {
     own: Arc<dyn Clock>,
-    heard: Mutex<BTreeMap<u64, Heard>>,
+    heard: Mutex<BTreeMap<u64, ClockSample>>,
     slew: Mutex<Slew>,
 }
 
@@ -45,13 +45,13 @@ impl Voters {
 
 /// A peer's answer to what its clock shows.
 #[derive(Debug, Clone, Copy)]
-struct Heard {
+struct ClockSample {
     said: Timestamp,
     asked: Instant,
     answered: Instant,
 }
 
-impl Heard {
+impl ClockSample {
     /// Moved on by this node's monotonic clock: what the peer's shows at `now`.
     fn at(&self, now: Instant) -> Reading {
         let age = nanos(now.saturating_duration_since(self.answered));
@@ -112,7 +112,7 @@ impl Clocks {
 
     pub fn hear(&self, raft_id: u64, said: Timestamp, asked: Instant) {
         let answered = Instant::now();
-        let heard = Heard {
+        let heard = ClockSample {
             said,
             asked,
             answered,
@@ -141,7 +141,7 @@ mod tests {
     use decision::{DurationNs, Timestamp};
     use tokio::time::Instant;
 
-    use super::{Clocks, Heard, REMEMBERED, Voters};
+    use super::{ClockSample, Clocks, REMEMBERED, Voters};
     use crate::time::source::Clock;
 
     struct Stopped;
@@ -186,7 +186,7 @@ mod tests {
         let Some(long_ago) = Instant::now().checked_sub(REMEMBERED + Duration::from_secs(1)) else {
             return;
         };
-        let heard = Heard {
+        let heard = ClockSample {
             said: Stopped.now(),
             asked: long_ago,
             answered: long_ago,
@@ -200,7 +200,7 @@ mod tests {
         let said = Timestamp::from_nanos(1_000_000_000);
         let asked = Instant::now();
         let answered = asked + Duration::from_millis(30);
-        let heard = Heard {
+        let heard = ClockSample {
             said,
             asked,
             answered,

@@ -53,7 +53,7 @@ const PONG_WITHIN: Duration = Duration::from_secs(5);
 /// What a connection carries. Each lane has one of its own: calls that pile up delay neither Raft's heartbeats
 /// nor an operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Lane {
+pub(crate) enum TrafficClass {
     /// And what nodes ask each other all the time: clocks, and who leads.
     Raft,
     /// Operators' commands, and what nodes ask each other for them.
@@ -65,13 +65,13 @@ pub(crate) enum Lane {
 
 /// A connection to a peer, which knows how long it has answered nothing.
 #[derive(Clone)]
-pub(crate) struct Line {
+pub(crate) struct PeerConnection {
     channel: Channel,
     /// When the first of the questions was asked that have no answer, since there was one.
     unanswered: Arc<Mutex<Option<Instant>>>,
 }
 
-impl Line {
+impl PeerConnection {
     pub fn client(&self) -> PeerClient<Self> {
         PeerClient::new(self.clone())
             .max_decoding_message_size(PEER_MESSAGE_MAX)
@@ -102,7 +102,7 @@ impl Line {
     }
 }
 
-impl Service<Request<Body>> for Line {
+impl Service<Request<Body>> for PeerConnection {
     type Response = Response<Body>;
     type Error = Error;
     type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Error>> + Send>>;
@@ -127,7 +127,7 @@ impl Service<Request<Body>> for Line {
 struct Channels {
     /// Under which the channels were opened.
     generation: u64,
-    open: BTreeMap<(String, String, Lane), Line>,
+    open: BTreeMap<(String, String, TrafficClass), PeerConnection>,
 }
 
 /// One channel a peer and lane, opened when first used and again whenever it broke.
@@ -146,11 +146,11 @@ impl Peers {
         }
     }
 
-    pub fn client(&self, peer: &Member, lane: Lane) -> PeerClient<Line> {
+    pub fn client(&self, peer: &Member, lane: TrafficClass) -> PeerClient<PeerConnection> {
         self.line(peer, lane).client()
     }
 
-    pub fn line(&self, peer: &Member, lane: Lane) -> Line {
+    pub fn line(&self, peer: &Member, lane: TrafficClass) -> PeerConnection {
         let key = (peer.name.clone(), peer.peer.clone(), lane);
         let generation = self.connector.generation();
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
@@ -160,7 +160,7 @@ impl Peers {
                 open: BTreeMap::new(),
             };
         }
-        let line = channels.open.entry(key).or_insert_with(|| Line {
+        let line = channels.open.entry(key).or_insert_with(|| PeerConnection {
             channel: self.channel(peer),
             unanswered: Arc::default(),
         });
@@ -174,10 +174,10 @@ impl Peers {
 
     /// For whoever got no answer: gives the connection up where nobody else got one either, and says so. A cut network
     /// closes nothing by itself, and heartbeats find a dead connection sooner than the system would.
-    pub fn no_answer(&self, peer: &Member, lane: Lane) -> bool {
+    pub fn no_answer(&self, peer: &Member, lane: TrafficClass) -> bool {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (peer.name.clone(), peer.peer.clone(), lane);
-        let is_silent = channels.open.get(&key).is_none_or(Line::is_silent);
+        let is_silent = channels.open.get(&key).is_none_or(PeerConnection::is_silent);
         if is_silent {
             channels.open.remove(&key);
         }
@@ -250,7 +250,7 @@ mod tests {
         for attempts in 1..=3 {
             // Who goes on asking does not make a failure last.
             for _ in 0..10 {
-                let mut client = peers.client(&Member::default(), Lane::Calls);
+                let mut client = peers.client(&Member::default(), TrafficClass::Calls);
                 let refused = client.forward(ForwardRequest::default()).await.unwrap_err();
                 assert_eq!(refused.code(), tonic::Code::Unavailable);
                 assert!(refused.message().contains("refused"), "{refused}");
@@ -268,25 +268,25 @@ mod tests {
             name: "2".to_owned(),
             ..Member::default()
         };
-        let line = peers.line(&peer, Lane::Calls);
+        let line = peers.line(&peer, TrafficClass::Calls);
         line.asks();
         tokio::time::advance(SILENT / 2).await;
-        assert!(!peers.no_answer(&peer, Lane::Calls), "it has time yet");
+        assert!(!peers.no_answer(&peer, TrafficClass::Calls), "it has time yet");
         line.hears();
         line.asks();
         tokio::time::advance(SILENT * 2 / 3).await;
         assert!(
-            !peers.no_answer(&peer, Lane::Calls),
+            !peers.no_answer(&peer, TrafficClass::Calls),
             "somebody was answered meanwhile"
         );
-        assert!(peers.line(&peer, Lane::Calls).is(&line));
+        assert!(peers.line(&peer, TrafficClass::Calls).is(&line));
         tokio::time::advance(SILENT).await;
-        assert!(peers.no_answer(&peer, Lane::Calls));
+        assert!(peers.no_answer(&peer, TrafficClass::Calls));
         assert!(
-            !peers.line(&peer, Lane::Calls).is(&line),
+            !peers.line(&peer, TrafficClass::Calls).is(&line),
             "the next request makes another"
         );
-        let apart = [Lane::Raft, Lane::Snapshots].map(|lane| peers.line(&peer, lane));
+        let apart = [TrafficClass::Raft, TrafficClass::Snapshots].map(|lane| peers.line(&peer, lane));
         assert!(!apart[0].is(&apart[1]), "heartbeats wait behind no snapshot");
     }
 }

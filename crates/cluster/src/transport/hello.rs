@@ -9,7 +9,7 @@ use wire::proto::haltgate::peer::v1 as peer;
 use crate::error::MemberError;
 use crate::node::Node;
 use crate::status::MemberStatus;
-use crate::transport::connection::Lane;
+use crate::transport::connection::TrafficClass;
 
 /// How long one peer may take to say who it is.
 pub(crate) const HELLO: Duration = Duration::from_secs(2);
@@ -23,13 +23,15 @@ impl Node {
         known: &MemberStatus,
         within: Duration,
     ) -> Option<peer::HelloResponse> {
-        let hello = self.hello(Lane::Urgent, &known.member, false, within).await;
+        let hello = self
+            .hello(TrafficClass::Urgent, &known.member, false, within)
+            .await;
         hello.ok().filter(|hello| hello.raft_id == known.raft_id)
     }
 
     async fn hello(
         &self,
-        lane: Lane,
+        lane: TrafficClass,
         member: &Member,
         found: bool,
         within: Duration,
@@ -56,7 +58,7 @@ impl Node {
         member: &Member,
         within: Duration,
     ) -> Result<peer::HelloResponse, tonic::Status> {
-        self.hello(Lane::Raft, member, false, within).await
+        self.hello(TrafficClass::Raft, member, false, within).await
     }
 
     pub(crate) async fn hello_until(
@@ -66,7 +68,7 @@ impl Node {
         deadline: Instant,
     ) -> Result<peer::HelloResponse, MemberError> {
         loop {
-            let why = match self.hello(Lane::Urgent, member, found, HELLO).await {
+            let why = match self.hello(TrafficClass::Urgent, member, found, HELLO).await {
                 Ok(hello) => return Ok(hello),
                 Err(status) => status.message().to_owned(),
             };

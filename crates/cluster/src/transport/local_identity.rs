@@ -1,19 +1,19 @@
 //! Who this node is, as it introduces itself, and whom it takes for a leader on a member's word.
 
-use store::{Member, Owner};
+use store::{IdentityHandle, Member};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
 /// Who this node is, as it introduces itself with every message.
 #[derive(Clone)]
-pub(crate) struct Whoami {
+pub(crate) struct LocalIdentity {
     pub raft_id: u64,
     pub member: Member,
-    pub owner: Owner,
+    pub owner: IdentityHandle,
 }
 
-impl Whoami {
-    pub fn new(owner: &Owner, member: &Member) -> Self {
+impl LocalIdentity {
+    pub fn new(owner: &IdentityHandle, member: &Member) -> Self {
         Self {
             raft_id: owner.identity().raft_id,
             member: member.clone(),
@@ -33,4 +33,4 @@ impl Whoami {
 
 /// The unknown leader that a member has vouched for last, and until when that holds.
 #[derive(Debug, Default)]
-pub(crate) struct Vouched(pub tokio::sync::Mutex<Option<((u64, String), Instant)>>);
+pub(crate) struct VerifiedLeaderCache(pub tokio::sync::Mutex<Option<((u64, String), Instant)>>);

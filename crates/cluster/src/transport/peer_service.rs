@@ -14,19 +14,19 @@ use machine::{Command, Reply};
 use openraft::raft::{AppendEntriesRequest, VoteResponse};
 use prost::Message as _;
 use prost::bytes::Bytes;
-use store::{Chunk, Gap, HeldPart, Member, Raft, Snapshot, SnapshotInfo};
+use store::{Chunk, Gap, Member, ParamsKind, Raft, Snapshot, SnapshotInfo};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::peer_server::Peer;
 
 use crate::drill_probe::is_probe;
-use crate::error::{Lost, Unavailable};
+use crate::error::{ProposeError, Unavailable};
 use crate::health::disk_space;
 use crate::health::fast_failover::ATTENDED;
-use crate::health::state::Building;
+use crate::health::state::SnapshotState;
 use crate::node::Node;
-use crate::proposal::batcher::Urgency;
+use crate::proposal::batcher::Priority;
 use crate::proposal::submit::may_be_forwarded;
 use crate::proposal::trace;
 use crate::status::MemberStatus;
@@ -58,14 +58,14 @@ impl fmt::Debug for PeerIdentity {
 
 /// The sender of Raft's messages as this node knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Acquaintance {
+enum SenderStatus {
     Known,
     /// It uses the Raft id of another member.
     Another,
     Unknown,
 }
 
-impl Acquaintance {
+impl SenderStatus {
     /// By name, where the id is new: a wiped node comes back under one.
     fn of(node: &Node, sender: &peer::Sender) -> Self {
         let status = node.0.status.borrow();
@@ -87,11 +87,11 @@ const VOUCHED: Duration = Duration::from_secs(30);
 
 /// The gRPC service of the peer port.
 #[derive(Clone, Debug)]
-pub struct PeerDoor {
+pub struct PeerService {
     node: Node,
 }
 
-impl PeerDoor {
+impl PeerService {
     pub(crate) fn new(node: Node) -> Self {
         Self { node }
     }
@@ -141,10 +141,10 @@ impl PeerDoor {
     ) -> Result<(), Status> {
         self.admit(identity, sender)?;
         let sender = sender.ok_or_else(|| Status::invalid_argument("no sender"))?;
-        let admitted = match Acquaintance::of(&self.node, sender) {
-            Acquaintance::Known => true,
-            Acquaintance::Another => false,
-            Acquaintance::Unknown => self.is_vouched_for(sender).await,
+        let admitted = match SenderStatus::of(&self.node, sender) {
+            SenderStatus::Known => true,
+            SenderStatus::Another => false,
+            SenderStatus::Unknown => self.is_vouched_for(sender).await,
         };
         match admitted {
             true => Ok(()),
@@ -209,7 +209,7 @@ impl PeerDoor {
         &self,
         vouched_by: String,
         command: &[u8],
-        urgency: Urgency,
+        urgency: Priority,
         deadline_ms: u32,
     ) -> Result<peer::ForwardResponse, minicbor::decode::Error> {
         let bytes = command.len();
@@ -220,7 +220,7 @@ impl PeerDoor {
                 let within = Duration::from_millis(u64::from(deadline_ms));
                 let deciding = self.node.propose_for(vouched_by, command, bytes, urgency);
                 let decided = tokio::time::timeout(within, deciding).await;
-                decided.unwrap_or(Err(Lost::Unavailable(Unavailable::Deadline)))
+                decided.unwrap_or(Err(ProposeError::Unavailable(Unavailable::Deadline)))
             }
         };
         let outcome = match decided {
@@ -252,7 +252,7 @@ impl PeerDoor {
 }
 
 #[tonic::async_trait]
-impl Peer for PeerDoor {
+impl Peer for PeerService {
     async fn hello(
         &self,
         request: Request<peer::HelloRequest>,
@@ -297,9 +297,9 @@ impl Peer for PeerDoor {
             digest_asked: digest(hello.applied_index),
             missing_entries: self.node.missing_entries(),
             uncommitted_ms: u64::try_from(uncommitted.as_millis()).unwrap_or(u64::MAX),
-            wants_snapshot: self.node.standing().building() >= Building::Wanted,
+            wants_snapshot: self.node.standing().building() >= SnapshotState::Wanted,
             machine_version: self.node.options().machine_version,
-            builds_snapshot: self.node.standing().building() == Building::UnderWay,
+            builds_snapshot: self.node.standing().building() == SnapshotState::UnderWay,
             room_for: disk_space::to_wire(self.node.disk_space().room_for).into(),
             leader_ended_in_term: self.node.standing().ended_term(),
         }))
@@ -462,9 +462,9 @@ impl Peer for PeerDoor {
         self.admit_member(identity.as_ref(), message.sender.as_ref())?;
         let node = identity.map_or_else(String::new, |identity| identity.name);
         let urgency = if message.urgent {
-            Urgency::Urgent
+            Priority::Urgent
         } else {
-            Urgency::Call
+            Priority::Call
         };
         let deciding = self.decide(node, &message.command, urgency, message.deadline_ms);
         let decided = trace::continued(message.traceparent, "propose", deciding);
@@ -521,7 +521,7 @@ impl Peer for PeerDoor {
                 unavailable: 0,
             },
             Err(unavailable) => peer::ReadIndexResponse {
-                unavailable: Lost::Unavailable(unavailable).to_wire().into(),
+                unavailable: ProposeError::Unavailable(unavailable).to_wire().into(),
                 ..peer::ReadIndexResponse::default()
             },
         };
@@ -538,10 +538,9 @@ impl Peer for PeerDoor {
         let organization = OrganizationId::parse(&message.organization_id).map_err(malformed)?;
         let approval = ApprovalId::parse(&message.approval_id).map_err(malformed)?;
         let part = match message.successor {
-            true => {
-                HeldPart::successor(&message.params).ok_or_else(|| malformed("arguments without a digest"))?
-            }
-            false => HeldPart::Call,
+            true => ParamsKind::successor(&message.params)
+                .ok_or_else(|| malformed("arguments without a digest"))?,
+            false => ParamsKind::Call,
         };
         let kept = self
             .node
@@ -623,7 +622,7 @@ const ANSWERS_BYTES: usize = 1 << 20;
 
 /// Decides the calls of a stream, and answers together whatever is decided.
 fn answers(
-    door: PeerDoor,
+    door: PeerService,
     identity: PeerIdentity,
     calls: Streaming<peer::ForwardCallsRequest>,
 ) -> impl Stream<Item = Result<peer::ForwardCallsResponse, Status>> + Send {
@@ -652,9 +651,9 @@ fn answers(
 }
 
 /// A call that cannot be read has an answer without a response, and disturbs no other.
-fn decided(door: PeerDoor, vouched_by: String, call: peer::ForwardedCall) -> Deciding {
+fn decided(door: PeerService, vouched_by: String, call: peer::ForwardedCall) -> Deciding {
     Box::pin(async move {
-        let deciding = door.decide(vouched_by, &call.command, Urgency::Call, call.deadline_ms);
+        let deciding = door.decide(vouched_by, &call.command, Priority::Call, call.deadline_ms);
         peer::ForwardedAnswer {
             number: call.number,
             response: trace::continued(call.traceparent, "propose", deciding).await.ok(),

@@ -25,8 +25,8 @@ use tonic::{Code, Status, Streaming};
 use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::install_snapshot_request::Part;
 
-use crate::transport::connection::{Lane, Line, Peers};
-use crate::transport::local_identity::Whoami;
+use crate::transport::connection::{PeerConnection, Peers, TrafficClass};
+use crate::transport::local_identity::LocalIdentity;
 
 /// How long an answer may take where others are answered meanwhile: it waits for a slow disk.
 const SLOW_DISK: Duration = Duration::from_secs(5);
@@ -45,13 +45,13 @@ pub(crate) struct SnapshotHeader {
 
 /// Opens a network to each peer that Raft names.
 pub(crate) struct Network {
-    pub whoami: Whoami,
+    pub whoami: LocalIdentity,
     pub peers: Peers,
 }
 
 /// One peer, as Raft sees it.
 pub(crate) struct Target {
-    whoami: Whoami,
+    whoami: LocalIdentity,
     peers: Peers,
     raft_id: u64,
     member: Member,
@@ -62,14 +62,14 @@ pub(crate) struct Target {
 
 /// A stream of entries, and of their answers.
 struct EntryStream {
-    line: Line,
+    line: PeerConnection,
     messages: mpsc::Sender<peer::ReplicateRequest>,
     answers: Streaming<peer::ReplicateResponse>,
 }
 
 impl EntryStream {
     /// Its first message goes with the request that opens it: a heartbeat has no time for another way there and back.
-    async fn open(line: &Line, first: peer::ReplicateRequest) -> Result<(Self, Bytes), Status> {
+    async fn open(line: &PeerConnection, first: peer::ReplicateRequest) -> Result<(Self, Bytes), Status> {
         let (messages, outgoing) = mpsc::channel(1);
         messages.try_send(first).map_err(|_full| ended())?;
         let opened = line.client().replicate(ReceiverStream::new(outgoing)).await?;
@@ -205,7 +205,7 @@ impl RaftNetworkV2<Raft> for Target {
             vote,
             info: snapshot.snapshot.info().encode(),
         };
-        let mut client = self.peers.client(&self.member, Lane::Snapshots);
+        let mut client = self.peers.client(&self.member, TrafficClass::Snapshots);
         // A few chunks in flight: memory stays bounded on both sides.
         let (parts, receiver) = mpsc::channel(4);
         let installing = async {
@@ -310,7 +310,7 @@ impl Target {
             sender: self.sender(),
             info: header.info.clone().into(),
         };
-        let mut client = self.peers.client(&self.member, Lane::Snapshots);
+        let mut client = self.peers.client(&self.member, TrafficClass::Snapshots);
         let answer = tokio::time::timeout(CHUNK, client.snapshot_progress(request)).await;
         match answer {
             Ok(Ok(answer)) => answer.into_inner().next_chunk,
@@ -341,7 +341,7 @@ impl Target {
     /// meanwhile is asked once more.
     async fn exchange(
         &self,
-        line: &Line,
+        line: &PeerConnection,
         open: &mut Option<EntryStream>,
         has_no_streams: &mut bool,
         payload: &Bytes,
@@ -373,8 +373,8 @@ impl Target {
         asked.map(|answer| answer.into_inner().payload)
     }
 
-    fn line(&self) -> Line {
-        self.peers.line(&self.member, Lane::Raft)
+    fn line(&self) -> PeerConnection {
+        self.peers.line(&self.member, TrafficClass::Raft)
     }
 
     fn sender(&self) -> Option<peer::Sender> {
@@ -386,7 +386,7 @@ impl Target {
         &self,
         action: RPCTypes,
         option: RPCOption,
-        line: &Line,
+        line: &PeerConnection,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, RPCError<Raft>> {
         let asked = Instant::now();
@@ -398,7 +398,8 @@ impl Target {
                 Ok(Err(status)) => return Err(RPCError::Unreachable(Unreachable::new(&status))),
                 Err(_elapsed) => {
                     // Another may have given this connection up already.
-                    let is_silent = self.peers.no_answer(&self.member, Lane::Raft) || line.is_silent();
+                    let is_silent =
+                        self.peers.no_answer(&self.member, TrafficClass::Raft) || line.is_silent();
                     if is_silent || asked.elapsed() >= SLOW_DISK {
                         return Err(RPCError::Timeout(self.timeout(action, asked.elapsed())));
                     }

@@ -2,25 +2,35 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use gateway::{Asked, Cluster};
+use gateway::{RequestMeta, RpcClient};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::rpc::Rpc;
-use wire::{Failure, Invalid};
+use wire::{RpcError, ValidationError};
 
-use crate::auth::Guest;
-use crate::form::Posted;
+use crate::auth::PageContext;
+use crate::form::CsrfForm;
 use crate::html::{Html, all, at, tag};
-use crate::layout::{Live, Notice, button, facts, field, folded, next, reason, rows, text, time};
+use crate::layout::{Notice, Refresh, button, facts, field, folded, next, reason, rows, text, time};
 use crate::pages::approvals::{Wanted, wanted};
 
 const PAGE: u32 = 50;
 const DAY: u32 = 86_400;
 
-pub async fn list(State(cluster): State<Cluster>, query: Wanted, guest: Guest, asked: Asked) -> Response {
+pub async fn list(
+    State(cluster): State<RpcClient>,
+    query: Wanted,
+    guest: PageContext,
+    asked: RequestMeta,
+) -> Response {
     page(&cluster, &guest, &asked, wanted(&query, "after"), None).await
 }
 
-pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, posted: Posted) -> Response {
+pub async fn order(
+    State(cluster): State<RpcClient>,
+    guest: PageContext,
+    asked: RequestMeta,
+    posted: CsrfForm,
+) -> Response {
     let notice = match posted.has("key") {
         true => revoke(&cluster, &asked, &posted).await,
         false => issue(&cluster, &asked, &posted).await,
@@ -28,25 +38,25 @@ pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, p
     page(&cluster, &guest, &asked, String::new(), Some(notice)).await
 }
 
-async fn issue(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Notice {
+async fn issue(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Notice {
     match issued(cluster, asked, posted).await {
         Ok(issued) => Notice::done(all![
             "Copy this key now. It is not shown again: ",
-            tag("code").holds(&issued.key),
+            tag("code").children(&issued.key),
         ]),
         Err(failure) => Notice::not_done("No key was made.", &failure),
     }
 }
 
 async fn issued(
-    cluster: &Cluster,
-    asked: &Asked,
-    posted: &Posted,
-) -> Result<admin::CredentialsIssueResponse, Failure> {
+    cluster: &RpcClient,
+    asked: &RequestMeta,
+    posted: &CsrfForm,
+) -> Result<admin::CredentialsIssueResponse, RpcError> {
     let days: u32 = posted
         .text("days")
         .parse()
-        .map_err(|_| Invalid::new("days", "must be a number"))?;
+        .map_err(|_| ValidationError::new("days", "must be a number"))?;
     let agents = posted.text("agents");
     let agents = agents.split(',').map(str::trim).filter(|agent| !agent.is_empty());
     let request = admin::CredentialsIssueRequest {
@@ -58,7 +68,7 @@ async fn issued(
     cluster.ask(asked, request).await
 }
 
-async fn revoke(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Notice {
+async fn revoke(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Notice {
     let request = admin::CredentialsRevokeRequest {
         request_id: posted.request_id(),
         key_id: posted.text("key"),
@@ -71,9 +81,9 @@ async fn revoke(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Notice {
 }
 
 async fn page(
-    cluster: &Cluster,
-    guest: &Guest,
-    asked: &Asked,
+    cluster: &RpcClient,
+    guest: &PageContext,
+    asked: &RequestMeta,
     page_token: String,
     notice: Option<Notice>,
 ) -> Response {
@@ -83,7 +93,7 @@ async fn page(
     };
     let body = cluster.ask(asked, request).await.map(|answer| {
         all![
-            tag("h1").holds("Keys"),
+            tag("h1").children("Keys"),
             rows(
                 answer.credentials.iter().map(|key| row(guest, key)).collect(),
                 "No agent has a key."
@@ -94,16 +104,16 @@ async fn page(
                 .then(|| folded("Issue a key…", form(guest))),
         ]
     });
-    guest.page("Keys", Live::Still, notice, body)
+    guest.page("Keys", Refresh::Still, notice, body)
 }
 
-fn row(guest: &Guest, key: &admin::Credential) -> Html {
+fn row(guest: &PageContext, key: &admin::Credential) -> Html {
     let revoke = || {
         let id = tag("input")
-            .is("type", "hidden")
-            .is("name", "key")
-            .is("value", &key.key_id)
-            .alone();
+            .attr("type", "hidden")
+            .attr("name", "key")
+            .attr("value", &key.key_id)
+            .void();
         let inside = all![
             id,
             reason("Reason", "reason"),
@@ -115,7 +125,7 @@ fn row(guest: &Guest, key: &admin::Credential) -> Html {
         )
     };
     all![
-        tag("span").class("name").holds(&key.identity),
+        tag("span").class("name").children(&key.identity),
         facts([
             ("Key", (&key.key_id).into()),
             ("Agents", key.agents.join(", ").into()),
@@ -126,23 +136,23 @@ fn row(guest: &Guest, key: &admin::Credential) -> Html {
     ]
 }
 
-fn form(guest: &Guest) -> Html {
+fn form(guest: &PageContext) -> Html {
     guest.form(
         &at("/console/keys"),
         all![
             field(
                 "Whom it speaks for",
                 text("identity")
-                    .is("placeholder", "org/acme/agent/bot-1")
-                    .has("required", true)
+                    .attr("placeholder", "org/acme/agent/bot-1")
+                    .bool_attr("required", true)
             ),
             field("Of a sidecar: its agents, separated by commas", text("agents")),
             field(
                 "Days that it holds",
                 text("days")
-                    .is("value", "30")
-                    .is("inputmode", "numeric")
-                    .has("required", true)
+                    .attr("value", "30")
+                    .attr("inputmode", "numeric")
+                    .bool_attr("required", true)
             ),
             button("good", "Issue this key"),
         ],

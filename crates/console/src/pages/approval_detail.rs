@@ -3,18 +3,18 @@
 use axum::extract::{Path, State};
 use axum::response::Response;
 use decision::{hex, unhex};
-use gateway::{Asked, Cluster};
+use gateway::{RequestMeta, RpcClient};
 use wire::agent::labels::in_words;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::Ruling;
 use wire::proto::shackle::v1::Successor;
 use wire::rpc::Rpc;
-use wire::{Code, Failure, Invalid};
+use wire::{Code, RpcError, ValidationError};
 
-use crate::auth::Guest;
-use crate::form::Posted;
+use crate::auth::PageContext;
+use crate::form::CsrfForm;
 use crate::html::{Address, Html, all, at, tag};
-use crate::layout::{Live, Notice, button, dollars, facts, field, folded, missing, text, time};
+use crate::layout::{Notice, Refresh, button, dollars, facts, field, folded, missing, text, time};
 use crate::pages::approvals::{is_open, status, time_left, why};
 use crate::params_view;
 
@@ -22,20 +22,20 @@ use crate::params_view;
 const UNSEEN: &str = "approve unseen";
 
 pub async fn show(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     Path(id): Path<String>,
-    guest: Guest,
-    asked: Asked,
+    guest: PageContext,
+    asked: RequestMeta,
 ) -> Response {
     page(&cluster, &guest, &asked, &id, None, "").await
 }
 
 pub async fn decide(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     Path(id): Path<String>,
-    guest: Guest,
-    asked: Asked,
-    posted: Posted,
+    guest: PageContext,
+    asked: RequestMeta,
+    posted: CsrfForm,
 ) -> Response {
     let decided = match order(&posted, &id) {
         Ok(order) => ruled(&cluster, &guest, &asked, order).await,
@@ -55,12 +55,12 @@ pub async fn decide(
 }
 
 async fn ruled(
-    cluster: &Cluster,
-    guest: &Guest,
-    asked: &Asked,
+    cluster: &RpcClient,
+    guest: &PageContext,
+    asked: &RequestMeta,
     order: admin::ApprovalsDecideRequest,
-) -> Result<Notice, Failure> {
-    guest.came_lately()?;
+) -> Result<Notice, RpcError> {
+    guest.require_recent_login()?;
     let ruling = order.ruling();
     let approval_id = cluster.ask(asked, order).await?.approval_id;
     // The RPC lets a ruling pass that somebody else gave before: it is theirs, with their note.
@@ -74,7 +74,7 @@ async fn ruled(
             "{} has decided about approval {} already",
             now.decided_by, now.approval_id
         );
-        return Err(Failure::new(Code::RequestConflict, why));
+        return Err(RpcError::new(Code::RequestConflict, why));
     }
     let words = match ruling {
         Ruling::Approve => "Approved. The call runs once, when its agent asks again.",
@@ -88,7 +88,7 @@ async fn ruled(
 }
 
 /// Reads the order. What was shown is echoed as the form had it: whoever decides on a page that is out of date is told so.
-fn order(posted: &Posted, id: &str) -> Result<admin::ApprovalsDecideRequest, Failure> {
+fn order(posted: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideRequest, RpcError> {
     let typed = posted.text("unseen").to_lowercase();
     let ruling = match posted.text("ruling").as_str() {
         "approve" => Ruling::Approve,
@@ -96,11 +96,11 @@ fn order(posted: &Posted, id: &str) -> Result<admin::ApprovalsDecideRequest, Fai
         "modify" => Ruling::Modify,
         "defer" => Ruling::Defer,
         "escalate" => Ruling::Escalate,
-        _ => return Err(Invalid::new("ruling", "is needed: nothing is decided by default").into()),
+        _ => return Err(ValidationError::new("ruling", "is needed: nothing is decided by default").into()),
     };
     if ruling == Ruling::Approve && !typed.is_empty() && typed != UNSEEN {
         let why = format!("type {UNSEEN:?} to approve what nobody can show you");
-        return Err(Failure::new(Code::FailedPrecondition, why));
+        return Err(RpcError::new(Code::FailedPrecondition, why));
     }
     Ok(admin::ApprovalsDecideRequest {
         request_id: posted.request_id(),
@@ -117,9 +117,9 @@ fn order(posted: &Posted, id: &str) -> Result<admin::ApprovalsDecideRequest, Fai
 }
 
 async fn page(
-    cluster: &Cluster,
-    guest: &Guest,
-    asked: &Asked,
+    cluster: &RpcClient,
+    guest: &PageContext,
+    asked: &RequestMeta,
     id: &str,
     notice: Option<Notice>,
     edited: &str,
@@ -134,32 +134,32 @@ async fn page(
         },
         Err(failure) => Err(failure),
     };
-    guest.page("Approval", Live::Told, notice, body)
+    guest.page("Approval", Refresh::Told, notice, body)
 }
 
 async fn body(
-    cluster: &Cluster,
-    guest: &Guest,
-    asked: &Asked,
+    cluster: &RpcClient,
+    guest: &PageContext,
+    asked: &RequestMeta,
     approval: &admin::Approval,
     edited: &str,
-) -> Result<Html, Failure> {
+) -> Result<Html, RpcError> {
     let open = is_open(approval);
     // What is echoed has to be of what is shown here, not of what the node says that it showed.
     if open && wire::admin::approval::info_digest(approval)?.as_bytes() != approval.info_digest.as_slice() {
         let why = "info_digest is not of what the node showed: do not decide on it";
-        return Err(Failure::new(Code::Internal, why));
+        return Err(RpcError::new(Code::Internal, why));
     }
     let said = format!("{}: {}", approval.tool_name, status(approval).into_string());
     let session = tag("a").to(&at("/console/sessions").part(&approval.session_id));
     Ok(all![
         tag("p")
             .class("path")
-            .holds(tag("a").to(&at("/console/approvals")).holds("All approvals")),
-        tag("h1").holds(&approval.tool_name),
-        tag("p").class("sum").is("data-said", &said).holds(all![
+            .children(tag("a").to(&at("/console/approvals")).children("All approvals")),
+        tag("h1").children(&approval.tool_name),
+        tag("p").class("sum").attr("data-said", &said).children(all![
             format!("{} of {} asks: ", approval.agent_id, approval.organization_id),
-            tag("b").holds(status(approval)),
+            tag("b").children(status(approval)),
             open.then(|| all![", ", time_left(approval.expires_at_ns), " left"]),
         ]),
         decided(approval),
@@ -180,7 +180,7 @@ async fn body(
             ),
             ("Budget left", budget(cluster, asked, approval, open).await),
             ("Asked by", (&approval.requested_by).into()),
-            ("Session", session.holds(&approval.session_id)),
+            ("Session", session.children(&approval.session_id)),
             ("Its calls so far", so_far(cluster, asked, approval).await),
             ("Asked at", time(approval.opened_at_ns)),
         ]),
@@ -189,7 +189,7 @@ async fn body(
             (true, true) => forms(guest, approval, edited),
             (true, false) => tag("p")
                 .class("none")
-                .holds("You can look at this call, and not decide about it."),
+                .children("You can look at this call, and not decide about it."),
             (false, _) => Html::default(),
         },
     ])
@@ -197,10 +197,10 @@ async fn body(
 
 fn decided(approval: &admin::Approval) -> Option<Html> {
     (!approval.decided_by.is_empty()).then(|| {
-        let note = (!approval.note.is_empty()).then(|| all![": ", tag("q").holds(&approval.note)]);
-        tag("p").holds(all![
+        let note = (!approval.note.is_empty()).then(|| all![": ", tag("q").children(&approval.note)]);
+        tag("p").children(all![
             "Decided by ",
-            tag("b").holds(&approval.decided_by),
+            tag("b").children(&approval.decided_by),
             ", ",
             time(approval.decided_at_ns),
             note,
@@ -209,7 +209,7 @@ fn decided(approval: &admin::Approval) -> Option<Html> {
 }
 
 /// Of the organization: what it has, and what it would have left.
-async fn budget(cluster: &Cluster, asked: &Asked, approval: &admin::Approval, open: bool) -> Html {
+async fn budget(cluster: &RpcClient, asked: &RequestMeta, approval: &admin::Approval, open: bool) -> Html {
     let request = admin::BudgetsGetRequest {
         scope: format!("org/{}", approval.organization_id),
     };
@@ -232,7 +232,7 @@ async fn budget(cluster: &Cluster, asked: &Asked, approval: &admin::Approval, op
     ]
 }
 
-async fn so_far(cluster: &Cluster, asked: &Asked, approval: &admin::Approval) -> Html {
+async fn so_far(cluster: &RpcClient, asked: &RequestMeta, approval: &admin::Approval) -> Html {
     let request = admin::SessionsGetRequest {
         session_id: approval.session_id.clone(),
     };
@@ -250,50 +250,50 @@ fn shown(approval: &admin::Approval) -> Html {
     let inside = match approval.params_json.is_empty() {
         false => params_view::shown(&approval.params_json),
         true => all![
-            tag("p").class("notice bad").holds(
+            tag("p").class("notice bad").children(
                 "No node that answers has the arguments of this call: nobody can show you what would run."
             ),
-            tag("p").holds(all![
+            tag("p").children(all![
                 "SHA-256 of them: ",
-                tag("code").holds(hex(&approval.params_hash))
+                tag("code").children(hex(&approval.params_hash))
             ]),
         ],
     };
     tag("section")
-        .is("aria-label", "Arguments")
-        .holds(all![tag("h2").holds("Arguments"), inside])
+        .attr("aria-label", "Arguments")
+        .children(all![tag("h2").children("Arguments"), inside])
 }
 
-fn may_decide(guest: &Guest, approval: &admin::Approval) -> bool {
+fn may_decide(guest: &PageContext, approval: &admin::Approval) -> bool {
     guest.may(Rpc::ApprovalsDecide) && guest.name() != approval.requested_by
 }
 
-fn forms(guest: &Guest, approval: &admin::Approval, edited: &str) -> Html {
+fn forms(guest: &PageContext, approval: &admin::Approval, edited: &str) -> Html {
     let to = at("/console/approvals").part(&approval.approval_id);
     let digest = || {
         let digest = hex(&approval.info_digest);
         tag("input")
-            .is("type", "hidden")
-            .is("name", "shown")
-            .is("value", digest)
-            .alone()
+            .attr("type", "hidden")
+            .attr("name", "shown")
+            .attr("value", digest)
+            .void()
     };
     let note = || {
         let note = tag("textarea")
-            .is("name", "note")
-            .is("rows", "2")
-            .is("maxlength", "1024");
-        tag("label").holds(all![
-            tag("span").holds("Note (the agent reads it, the audit log keeps it)"),
-            note.holds("")
+            .attr("name", "note")
+            .attr("rows", "2")
+            .attr("maxlength", "1024");
+        tag("label").children(all![
+            tag("span").children("Note (the agent reads it, the audit log keeps it)"),
+            note.children("")
         ])
     };
     let rule = |ruling: &'static str, class, label: &'static str| {
         let button = tag("button")
-            .is("name", "ruling")
-            .is("value", ruling)
+            .attr("name", "ruling")
+            .attr("value", ruling)
             .class(class);
-        button.holds(label)
+        button.children(label)
     };
     let seen = !approval.params_json.is_empty();
     let approve = match seen {
@@ -307,7 +307,7 @@ fn forms(guest: &Guest, approval: &admin::Approval, edited: &str) -> Html {
             digest(),
             note(),
             typed,
-            tag("div").class("buttons").holds(all![
+            tag("div").class("buttons").children(all![
                 approve,
                 rule("reject", "bad", "Reject this call"),
                 rule("defer", "", "Put off"),
@@ -319,33 +319,33 @@ fn forms(guest: &Guest, approval: &admin::Approval, edited: &str) -> Html {
         "" => String::from_utf8_lossy(&approval.params_json),
         edited => edited.into(),
     };
-    let section = tag("section").class("decide").is("aria-label", "Decide");
-    section.holds(all![
-        tag("h2").holds("Decide"),
+    let section = tag("section").class("decide").attr("aria-label", "Decide");
+    section.children(all![
+        tag("h2").children("Decide"),
         decide,
         seen.then(|| edit(guest, &to, &params, digest(), note()))
     ])
 }
 
-fn edit(guest: &Guest, to: &Address, params: &str, digest: Html, note: Html) -> Html {
+fn edit(guest: &PageContext, to: &Address, params: &str, digest: Html, note: Html) -> Html {
     let area = tag("textarea")
-        .is("name", "params")
-        .is("rows", "8")
-        .is("spellcheck", "false")
+        .attr("name", "params")
+        .attr("rows", "8")
+        .attr("spellcheck", "false")
         .class("code");
     let ruling = tag("input")
-        .is("type", "hidden")
-        .is("name", "ruling")
-        .is("value", "modify")
-        .alone();
+        .attr("type", "hidden")
+        .attr("name", "ruling")
+        .attr("value", "modify")
+        .void();
     let form = guest.form(
         to,
         all![
             digest,
             ruling,
-            tag("label").holds(all![
-                tag("span").holds("Arguments that may run instead, as JSON"),
-                area.holds(Html::json_to_edit(params)),
+            tag("label").children(all![
+                tag("span").children("Arguments that may run instead, as JSON"),
+                area.children(Html::json_to_edit(params)),
             ]),
             note,
             button("good", "Approve the edited call"),

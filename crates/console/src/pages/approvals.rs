@@ -3,13 +3,13 @@
 use axum::extract::{Query, State};
 use axum::response::Response;
 use decision::Reason;
-use gateway::{Asked, Cluster};
-use wire::Failure;
+use gateway::{RequestMeta, RpcClient};
+use wire::RpcError;
 use wire::proto::haltgate::admin::v1 as admin;
 
-use crate::auth::Guest;
+use crate::auth::PageContext;
 use crate::html::{Html, all, at, tag};
-use crate::layout::{Live, dollars, facts, rows};
+use crate::layout::{Refresh, dollars, facts, rows};
 
 /// So many are looked at; whoever has more needs another guard first.
 const PAGE: u32 = 1_000;
@@ -22,13 +22,23 @@ pub fn wanted(Query(pairs): &Wanted, name: &str) -> String {
     found.map_or(String::new(), |(_, text)| text.trim().to_owned())
 }
 
-pub async fn list(State(cluster): State<Cluster>, query: Wanted, guest: Guest, asked: Asked) -> Response {
+pub async fn list(
+    State(cluster): State<RpcClient>,
+    query: Wanted,
+    guest: PageContext,
+    asked: RequestMeta,
+) -> Response {
     let (filter, is_all) = (wanted(&query, "filter"), wanted(&query, "all") == "yes");
     let body = open(&cluster, &asked, &filter, is_all).await;
-    guest.page("Approvals", Live::Told, None, body)
+    guest.page("Approvals", Refresh::Told, None, body)
 }
 
-async fn open(cluster: &Cluster, asked: &Asked, filter: &str, is_all: bool) -> Result<Html, Failure> {
+async fn open(
+    cluster: &RpcClient,
+    asked: &RequestMeta,
+    filter: &str,
+    is_all: bool,
+) -> Result<Html, RpcError> {
     let request = admin::ApprovalsListRequest {
         all: is_all,
         page_size: PAGE,
@@ -56,11 +66,11 @@ async fn open(cluster: &Cluster, asked: &Asked, filter: &str, is_all: bool) -> R
     };
     let more = (!answer.next_page_token.is_empty()).then(|| {
         let words = format!("These are the first {PAGE}: decide some to see the others.");
-        tag("p").class("none").holds(words)
+        tag("p").class("none").children(words)
     });
     Ok(all![
-        tag("h1").holds("Approvals"),
-        tag("p").is("data-said", &said).class("sum").holds(&said),
+        tag("h1").children("Approvals"),
+        tag("p").attr("data-said", &said).class("sum").children(&said),
         search(filter, is_all),
         rows(
             approvals.iter().map(row).collect(),
@@ -72,39 +82,39 @@ async fn open(cluster: &Cluster, asked: &Asked, filter: &str, is_all: bool) -> R
 
 fn search(filter: &str, is_all: bool) -> Html {
     let field = tag("input")
-        .is("type", "search")
-        .is("name", "filter")
-        .is("value", filter);
+        .attr("type", "search")
+        .attr("name", "filter")
+        .attr("value", filter);
     let field = field
-        .is("aria-label", "Tool, agent, organization or reason")
-        .is("placeholder", "Tool, agent, reason");
+        .attr("aria-label", "Tool, agent, organization or reason")
+        .attr("placeholder", "Tool, agent, reason");
     let all = tag("input")
-        .is("type", "checkbox")
-        .is("name", "all")
-        .is("value", "yes")
-        .has("checked", is_all);
+        .attr("type", "checkbox")
+        .attr("name", "all")
+        .attr("value", "yes")
+        .bool_attr("checked", is_all);
     tag("form")
-        .is("role", "search")
+        .attr("role", "search")
         .class("search")
         .to(&at("/console/approvals"))
-        .holds(all![
-            field.alone(),
+        .children(all![
+            field.void(),
             tag("label")
                 .class("tick")
-                .holds(all![all.alone(), " with those of the last hour"]),
-            tag("button").holds("Filter"),
+                .children(all![all.void(), " with those of the last hour"]),
+            tag("button").children("Filter"),
         ])
 }
 
 fn row(approval: &admin::Approval) -> Html {
-    let link = tag("a").class("name").is("data-row", &approval.approval_id);
+    let link = tag("a").class("name").attr("data-row", &approval.approval_id);
     let link = link.to(&at("/console/approvals").part(&approval.approval_id));
     let left = match is_open(approval) {
         true => time_left(approval.expires_at_ns),
         false => Html::default(),
     };
     all![
-        link.holds(&approval.tool_name),
+        link.children(&approval.tool_name),
         facts([
             (
                 "Agent",
@@ -144,7 +154,7 @@ pub fn status(approval: &admin::Approval) -> Html {
 /// The reason of the verdict in the sentence that agents get, too; of a rule its name.
 pub fn why(reason: &str) -> Html {
     match (reason.strip_prefix("policy:"), Reason::parse(reason)) {
-        (Some(rule), _) => all!["Rule ", tag("b").holds(rule)],
+        (Some(rule), _) => all!["Rule ", tag("b").children(rule)],
         (None, Some(known)) => known.text().into(),
         (None, None) => reason.into(),
     }
@@ -160,5 +170,5 @@ pub fn time_left(expires_at_ns: i64) -> Html {
         (0, seconds) => format!("{seconds} s"),
         (minutes, seconds) => format!("{minutes} min {seconds:02} s"),
     };
-    tag("span").is("data-left", seconds.to_string()).holds(words)
+    tag("span").attr("data-left", seconds.to_string()).children(words)
 }

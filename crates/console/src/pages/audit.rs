@@ -7,16 +7,16 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use decision::hex;
 use futures::StreamExt as _;
-use gateway::{Asked, Cluster};
+use gateway::{RequestMeta, RpcClient};
 use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use wire::proto::shackle::v1::AuditEntry;
-use wire::{Code, Failure, Invalid};
+use wire::{Code, RpcError, ValidationError};
 
-use crate::auth::Guest;
-use crate::form::Posted;
+use crate::auth::PageContext;
+use crate::form::CsrfForm;
 use crate::html::{Html, all, at, tag};
-use crate::layout::{Live, Notice, facts, missing, rows, time};
+use crate::layout::{Notice, Refresh, facts, missing, rows, time};
 use crate::pages::approvals::{Wanted, wanted};
 
 const PAGE: u64 = 50;
@@ -27,25 +27,35 @@ const SHOWN: usize = 200;
 /// Entries that are proved at once.
 const PROVED: u64 = 1_000;
 
-pub async fn list(State(cluster): State<Cluster>, query: Wanted, guest: Guest, asked: Asked) -> Response {
+pub async fn list(
+    State(cluster): State<RpcClient>,
+    query: Wanted,
+    guest: PageContext,
+    asked: RequestMeta,
+) -> Response {
     let of = wanted(&query, "of");
     let body = match of.is_empty() {
         true => newest(&cluster, &guest, &asked, wanted(&query, "before").parse().ok()).await,
         false => of_session(&cluster, &asked, &of).await,
     };
-    guest.page("Audit", Live::Still, None, body)
+    guest.page("Audit", Refresh::Still, None, body)
 }
 
-pub async fn prove(State(cluster): State<Cluster>, guest: Guest, asked: Asked, _: Posted) -> Response {
+pub async fn prove(
+    State(cluster): State<RpcClient>,
+    guest: PageContext,
+    asked: RequestMeta,
+    _: CsrfForm,
+) -> Response {
     let notice = match proved(&cluster, &asked).await {
         Ok(words) => Notice::done(words),
         Err(failure) => Notice::failed("This is not proved.", &failure),
     };
     let body = newest(&cluster, &guest, &asked, None).await;
-    guest.page("Audit", Live::Still, Some(notice), body)
+    guest.page("Audit", Refresh::Still, Some(notice), body)
 }
 
-async fn size(cluster: &Cluster, asked: &Asked) -> Result<u64, Failure> {
+async fn size(cluster: &RpcClient, asked: &RequestMeta) -> Result<u64, RpcError> {
     let answer = cluster
         .ask(asked, audit::AuditGetCheckpointRequest::default())
         .await?;
@@ -54,12 +64,12 @@ async fn size(cluster: &Cluster, asked: &Asked) -> Result<u64, Failure> {
 
 /// What the record has from one place to another, the oldest first, one by one.
 async fn between(
-    cluster: &Cluster,
-    asked: &Asked,
+    cluster: &RpcClient,
+    asked: &RequestMeta,
     from_sequence: u64,
     to_sequence: u64,
-    mut take: impl FnMut(Item) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    mut take: impl FnMut(Item) -> Result<(), RpcError>,
+) -> Result<(), RpcError> {
     let request = audit::AuditStreamRequest {
         from_sequence,
         follow: false,
@@ -67,18 +77,18 @@ async fn between(
     };
     let mut stream = cluster.follow(asked, request).await?;
     while let Some(item) = stream.next().await {
-        let item = item.map_err(|status| Failure::from_status(&status))?;
+        let item = item.map_err(|status| RpcError::from_status(&status))?;
         item.item.map_or(Ok(()), &mut take)?;
     }
     Ok(())
 }
 
 async fn newest(
-    cluster: &Cluster,
-    guest: &Guest,
-    asked: &Asked,
+    cluster: &RpcClient,
+    guest: &PageContext,
+    asked: &RequestMeta,
     before: Option<u64>,
-) -> Result<Html, Failure> {
+) -> Result<Html, RpcError> {
     let size = size(cluster, asked).await?;
     let to = before
         .map_or(size, |before| before.saturating_sub(1))
@@ -99,26 +109,26 @@ async fn newest(
         .to(&at("/console/audit").with("before", &from.to_string()));
     // Whoever sees one organization's entries sees a chain with holes.
     let prove = guest.organization().is_none().then(|| {
-        let button = tag("button").holds(format!("Prove the newest {PROVED}"));
+        let button = tag("button").children(format!("Prove the newest {PROVED}"));
         guest.form(&at("/console/audit"), button)
     });
     Ok(all![
-        tag("h1").holds("Audit"),
-        tag("p").class("sum").holds(all![
+        tag("h1").children("Audit"),
+        tag("p").class("sum").children(all![
             format!("Entries {from} to {to} of {size}. "),
-            tag("code").holds("haltgate audit export"),
+            tag("code").children("haltgate audit export"),
             " writes all of them to a file, and ",
-            tag("code").holds("haltgate audit verify"),
+            tag("code").children("haltgate audit verify"),
             " proves that without a node.",
         ]),
         prove,
         rows(entries, "None of these entries is yours to see."),
-        (from > 1).then(|| older.holds("Older entries")),
+        (from > 1).then(|| older.children("Older entries")),
     ])
 }
 
 /// What happened to a session, the newest first.
-async fn of_session(cluster: &Cluster, asked: &Asked, session: &str) -> Result<Html, Failure> {
+async fn of_session(cluster: &RpcClient, asked: &RequestMeta, session: &str) -> Result<Html, RpcError> {
     let size = size(cluster, asked).await?;
     let from = size.saturating_sub(SEARCHED - 1).max(1);
     let mut entries = VecDeque::new();
@@ -134,9 +144,9 @@ async fn of_session(cluster: &Cluster, asked: &Asked, session: &str) -> Result<H
     between(cluster, asked, from, size, take).await?;
     let link = tag("a").to(&at("/console/sessions").part(session));
     Ok(all![
-        tag("p").class("path").holds(link.holds("The session")),
-        tag("h1").holds(session),
-        tag("p").class("sum").holds(format!(
+        tag("p").class("path").children(link.children("The session")),
+        tag("h1").children(session),
+        tag("p").class("sum").children(format!(
             "The newest {SHOWN} at most, of entries {from} to {size} of the record."
         )),
         rows(entries.into(), "None of these entries is of this session."),
@@ -144,8 +154,8 @@ async fn of_session(cluster: &Cluster, asked: &Asked, session: &str) -> Result<H
 }
 
 /// Checks the newest entries as `haltgate audit verify` does, by the keys that this cluster names.
-async fn proved(cluster: &Cluster, asked: &Asked) -> Result<String, Failure> {
-    let wrong = |why: &dyn std::fmt::Display| Failure::new(Code::FailedPrecondition, why.to_string());
+async fn proved(cluster: &RpcClient, asked: &RequestMeta) -> Result<String, RpcError> {
+    let wrong = |why: &dyn std::fmt::Display| RpcError::new(Code::FailedPrecondition, why.to_string());
     let mut ring = KeyRing::default();
     for key in &cluster.ask(asked, audit::AuditListKeysRequest {}).await?.keys {
         let key = wire::audit::key(key)?;
@@ -185,7 +195,7 @@ fn row(entry: &AuditEntry) -> Html {
         .class("name")
         .to(&at("/console/audit").part(&entry.sequence.to_string()));
     all![
-        link.holds(format!("{} {}", entry.sequence, kind(entry))),
+        link.children(format!("{} {}", entry.sequence, kind(entry))),
         facts([
             ("At", time(entry.timestamp_ns)),
             ("By", (&entry.operator_id).into()),
@@ -193,7 +203,7 @@ fn row(entry: &AuditEntry) -> Html {
             ("Tool", (&entry.tool_name).into()),
             ("Reason", (&entry.reason).into()),
         ]),
-        (!entry.detail.is_empty()).then(|| tag("p").class("quiet detail").holds(&entry.detail)),
+        (!entry.detail.is_empty()).then(|| tag("p").class("quiet detail").children(&entry.detail)),
     ]
 }
 
@@ -203,14 +213,14 @@ fn kind(entry: &AuditEntry) -> String {
 }
 
 pub async fn show(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     Path(sequence): Path<String>,
-    guest: Guest,
-    asked: Asked,
+    guest: PageContext,
+    asked: RequestMeta,
 ) -> Response {
     let sequence = sequence
         .parse()
-        .map_err(|_| Failure::from(Invalid::new("sequence", "must be a number")));
+        .map_err(|_| RpcError::from(ValidationError::new("sequence", "must be a number")));
     let body = match sequence {
         Ok(sequence) => {
             cluster
@@ -224,8 +234,8 @@ pub async fn show(
         Ok(all![
             tag("p")
                 .class("path")
-                .holds(tag("a").to(&at("/console/audit")).holds("All entries")),
-            tag("h1").holds(format!("Entry {}: {}", entry.sequence, kind(&entry))),
+                .children(tag("a").to(&at("/console/audit")).children("All entries")),
+            tag("h1").children(format!("Entry {}: {}", entry.sequence, kind(&entry))),
             facts([
                 ("At", time(entry.timestamp_ns)),
                 ("By", (&entry.operator_id).into()),
@@ -246,7 +256,7 @@ pub async fn show(
             made_from(&entry),
         ])
     });
-    guest.page("Entry", Live::Still, None, body)
+    guest.page("Entry", Refresh::Still, None, body)
 }
 
 /// An entry's facts, as `haltgate explain` prints them.
@@ -255,5 +265,5 @@ fn made_from(entry: &AuditEntry) -> Option<Html> {
     let named = lines
         .iter()
         .map(|(name, value)| (name.replace('_', " "), value.into()));
-    (!lines.is_empty()).then(|| all![tag("h2").holds("What it was made from"), facts(named)])
+    (!lines.is_empty()).then(|| all![tag("h2").children("What it was made from"), facts(named)])
 }

@@ -2,22 +2,27 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use gateway::{Asked, Cluster};
+use gateway::{RequestMeta, RpcClient};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::account::Limit as Has;
 use wire::proto::haltgate::admin::v1::budgets_set_request::Limit as Set;
 use wire::rpc::Rpc;
-use wire::{Failure, Invalid};
+use wire::{RpcError, ValidationError};
 
-use crate::auth::Guest;
-use crate::form::Posted;
+use crate::auth::PageContext;
+use crate::form::CsrfForm;
 use crate::html::{Html, all, at, tag};
-use crate::layout::{Live, Notice, dollars, facts, field, folded, next, reason, rows, text, time};
+use crate::layout::{Notice, Refresh, dollars, facts, field, folded, next, reason, rows, text, time};
 use crate::pages::approvals::{Wanted, wanted};
 
 const PAGE: u32 = 50;
 
-pub async fn list(State(cluster): State<Cluster>, query: Wanted, guest: Guest, asked: Asked) -> Response {
+pub async fn list(
+    State(cluster): State<RpcClient>,
+    query: Wanted,
+    guest: PageContext,
+    asked: RequestMeta,
+) -> Response {
     page(
         &cluster,
         &guest,
@@ -29,7 +34,12 @@ pub async fn list(State(cluster): State<Cluster>, query: Wanted, guest: Guest, a
     .await
 }
 
-pub async fn change(State(cluster): State<Cluster>, guest: Guest, asked: Asked, posted: Posted) -> Response {
+pub async fn change(
+    State(cluster): State<RpcClient>,
+    guest: PageContext,
+    asked: RequestMeta,
+    posted: CsrfForm,
+) -> Response {
     let scope = posted.text("scope");
     let notice = match changed(&cluster, &asked, &posted).await {
         Ok(words) => Notice::done(format!("{scope}: {words}.")),
@@ -38,7 +48,11 @@ pub async fn change(State(cluster): State<Cluster>, guest: Guest, asked: Asked, 
     page(&cluster, &guest, &asked, &scope, String::new(), Some(notice)).await
 }
 
-async fn changed(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<&'static str, Failure> {
+async fn changed(
+    cluster: &RpcClient,
+    asked: &RequestMeta,
+    posted: &CsrfForm,
+) -> Result<&'static str, RpcError> {
     let (request_id, scope) = (posted.request_id(), posted.text("scope"));
     let justification = posted.text("justification");
     match posted.text("act").as_str() {
@@ -79,14 +93,14 @@ async fn changed(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<&'
             cluster.ask(asked, request).await?;
             Ok("its limit was set")
         }
-        _ => Err(Invalid::new("act", "is needed").into()),
+        _ => Err(ValidationError::new("act", "is needed").into()),
     }
 }
 
 async fn page(
-    cluster: &Cluster,
-    guest: &Guest,
-    asked: &Asked,
+    cluster: &RpcClient,
+    guest: &PageContext,
+    asked: &RequestMeta,
     scope: &str,
     page_token: String,
     notice: Option<Notice>,
@@ -98,19 +112,19 @@ async fn page(
     };
     let body = cluster.ask(asked, request).await.map(|answer| {
         let search = tag("form")
-            .is("role", "search")
+            .attr("role", "search")
             .class("search")
             .to(&at("/console/budgets"))
-            .holds(all![
+            .children(all![
                 field(
                     "Scope",
-                    text("scope").is("value", scope).is("placeholder", "org/acme")
+                    text("scope").attr("value", scope).attr("placeholder", "org/acme")
                 ),
-                tag("button").holds("Filter"),
+                tag("button").children("Filter"),
             ]);
         let may = guest.may(Rpc::BudgetsSet);
         all![
-            tag("h1").holds("Budgets"),
+            tag("h1").children("Budgets"),
             search,
             rows(
                 answer
@@ -127,10 +141,10 @@ async fn page(
             may.then(|| folded("Set the limit of another scope…", form(guest, scope))),
         ]
     });
-    guest.page("Budgets", Live::Still, notice, body)
+    guest.page("Budgets", Refresh::Still, notice, body)
 }
 
-fn row(guest: &Guest, account: &admin::Account, may: bool) -> Html {
+fn row(guest: &PageContext, account: &admin::Account, may: bool) -> Html {
     let some = |nanos: i64| Html::from((nanos > 0).then(|| dollars(nanos)));
     let limit = match account.limit {
         Some(Has::AmountNanos(amount)) => dollars(amount),
@@ -139,7 +153,7 @@ fn row(guest: &Guest, account: &admin::Account, may: bool) -> Html {
         None => "none".into(),
     };
     all![
-        tag("span").class("name").holds(&account.scope),
+        tag("span").class("name").children(&account.scope),
         facts([
             ("Limit", limit),
             ("Spent", dollars(account.spent_nanos)),
@@ -174,20 +188,28 @@ fn meters(account: &admin::Account) -> Html {
     lines.collect()
 }
 
-fn form(guest: &Guest, scope: &str) -> Html {
+fn form(guest: &PageContext, scope: &str) -> Html {
     let act = |act: &'static str, label: &'static str| {
-        tag("button").is("name", "act").is("value", act).holds(label)
+        tag("button")
+            .attr("name", "act")
+            .attr("value", act)
+            .children(label)
     };
     guest.form(
         &at("/console/budgets"),
         all![
-            field("Scope", text("scope").is("value", scope).has("required", true)),
+            field(
+                "Scope",
+                text("scope").attr("value", scope).bool_attr("required", true)
+            ),
             field(
                 "Dollars; to set also unlimited or suspended",
-                text("amount").is("inputmode", "decimal").has("required", true)
+                text("amount")
+                    .attr("inputmode", "decimal")
+                    .bool_attr("required", true)
             ),
             reason("Justification", "justification"),
-            tag("div").class("buttons").holds(all![
+            tag("div").class("buttons").children(all![
                 act("grant", "Add to the limit"),
                 act("set", "Set the limit"),
                 act("correct", "Add to what is spent"),

@@ -2,20 +2,20 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use gateway::{Asked, Cluster};
-use wire::Failure;
+use gateway::{RequestMeta, RpcClient};
+use wire::RpcError;
 use wire::proto::haltgate::admin::v1 as admin;
 
-use crate::auth::Guest;
+use crate::auth::PageContext;
 use crate::html::{Html, all, tag};
-use crate::layout::{Live, facts, rows};
+use crate::layout::{Refresh, facts, rows};
 
-pub async fn show(State(cluster): State<Cluster>, guest: Guest, asked: Asked) -> Response {
+pub async fn show(State(cluster): State<RpcClient>, guest: PageContext, asked: RequestMeta) -> Response {
     let body = body(&cluster, &asked).await;
-    guest.page("Cluster", Live::Every(5), None, body)
+    guest.page("Cluster", Refresh::Every(5), None, body)
 }
 
-async fn body(cluster: &Cluster, asked: &Asked) -> Result<Html, Failure> {
+async fn body(cluster: &RpcClient, asked: &RequestMeta) -> Result<Html, RpcError> {
     let status = cluster.ask(asked, admin::ClusterStatusRequest::default()).await?;
     let members = cluster.ask(asked, admin::ClusterMembersRequest {}).await?;
     let answering = members.members.iter().filter(|node| node.reachable).count();
@@ -31,7 +31,9 @@ async fn body(cluster: &Cluster, asked: &Asked) -> Result<Html, Failure> {
             (false, false) => "learns",
         };
         all![
-            tag("span").class("name").holds(format!("node {}", node.node_id)),
+            tag("span")
+                .class("name")
+                .children(format!("node {}", node.node_id)),
             facts([
                 ("Role", role.into()),
                 (
@@ -51,24 +53,24 @@ async fn body(cluster: &Cluster, asked: &Asked) -> Result<Html, Failure> {
             ]),
         ]
     };
-    let obstacles = status.not_ready.iter().map(|why| tag("li").holds(why));
+    let obstacles = status.not_ready.iter().map(|why| tag("li").children(why));
     let obstacles: Vec<Html> = obstacles.collect();
     let is_ready = obstacles.is_empty();
-    let warnings = status.warnings.iter().map(|why| tag("li").holds(why));
+    let warnings = status.warnings.iter().map(|why| tag("li").children(why));
     let warnings: Vec<Html> = warnings.collect();
     Ok(all![
-        tag("h1").holds("Cluster"),
-        tag("p").class("sum").is("data-said", &sum).holds(&sum),
+        tag("h1").children("Cluster"),
+        tag("p").class("sum").attr("data-said", &sum).children(&sum),
         rows(
             members.members.iter().map(row).collect(),
             "No cluster was formed."
         ),
-        tag("h2").holds(format!("Node {}, which answers you", status.node_id)),
-        (!is_ready).then(|| tag("ul").class("notice bad").holds(obstacles)),
+        tag("h2").children(format!("Node {}, which answers you", status.node_id)),
+        (!is_ready).then(|| tag("ul").class("notice bad").children(obstacles)),
         (!warnings.is_empty()).then(|| tag("ul")
             .class("notice bad")
-            .is("aria-label", "To be seen to")
-            .holds(warnings)),
+            .attr("aria-label", "To be seen to")
+            .children(warnings)),
         facts([
             ("Ready", (if is_ready { "yes" } else { "no" }).into()),
             ("Release", status.version.into()),

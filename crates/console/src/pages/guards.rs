@@ -4,36 +4,48 @@ use std::collections::BTreeSet;
 
 use axum::extract::State;
 use axum::response::Response;
-use gateway::{Asked, Cluster};
+use gateway::{RequestMeta, RpcClient};
 use serde_json::Value;
 use wire::agent::labels::in_words;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use wire::proto::shackle::v1::{GuardConfig, Verdict};
 use wire::rpc::Rpc;
-use wire::{Code, Failure, Invalid};
+use wire::{Code, RpcError, ValidationError};
 
-use crate::auth::Guest;
-use crate::form::Posted;
+use crate::auth::PageContext;
+use crate::form::CsrfForm;
 use crate::html::{Html, Tag, all, at, tag};
-use crate::layout::{Live, Notice, dollars, facts, field, folded, missing, next, reason, rows, text, time};
+use crate::layout::{
+    Notice, Refresh, dollars, facts, field, folded, missing, next, reason, rows, text, time,
+};
 use crate::pages::approvals::{Wanted, wanted, why};
 
 const PAGE: u32 = 20;
 
-pub async fn list(State(cluster): State<Cluster>, query: Wanted, guest: Guest, asked: Asked) -> Response {
+pub async fn list(
+    State(cluster): State<RpcClient>,
+    query: Wanted,
+    guest: PageContext,
+    asked: RequestMeta,
+) -> Response {
     let after = wanted(&query, "after");
     page(&cluster, &guest, &asked, after, None, Html::default()).await
 }
 
-pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, posted: Posted) -> Response {
+pub async fn order(
+    State(cluster): State<RpcClient>,
+    guest: PageContext,
+    asked: RequestMeta,
+    posted: CsrfForm,
+) -> Response {
     // What was refused, or only compared, is still there to be mended.
     let again = || {
         let scope = posted.text("scope");
         let section = tag("section")
             .class("decide")
-            .is("aria-label", format!("Not put yet: {scope}"));
-        section.holds(form(&guest, &scope, &posted.text("config")))
+            .attr("aria-label", format!("Not put yet: {scope}"));
+        section.children(form(&guest, &scope, &posted.text("config")))
     };
     let (notice, above) = match posted.text("act").as_str() {
         "check" => match checked(&cluster, &asked, &posted).await {
@@ -55,7 +67,7 @@ pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, p
     page(&cluster, &guest, &asked, String::new(), notice, above).await
 }
 
-async fn replaced(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<String, Failure> {
+async fn replaced(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Result<String, RpcError> {
     let scope = posted.text("scope");
     let request = admin::GuardsPutRequest {
         request_id: posted.request_id(),
@@ -75,20 +87,20 @@ async fn replaced(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<S
     Ok(words)
 }
 
-fn config(posted: &Posted) -> Result<GuardConfig, Failure> {
+fn config(posted: &CsrfForm) -> Result<GuardConfig, RpcError> {
     let text = posted.text("config");
     if text.is_empty() {
-        return Err(Invalid::new(
+        return Err(ValidationError::new(
             "config",
             "is empty, which would be the shipped guard: name one setting at least",
         )
         .into());
     }
-    toml::from_str(&text).map_err(|error| Invalid::new("config", error.message()).into())
+    toml::from_str(&text).map_err(|error| ValidationError::new("config", error.message()).into())
 }
 
 /// What a put would change of the guard that holds now, setting by setting: one that is left out changes, too.
-async fn compared(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<Html, Failure> {
+async fn compared(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Result<Html, RpcError> {
     let scope = posted.text("scope");
     let put = wire::guard_config::guard(&config(posted)?)?;
     let request = admin::GuardsGetRequest {
@@ -99,7 +111,7 @@ async fn compared(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<H
     let settings = |config: &GuardConfig| match serde_json::to_value(config) {
         Ok(Value::Object(settings)) => Ok(settings),
         Ok(_) => Err(missing()),
-        Err(error) => Err(Failure::new(Code::Internal, error.to_string())),
+        Err(error) => Err(RpcError::new(Code::Internal, error.to_string())),
     };
     let before = settings(&holds.config.unwrap_or_default())?;
     let after = settings(&wire::guard_config::guard_config(&put))?;
@@ -110,18 +122,18 @@ async fn compared(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<H
     let said = |value: Option<&Value>| value.map_or("off".to_owned(), Value::to_string);
     let change = |name: &String| {
         let words = format!(": {}, then {}", said(before.get(name)), said(after.get(name)));
-        all![tag("b").holds(name), words]
+        all![tag("b").children(name), words]
     };
     Ok(all![
-        tag("h2").holds(format!("What would change for {scope}")),
+        tag("h2").children(format!("What would change for {scope}")),
         (holds.scope != scope)
-            .then(|| tag("p").holds(format!("It has no guard of its own: {} holds.", holds.scope))),
+            .then(|| tag("p").children(format!("It has no guard of its own: {} holds.", holds.scope))),
         rows(changed.map(change).collect(), "Nothing would change."),
     ])
 }
 
 /// What a call would get now, and by which limits. Nothing is charged, counted or kept.
-async fn checked(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<Html, Failure> {
+async fn checked(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Result<Html, RpcError> {
     let (whose, cost) = (posted.text("whose"), posted.text("cost"));
     let subject = match whose.starts_with("org/") {
         true => Subject::Agent(whose),
@@ -144,7 +156,7 @@ async fn checked(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<Ht
     };
     let effective = written(&answer.effective.clone().unwrap_or_default())?;
     Ok(all![
-        tag("h2").holds(format!("{verdict}: {}", posted.text("tool"))),
+        tag("h2").children(format!("{verdict}: {}", posted.text("tool"))),
         facts([
             ("Why", why(&answer.reason)),
             ("Every rule that matched", answer.all_reasons.join(", ").into()),
@@ -161,9 +173,9 @@ async fn checked(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Result<Ht
 }
 
 async fn page(
-    cluster: &Cluster,
-    guest: &Guest,
-    asked: &Asked,
+    cluster: &RpcClient,
+    guest: &PageContext,
+    asked: &RequestMeta,
     page_token: String,
     notice: Option<Notice>,
     above: Html,
@@ -173,10 +185,10 @@ async fn page(
         page_token,
     };
     let body = cluster.ask(asked, request).await.and_then(|answer| {
-        let guards: Result<Vec<Html>, Failure> =
+        let guards: Result<Vec<Html>, RpcError> =
             answer.guards.iter().map(|guard| row(guest, guard)).collect();
         Ok(all![
-            tag("h1").holds("Guards"),
+            tag("h1").children("Guards"),
             above,
             rows(guards?, "No guard was put: the shipped one holds everywhere."),
             next(at("/console/guards"), &answer.next_page_token),
@@ -186,14 +198,14 @@ async fn page(
             folded("What would a call get?", call(guest)),
         ])
     });
-    guest.page("Guards", Live::Still, notice, body)
+    guest.page("Guards", Refresh::Still, notice, body)
 }
 
-fn row(guest: &Guest, guard: &admin::Guard) -> Result<Html, Failure> {
+fn row(guest: &PageContext, guard: &admin::Guard) -> Result<Html, RpcError> {
     let config = guard.config.clone().unwrap_or_default();
     let text = written(&config)?;
     Ok(all![
-        tag("span").class("name").holds(&guard.scope),
+        tag("span").class("name").children(&guard.scope),
         facts([
             ("Version", config.version.into()),
             ("Put by", (&guard.updated_by).into()),
@@ -211,21 +223,21 @@ fn row(guest: &Guest, guard: &admin::Guard) -> Result<Html, Failure> {
 }
 
 /// A guard as the file that a put takes.
-fn written(config: &GuardConfig) -> Result<String, Failure> {
-    toml::to_string(config).map_err(|error| Failure::new(Code::Internal, error.to_string()))
+fn written(config: &GuardConfig) -> Result<String, RpcError> {
+    toml::to_string(config).map_err(|error| RpcError::new(Code::Internal, error.to_string()))
 }
 
 fn file(text: &str, label: impl AsRef<str>) -> Html {
-    let file = tag("pre").is("tabindex", "0").is("aria-label", label);
-    file.holds(Html::lines(text))
+    let file = tag("pre").attr("tabindex", "0").attr("aria-label", label);
+    file.children(Html::lines(text))
 }
 
 /// A call that nobody makes.
-fn call(guest: &Guest) -> Html {
+fn call(guest: &PageContext) -> Html {
     let params = tag("textarea")
-        .is("name", "params")
-        .is("rows", "4")
-        .is("spellcheck", "false")
+        .attr("name", "params")
+        .attr("rows", "4")
+        .attr("spellcheck", "false")
         .class("code");
     guest.form(
         &at("/console/guards"),
@@ -233,45 +245,48 @@ fn call(guest: &Guest) -> Html {
             field(
                 "Agent or session",
                 text("whose")
-                    .has("required", true)
-                    .is("placeholder", "org/acme/agent/bot-1")
+                    .bool_attr("required", true)
+                    .attr("placeholder", "org/acme/agent/bot-1")
             ),
-            field("Tool", text("tool").has("required", true)),
-            tag("label").holds(all![tag("span").holds("Arguments, as JSON"), params.holds("")]),
+            field("Tool", text("tool").bool_attr("required", true)),
+            tag("label").children(all![
+                tag("span").children("Arguments, as JSON"),
+                params.children("")
+            ]),
             field("Price in dollars, where it has one", text("cost")),
             field("Model, where it is for one", text("model")),
-            act("check").holds("Check this call"),
+            act("check").children("Check this call"),
         ],
     )
 }
 
 fn act(act: &'static str) -> Tag {
-    tag("button").is("name", "act").is("value", act)
+    tag("button").attr("name", "act").attr("value", act)
 }
 
 /// The version in the file is the one that is replaced: where somebody else was first, nothing is.
-fn form(guest: &Guest, scope: &str, file: &str) -> Html {
+fn form(guest: &PageContext, scope: &str, file: &str) -> Html {
     let area = tag("textarea")
-        .is("name", "config")
-        .is("rows", "16")
-        .is("spellcheck", "false")
+        .attr("name", "config")
+        .attr("rows", "16")
+        .attr("spellcheck", "false")
         .class("code");
     guest.form(
         &at("/console/guards"),
         all![
-            field("Scope", text("scope").is("value", scope).has("required", true)),
-            tag("label").holds(all![
-                tag("span").holds(
+            field("Scope", text("scope").attr("value", scope).bool_attr("required", true)),
+            tag("label").children(all![
+                tag("span").children(
                     "The whole guard, as docs/reference/configuration.md has its keys; what is left out is the shipped guard's"
                 ),
-                area.holds(Html::json_to_edit(file)),
+                area.children(Html::json_to_edit(file)),
             ]),
             reason("Justification", "justification"),
-            tag("div").class("buttons").holds(all![
+            tag("div").class("buttons").children(all![
                 act("compare")
-                    .has("formnovalidate", true)
-                    .holds("Show what would change"),
-                act("put").class("bad").holds("Put this guard"),
+                    .bool_attr("formnovalidate", true)
+                    .children("Show what would change"),
+                act("put").class("bad").children("Put this guard"),
             ]),
         ],
     )

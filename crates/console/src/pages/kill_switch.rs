@@ -2,18 +2,18 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use gateway::{Asked, Cluster};
+use gateway::{RequestMeta, RpcClient};
 use wire::admin::halt_text::{engaged_words, has, no_answer, not_confirmed, released_words, says, words_of};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::HaltMode;
 use wire::proto::shackle::v1::SessionStatus;
 use wire::rpc::Rpc;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::auth::Guest;
-use crate::form::Posted;
+use crate::auth::PageContext;
+use crate::form::CsrfForm;
 use crate::html::{Html, all, at, tag};
-use crate::layout::{Live, Notice, STOP, button, facts, field, folded, reason, rows, text, time};
+use crate::layout::{Notice, Refresh, STOP, button, facts, field, folded, reason, rows, text, time};
 use crate::pages::approvals::{Wanted, wanted};
 
 const GLOBAL: &str = "global";
@@ -32,7 +32,12 @@ struct Draft {
     two_person: bool,
 }
 
-pub async fn show(State(cluster): State<Cluster>, query: Wanted, guest: Guest, asked: Asked) -> Response {
+pub async fn show(
+    State(cluster): State<RpcClient>,
+    query: Wanted,
+    guest: PageContext,
+    asked: RequestMeta,
+) -> Response {
     let draft = Draft {
         scope: wanted(&query, "scope"),
         ..Draft::default()
@@ -40,9 +45,14 @@ pub async fn show(State(cluster): State<Cluster>, query: Wanted, guest: Guest, a
     page(&cluster, &guest, &asked, draft, None).await
 }
 
-pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, posted: Posted) -> Response {
+pub async fn order(
+    State(cluster): State<RpcClient>,
+    guest: PageContext,
+    asked: RequestMeta,
+    posted: CsrfForm,
+) -> Response {
     if posted.has("justification") {
-        let notice = match guest.came_lately() {
+        let notice = match guest.require_recent_login() {
             Ok(()) => released(&cluster, &asked, &posted).await,
             Err(failure) => Notice::failed("Not released.", &failure),
         };
@@ -67,27 +77,27 @@ pub async fn order(State(cluster): State<Cluster>, guest: Guest, asked: Asked, p
 }
 
 /// The button has said what it stops: without script it cannot follow what is typed. And nobody stops everything by a slip.
-fn confirmed(posted: &Posted, scope: &str) -> Result<(), Failure> {
+fn confirmed(posted: &CsrfForm, scope: &str) -> Result<(), RpcError> {
     let named = posted.text("named");
     if !named.is_empty() && named != scope {
         let why = format!(
             "the button said {named}, and the scope is {scope}: now it says {scope}, so press it again"
         );
-        return Err(Failure::new(Code::FailedPrecondition, why));
+        return Err(RpcError::new(Code::FailedPrecondition, why));
     }
     if scope == GLOBAL && posted.text("confirm") != GLOBAL {
         let why = "this stops every agent of every organization: type global to confirm";
-        return Err(Failure::new(Code::FailedPrecondition, why));
+        return Err(RpcError::new(Code::FailedPrecondition, why));
     }
     Ok(())
 }
 
 async fn stopped(
-    cluster: &Cluster,
-    asked: &Asked,
-    posted: &Posted,
+    cluster: &RpcClient,
+    asked: &RequestMeta,
+    posted: &CsrfForm,
     draft: &Draft,
-) -> Result<Notice, Failure> {
+) -> Result<Notice, RpcError> {
     let mode = match draft.mode.as_str() {
         "pause" => HaltMode::Pause,
         "drain" => HaltMode::Drain,
@@ -120,7 +130,7 @@ async fn stopped(
     })
 }
 
-async fn released(cluster: &Cluster, asked: &Asked, posted: &Posted) -> Notice {
+async fn released(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -> Notice {
     let scope = posted.text("scope");
     let request = admin::HaltsReleaseRequest {
         request_id: posted.request_id(),
@@ -153,17 +163,22 @@ fn not_yet(scope: &str, done: &str, missing: &[u64]) -> String {
 }
 
 async fn page(
-    cluster: &Cluster,
-    guest: &Guest,
-    asked: &Asked,
+    cluster: &RpcClient,
+    guest: &PageContext,
+    asked: &RequestMeta,
     draft: Draft,
     notice: Option<Notice>,
 ) -> Response {
     let body = body(cluster, guest, asked, draft).await;
-    guest.page(STOP, Live::Every(AGAIN), notice, body)
+    guest.page(STOP, Refresh::Every(AGAIN), notice, body)
 }
 
-async fn body(cluster: &Cluster, guest: &Guest, asked: &Asked, mut draft: Draft) -> Result<Html, Failure> {
+async fn body(
+    cluster: &RpcClient,
+    guest: &PageContext,
+    asked: &RequestMeta,
+    mut draft: Draft,
+) -> Result<Html, RpcError> {
     if let Some(own) = guest.organization().filter(|_| draft.scope.is_empty()) {
         draft.scope = format!("org/{own}");
     }
@@ -177,92 +192,92 @@ async fn body(cluster: &Cluster, guest: &Guest, asked: &Asked, mut draft: Draft)
         false => None,
     };
     let more = (!answer.next_page_token.is_empty()).then(|| {
-        tag("p").class("none").holds(all![
+        tag("p").class("none").children(all![
             "There are more: ",
-            tag("code").holds("haltgate kill list"),
+            tag("code").children("haltgate kill list"),
             " has them all."
         ])
     });
     Ok(all![
-        tag("h1").holds(STOP),
+        tag("h1").children(STOP),
         guest.may(Rpc::HaltsEngage).then(|| form(guest, &draft, covers)),
-        tag("section").is("aria-label", "In force").holds(all![
-            tag("h2").holds("In force"),
+        tag("section").attr("aria-label", "In force").children(all![
+            tag("h2").children("In force"),
             rows(halts.collect(), "Nothing is stopped."),
             more,
         ]),
     ])
 }
 
-fn form(guest: &Guest, draft: &Draft, covers: Option<String>) -> Html {
+fn form(guest: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
     let option = |value: &'static str, label: &'static str| {
-        let option = tag("option").is("value", value);
-        option.has("selected", value == draft.mode).holds(label)
+        let option = tag("option").attr("value", value);
+        option.bool_attr("selected", value == draft.mode).children(label)
     };
-    let modes = tag("select").is("name", "mode").holds(all![
+    let modes = tag("select").attr("name", "mode").children(all![
         option("halt", "Halt: every call is denied"),
         option("pause", "Pause: every call waits for a person"),
         option("drain", "Drain: no new sessions"),
     ]);
     let confirm = field("Type global to confirm that every agent stops", text("confirm"));
     let scope = text("scope")
-        .is("value", &draft.scope)
-        .has("required", true)
-        .is("id", "scope");
-    let scope = scope.is("placeholder", "org/acme, org/acme/agent/bot-1, session/…, global");
+        .attr("value", &draft.scope)
+        .bool_attr("required", true)
+        .attr("id", "scope");
+    let scope = scope.attr("placeholder", "org/acme, org/acme/agent/bot-1, session/…, global");
     let label = match draft.scope.as_str() {
         "" => "Stop".to_owned(),
         scope => format!("Stop {scope}"),
     };
     let named = tag("input")
-        .is("type", "hidden")
-        .is("name", "named")
-        .is("id", "named");
+        .attr("type", "hidden")
+        .attr("name", "named")
+        .attr("id", "named");
     let second = tag("input")
-        .is("type", "checkbox")
-        .is("name", "two_person")
-        .is("value", "yes")
-        .has("checked", draft.two_person)
-        .alone();
+        .attr("type", "checkbox")
+        .attr("name", "two_person")
+        .attr("value", "yes")
+        .bool_attr("checked", draft.two_person)
+        .void();
     let is_global = draft.scope == GLOBAL;
     let form = guest.form(
         &at("/console/stop"),
         all![
-            named.is("value", &draft.scope).alone(),
+            named.attr("value", &draft.scope).void(),
             field("Scope", scope),
-            tag("p").is("id", "covers").class("quiet").holds(covers),
+            tag("p").attr("id", "covers").class("quiet").children(covers),
             tag("div")
-                .is("id", "confirm")
-                .has("hidden", !is_global)
-                .holds(confirm),
+                .attr("id", "confirm")
+                .bool_attr("hidden", !is_global)
+                .children(confirm),
             field(
                 "Reason",
                 text("reason")
-                    .is("value", &draft.reason)
-                    .is("maxlength", "1024")
-                    .has("required", true)
+                    .attr("value", &draft.reason)
+                    .attr("maxlength", "1024")
+                    .bool_attr("required", true)
             ),
             folded(
                 "Mode, ticket, second person",
                 all![
-                    tag("label").holds(all![tag("span").holds("Mode"), modes]),
-                    field("Ticket", text("ticket").is("value", &draft.ticket)),
+                    tag("label").children(all![tag("span").children("Mode"), modes]),
+                    field("Ticket", text("ticket").attr("value", &draft.ticket)),
                     tag("label")
                         .class("tick")
-                        .holds(all![second, " Its release needs two people"]),
+                        .children(all![second, " Its release needs two people"]),
                 ]
             ),
-            tag("button").class("stop").is("id", "stop").holds(label),
+            tag("button").class("stop").attr("id", "stop").children(label),
         ],
     );
     tag("section")
         .class("decide")
-        .is("aria-label", "Stop")
-        .holds(form)
+        .attr("aria-label", "Stop")
+        .children(form)
 }
 
 /// What a halt of this scope would reach now, where that can be counted.
-async fn covers(cluster: &Cluster, asked: &Asked, scope: &str) -> Option<String> {
+async fn covers(cluster: &RpcClient, asked: &RequestMeta, scope: &str) -> Option<String> {
     let listed = match scope.split('/').collect::<Vec<_>>().as_slice() {
         [GLOBAL] => String::new(),
         ["org", _] | ["org", _, "agent", _] => scope.to_owned(),
@@ -298,7 +313,7 @@ async fn covers(cluster: &Cluster, asked: &Asked, scope: &str) -> Option<String>
 }
 
 /// A halt, and each node by name. It is "stopped" where every node has said so.
-fn in_force(guest: &Guest, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Html {
+fn in_force(guest: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Html {
     let [_, state, _] = words_of(halt.mode());
     let missing = not_confirmed(nodes, halt.epoch);
     let words = match missing.is_empty() && !nodes.is_empty() {
@@ -315,15 +330,15 @@ fn in_force(guest: &Guest, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -
             "{}. One that does not answer cannot allow a call by itself.",
             no_answer(&silent)
         );
-        tag("p").class("quiet").holds(words)
+        tag("p").class("quiet").children(words)
     });
     let node = |node: &admin::NodeHaltEpoch| {
         let class = if has(node, halt.epoch) { "yes" } else { "no" };
         let words = format!("node {}: {}", node.node_id, says(node, halt.epoch));
         tag("li")
             .class(class)
-            .is("title", format!("epoch {}", node.applied_epoch))
-            .holds(words)
+            .attr("title", format!("epoch {}", node.applied_epoch))
+            .children(words)
     };
     let class = if missing.is_empty() {
         "state good"
@@ -332,11 +347,11 @@ fn in_force(guest: &Guest, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -
     };
     let release = guest.may(Rpc::HaltsRelease).then(|| release_form(guest, halt));
     all![
-        tag("p").class(class).is("data-said", &words).holds(&words),
+        tag("p").class(class).attr("data-said", &words).children(&words),
         tag("ul")
             .class("nodes")
-            .is("aria-label", "Nodes")
-            .holds(nodes.iter().map(node).collect::<Html>()),
+            .attr("aria-label", "Nodes")
+            .children(nodes.iter().map(node).collect::<Html>()),
         silent,
         facts([
             ("Reason", (&halt.reason).into()),
@@ -354,12 +369,12 @@ fn in_force(guest: &Guest, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -
     ]
 }
 
-fn release_form(guest: &Guest, halt: &admin::Halt) -> Html {
+fn release_form(guest: &PageContext, halt: &admin::Halt) -> Html {
     let scope = tag("input")
-        .is("type", "hidden")
-        .is("name", "scope")
-        .is("value", &halt.scope)
-        .alone();
+        .attr("type", "hidden")
+        .attr("name", "scope")
+        .attr("value", &halt.scope)
+        .void();
     let label = format!("Release {}", halt.scope);
     let form = guest.form(
         &at("/console/stop"),

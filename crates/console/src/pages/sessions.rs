@@ -2,22 +2,27 @@
 
 use axum::extract::{Path, State};
 use axum::response::Response;
-use gateway::{Asked, Cluster};
+use gateway::{RequestMeta, RpcClient};
 use wire::agent::labels::in_words;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1::{SessionState, SessionStatus};
 use wire::rpc::Rpc;
-use wire::{Failure, Invalid};
+use wire::{RpcError, ValidationError};
 
-use crate::auth::Guest;
-use crate::form::Posted;
+use crate::auth::PageContext;
+use crate::form::CsrfForm;
 use crate::html::{Html, all, at, tag};
-use crate::layout::{Live, Notice, dollars, facts, field, missing, next, reason, rows, text, time};
+use crate::layout::{Notice, Refresh, dollars, facts, field, missing, next, reason, rows, text, time};
 use crate::pages::approvals::{Wanted, wanted};
 
 const PAGE: u32 = 50;
 
-pub async fn list(State(cluster): State<Cluster>, query: Wanted, guest: Guest, asked: Asked) -> Response {
+pub async fn list(
+    State(cluster): State<RpcClient>,
+    query: Wanted,
+    guest: PageContext,
+    asked: RequestMeta,
+) -> Response {
     let (scope, status) = (wanted(&query, "scope"), wanted(&query, "status"));
     let request = admin::SessionsListRequest {
         scope: scope.clone(),
@@ -38,27 +43,27 @@ pub async fn list(State(cluster): State<Cluster>, query: Wanted, guest: Guest, a
                 "Still stopped by the trip of a session that is gone: {}",
                 answer.latched.join(", ")
             );
-            tag("p").class("notice bad").holds(words)
+            tag("p").class("notice bad").children(words)
         });
         all![
-            tag("h1").holds("Sessions"),
+            tag("h1").children("Sessions"),
             search(&scope, &status),
             latched,
             rows(answer.sessions.iter().map(row).collect(), "No session like this."),
             next(address, &answer.next_page_token),
         ]
     });
-    guest.page("Sessions", Live::Still, None, body)
+    guest.page("Sessions", Refresh::Still, None, body)
 }
 
 fn search(scope: &str, status: &str) -> Html {
     let option = |value: &'static str, label: &'static str| {
         tag("option")
-            .is("value", value)
-            .has("selected", value == status)
-            .holds(label)
+            .attr("value", value)
+            .bool_attr("selected", value == status)
+            .children(label)
     };
-    let statuses = tag("select").is("name", "status").holds(all![
+    let statuses = tag("select").attr("name", "status").children(all![
         option("", "every status"),
         option("active", "active"),
         option("paused", "paused"),
@@ -67,18 +72,18 @@ fn search(scope: &str, status: &str) -> Html {
         option("tripped", "tripped circuit"),
     ]);
     tag("form")
-        .is("role", "search")
+        .attr("role", "search")
         .class("search")
         .to(&at("/console/sessions"))
-        .holds(all![
+        .children(all![
             field(
                 "Scope",
                 text("scope")
-                    .is("value", scope)
-                    .is("placeholder", "org/acme/agent/bot-1")
+                    .attr("value", scope)
+                    .attr("placeholder", "org/acme/agent/bot-1")
             ),
-            tag("label").holds(all![tag("span").holds("Status"), statuses]),
-            tag("button").holds("Filter"),
+            tag("label").children(all![tag("span").children("Status"), statuses]),
+            tag("button").children("Filter"),
         ])
 }
 
@@ -87,7 +92,7 @@ fn row(session: &SessionState) -> Html {
         .class("name")
         .to(&at("/console/sessions").part(&session.session_id));
     all![
-        link.holds(&session.session_id),
+        link.children(&session.session_id),
         facts([
             (
                 "Agent",
@@ -115,20 +120,20 @@ fn status(session: &SessionState) -> Html {
 }
 
 pub async fn show(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     Path(id): Path<String>,
-    guest: Guest,
-    asked: Asked,
+    guest: PageContext,
+    asked: RequestMeta,
 ) -> Response {
     page(&cluster, &guest, &asked, &id, None).await
 }
 
 pub async fn act(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     Path(id): Path<String>,
-    guest: Guest,
-    asked: Asked,
-    posted: Posted,
+    guest: PageContext,
+    asked: RequestMeta,
+    posted: CsrfForm,
 ) -> Response {
     let notice = match acted(&cluster, &asked, &id, &posted).await {
         Ok(words) => Notice::done(words),
@@ -137,7 +142,12 @@ pub async fn act(
     page(&cluster, &guest, &asked, &id, Some(notice)).await
 }
 
-async fn acted(cluster: &Cluster, asked: &Asked, id: &str, posted: &Posted) -> Result<&'static str, Failure> {
+async fn acted(
+    cluster: &RpcClient,
+    asked: &RequestMeta,
+    id: &str,
+    posted: &CsrfForm,
+) -> Result<&'static str, RpcError> {
     let (request_id, justification) = (posted.request_id(), posted.text("justification"));
     let session_id = id.to_owned();
     match posted.text("act").as_str() {
@@ -188,11 +198,17 @@ async fn acted(cluster: &Cluster, asked: &Asked, id: &str, posted: &Posted) -> R
             cluster.ask(asked, request).await?;
             Ok("Its circuit is closed: it goes on.")
         }
-        _ => Err(Invalid::new("act", "is needed").into()),
+        _ => Err(ValidationError::new("act", "is needed").into()),
     }
 }
 
-async fn page(cluster: &Cluster, guest: &Guest, asked: &Asked, id: &str, notice: Option<Notice>) -> Response {
+async fn page(
+    cluster: &RpcClient,
+    guest: &PageContext,
+    asked: &RequestMeta,
+    id: &str,
+    notice: Option<Notice>,
+) -> Response {
     let request = admin::SessionsGetRequest {
         session_id: id.to_owned(),
     };
@@ -200,20 +216,20 @@ async fn page(cluster: &Cluster, guest: &Guest, asked: &Asked, id: &str, notice:
     let found = found.and_then(|answer| answer.session.ok_or_else(missing));
     guest.page(
         "Session",
-        Live::Every(5),
+        Refresh::Every(5),
         notice,
         found.map(|session| body(guest, &session)),
     )
 }
 
-fn body(guest: &Guest, session: &SessionState) -> Html {
+fn body(guest: &PageContext, session: &SessionState) -> Html {
     let has_ended = session.status() == SessionStatus::Terminated;
     let scope = format!("org/{}/agent/{}", session.organization_id, session.agent_id);
     all![
         tag("p")
             .class("path")
-            .holds(tag("a").to(&at("/console/sessions")).holds("All sessions")),
-        tag("h1").holds(&session.session_id),
+            .children(tag("a").to(&at("/console/sessions")).children("All sessions")),
+        tag("h1").children(&session.session_id),
         facts([
             ("Agent", (&scope).into()),
             ("Status", status(session)),
@@ -224,33 +240,33 @@ fn body(guest: &Guest, session: &SessionState) -> Html {
             ("Guards", session.guard_path.join(", ").into()),
             ("Last heard from", time(session.last_activity_ns)),
         ]),
-        tag("p").holds(
+        tag("p").children(
             tag("a")
                 .to(&at("/console/stop").with("scope", &scope))
-                .holds("Stop this agent")
+                .children("Stop this agent")
         ),
         guest.may(Rpc::AuditStream).then(|| {
             let entries = at("/console/audit").with("of", &session.session_id);
-            tag("p").holds(tag("a").to(&entries).holds("What happened to this session"))
+            tag("p").children(tag("a").to(&entries).children("What happened to this session"))
         }),
         (guest.may(Rpc::SessionsPause) && !has_ended).then(|| acts(guest, session)),
     ]
 }
 
-fn acts(guest: &Guest, session: &SessionState) -> Html {
+fn acts(guest: &PageContext, session: &SessionState) -> Html {
     let act = |act: &'static str, class, label: &'static str| {
         tag("button")
-            .is("name", "act")
-            .is("value", act)
+            .attr("name", "act")
+            .attr("value", act)
             .class(class)
-            .holds(label)
+            .children(label)
     };
     let is_paused = session.status() == SessionStatus::Paused;
     let form = guest.form(
         &at("/console/sessions").part(&session.session_id),
         all![
             reason("Justification", "justification"),
-            tag("div").class("buttons").holds(all![
+            tag("div").class("buttons").children(all![
                 match is_paused {
                     true => act("resume", "good", "Resume this session"),
                     false => act("pause", "", "Pause this session"),
@@ -263,5 +279,8 @@ fn acts(guest: &Guest, session: &SessionState) -> Html {
             ]),
         ],
     );
-    tag("section").class("decide").is("aria-label", "Act").holds(form)
+    tag("section")
+        .class("decide")
+        .attr("aria-label", "Act")
+        .children(form)
 }

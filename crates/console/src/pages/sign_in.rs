@@ -4,14 +4,14 @@ use axum::extract::{RawQuery, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
-use gateway::{Asked, Cluster};
+use gateway::{RequestMeta, RpcClient};
 use wire::proto::haltgate::admin::v1 as admin;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::auth::{Guest, Login, cookie, sign_in, sign_out};
-use crate::form::Posted;
+use crate::auth::{Login, PageContext, cookie, sign_in, sign_out};
+use crate::form::CsrfForm;
 use crate::html::{Html, all, at, tag};
-use crate::layout::{Live, Notice, document};
+use crate::layout::{Notice, Refresh, document};
 
 /// Where links lead that `haltgate console` makes.
 pub const ENTER: &str = "/console/enter";
@@ -27,12 +27,12 @@ pub fn link(uri: &Uri) -> Option<&str> {
 
 /// Opens a browser's session. Whoever serves the paths has found the link's owner, as it finds everybody.
 pub async fn enter(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     method: Method,
     headers: HeaderMap,
     RawQuery(query): RawQuery,
-    guest: Guest,
-    asked: Asked,
+    guest: PageContext,
+    asked: RequestMeta,
 ) -> Response {
     let secret = query
         .as_deref()
@@ -49,9 +49,9 @@ pub async fn enter(
     if method != Method::GET || !is_by_hand || replaces || headers.contains_key("sec-purpose") {
         let go_on = tag("a").class("button").to(&at(ENTER).with("link", secret));
         let words = all![
-            tag("h1").holds("Open the console?"),
-            tag("p").holds(format!("This link signs you in as {}.", guest.name())),
-            tag("p").holds(go_on.holds("Sign in")),
+            tag("h1").children("Open the console?"),
+            tag("p").children(format!("This link signs you in as {}.", guest.name())),
+            tag("p").children(go_on.children("Sign in")),
         ];
         return lone(StatusCode::OK, "Sign in", words);
     }
@@ -69,15 +69,20 @@ pub async fn enter(
 }
 
 /// Ends the session of this browser.
-pub async fn leave(State(cluster): State<Cluster>, guest: Guest, asked: Asked, _: Posted) -> Response {
+pub async fn leave(
+    State(cluster): State<RpcClient>,
+    guest: PageContext,
+    asked: RequestMeta,
+    _: CsrfForm,
+) -> Response {
     match cluster
         .ask(&asked, admin::CredentialsLeaveConsoleRequest {})
         .await
     {
         Ok(_) => {
             let words = all![
-                tag("h1").holds("Signed out"),
-                tag("p").holds(tag("a").to(&at("/console")).holds("Sign in again")),
+                tag("h1").children("Signed out"),
+                tag("p").children(tag("a").to(&at("/console")).children("Sign in again")),
             ];
             let mut response = lone(StatusCode::OK, "Signed out", words);
             sign_out(&mut response);
@@ -85,7 +90,7 @@ pub async fn leave(State(cluster): State<Cluster>, guest: Guest, asked: Asked, _
         }
         Err(failure) => {
             let notice = Notice::failed("You are still signed in.", &failure);
-            guest.page("Sign out", Live::Still, Some(notice), Ok(Html::default()))
+            guest.page("Sign out", Refresh::Still, Some(notice), Ok(Html::default()))
         }
     }
 }
@@ -95,8 +100,8 @@ pub async fn leave(State(cluster): State<Cluster>, guest: Guest, asked: Asked, _
 pub fn go_on(secret: &str) -> Response {
     let link = tag("a").class("button").to(&at(ENTER).with("link", secret));
     let words = all![
-        tag("h1").holds("Signing in"),
-        tag("p").holds(link.holds("Open the console")),
+        tag("h1").children("Signing in"),
+        tag("p").children(link.children("Open the console")),
     ];
     let mut response = lone(StatusCode::OK, "Sign in", words);
     if let Ok(at_once) = HeaderValue::try_from(format!("0; url={ENTER}?{LINK}{secret}")) {
@@ -117,8 +122,8 @@ pub fn from_elsewhere(request: &Parts) -> Option<Response> {
     let at_once = HeaderValue::try_from(format!("0; url={path}?from=elsewhere")).ok()?;
     let link = tag("a").class("button").to(&at("/console"));
     let words = all![
-        tag("h1").holds("One moment"),
-        tag("p").holds(link.holds("Open the console")),
+        tag("h1").children("One moment"),
+        tag("p").children(link.children("Open the console")),
     ];
     let mut response = lone(StatusCode::UNAUTHORIZED, "One moment", words);
     response.headers_mut().insert(header::REFRESH, at_once);
@@ -126,17 +131,17 @@ pub fn from_elsewhere(request: &Parts) -> Option<Response> {
 }
 
 /// The page of whoever is not known. `provider` is the host of whoever signs people in, where somebody does.
-pub fn strangers(failure: &Failure, provider: Option<&str>) -> Response {
+pub fn strangers(failure: &RpcError, provider: Option<&str>) -> Response {
     let by_provider = provider.map(|host| {
         let link = tag("a").class("button").to(&at(PROVIDER));
-        tag("p").holds(link.holds(format!("Sign in with {host}")))
+        tag("p").children(link.children(format!("Sign in with {host}")))
     });
     let words = all![
-        tag("h1").holds("Sign in"),
+        tag("h1").children("Sign in"),
         tag("p")
             .class("notice bad")
-            .is("role", "alert")
-            .holds(&failure.message),
+            .attr("role", "alert")
+            .children(&failure.message),
         by_provider,
         how(),
     ];
@@ -145,21 +150,21 @@ pub fn strangers(failure: &Failure, provider: Option<&str>) -> Response {
 
 fn how() -> Html {
     all![
-        tag("p").holds("On a machine that has your certificate, run this, and open the link that it prints within a minute:"),
-        tag("pre").holds("haltgate console"),
-        tag("p").holds("A browser that has your client certificate needs no link to look and to stop: choose it when the browser asks, and reload."),
+        tag("p").children("On a machine that has your certificate, run this, and open the link that it prints within a minute:"),
+        tag("pre").children("haltgate console"),
+        tag("p").children("A browser that has your client certificate needs no link to look and to stop: choose it when the browser asks, and reload."),
     ]
 }
 
-pub async fn nowhere(guest: Guest, uri: Uri) -> Response {
-    let failure = Failure::new(Code::NotFound, format!("the console has no page {}", uri.path()));
-    guest.page("No such page", Live::Still, None, Err(failure))
+pub async fn nowhere(guest: PageContext, uri: Uri) -> Response {
+    let failure = RpcError::new(Code::NotFound, format!("the console has no page {}", uri.path()));
+    guest.page("No such page", Refresh::Still, None, Err(failure))
 }
 
 fn lone(status: StatusCode, title: &str, words: Html) -> Response {
     document(
         status,
         title,
-        tag("main").is("id", "main").class("lone").holds(words),
+        tag("main").attr("id", "main").class("lone").children(words),
     )
 }

@@ -4,40 +4,40 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use audit::signed_command::{CHAIN_BYTES_MAX, Signature};
-use cluster::{Node, Place, Room};
+use cluster::{Node, Permit, QuotaPool};
 use decision::SessionId;
 use machine::Refusal;
 use machine::command::Principal;
 use machine::row::Session;
 use tonic::metadata::MetadataMap;
 use wire::rpc::Rpc;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::auth::failure_audit::Refusals;
+use crate::auth::failure_audit::AuthFailureLog;
 use crate::auth::rbac::{Target, permits, who_may};
-use crate::auth::revocation::Trust;
+use crate::auth::revocation::RevocationChecker;
 use crate::identity::Identity;
-use crate::identity::caller::{Caller, Shown};
+use crate::identity::caller::{Caller, PresentedCredential};
 use crate::telemetry::metrics::Metrics;
 
 /// One request that was let in: who asks what, and until when an answer is of use. Only `Admission::admit` makes
 /// one.
 #[derive(Debug, Clone)]
-pub struct Ask {
+pub struct RequestContext {
     pub identity: Identity,
     pub caller: Arc<Caller>,
     pub rpc: Rpc,
     pub arrived: Instant,
     deadline: Instant,
     /// Of an agent's call: its place among those under way.
-    pub place: Option<Arc<Place>>,
+    pub place: Option<Arc<Permit>>,
     /// Of a person's order.
     pub signature: Option<Box<Signature>>,
 }
 
-impl Ask {
+impl RequestContext {
     /// The time that is left.
-    pub fn within(&self) -> Duration {
+    pub fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
@@ -59,8 +59,8 @@ impl Ask {
     }
 
     /// The same with the signature that came along, which is by the certificate of its connection. `apply` judges it.
-    pub fn signed(self, metadata: &MetadataMap) -> Result<Self, Failure> {
-        let (Identity::Person { .. }, Shown::Certificate { chain, .. }) =
+    pub fn signed(self, metadata: &MetadataMap) -> Result<Self, RpcError> {
+        let (Identity::Person { .. }, PresentedCredential::Certificate { chain, .. }) =
             (&self.identity, &self.caller.shown)
         else {
             return Ok(self);
@@ -87,8 +87,10 @@ impl Ask {
 
     pub fn principal(&self) -> Principal {
         let credential = match &self.caller.shown {
-            Shown::Key(id) | Shown::Console(id, _) => Some(id.clone()),
-            Shown::Certificate { .. } | Shown::Provider | Shown::Nothing => None,
+            PresentedCredential::Key(id) | PresentedCredential::Console(id, _) => Some(id.clone()),
+            PresentedCredential::Certificate { .. }
+            | PresentedCredential::Provider
+            | PresentedCredential::Nothing => None,
         };
         Principal {
             credential,
@@ -102,22 +104,28 @@ impl Ask {
 pub struct Admission {
     pub node: Node,
     pub metrics: Metrics,
-    pub refusals: Arc<Refusals>,
-    pub trust: Arc<Trust>,
+    pub refusals: Arc<AuthFailureLog>,
+    pub trust: Arc<RevocationChecker>,
     /// Agents' calls under way. Operators never wait for it.
-    pub calls: Arc<Room>,
+    pub calls: Arc<QuotaPool>,
     /// Bytes of questions that wait in streams.
-    pub ahead: Arc<Room>,
+    pub ahead: Arc<QuotaPool>,
     /// Answers that are streams.
-    pub streams: Arc<Room>,
+    pub streams: Arc<QuotaPool>,
 }
 
 impl Admission {
     /// Takes a request in.
-    pub fn admit(&self, caller: Option<&Arc<Caller>>, rpc: Rpc, within: Duration) -> Result<Ask, Failure> {
-        let caller = caller
-            .ok_or_else(|| self.nobody("certificate", "the connection shows no certificate".to_owned()))?;
-        let mut ask = self.let_in(caller, rpc, within)?;
+    pub fn admit(
+        &self,
+        caller: Option<&Arc<Caller>>,
+        rpc: Rpc,
+        within: Duration,
+    ) -> Result<RequestContext, RpcError> {
+        let caller = caller.ok_or_else(|| {
+            self.unauthenticated("certificate", "the connection shows no certificate".to_owned())
+        })?;
+        let mut ask = self.authorize(caller, rpc, within)?;
         // Taken by a message that is whole: who only begins one keeps nobody out.
         if rpc.is_agents() {
             ask.place = Some(Arc::new(self.place(&self.calls, caller, 1)?));
@@ -126,10 +134,15 @@ impl Admission {
     }
 
     /// Looks at who asks, each time: a stream may outlive its certificate.
-    pub fn let_in(&self, caller: &Arc<Caller>, rpc: Rpc, within: Duration) -> Result<Ask, Failure> {
-        let identity = self.named(caller)?;
+    pub fn authorize(
+        &self,
+        caller: &Arc<Caller>,
+        rpc: Rpc,
+        within: Duration,
+    ) -> Result<RequestContext, RpcError> {
+        let identity = self.authenticate(caller)?;
         let arrived = Instant::now();
-        let ask = Ask {
+        let ask = RequestContext {
             place: None,
             signature: None,
             identity: identity.clone(),
@@ -143,39 +156,41 @@ impl Admission {
     }
 
     /// Whom a connection's certificate names, while it counts.
-    pub fn named<'c>(&self, caller: &'c Caller) -> Result<&'c Identity, Failure> {
+    pub fn authenticate<'c>(&self, caller: &'c Caller) -> Result<&'c Identity, RpcError> {
         let identity = caller.identity.as_ref();
         let shown = match caller.shown {
-            Shown::Key(_) => "key",
-            Shown::Console(..) | Shown::Provider => "console",
-            Shown::Certificate { .. } | Shown::Nothing => "certificate",
+            PresentedCredential::Key(_) => "key",
+            PresentedCredential::Console(..) | PresentedCredential::Provider => "console",
+            PresentedCredential::Certificate { .. } | PresentedCredential::Nothing => "certificate",
         };
-        let identity = identity.map_err(|why| self.nobody(shown, why.to_string()))?;
-        self.trust.check(caller).map_err(|why| self.nobody(shown, why))?;
+        let identity = identity.map_err(|why| self.unauthenticated(shown, why.to_string()))?;
+        self.trust
+            .check(caller)
+            .map_err(|why| self.unauthenticated(shown, why))?;
         Ok(identity)
     }
 
     /// Places in a room; its share of it, where the room is short.
-    pub fn place(&self, room: &Arc<Room>, caller: &Caller, places: usize) -> Result<Place, Failure> {
+    pub fn place(&self, room: &Arc<QuotaPool>, caller: &Caller, places: usize) -> Result<Permit, RpcError> {
         room.take(&caller.who, places).ok_or_else(|| {
             self.metrics
                 .unavailable_total
                 .with_label_values(&["in_flight"])
                 .inc();
             let why = "this identity or organization has as much under way on this node as it may";
-            Failure::new(Code::DaemonUnavailable, why).retry_after_ms(50)
+            RpcError::new(Code::DaemonUnavailable, why).retry_after_ms(50)
         })
     }
 
     /// Refuses whoever cannot be told, by what was `shown`.
-    pub fn nobody(&self, shown: &'static str, why: String) -> Failure {
+    pub fn unauthenticated(&self, shown: &'static str, why: String) -> RpcError {
         let refused = &self.metrics.refused_identities_total;
         refused.with_label_values(&[shown]).inc();
-        Failure::new(Code::Unauthenticated, why)
+        RpcError::new(Code::Unauthenticated, why)
     }
 
     /// Makes sure that the role reaches what the message is about.
-    pub fn permit(&self, ask: &Ask, target: Target<'_>) -> Result<(), Failure> {
+    pub fn permit(&self, ask: &RequestContext, target: Target<'_>) -> Result<(), RpcError> {
         if permits(&ask.identity, ask.rpc, target) {
             return Ok(());
         }
@@ -184,29 +199,39 @@ impl Admission {
     }
 
     /// Refuses an identity, and has it recorded.
-    pub fn refuse(&self, ask: &Ask, kind: &'static str, why: String) -> Failure {
+    pub fn refuse(&self, ask: &RequestContext, kind: &'static str, why: String) -> RpcError {
         let refused = &self.metrics.refused_identities_total;
         refused.with_label_values(&[kind]).inc();
         self.refusals
             .record(&self.node, ask.principal(), ask.rpc, why.clone());
-        Failure::new(Code::PermissionDenied, why)
+        RpcError::new(Code::PermissionDenied, why)
     }
 
     /// Refuses what is another organization's, and answers `absent`, as if it were not there: nobody learns what others
     /// have. The record says what was asked for.
-    pub fn hide(&self, ask: &Ask, what: &str, absent: impl Into<Failure>) -> Failure {
+    pub fn deny_as_not_found(
+        &self,
+        ask: &RequestContext,
+        what: &str,
+        absent: impl Into<RpcError>,
+    ) -> RpcError {
         self.refuse(ask, "organization", format!("this identity may not see {what}"));
         absent.into()
     }
 
     /// Makes sure that the caller speaks for a session that was read.
-    pub fn speaks_for(&self, ask: &Ask, id: &SessionId, session: &Session) -> Result<(), Failure> {
+    pub fn speaks_for(
+        &self,
+        ask: &RequestContext,
+        id: &SessionId,
+        session: &Session,
+    ) -> Result<(), RpcError> {
         let by = ask.principal();
         if by.speaks_for(&session.organization, &session.agent) {
             return Ok(());
         }
         if !by.reaches(&session.organization) {
-            return Err(self.hide(ask, &format!("session/{id}"), Refusal::SessionNotFound));
+            return Err(self.deny_as_not_found(ask, &format!("session/{id}"), Refusal::SessionNotFound));
         }
         let why = format!("this identity may not act on session/{id}");
         Err(self.refuse(ask, "session", why))

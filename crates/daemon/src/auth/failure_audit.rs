@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use cluster::{Node, Urgency};
+use cluster::{Node, Priority};
 use machine::Command;
-use machine::command::{Principal, RefusedAtEdge};
+use machine::command::{Principal, RecordAuthFailure};
 use wire::rpc::Rpc;
 
 /// How long an entry about a refused identity may take to be recorded.
@@ -21,11 +21,11 @@ const NAMED_MAX: usize = 32;
 
 /// What was refused, to whom, since its first refusal was recorded.
 #[derive(Default)]
-pub struct Refusals(Mutex<HashMap<String, Gathered>>);
+pub struct AuthFailureLog(Mutex<HashMap<String, FailureCounts>>);
 
 /// How often an identity was refused what.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Gathered {
+struct FailureCounts {
     named: BTreeMap<Refused, u64>,
     /// Refusals of what is not named any more.
     others: u64,
@@ -34,7 +34,7 @@ struct Gathered {
 /// An RPC, and why it was refused.
 type Refused = (&'static str, String);
 
-impl Refusals {
+impl AuthFailureLog {
     /// Has a refusal recorded: now, or counted with those of its second.
     pub fn record(self: &Arc<Self>, node: &Node, by: Principal, rpc: Rpc, why: String) {
         let refused = (rpc.path(), why);
@@ -49,7 +49,7 @@ impl Refusals {
                 tracing::warn!(%name, "more identities are refused at once than can be recorded");
                 return;
             }
-            recent.insert(name.clone(), Gathered::default());
+            recent.insert(name.clone(), FailureCounts::default());
         }
         let (refusals, node) = (Arc::clone(self), node.clone());
         tokio::spawn(async move {
@@ -66,7 +66,7 @@ impl Refusals {
     }
 }
 
-impl Gathered {
+impl FailureCounts {
     fn add(&mut self, refused: Refused) {
         if let Some(times) = self.named.get_mut(&refused) {
             *times = times.saturating_add(1);
@@ -98,12 +98,12 @@ impl Gathered {
 }
 
 async fn propose(node: &Node, by: &Principal, (rpc, why): Refused) {
-    let refused = RefusedAtEdge {
+    let refused = RecordAuthFailure {
         by: by.clone(),
         rpc: rpc.to_owned(),
         why,
     };
-    let recorded = node.propose(Command::Refused(refused), Urgency::Call, RECORD);
+    let recorded = node.propose(Command::Refused(refused), Priority::Call, RECORD);
     if let Err(error) = recorded.await {
         tracing::warn!(%error, "a refused identity could not be recorded");
     }
@@ -111,11 +111,11 @@ async fn propose(node: &Node, by: &Principal, (rpc, why): Refused) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Gathered, NAMED_MAX};
+    use super::{FailureCounts, NAMED_MAX};
 
     #[test]
     fn each_thing_is_named_and_all_are_counted() {
-        let mut gathered = Gathered::default();
+        let mut gathered = FailureCounts::default();
         let what = |number: usize| ("Get", format!("session/{number}"));
         for _ in 0..42 {
             gathered.add(what(0));
@@ -128,6 +128,6 @@ mod tests {
         assert_eq!(told[0], "session/0 (and 41 more of this)");
         assert_eq!(told[1], "session/1");
         assert_eq!(told[NAMED_MAX - 1], "session/9 (and 5 more of others)");
-        assert_eq!(Gathered::default().told(), []);
+        assert_eq!(FailureCounts::default().told(), []);
     }
 }

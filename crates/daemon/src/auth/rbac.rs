@@ -1,7 +1,7 @@
 //! Who may call what. The table of RPCs (`wire::rpc`) names one of the rows below for each; whatever a row does not name
 //! is refused.
 
-use cluster::Urgency;
+use cluster::Priority;
 use decision::OrganizationId;
 use machine::command::Principal;
 use machine::{AccountId, GuardScope, Scope};
@@ -22,7 +22,7 @@ pub enum Target<'a> {
 
 /// Says whether an identity may make this call about this target (docs/internals/specification.md 3).
 pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
-    let Row {
+    let AllowedRoles {
         agents,
         organization,
         cluster,
@@ -77,7 +77,7 @@ pub fn who_may(rpc: Rpc) -> String {
 
 /// Who may make a call: agents and sidecars for their own sessions, roles of the organization, cluster-wide roles,
 /// and nodes.
-struct Row {
+struct AllowedRoles {
     agents: bool,
     organization: &'static [Role],
     cluster: &'static [Role],
@@ -86,65 +86,65 @@ struct Row {
 
 use Role::{Admin, Approver, Auditor, Operator};
 
-const NOBODY: Row = Row {
+const NOBODY: AllowedRoles = AllowedRoles {
     agents: false,
     organization: &[],
     cluster: &[],
     nodes: false,
 };
 /// Agents' own calls: nobody else may ask in their name.
-const AGENTS: Row = Row {
+const AGENTS: AllowedRoles = AllowedRoles {
     agents: true,
     ..NOBODY
 };
 /// Any operator may stop.
-const OPERATE: Row = Row {
+const OPERATE: AllowedRoles = AllowedRoles {
     organization: &[Operator, Admin],
     cluster: &[Operator, Admin],
     ..NOBODY
 };
 /// Letting go on, and taking trust away, needs more than stopping.
-const RELEASE: Row = Row {
+const RELEASE: AllowedRoles = AllowedRoles {
     organization: &[Admin],
     cluster: &[Admin],
     ..NOBODY
 };
 /// Nobody else decides for a person who was asked.
-const APPROVE: Row = Row {
+const APPROVE: AllowedRoles = AllowedRoles {
     organization: &[Approver],
     cluster: &[Approver],
     ..NOBODY
 };
-const LOOK: Row = Row {
+const LOOK: AllowedRoles = AllowedRoles {
     organization: &[Operator, Approver, Auditor, Admin],
     cluster: &[Operator, Approver, Auditor, Admin],
     ..NOBODY
 };
-const AUDIT: Row = Row {
+const AUDIT: AllowedRoles = AllowedRoles {
     organization: &[Auditor],
     cluster: &[Auditor, Admin],
     ..NOBODY
 };
 /// Who reads all that every organization did.
-const CLUSTER_AUDIT: Row = Row {
+const CLUSTER_AUDIT: AllowedRoles = AllowedRoles {
     cluster: &[Auditor, Admin],
     ..NOBODY
 };
-const CLUSTER_LOOK: Row = Row {
+const CLUSTER_LOOK: AllowedRoles = AllowedRoles {
     cluster: &[Operator, Auditor, Admin],
     ..NOBODY
 };
-const CLUSTER_OPERATE: Row = Row {
+const CLUSTER_OPERATE: AllowedRoles = AllowedRoles {
     cluster: &[Operator, Admin],
     ..NOBODY
 };
 /// What weakens the record, or who is believed.
-const CLUSTER_ADMIN: Row = Row {
+const CLUSTER_ADMIN: AllowedRoles = AllowedRoles {
     cluster: &[Admin],
     ..NOBODY
 };
 /// A node may form the cluster that its own configuration lists, as it does by itself with `bootstrap`.
-const CLUSTER_INIT: Row = Row {
+const CLUSTER_INIT: AllowedRoles = AllowedRoles {
     cluster: &[Admin],
     nodes: true,
     ..NOBODY
@@ -154,13 +154,13 @@ macro_rules! read {
     ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $urgency:ident {
         $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $who:ident $kind:ident $(($stream:ident))?)*
     })*) => {
-        const fn row(rpc: Rpc) -> Row {
+        const fn row(rpc: Rpc) -> AllowedRoles {
             match rpc { $($(Rpc::$rpc => $who,)*)* }
         }
 
         /// Which queue the commands of an RPC wait in.
-        pub const fn urgency(rpc: Rpc) -> Urgency {
-            match rpc { $($(Rpc::$rpc => Urgency::$urgency,)*)* }
+        pub const fn urgency(rpc: Rpc) -> Priority {
+            match rpc { $($(Rpc::$rpc => Priority::$urgency,)*)* }
         }
     };
 }
@@ -206,7 +206,7 @@ fn within(organization: Option<&OrganizationId>) -> Target<'_> {
 mod tests {
     use super::{Target, permits};
     use crate::identity::{Identity, Role};
-    use audit::signed_command::Verb;
+    use audit::signed_command::CommandKind;
     use decision::OrganizationId;
     use wire::rpc::Rpc;
 
@@ -306,26 +306,26 @@ mod tests {
     /// `apply` believes no node, and asks for the role again.
     #[test]
     fn who_may_sign_an_order_is_who_may_call_its_rpc() {
-        for verb in Verb::ALL {
+        for verb in CommandKind::ALL {
             let rpc = match verb {
-                Verb::Release => Rpc::HaltsRelease,
-                Verb::SetBudget | Verb::SetMeter | Verb::RemoveMeter => Rpc::BudgetsSet,
-                Verb::Grant => Rpc::BudgetsGrant,
-                Verb::Correct => Rpc::BudgetsCorrect,
-                Verb::Carve => Rpc::BudgetsCarve,
-                Verb::Return => Rpc::BudgetsReturn,
-                Verb::PutGuards => Rpc::GuardsPut,
-                Verb::Decide => Rpc::ApprovalsDecide,
-                Verb::ResetCircuit | Verb::ResetLatch => Rpc::SessionsResetCircuit,
-                Verb::Resume => Rpc::SessionsResume,
-                Verb::ClearLabels => Rpc::SessionsClearLabels,
-                Verb::IssueKey => Rpc::CredentialsIssue,
-                Verb::RestoreIdentity => Rpc::IdentitiesRestore,
-                Verb::RetireKey => Rpc::ClusterRetireKey,
-                Verb::ActivateVersion => Rpc::ClusterActivateVersion,
-                Verb::ChangeMembers => Rpc::ClusterRemove,
-                Verb::SetAuthorities => Rpc::IdentitiesSetAuthorities,
-                Verb::OpenConsole => Rpc::CredentialsOpenConsole,
+                CommandKind::Release => Rpc::HaltsRelease,
+                CommandKind::SetBudget | CommandKind::SetMeter | CommandKind::RemoveMeter => Rpc::BudgetsSet,
+                CommandKind::Grant => Rpc::BudgetsGrant,
+                CommandKind::Correct => Rpc::BudgetsCorrect,
+                CommandKind::Carve => Rpc::BudgetsCarve,
+                CommandKind::Return => Rpc::BudgetsReturn,
+                CommandKind::PutGuards => Rpc::GuardsPut,
+                CommandKind::Decide => Rpc::ApprovalsDecide,
+                CommandKind::ResetCircuit | CommandKind::ResetLatch => Rpc::SessionsResetCircuit,
+                CommandKind::Resume => Rpc::SessionsResume,
+                CommandKind::ClearLabels => Rpc::SessionsClearLabels,
+                CommandKind::IssueKey => Rpc::CredentialsIssue,
+                CommandKind::RestoreIdentity => Rpc::IdentitiesRestore,
+                CommandKind::RetireKey => Rpc::ClusterRetireKey,
+                CommandKind::ActivateVersion => Rpc::ClusterActivateVersion,
+                CommandKind::ChangeMembers => Rpc::ClusterRemove,
+                CommandKind::SetAuthorities => Rpc::IdentitiesSetAuthorities,
+                CommandKind::OpenConsole => Rpc::CredentialsOpenConsole,
             };
             for caller in CALLERS {
                 let identity =

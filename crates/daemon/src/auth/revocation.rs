@@ -11,11 +11,11 @@ use machine::query;
 use rustls_pki_types::CertificateDer;
 use store::Bug;
 
-use crate::identity::caller::{Caller, Shown};
+use crate::identity::caller::{Caller, PresentedCredential};
 use crate::tls::{Tls, wall_seconds};
 
 /// What callers are judged by, besides their handshake.
-pub struct Trust {
+pub struct RevocationChecker {
     node: Node,
     tls: Arc<Tls>,
     revoked: Mutex<Revoked>,
@@ -28,13 +28,13 @@ struct Revoked {
     marks: Arc<BTreeSet<String>>,
 }
 
-impl std::fmt::Debug for Trust {
+impl std::fmt::Debug for RevocationChecker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Trust").finish_non_exhaustive()
     }
 }
 
-impl Trust {
+impl RevocationChecker {
     pub fn new(node: Node, tls: Arc<Tls>) -> Self {
         Self {
             node,
@@ -49,25 +49,25 @@ impl Trust {
     /// Why it does not count, for whoever holds it.
     pub fn check(&self, caller: &Caller) -> Result<(), String> {
         match &caller.shown {
-            Shown::Nothing | Shown::Provider => {}
-            Shown::Certificate {
+            PresentedCredential::Nothing | PresentedCredential::Provider => {}
+            PresentedCredential::Certificate {
                 not_after,
                 chain,
                 verified_at,
             } => self.vouched(*not_after, chain, verified_at)?,
-            Shown::Key(id) => {
+            PresentedCredential::Key(id) => {
                 let why = "this key was revoked, or its time is over: `haltgate key issue` makes another";
                 self.holds(id, why)?;
             }
-            Shown::Console(id, _) => {
+            PresentedCredential::Console(id, _) => {
                 self.holds(id, "this browser session has ended: sign in again")?;
-                if self.tls.lists(&caller.marks) {
+                if self.tls.lists(&caller.revocation_keys) {
                     return Err("the certificate that opened this browser session was revoked".to_owned());
                 }
             }
         }
         let revoked = self.revoked()?;
-        match caller.marks.iter().find(|mark| revoked.contains(*mark)) {
+        match caller.revocation_keys.iter().find(|mark| revoked.contains(*mark)) {
             Some(mark) => Err(format!("this identity was revoked, by {mark}")),
             None => Ok(()),
         }

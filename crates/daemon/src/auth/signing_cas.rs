@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use audit::signed_command::Authorities;
+use audit::signed_command::TrustStore;
 
 use crate::config::Config;
 use crate::tls::certificates;
 
 /// Those that a cluster begins with that this node founds, or restores.
-pub fn first(config: &Config) -> Result<Authorities, String> {
+pub fn first(config: &Config) -> Result<TrustStore, String> {
     let known = certificates(&config.tls.ca).map_err(|error| error.to_string())?;
-    let authorities = Authorities {
+    let authorities = TrustStore {
         trust_domain: config.tls.trust_domain.clone(),
         certificates: known.iter().map(|der| der.to_vec().into()).collect(),
         required: config.cluster.require_signed_orders,
@@ -21,7 +21,7 @@ pub fn first(config: &Config) -> Result<Authorities, String> {
 }
 
 /// Where they do, people of one authority come in and can only stop, or a node may order for those of one that is gone.
-pub fn differ(config: &Config, row: &Authorities) -> bool {
+pub fn differ(config: &Config, row: &TrustStore) -> bool {
     certificates(&config.tls.ca).is_ok_and(|known| {
         BTreeSet::from_iter(known.iter().map(|der| &der[..]))
             != BTreeSet::from_iter(row.certificates.iter().map(|der| &der[..]))

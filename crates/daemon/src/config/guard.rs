@@ -2,7 +2,7 @@
 
 use machine::Guard;
 use serde::Deserialize;
-use wire::Invalid;
+use wire::ValidationError;
 use wire::guard_config::{guard, shipped};
 use wire::proto::shackle::v1::GuardConfig;
 
@@ -19,12 +19,15 @@ impl Default for GuardSection {
 
 impl GuardSection {
     /// Reads the guard, by the same rules as one that comes over the wire.
-    pub fn to_guard(&self) -> Result<Guard, Invalid> {
+    pub fn to_guard(&self) -> Result<Guard, ValidationError> {
         if self.0.version != 0 {
-            return Err(Invalid::new("version", "is counted by the cluster: leave it out"));
+            return Err(ValidationError::new(
+                "version",
+                "is counted by the cluster: leave it out",
+            ));
         }
         if !self.0.parent_guard_id.is_empty() {
-            return Err(Invalid::new(
+            return Err(ValidationError::new(
                 "parent_guard_id",
                 "the default guard is of no organization: leave it out",
             ));

@@ -5,26 +5,26 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::Place;
+use cluster::Permit;
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 use tonic::service::RoutesBuilder;
 use tonic::{Request, Response, Status, Streaming};
-use wire::Failure;
+use wire::RpcError;
 use wire::rpc::Rpc;
 
-use crate::auth::admission::Ask;
-use crate::config::QUESTIONS;
+use crate::auth::admission::RequestContext;
+use crate::config::PRE_EXEC_STREAM_WEIGHT;
 use crate::grpc::service::{self, Streamed};
 use crate::identity::caller::Caller;
-use crate::state::Door;
+use crate::state::ServerState;
 
 /// The services of the clients' port.
 #[derive(Debug, Clone)]
-struct Entry(Arc<Door>);
+struct GrpcService(Arc<ServerState>);
 
-impl Entry {
-    fn admit<M>(&self, request: Request<M>, rpc: Rpc) -> Result<(Ask, M), Status> {
+impl GrpcService {
+    fn admit<M>(&self, request: Request<M>, rpc: Rpc) -> Result<(RequestContext, M), Status> {
         let limits = &self.0.config.limits;
         let within = deadline(request.metadata(), limits.deadline_ms, limits.deadline_max_ms);
         let caller = request.extensions().get::<Arc<Caller>>();
@@ -36,7 +36,7 @@ impl Entry {
     }
 
     /// What an answer takes until all of it is read: its call's place, or so many of the streams'.
-    fn place(&self, ask: &Ask, streams: usize) -> Result<Option<Arc<Place>>, Failure> {
+    fn place(&self, ask: &RequestContext, streams: usize) -> Result<Option<Arc<Permit>>, RpcError> {
         if streams == 0 {
             return Ok(ask.place.clone());
         }
@@ -50,15 +50,15 @@ macro_rules! entries {
     ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $urgency:ident {
         $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $who:ident $kind:ident $(($stream:ident))?)*
     })*) => {
-        $(impl wire::rpc::$package::$module::$service for Entry {
+        $(impl wire::rpc::$package::$module::$service for GrpcService {
             $(entry! { $kind $($stream)? $rpc, $file::$function, wire::rpc::$package::$request, wire::rpc::$package::$reply })*
         })*
 
         /// Adds all services.
-        pub fn add_all(routes: &mut RoutesBuilder, door: &Arc<Door>) {
+        pub fn add_all(routes: &mut RoutesBuilder, door: &Arc<ServerState>) {
             let largest = door.config.limits.message_bytes;
             $(routes.add_service(
-                wire::rpc::$package::$module::$server::new(Entry(Arc::clone(door))).max_decoding_message_size(largest),
+                wire::rpc::$package::$module::$server::new(GrpcService(Arc::clone(door))).max_decoding_message_size(largest),
             );)*
         }
     };
@@ -75,7 +75,7 @@ macro_rules! entry {
     };
     (both $stream:ident $rpc:ident, $file:ident::$function:ident, $request:ty, $reply:ty) => {
         type $stream = Streamed<$reply>;
-        entry! { $rpc, $file::$function, Streaming<$request> => Streamed<$reply>, QUESTIONS }
+        entry! { $rpc, $file::$function, Streaming<$request> => Streamed<$reply>, PRE_EXEC_STREAM_WEIGHT }
     };
     ($rpc:ident, $file:ident::$function:ident, $message:ty => $answer:ty, $streams:expr) => {
         fn $function<'s, 'f>(
@@ -106,7 +106,7 @@ wire::rpcs!(entries);
 /// The client's deadline where it names one, a little earlier so that the answer still arrives; else the server's.
 fn deadline(metadata: &MetadataMap, default_ms: u64, most_ms: u64) -> Duration {
     let most = Duration::from_millis(most_ms);
-    match granted(metadata.as_ref()) {
+    match grpc_timeout(metadata.as_ref()) {
         Some(named) => {
             let margin = (named / 10).min(Duration::from_millis(10));
             named.saturating_sub(margin).min(most)
@@ -116,7 +116,7 @@ fn deadline(metadata: &MetadataMap, default_ms: u64, most_ms: u64) -> Duration {
 }
 
 /// How long the client waits for its answer, where it says so.
-pub fn granted(headers: &HeaderMap) -> Option<Duration> {
+pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
     let named = headers.get("grpc-timeout")?.to_str().ok()?;
     timeout(named)
 }

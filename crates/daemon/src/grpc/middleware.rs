@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use cluster::{Place, Room, Who};
+use cluster::{Permit, QuotaKey, QuotaPool};
 use futures::future::Either;
 use opentelemetry::trace::FutureExt as _;
 use tonic::body::Body;
@@ -17,15 +17,15 @@ use tonic::{Code as Grpc, Status};
 use tower::{Layer, Service};
 use wire::error::{METADATA_KEY, without_detail};
 use wire::rpc::Rpc;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::grpc::dispatch::granted;
+use crate::grpc::dispatch::grpc_timeout;
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
-use crate::limits::admin_rate::Pace;
-use crate::limits::request_body::{INCOMING_BYTES_MAX, Incoming};
-use crate::limits::response_body::{OUTGOING_BYTES_MAX, Outgoing};
-use crate::limits::token_bucket::Limit;
+use crate::limits::admin_rate::AdminRateLimiter;
+use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody};
+use crate::limits::response_body::{LimitedResponseBody, OUTGOING_BYTES_MAX};
+use crate::limits::token_bucket::RateLimiter;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::otlp;
 
@@ -46,33 +46,33 @@ const TRACED_MAX: u32 = 100;
 pub struct OuterLayer {
     metrics: Metrics,
     /// Where requests are traced: how many of each identity.
-    traces: Option<Arc<Limit<Who>>>,
+    traces: Option<Arc<RateLimiter<QuotaKey>>>,
     /// Room for the bytes of messages that have not come to their end.
-    incoming: Arc<Room>,
+    incoming: Arc<QuotaPool>,
     /// And for those of answers that nobody has read.
-    outgoing: Arc<Room>,
-    errors: Arc<Limit<Who>>,
-    pace: Arc<Pace>,
+    outgoing: Arc<QuotaPool>,
+    errors: Arc<RateLimiter<QuotaKey>>,
+    pace: Arc<AdminRateLimiter>,
 }
 
 impl OuterLayer {
-    pub fn new(metrics: Metrics, pace: Arc<Pace>, traces: bool) -> Self {
+    pub fn new(metrics: Metrics, pace: Arc<AdminRateLimiter>, traces: bool) -> Self {
         Self {
             metrics,
-            traces: traces.then(|| Arc::new(Limit::new(TRACED_MAX))),
-            incoming: Room::new(INCOMING_BYTES_MAX),
-            outgoing: Room::new(OUTGOING_BYTES_MAX),
-            errors: Arc::new(Limit::new(ERRORS_MAX)),
+            traces: traces.then(|| Arc::new(RateLimiter::new(TRACED_MAX))),
+            incoming: QuotaPool::new(INCOMING_BYTES_MAX),
+            outgoing: QuotaPool::new(OUTGOING_BYTES_MAX),
+            errors: Arc::new(RateLimiter::new(ERRORS_MAX)),
             pace,
         }
     }
 }
 
 impl<S> Layer<S> for OuterLayer {
-    type Service = Outer<S>;
+    type Service = GrpcMiddleware<S>;
 
-    fn layer(&self, inner: S) -> Outer<S> {
-        Outer {
+    fn layer(&self, inner: S) -> GrpcMiddleware<S> {
+        GrpcMiddleware {
             inner,
             around: self.clone(),
         }
@@ -80,12 +80,12 @@ impl<S> Layer<S> for OuterLayer {
 }
 
 #[derive(Debug, Clone)]
-pub struct Outer<S> {
+pub struct GrpcMiddleware<S> {
     inner: S,
     around: OuterLayer,
 }
 
-impl<S> Service<Request<Body>> for Outer<S>
+impl<S> Service<Request<Body>> for GrpcMiddleware<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
     S::Future: Send + 'static,
@@ -115,9 +115,9 @@ where
             Some(caller) => request.map(|body| counted(body, &path, &caller, incoming, pace, &metrics)),
             None => request,
         };
-        let granted = granted(request.headers()).map_or(CALL_MAX, |granted| granted.min(CALL_MAX));
+        let granted = grpc_timeout(request.headers()).map_or(CALL_MAX, |granted| granted.min(CALL_MAX));
         let begun = Instant::now();
-        let may_be_traced = |traces: Arc<Limit<Who>>| traces.take(who.clone()?, begun).ok();
+        let may_be_traced = |traces: Arc<RateLimiter<QuotaKey>>| traces.take(who.clone()?, begun).ok();
         let span = traces
             .and_then(may_be_traced)
             .map(|()| otlp::request(named(&path), request.headers()));
@@ -131,7 +131,7 @@ where
             let mut response = match tokio::time::timeout(granted, answering).await {
                 Ok(answered) => answered?,
                 Err(_elapsed) => {
-                    let failure = Failure::new(
+                    let failure = RpcError::new(
                         Code::DaemonUnavailable,
                         "the call did not come to its end in time",
                     );
@@ -161,8 +161,11 @@ where
                 // It still comes in the time that a caller grants, who may hold silence against the node.
                 tokio::time::sleep(turn.min(granted.saturating_sub(begun.elapsed()) / 2)).await;
             }
-            let place = response.extensions_mut().remove::<Option<Arc<Place>>>();
-            Ok(response.map(|body| Body::new(Outgoing::new(body, outgoing, who, place.flatten()))))
+            let place = response.extensions_mut().remove::<Option<Arc<Permit>>>();
+            Ok(
+                response
+                    .map(|body| Body::new(LimitedResponseBody::new(body, outgoing, who, place.flatten()))),
+            )
         })
     }
 }
@@ -171,14 +174,14 @@ fn counted(
     body: Body,
     path: &str,
     caller: &Caller,
-    room: Arc<Room>,
-    pace: Arc<Pace>,
+    room: Arc<QuotaPool>,
+    pace: Arc<AdminRateLimiter>,
     metrics: &Metrics,
 ) -> Body {
     let rpc = Rpc::at(path);
     // A stream of questions may pause as long as it likes between two of them.
     let whole = rpc != Some(Rpc::PreExecStream);
-    let mut body = Incoming::new(body, room, caller.who.clone(), whole);
+    let mut body = LimitedRequestBody::new(body, room, caller.who.clone(), whole);
     if let Ok(Identity::Person {
         organization: Some(of),
         ..
@@ -215,11 +218,11 @@ fn has_detail(headers: &HeaderMap) -> bool {
 pub fn with_detail(status: &Status) -> Status {
     let undecodable = status.code() == Grpc::Internal && status.message().contains("failed to decode");
     let failure = match status.code() {
-        Grpc::Internal if undecodable => Failure::new(Code::InvalidRequest, status.message()),
-        Grpc::OutOfRange => Failure::new(Code::MessageTooLarge, status.message()),
+        Grpc::Internal if undecodable => RpcError::new(Code::InvalidRequest, status.message()),
+        Grpc::OutOfRange => RpcError::new(Code::MessageTooLarge, status.message()),
         // Its status stays: probes and tools know it.
         other => {
-            let failure = Failure::new(without_detail(other), status.message());
+            let failure = RpcError::new(without_detail(other), status.message());
             let mut status = status.clone();
             let detail = MetadataValue::from_bytes(&failure.to_detail());
             status.metadata_mut().insert_bin(METADATA_KEY, detail);
@@ -260,7 +263,7 @@ const fn word(grpc: Grpc) -> &'static str {
 mod tests {
     use super::{named, with_detail};
     use tonic::{Code as Grpc, Status};
-    use wire::{Code, Failure};
+    use wire::{Code, RpcError};
 
     #[test]
     fn errors_of_grpc_itself_get_a_detail() {
@@ -290,7 +293,7 @@ mod tests {
         for (status, grpc, code) in rows {
             let detailed = with_detail(&status);
             assert_eq!(detailed.code(), grpc);
-            assert_eq!(Failure::from_status(&detailed).code, code, "{status}");
+            assert_eq!(RpcError::from_status(&detailed).code, code, "{status}");
         }
     }
 

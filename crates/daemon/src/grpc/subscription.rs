@@ -7,11 +7,11 @@ use machine::Event;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc, watch};
 use tonic::Status;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::auth::admission::Ask;
+use crate::auth::admission::RequestContext;
 use crate::identity::caller::Caller;
-use crate::state::Door;
+use crate::state::ServerState;
 
 /// Messages that wait for a slow reader.
 pub const WAITING: usize = 64;
@@ -21,24 +21,24 @@ pub const LOOK: Duration = Duration::from_secs(1);
 pub const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
 /// One stream's view of what happens.
-pub struct Follow {
+pub struct Subscription {
     events: broadcast::Receiver<Arc<Vec<Event>>>,
     draining: watch::Receiver<bool>,
-    leave: Leave,
+    leave: StreamLiveness,
     /// When it was given something last.
     looked: Instant,
 }
 
 /// Whether a stream may go on.
-pub struct Leave {
-    door: Arc<Door>,
+pub struct StreamLiveness {
+    door: Arc<ServerState>,
     caller: Arc<Caller>,
     /// Since when no leader is known here: what is stopped meanwhile nobody hears of.
     cut_off: Option<Instant>,
 }
 
-impl Leave {
-    pub fn new(door: &Arc<Door>, caller: &Arc<Caller>) -> Self {
+impl StreamLiveness {
+    pub fn new(door: &Arc<ServerState>, caller: &Arc<Caller>) -> Self {
         Self {
             door: Arc::clone(door),
             caller: Arc::clone(caller),
@@ -52,21 +52,21 @@ impl Leave {
             self.cut_off = None;
         } else if self.cut_off.get_or_insert_with(Instant::now).elapsed() >= LOOK {
             let why = "this node hears of no leader, nor of what is stopped meanwhile: follow another";
-            return Err(Failure::new(Code::DaemonUnavailable, why).to_status());
+            return Err(RpcError::new(Code::DaemonUnavailable, why).to_status());
         }
-        let counts = self.door.admission.named(&self.caller);
+        let counts = self.door.admission.authenticate(&self.caller);
         counts.map_err(|failure| self.door.status(failure))?;
         Ok(())
     }
 }
 
-impl Follow {
+impl Subscription {
     /// From now on, for as long as the caller counts.
-    pub fn new(door: &Arc<Door>, ask: &Ask) -> Self {
+    pub fn new(door: &Arc<ServerState>, ask: &RequestContext) -> Self {
         Self {
             events: door.node.reader().followed(),
             draining: door.draining.clone(),
-            leave: Leave::new(door, &ask.caller),
+            leave: StreamLiveness::new(door, &ask.caller),
             looked: Instant::now(),
         }
     }
@@ -87,7 +87,7 @@ impl Follow {
     /// None where nothing happened for a while.
     async fn happened<T>(&mut self, to: &mpsc::Sender<T>) -> Result<Option<Option<Arc<Vec<Event>>>>, Status> {
         let stopping =
-            || Failure::new(Code::DaemonUnavailable, "this node is stopping: follow another").to_status();
+            || RpcError::new(Code::DaemonUnavailable, "this node is stopping: follow another").to_status();
         tokio::select! {
             events = self.events.recv() => match events {
                 Ok(events) if events.is_empty() => Ok(Some(None)),

@@ -10,22 +10,22 @@ use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
-use cluster::Urgency;
-use console::{Login, Visitor};
+use cluster::Priority;
+use console::{AuthenticatedUser, Login};
 use decision::Timestamp;
-use gateway::Cluster;
+use gateway::RpcClient;
 use machine::command::{Command, ConsoleUsed};
 use machine::row::{CONSOLE_IDLE, CONSOLE_NOTED, Credential};
 use wire::rpc::Rpc;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
 use crate::auth::rbac::{Target, permits};
 use crate::config::ConfigError;
 use crate::http::oidc;
-use crate::http::router::Entrance;
+use crate::http::router::HttpState;
 use crate::identity::Identity;
-use crate::identity::api_key::Pass;
-use crate::identity::caller::{Caller, Shown};
+use crate::identity::api_key::ConsoleToken;
+use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::quota_key;
 
 /// How long it may take to note that a session is in use. Where it fails, the next page notes it.
@@ -35,15 +35,15 @@ const NOTE: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// A file of `[console.oidc]` cannot be used.
-pub fn routes(entrance: &Arc<Entrance>, cluster: Cluster) -> Result<Router, ConfigError> {
+pub fn routes(entrance: &Arc<HttpState>, cluster: RpcClient) -> Result<Router, ConfigError> {
     let pages = console::router(cluster)
         .layer(from_fn_with_state(Arc::clone(entrance), enter))
         .merge(oidc::routes(entrance)?);
-    Ok(pages.layer(from_fn(console::dressed)))
+    Ok(pages.layer(from_fn(console::security_headers)))
 }
 
 /// Finds who is there, and says it to the page.
-async fn enter(State(entrance): State<Arc<Entrance>>, request: Request, next: Next) -> Response {
+async fn enter(State(entrance): State<Arc<HttpState>>, request: Request, next: Next) -> Response {
     if console::is_public(request.uri().path()) {
         return next.run(request).await;
     }
@@ -58,7 +58,7 @@ async fn enter(State(entrance): State<Arc<Entrance>>, request: Request, next: Ne
             let answering = entrance.people.spawn(queue.run(next.run(request)));
             answering.await.unwrap_or_else(|_panicked| {
                 console::strangers(
-                    &Failure::new(Code::Internal, "the page could not be made"),
+                    &RpcError::new(Code::Internal, "the page could not be made"),
                     provider,
                 )
             })
@@ -69,13 +69,13 @@ async fn enter(State(entrance): State<Arc<Entrance>>, request: Request, next: Ne
     }
 }
 
-impl Entrance {
-    async fn visitor(&self, request: &Parts) -> Result<(Arc<Caller>, Visitor), Failure> {
+impl HttpState {
+    async fn visitor(&self, request: &Parts) -> Result<(Arc<Caller>, AuthenticatedUser), RpcError> {
         let connection = request.extensions.get::<Arc<Caller>>().cloned();
         let connection = connection.ok_or_else(|| self.stranger("a request of no connection"))?;
         let cookie = console::cookie(&request.headers);
         let link = console::link(&request.uri);
-        let caller = match link.or(cookie).and_then(Pass::parse) {
+        let caller = match link.or(cookie).and_then(ConsoleToken::parse) {
             Some(pass) => self.browser(&connection, &pass, link.is_some()).await?,
             None => None,
         };
@@ -87,7 +87,7 @@ impl Entrance {
             None => Login::Certificate,
         };
         let caller = caller.unwrap_or(connection);
-        let identity = self.door.admission.named(&caller)?;
+        let identity = self.door.admission.authenticate(&caller)?;
         let Identity::Person { .. } = identity else {
             return Err(self.stranger("the console is for people: agents and nodes have no business here"));
         };
@@ -95,7 +95,7 @@ impl Entrance {
             self.note_use(&caller);
         }
         let may = |rpc: &&Rpc| permits(identity, **rpc, Target::InState);
-        let visitor = Visitor {
+        let visitor = AuthenticatedUser {
             name: identity.to_string(),
             organization: identity.organization().map(|own| own.as_str().to_owned()),
             may: Rpc::ALL.iter().filter(may).copied().collect(),
@@ -109,9 +109,9 @@ impl Entrance {
     async fn browser(
         &self,
         connection: &Arc<Caller>,
-        pass: &Pass,
+        pass: &ConsoleToken,
         is_link: bool,
-    ) -> Result<Option<Arc<Caller>>, Failure> {
+    ) -> Result<Option<Arc<Caller>>, RpcError> {
         let found = self.credential(connection, pass.id()).await?;
         let found = found.filter(|found| found.secret == pass.digest());
         let Some((holder, console)) = found.and_then(|found| Some((found.holder, found.console?))) else {
@@ -129,15 +129,15 @@ impl Entrance {
         Ok(Some(Arc::new(Caller {
             address: connection.address,
             who: quota_key::of(&identity),
-            shown: Shown::Console(pass.id().clone(), Box::new(browser_key(pass.secret()))),
-            marks: console.marks.into_iter().chain([holder.name]).collect(),
+            shown: PresentedCredential::Console(pass.id().clone(), Box::new(browser_key(pass.secret()))),
+            revocation_keys: console.marks.into_iter().chain([holder.name]).collect(),
             identity: Ok(identity),
         })))
     }
 
     /// By this node's clock: the log's time stands while nothing is written.
     fn signed_in_ago(&self, caller: &Caller) -> Duration {
-        let Shown::Console(id, _) = &caller.shown else {
+        let PresentedCredential::Console(id, _) = &caller.shown else {
             return Duration::ZERO;
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -149,7 +149,7 @@ impl Entrance {
 
     /// A session lasts as long as somebody uses it. That is written down when a minute of it has gone.
     fn note_use(&self, caller: &Caller) {
-        let Shown::Console(id, _) = &caller.shown else {
+        let PresentedCredential::Console(id, _) = &caller.shown else {
             return;
         };
         let row = self.door.node.reader().row::<Credential>(id).ok().flatten();
@@ -165,7 +165,7 @@ impl Entrance {
         let (node, used) = (self.door.node.clone(), ConsoleUsed { id: id.clone() });
         tokio::spawn(async move {
             let noted = node
-                .propose(Command::ConsoleUsed(used), Urgency::Call, NOTE)
+                .propose(Command::ConsoleUsed(used), Priority::Call, NOTE)
                 .await;
             if let Err(why) = noted {
                 tracing::debug!(%why, "the use of a browser session was not noted");
@@ -173,8 +173,8 @@ impl Entrance {
         });
     }
 
-    pub fn stranger(&self, why: &str) -> Failure {
-        self.door.admission.nobody("console", why.to_owned())
+    pub fn stranger(&self, why: &str) -> RpcError {
+        self.door.admission.unauthenticated("console", why.to_owned())
     }
 }
 

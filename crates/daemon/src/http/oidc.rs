@@ -21,26 +21,26 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::get;
 use base64ct::{Base64, Base64UrlUnpadded, Encoding as _};
-use cluster::Room;
+use cluster::QuotaPool;
 use decision::Digest;
 use form_urlencoded::{Serializer, byte_serialize};
 use jsonwebtoken::jwk::JwkSet;
 use machine::command::Principal;
-use outbound::Outbound;
+use outbound::HttpClient;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use wire::proto::haltgate::admin::v1::CredentialsOpenConsoleRequest;
 use wire::rpc::Rpc;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
 use crate::config::{ConfigError, ConsoleSection, OidcSection};
 use crate::grpc::service::credentials::open_console;
 use crate::http::oidc::id_token::Claims;
-use crate::http::router::Entrance;
+use crate::http::router::HttpState;
 use crate::identity::Identity;
-use crate::identity::api_key::Pass;
-use crate::identity::caller::{Caller, Shown};
+use crate::identity::api_key::ConsoleToken;
+use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::quota_key;
 use crate::tls;
 
@@ -79,7 +79,7 @@ impl Default for ClaimNames {
 /// Who people are of whom a token says something that `ClaimNames` cannot read.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct PersonEntry {
+pub struct ClaimMapping {
     claim: String,
     /// What the claim is, or has among others.
     value: String,
@@ -87,7 +87,7 @@ pub struct PersonEntry {
     identity: String,
 }
 
-impl PersonEntry {
+impl ClaimMapping {
     /// Says whether it makes people of those whom it fits, whatever their names.
     pub fn names_people(&self) -> bool {
         Identity::of_person(&self.of("name")).is_ok()
@@ -151,7 +151,7 @@ impl OidcSection {
             message,
         };
         let read = |file: &Path| {
-            tls::own_alone(file).map_err(|error| wrong(error.to_string()))?;
+            tls::check_owner_only(file).map_err(|error| wrong(error.to_string()))?;
             let text = fs::read_to_string(file);
             text.map_err(|error| wrong(format!("{}: {error}", file.display())))
         };
@@ -164,9 +164,9 @@ impl OidcSection {
 ///
 /// # Errors
 /// One of them cannot be used.
-pub fn way(section: &OidcSection) -> Result<Outbound, ConfigError> {
+pub fn way(section: &OidcSection) -> Result<HttpClient, ConfigError> {
     section.secret()?;
-    Outbound::new(section.ca.as_deref(), section.private).map_err(|error| ConfigError::Wrong {
+    HttpClient::new(section.ca.as_deref(), section.private).map_err(|error| ConfigError::Wrong {
         key: "console.oidc.ca",
         message: error.to_string(),
     })
@@ -176,7 +176,7 @@ pub fn way(section: &OidcSection) -> Result<Outbound, ConfigError> {
 ///
 /// # Errors
 /// A file of `[console.oidc]` cannot be used.
-pub fn routes(entrance: &Arc<Entrance>) -> Result<Router, ConfigError> {
+pub fn routes(entrance: &Arc<HttpState>) -> Result<Router, ConfigError> {
     let Some(section) = &entrance.door.config.console.oidc else {
         return Ok(Router::new());
     };
@@ -186,7 +186,7 @@ pub fn routes(entrance: &Arc<Entrance>) -> Result<Router, ConfigError> {
         entrance: Arc::clone(entrance),
         section: section.clone(),
         way: way(section)?,
-        asking: Room::new(ASKING_MAX),
+        asking: QuotaPool::new(ASKING_MAX),
         known: Mutex::default(),
         stranger_recorded: Mutex::default(),
     };
@@ -205,7 +205,7 @@ async fn serve(State(provider): State<Arc<Provider>>, request: Request) -> Respo
     });
     let answer = answering
         .await
-        .unwrap_or_else(|_panicked| Err(Failure::new(Code::Internal, "the page could not be made")));
+        .unwrap_or_else(|_panicked| Err(RpcError::new(Code::Internal, "the page could not be made")));
     answer.unwrap_or_else(|failure| {
         let mut response = console::strangers(&failure, entrance.door.config.console.provider());
         console::keep_sign_in(&mut response, None);
@@ -215,22 +215,22 @@ async fn serve(State(provider): State<Arc<Provider>>, request: Request) -> Respo
 
 /// Whoever signs people in, as this node reaches them.
 struct Provider {
-    entrance: Arc<Entrance>,
+    entrance: Arc<HttpState>,
     section: OidcSection,
-    way: Outbound,
-    asking: Arc<Room>,
-    known: Mutex<Option<(Instant, Arc<Known>)>>,
+    way: HttpClient,
+    asking: Arc<QuotaPool>,
+    known: Mutex<Option<(Instant, Arc<ProviderMetadata>)>>,
     stranger_recorded: Mutex<Option<Instant>>,
 }
 
 /// What a provider says of itself.
-struct Known {
-    places: Places,
+struct ProviderMetadata {
+    places: DiscoveryDocument,
     keys: JwkSet,
 }
 
 #[derive(Deserialize)]
-struct Places {
+struct DiscoveryDocument {
     issuer: String,
     authorization_endpoint: String,
     token_endpoint: String,
@@ -250,7 +250,7 @@ struct Token {
 }
 
 impl Provider {
-    async fn answer(&self, request: &Parts) -> Result<Response, Failure> {
+    async fn answer(&self, request: &Parts) -> Result<Response, RpcError> {
         let door = &self.entrance.door;
         let stranger = |why: String| self.entrance.stranger(&why);
         let connection = request.extensions.get::<Arc<Caller>>();
@@ -263,8 +263,8 @@ impl Provider {
         let caller = Arc::new(Caller {
             address: connection.address,
             who: quota_key::of(&identity),
-            shown: Shown::Provider,
-            marks: vec![identity.to_string()],
+            shown: PresentedCredential::Provider,
+            revocation_keys: vec![identity.to_string()],
             identity: Ok(identity),
         });
         let ask = door.admit(Some(&caller), Rpc::CredentialsOpenConsole, LINK)?;
@@ -277,7 +277,7 @@ impl Provider {
     /// Sends the browser to the provider.
     async fn begin(&self) -> Result<Response, String> {
         let (section, known) = (&self.section, self.known(KNOWN).await?);
-        let drawn = Pass::draw();
+        let drawn = ConsoleToken::draw();
         let challenge = Base64UrlUnpadded::encode_string(drawn.digest().as_bytes());
         let query = Serializer::new(String::new())
             .append_pair("response_type", "code")
@@ -303,7 +303,7 @@ impl Provider {
             let mut pairs = form_urlencoded::parse(query.as_bytes());
             pairs.find_map(|(known, text)| (known == name).then(|| text.into_owned()))
         };
-        let drawn = console::sign_in_under_way(&request.headers).and_then(Pass::parse);
+        let drawn = console::sign_in_under_way(&request.headers).and_then(ConsoleToken::parse);
         // Whoever leads a browser here with a code of their own would have it signed in as themselves.
         let drawn = drawn.filter(|drawn| said("state").as_ref() == Some(&seen("state", drawn)));
         let drawn = drawn.ok_or_else(|| {
@@ -363,13 +363,13 @@ impl Provider {
     }
 
     /// Gives the code back for the token that says who somebody is.
-    async fn exchange(&self, place: &str, code: &str, drawn: &Pass) -> Result<String, String> {
+    async fn exchange(&self, place: &str, code: &str, drawn: &ConsoleToken) -> Result<String, String> {
         let (asked, form) = self.exchanged(place, code, drawn)?;
         let token: Token = self.ask(asked, form).await?;
         Ok(token.id_token)
     }
 
-    fn exchanged(&self, place: &str, code: &str, drawn: &Pass) -> Result<(Builder, String), String> {
+    fn exchanged(&self, place: &str, code: &str, drawn: &ConsoleToken) -> Result<(Builder, String), String> {
         let section = &self.section;
         let mut form = Serializer::new(String::new());
         form.append_pair("grant_type", "authorization_code")
@@ -398,7 +398,7 @@ impl Provider {
     }
 
     /// What the provider said of itself, not longer ago than this.
-    async fn known(&self, ago: Duration) -> Result<Arc<Known>, String> {
+    async fn known(&self, ago: Duration) -> Result<Arc<ProviderMetadata>, String> {
         let lately = self.known.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some((_, known)) = lately.filter(|(at, _)| at.elapsed() < ago) {
             return Ok(known);
@@ -406,7 +406,7 @@ impl Provider {
         let issuer = &self.section.issuer;
         let folder = issuer.trim_end_matches('/');
         let place = format!("{folder}/.well-known/openid-configuration");
-        let places: Places = self.ask(Request::get(place), String::new()).await?;
+        let places: DiscoveryDocument = self.ask(Request::get(place), String::new()).await?;
         if places.issuer != *issuer {
             let itself = brief(&places.issuer);
             return Err(format!(
@@ -415,7 +415,7 @@ impl Provider {
         }
         let keys: Keys = self.ask(Request::get(&places.jwks_uri), String::new()).await?;
         let keys = id_token::readable(keys.keys);
-        let known = Arc::new(Known { places, keys });
+        let known = Arc::new(ProviderMetadata { places, keys });
         let mut lately = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         *lately = Some((Instant::now(), Arc::clone(&known)));
         Ok(known)
@@ -469,7 +469,7 @@ fn brief(text: &str) -> String {
 }
 
 /// What others may see of what was drawn for a sign-in.
-fn seen(what: &str, drawn: &Pass) -> String {
+fn seen(what: &str, drawn: &ConsoleToken) -> String {
     Digest::of(format!("haltgate sign-in {what} v1\n{}", drawn.secret()).as_bytes()).to_string()
 }
 

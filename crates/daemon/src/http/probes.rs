@@ -12,17 +12,17 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use cluster::{Place, Room};
+use cluster::{Permit, QuotaPool};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep};
 
 use crate::identity::quota_key;
-use crate::state::Door;
+use crate::state::ServerState;
 use crate::state::emergency_stop;
 
 /// The routes of the HTTP port.
-pub fn router(door: Arc<Door>) -> Router {
+pub fn router(door: Arc<ServerState>) -> Router {
     Router::new()
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
@@ -31,7 +31,7 @@ pub fn router(door: Arc<Door>) -> Router {
 }
 
 /// The process lives as long as Raft does.
-async fn livez(State(door): State<Arc<Door>>) -> Response {
+async fn livez(State(door): State<Arc<ServerState>>) -> Response {
     match door.node.status().stopped {
         None => (StatusCode::OK, "ok\n").into_response(),
         Some(why) => (
@@ -43,8 +43,8 @@ async fn livez(State(door): State<Arc<Door>>) -> Response {
 }
 
 /// It can decide, or says what is in the way, one line each.
-async fn readyz(State(door): State<Arc<Door>>) -> Response {
-    let mut obstacles = door.obstacles();
+async fn readyz(State(door): State<Arc<ServerState>>) -> Response {
+    let mut obstacles = door.readiness_failures();
     // What was pulled by hand is not looked for: it holds from this moment on.
     if door.emergency.is_engaged() && obstacles.is_empty() {
         obstacles.push(emergency_stop::ENGAGED.to_owned());
@@ -65,7 +65,7 @@ async fn readyz(State(door): State<Arc<Door>>) -> Response {
     (status, lines).into_response()
 }
 
-async fn metrics(State(door): State<Arc<Door>>) -> Response {
+async fn metrics(State(door): State<Arc<ServerState>>) -> Response {
     crate::tasks::metrics_collector::now(&door);
     match door.metrics.text() {
         Ok(text) => ([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], text).into_response(),
@@ -82,32 +82,32 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// A listener that keeps few connections, none for long.
 #[derive(Debug)]
-pub struct Few {
+pub struct LimitedListener {
     listener: TcpListener,
-    places: Arc<Room>,
+    places: Arc<QuotaPool>,
 }
 
-impl Few {
+impl LimitedListener {
     pub fn of(listener: TcpListener) -> Self {
         Self {
             listener,
-            places: Room::new(CONNECTIONS_MAX),
+            places: QuotaPool::new(CONNECTIONS_MAX),
         }
     }
 }
 
-impl axum::serve::Listener for Few {
-    type Io = Brief;
+impl axum::serve::Listener for LimitedListener {
+    type Io = DeadlineStream;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Brief, SocketAddr) {
+    async fn accept(&mut self) -> (DeadlineStream, SocketAddr) {
         loop {
             let (stream, address) = axum::serve::Listener::accept(&mut self.listener).await;
             // Without a place it is closed: whoever came first and says nothing is gone a second later.
             let Some(place) = self.places.take(&quota_key::at(address.ip()), 1) else {
                 continue;
             };
-            let brief = Brief {
+            let brief = DeadlineStream {
                 stream,
                 ends: Box::pin(tokio::time::sleep(SILENCE_MAX)),
                 has_spoken: false,
@@ -124,14 +124,14 @@ impl axum::serve::Listener for Few {
 
 /// A connection that ends when its time is up.
 #[derive(Debug)]
-pub struct Brief {
+pub struct DeadlineStream {
     stream: TcpStream,
     ends: Pin<Box<Sleep>>,
     has_spoken: bool,
-    _place: Place,
+    _place: Permit,
 }
 
-impl AsyncRead for Brief {
+impl AsyncRead for DeadlineStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -149,7 +149,7 @@ impl AsyncRead for Brief {
     }
 }
 
-impl AsyncWrite for Brief {
+impl AsyncWrite for DeadlineStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         if self.ends.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));

@@ -9,27 +9,27 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
-use cluster::Room;
+use cluster::QuotaPool;
 use decision::CredentialId;
-use gateway::{Cluster, Problem, Rpcs};
+use gateway::{Problem, RpcClient, Rpcs};
 use machine::query;
 use machine::row::Credential;
 use store::StateView;
 use tokio::runtime::Handle;
 use tonic::body::Body;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
 use crate::config::ConfigError;
 use crate::http::console_auth;
 use crate::http::slack;
 use crate::identity::Identity;
 use crate::identity::api_key::ApiKey;
-use crate::identity::caller::{Caller, Shown};
+use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::quota_key;
 use crate::limits::fair_scheduler::FairQueues;
-use crate::limits::request_body::{INCOMING_BYTES_MAX, Incoming};
-use crate::limits::token_bucket::Limit;
-use crate::state::Door;
+use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody};
+use crate::limits::token_bucket::RateLimiter;
+use crate::state::ServerState;
 use crate::telemetry::metrics::Metrics;
 
 /// Keys a second from one network that this node does not know: each costs the leader a question.
@@ -38,11 +38,11 @@ const UNKNOWN_MAX: u32 = 10;
 const LOOK: Duration = Duration::from_secs(2);
 
 /// What the port needs besides the RPCs.
-pub struct Entrance {
-    pub door: Arc<Door>,
+pub struct HttpState {
+    pub door: Arc<ServerState>,
     /// Room for bodies that are not whole.
-    incoming: Arc<Room>,
-    unknown: Limit<Arc<str>>,
+    incoming: Arc<QuotaPool>,
+    unknown: RateLimiter<Arc<str>>,
     /// Where people are served: agents' calls have threads of their own.
     pub people: Handle,
     /// Of the console's pages there.
@@ -53,16 +53,16 @@ pub struct Entrance {
 ///
 /// # Errors
 /// A file of `[console.oidc]` cannot be used.
-pub fn routes(door: &Arc<Door>, rpcs: Rpcs) -> Result<Router, ConfigError> {
-    let entrance = Arc::new(Entrance {
+pub fn routes(door: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigError> {
+    let entrance = Arc::new(HttpState {
         door: Arc::clone(door),
-        incoming: Room::new(INCOMING_BYTES_MAX),
-        unknown: Limit::new(UNKNOWN_MAX),
+        incoming: QuotaPool::new(INCOMING_BYTES_MAX),
+        unknown: RateLimiter::new(UNKNOWN_MAX),
         people: Handle::current(),
         queues: FairQueues::new(),
     });
     let counts = Arc::new(door.metrics.clone());
-    let cluster = Cluster::new(rpcs, door.config.limits.pre_exec_bytes, counts);
+    let cluster = RpcClient::new(rpcs, door.config.limits.pre_exec_bytes, counts);
     let of_people = match door.config.console.enabled {
         true => console_auth::routes(&entrance, cluster.clone())?,
         false => Router::new(),
@@ -70,7 +70,7 @@ pub fn routes(door: &Arc<Door>, rpcs: Rpcs) -> Result<Router, ConfigError> {
     let of_slack = slack::routes(&entrance, cluster.clone());
     let of_agents = gateway::router(cluster)
         .layer(from_fn_with_state(entrance, enter))
-        .layer(from_fn(gateway::closed));
+        .layer(from_fn(gateway::fail_closed));
     let all = of_agents.merge(of_people).merge(of_slack);
     Ok(all.layer(from_fn_with_state(door.metrics.clone(), measured)))
 }
@@ -91,11 +91,11 @@ async fn measured(State(metrics): State<Metrics>, request: Request, next: Next) 
 }
 
 /// Finds who calls, and counts the body as it comes.
-async fn enter(State(entrance): State<Arc<Entrance>>, request: Request, next: Next) -> Response {
+async fn enter(State(entrance): State<Arc<HttpState>>, request: Request, next: Next) -> Response {
     let connection = request.extensions().get::<Arc<Caller>>().cloned();
     let found = match (connection, shown(request.headers())) {
         (None, _) => {
-            return Problem(Failure::new(Code::Internal, "a request of no connection")).into_response();
+            return Problem(RpcError::new(Code::Internal, "a request of no connection")).into_response();
         }
         (Some(connection), None) => Ok(connection),
         (Some(connection), Some(key)) => entrance.holder(&connection, key).await,
@@ -105,7 +105,7 @@ async fn enter(State(entrance): State<Arc<Entrance>>, request: Request, next: Ne
         Err(failure) => return Problem(failure).into_response(),
     };
     if !gateway::is_public(request.uri().path())
-        && let Err(failure) = entrance.door.admission.named(&caller)
+        && let Err(failure) = entrance.door.admission.authenticate(&caller)
     {
         return Problem(failure).into_response();
     }
@@ -127,17 +127,17 @@ fn shown(headers: &HeaderMap) -> Option<&str> {
     bearer.or_else(named)
 }
 
-impl Entrance {
+impl HttpState {
     /// A request as its caller's: its body takes of that caller's share as it comes.
     pub fn counted(&self, mut request: Request, caller: Arc<Caller>) -> Request {
         let (room, who) = (Arc::clone(&self.incoming), caller.who.clone());
         request.extensions_mut().insert(caller);
-        request.map(|body| axum::body::Body::new(Incoming::new(Body::new(body), room, who, true)))
+        request.map(|body| axum::body::Body::new(LimitedRequestBody::new(Body::new(body), room, who, true)))
     }
 
     /// Whoever holds the key that was shown. The digest of a secret is compared, so that the time it takes tells nothing of it.
-    async fn holder(&self, connection: &Arc<Caller>, key: &str) -> Result<Arc<Caller>, Failure> {
-        let nobody = |why: &str| self.door.admission.nobody("key", why.to_owned());
+    async fn holder(&self, connection: &Arc<Caller>, key: &str) -> Result<Arc<Caller>, RpcError> {
+        let nobody = |why: &str| self.door.admission.unauthenticated("key", why.to_owned());
         let key = ApiKey::parse(key)
             .ok_or_else(|| nobody("this is no key: one begins with hg_ and has 69 letters"))?;
         let credential = self.credential(connection, &key.id).await?;
@@ -159,8 +159,8 @@ impl Entrance {
         Ok(Arc::new(Caller {
             address: connection.address,
             who: quota_key::of(&identity),
-            shown: Shown::Key(key.id),
-            marks: vec![credential.holder.name],
+            shown: PresentedCredential::Key(key.id),
+            revocation_keys: vec![credential.holder.name],
             identity: Ok(identity),
         }))
     }
@@ -170,9 +170,9 @@ impl Entrance {
         &self,
         connection: &Caller,
         id: &CredentialId,
-    ) -> Result<Option<Credential>, Failure> {
+    ) -> Result<Option<Credential>, RpcError> {
         let read = |view: &StateView<'_>| query::credential(view, id);
-        if let Some(here) = self.door.local(read)? {
+        if let Some(here) = self.door.read_local(read)? {
             return Ok(Some(here));
         }
         if let Err(wait) = self.unknown.take(connection.who.name(), Instant::now()) {
@@ -180,10 +180,10 @@ impl Entrance {
                 .unwrap_or(u64::MAX)
                 .saturating_add(1);
             let why = "too many keys from this network that nobody knows";
-            return Err(Failure::new(Code::RateLimited, why).retry_after_ms(wait_ms));
+            return Err(RpcError::new(Code::RateLimited, why).retry_after_ms(wait_ms));
         }
         let read = self.door.node.read(LOOK, read).await;
         read.map_err(|why| self.door.unavailable(&why))?
-            .map_err(|fault| Failure::new(Code::DaemonUnavailable, fault.to_string()))
+            .map_err(|fault| RpcError::new(Code::DaemonUnavailable, fault.to_string()))
     }
 }

@@ -9,38 +9,38 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
-use channels::{Channel, Pressed, Setting, Way};
-use gateway::{Asked, Cluster, Problem};
+use channels::{ButtonAction, Channel, ChannelConfig, Transport};
+use gateway::{Problem, RequestMeta, RpcClient};
 use wire::proto::haltgate::admin::v1 as admin;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
 use crate::config::ConfigError;
-use crate::http::router::Entrance;
+use crate::http::router::HttpState;
 use crate::identity::Identity;
-use crate::identity::caller::{Caller, Shown};
+use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::quota_key;
-use crate::tls::{own_alone, wall_seconds};
+use crate::tls::{check_owner_only, wall_seconds};
 
 /// What Slack posts about one press has some KiB.
 const PRESS_BYTES_MAX: usize = 64 * 1024;
 
-type Buttons = (Arc<Entrance>, Cluster);
+type Buttons = (Arc<HttpState>, RpcClient);
 
 /// Says whether a channel can be used, as far as its files and its people tell.
 ///
 /// # Errors
 /// What it has wrong.
-pub fn check(channel: &Setting) -> Result<(), ConfigError> {
+pub fn check(channel: &ChannelConfig) -> Result<(), ConfigError> {
     let wrong = |why: String| ConfigError::Wrong {
         key: "channel",
         message: format!("{}: {why}", channel.name),
     };
     channel.check_files().map_err(wrong)?;
-    if let Way::Slack(slack) = &channel.to
+    if let Transport::Slack(slack) = &channel.to
         && let Some(decide) = &slack.decide
     {
         // Whoever reads it decides in the name of any of these people.
-        own_alone(&decide.signing_secret).map_err(|error| wrong(error.to_string()))?;
+        check_owner_only(&decide.signing_secret).map_err(|error| wrong(error.to_string()))?;
         for person in decide.people.values() {
             Identity::of_person(person).map_err(|why| wrong(format!("people: {person}: {why}")))?;
         }
@@ -49,7 +49,7 @@ pub fn check(channel: &Setting) -> Result<(), ConfigError> {
 }
 
 /// The path that a Slack app posts to, where one may decide.
-pub fn routes(entrance: &Arc<Entrance>, cluster: Cluster) -> Router {
+pub fn routes(entrance: &Arc<HttpState>, cluster: RpcClient) -> Router {
     let decides = |channel: &Arc<Channel>| channel.slack().is_some_and(|slack| slack.decide.is_some());
     match entrance.door.channels.iter().any(decides) {
         true => Router::new()
@@ -62,7 +62,7 @@ pub fn routes(entrance: &Arc<Entrance>, cluster: Cluster) -> Router {
 /// Slack waits three seconds for an answer: what comes of it is said in the message.
 async fn press(State((entrance, cluster)): State<Buttons>, request: Request) -> Response {
     let Some(connection) = request.extensions().get::<Arc<Caller>>().cloned() else {
-        return Problem(Failure::new(Code::Internal, "a request of no connection")).into_response();
+        return Problem(RpcError::new(Code::Internal, "a request of no connection")).into_response();
     };
     let (parts, body) = entrance.counted(request, Arc::clone(&connection)).into_parts();
     let body = to_bytes(body, PRESS_BYTES_MAX).await.unwrap_or_default();
@@ -81,7 +81,7 @@ async fn press(State((entrance, cluster)): State<Buttons>, request: Request) -> 
     };
     let Some((channel, pressed)) = entrance.door.channels.iter().find_map(of_channel) else {
         let why = "no channel's signing secret vouches for this, or it is older than five minutes";
-        return Problem(entrance.door.admission.nobody("slack", why.to_owned())).into_response();
+        return Problem(entrance.door.admission.unauthenticated("slack", why.to_owned())).into_response();
     };
     let people = entrance.people.clone();
     people.spawn(async move {
@@ -98,28 +98,28 @@ async fn press(State((entrance, cluster)): State<Buttons>, request: Request) -> 
 }
 
 async fn decide(
-    cluster: &Cluster,
+    cluster: &RpcClient,
     connection: &Caller,
     mut parts: Parts,
-    pressed: &Pressed,
-) -> Result<String, Failure> {
+    pressed: &ButtonAction,
+) -> Result<String, RpcError> {
     let person = pressed.person.as_ref().ok_or_else(|| {
         let why = format!(
             "the channel's settings name no person for the Slack user {}",
             pressed.user
         );
-        Failure::new(Code::PermissionDenied, why)
+        RpcError::new(Code::PermissionDenied, why)
     })?;
     let identity = Identity::of_person(person);
-    let identity = identity.map_err(|why| Failure::new(Code::Unauthenticated, why.to_string()))?;
+    let identity = identity.map_err(|why| RpcError::new(Code::Unauthenticated, why.to_string()))?;
     parts.extensions.insert(Arc::new(Caller {
         address: connection.address,
         who: quota_key::of(&identity),
-        shown: Shown::Nothing,
-        marks: vec![person.clone()],
+        shown: PresentedCredential::Nothing,
+        revocation_keys: vec![person.clone()],
         identity: Ok(identity),
     }));
-    let Ok(asked) = Asked::from_request_parts(&mut parts, &()).await;
+    let Ok(asked) = RequestMeta::from_request_parts(&mut parts, &()).await;
     let (ruling, done) = match pressed.ruling.as_str() {
         "approve" => (
             admin::Ruling::Approve,
@@ -142,14 +142,14 @@ async fn decide(
     match &after {
         Some((by, _)) if by != person || after == before => {
             let why = format!("{by} has decided about approval {} already", pressed.approval);
-            Err(Failure::new(Code::RequestConflict, why))
+            Err(RpcError::new(Code::RequestConflict, why))
         }
         _ => Ok(format!("{person} {done}")),
     }
 }
 
 /// Who decided last, and when.
-async fn decision_of(cluster: &Cluster, asked: &Asked, approval: &str) -> Option<(String, i64)> {
+async fn decision_of(cluster: &RpcClient, asked: &RequestMeta, approval: &str) -> Option<(String, i64)> {
     let request = admin::ApprovalsGetRequest {
         approval_id: approval.to_owned(),
     };

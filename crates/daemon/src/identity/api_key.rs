@@ -63,12 +63,12 @@ impl ApiKey {
 }
 
 /// What opens the console: 256 random bits, whose SHA-256 says which session it is.
-pub struct Pass {
+pub struct ConsoleToken {
     id: CredentialId,
     secret: String,
 }
 
-impl fmt::Debug for Pass {
+impl fmt::Debug for ConsoleToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pass")
             .field("id", &self.id)
@@ -76,7 +76,7 @@ impl fmt::Debug for Pass {
     }
 }
 
-impl Pass {
+impl ConsoleToken {
     pub fn draw() -> Self {
         loop {
             if let Some(pass) = Self::parse(&letters(SECRET)) {

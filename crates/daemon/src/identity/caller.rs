@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::atomic::AtomicU64;
 
 use audit::Signer;
-use cluster::Who;
+use cluster::QuotaKey;
 use decision::CredentialId;
 use rustls_pki_types::CertificateDer;
 
@@ -16,15 +16,15 @@ pub struct Caller {
     pub identity: Result<Identity, NoIdentity>,
     pub address: IpAddr,
     /// Whose share it takes of everything that many share.
-    pub who: Who,
-    pub shown: Shown,
+    pub who: QuotaKey,
+    pub shown: PresentedCredential,
     /// Everything that it can be revoked by.
-    pub marks: Vec<String>,
+    pub revocation_keys: Vec<String>,
 }
 
 /// What says who it is.
 #[derive(Debug)]
-pub enum Shown {
+pub enum PresentedCredential {
     Nothing,
     /// Whoever signs people in has just named them (`oidc`): they get a link, and nothing else.
     Provider,

@@ -2,19 +2,19 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use cluster::Who;
+use cluster::QuotaKey;
 
 use crate::identity::Identity;
 
-pub fn of(identity: &Identity) -> Who {
-    Who::new(
+pub fn of(identity: &Identity) -> QuotaKey {
+    QuotaKey::new(
         identity.organization().map(|id| id.as_str()),
         &identity.to_string(),
     )
 }
 
 /// Whoever has one address of a network has them all: the first 64 bits of IPv6, an address of IPv4.
-pub fn at(address: IpAddr) -> Who {
+pub fn at(address: IpAddr) -> QuotaKey {
     let network = match address {
         IpAddr::V4(_) => address,
         IpAddr::V6(six) => match six.to_ipv4_mapped() {
@@ -22,5 +22,5 @@ pub fn at(address: IpAddr) -> Who {
             None => Ipv6Addr::from(u128::from(six) & !u128::from(u64::MAX)).into(),
         },
     };
-    Who::new(None, &network.to_string())
+    QuotaKey::new(None, &network.to_string())
 }

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use decision::OrganizationId;
 use wire::rpc::Rpc;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::limits::token_bucket::{Limit, ms_after, too_often};
+use crate::limits::token_bucket::{RateLimiter, ms_after, rate_limited};
 
 /// Bytes a second of one person at this node. An organization has twice as many, so that colleagues find some left.
 const PACED_BYTES: u32 = 128 << 10;
@@ -25,26 +25,26 @@ const STOPS_MAX: u32 = 100;
 const STOP_WAITS: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
-pub struct Pace {
-    people: Limit<Arc<str>>,
-    organizations: Limit<OrganizationId>,
-    orders: Limit<Arc<str>>,
+pub struct AdminRateLimiter {
+    people: RateLimiter<Arc<str>>,
+    organizations: RateLimiter<OrganizationId>,
+    orders: RateLimiter<Arc<str>>,
     /// By whether they are halts.
-    stops: Limit<(Arc<str>, bool)>,
+    stops: RateLimiter<(Arc<str>, bool)>,
 }
 
-impl Default for Pace {
+impl Default for AdminRateLimiter {
     fn default() -> Self {
         Self {
-            people: Limit::new(PACED_BYTES),
-            organizations: Limit::new(2 * PACED_BYTES),
-            orders: Limit::new(ORDERS_MAX),
-            stops: Limit::new(STOPS_MAX),
+            people: RateLimiter::new(PACED_BYTES),
+            organizations: RateLimiter::new(2 * PACED_BYTES),
+            orders: RateLimiter::new(ORDERS_MAX),
+            stops: RateLimiter::new(STOPS_MAX),
         }
     }
 }
 
-impl Pace {
+impl AdminRateLimiter {
     /// Lets a message of any length in once those before it are paid for. It is refused and not kept waiting: unread, it would
     /// fill its connection's window, and a halt behind it could not be sent.
     pub fn message(
@@ -53,7 +53,7 @@ impl Pace {
         organization: &OrganizationId,
         bytes: usize,
         now: Instant,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), RpcError> {
         if bytes <= UNPACED_BYTES {
             return Ok(());
         }
@@ -79,11 +79,11 @@ impl Pace {
         certificate_bytes: usize,
         within: Duration,
         now: Instant,
-    ) -> Result<Duration, Failure> {
+    ) -> Result<Duration, RpcError> {
         let further = certificate_bytes / UNPACED_BYTES;
         if !rpc.stops() {
             let taken = self.orders.take(Arc::clone(&person), now);
-            taken.map_err(|wait| too_often("orders", wait))?;
+            taken.map_err(|wait| rate_limited("orders", wait))?;
             self.orders.spend(person, further, now);
             return Ok(Duration::ZERO);
         }
@@ -98,12 +98,12 @@ impl Pace {
 }
 
 /// Clients send again after this, and give up at RATE_LIMITED.
-fn later(wait: Duration, what: &str) -> Failure {
+fn later(wait: Duration, what: &str) -> RpcError {
     let wait_ms = ms_after(wait);
     let why = format!(
         "{what} have come too fast from this person or organization: send this again in {wait_ms} ms, and fewer at once"
     );
-    Failure::new(Code::DaemonUnavailable, why).retry_after_ms(wait_ms)
+    RpcError::new(Code::DaemonUnavailable, why).retry_after_ms(wait_ms)
 }
 
 #[cfg(test)]
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn long_messages_are_paid_for_by_their_sender_first() {
-        let (pace, start) = (Pace::default(), Instant::now());
+        let (pace, start) = (AdminRateLimiter::default(), Instant::now());
         // When in seconds, who, of which organization, bytes, and whether it is let in.
         let rows = [
             (0, "eve", "acme", usize::MAX, true),
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn an_order_is_counted_with_its_senders_own_and_a_refused_one_costs_nothing() {
-        let (pace, now) = (Pace::default(), Instant::now());
+        let (pace, now) = (AdminRateLimiter::default(), Instant::now());
         // Who, what, bytes of certificates, with how much time; of a thousand how many are let in, and the last one's wait.
         let rows = [
             ("eve", Rpc::GuardsPutBundle, 2_047, 5_000, 100, Some(0)),

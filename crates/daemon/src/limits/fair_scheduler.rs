@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 
-use cluster::Who;
+use cluster::QuotaKey;
 use futures::task::AtomicWaker;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -19,7 +19,7 @@ use tokio_util::sync::PollSemaphore;
 use crate::identity::caller::Caller;
 
 tokio::task_local! {
-    static CURRENT: (FairQueue, Arc<Pass>);
+    static CURRENT: (FairQueue, Arc<Bypass>);
 }
 
 /// The queues of one port.
@@ -43,7 +43,7 @@ pub struct FairQueue(Vec<Arc<Semaphore>>);
 
 /// Lets a task take one step out of its turn.
 #[derive(Debug, Default)]
-struct Pass {
+struct Bypass {
     is_given: AtomicBool,
     task: AtomicWaker,
 }
@@ -63,12 +63,12 @@ impl FairQueues {
     pub fn of_caller(&self, caller: &Caller) -> FairQueue {
         match &caller.identity {
             Ok(identity) if identity.organization().is_none() => FairQueue::default(),
-            Ok(_) if !caller.is_agent() => self.of(&Who::new(None, &caller.who.name())),
+            Ok(_) if !caller.is_agent() => self.of(&QuotaKey::new(None, &caller.who.name())),
             Ok(_) | Err(_) => self.of(&caller.who),
         }
     }
 
-    pub fn of(&self, who: &Who) -> FairQueue {
+    pub fn of(&self, who: &QuotaKey) -> FairQueue {
         let mut named = self.named.lock().unwrap_or_else(PoisonError::into_inner);
         if named.queues.len() >= named.swept_at {
             named.queues.retain(|_, queue| Arc::strong_count(queue) > 1);
@@ -88,7 +88,7 @@ impl FairQueue {
     /// INVARIANT: this is polled whenever its task is woken. A turn that is not taken is missed by all behind it.
     pub fn run<F: Future>(self, work: F) -> impl Future<Output = F::Output> + use<F> {
         let mut queues = Vec::from_iter(self.0.iter().cloned().map(PollSemaphore::new));
-        let (mut turns, pass) = (Vec::new(), Arc::<Pass>::default());
+        let (mut turns, pass) = (Vec::new(), Arc::<Bypass>::default());
         let mut work = Box::pin(CURRENT.scope((self, Arc::clone(&pass)), work));
         poll_fn(move |context| {
             // Its identity's turn is kept while it waits for its organization's: so colleagues alternate there.
@@ -112,7 +112,7 @@ impl FairQueue {
 }
 
 /// The queue of the task that asks, where it has one, and that task's pass.
-fn current() -> Option<(FairQueue, Arc<Pass>)> {
+fn current() -> Option<(FairQueue, Arc<Bypass>)> {
     let current = CURRENT.try_with(Clone::clone).ok();
     current.filter(|(queue, _)| !queue.0.is_empty())
 }
@@ -161,8 +161,8 @@ mod tests {
 
     const SOON: Duration = Duration::from_secs(10);
 
-    fn who(organization: &str, identity: &str) -> Who {
-        Who::new(Some(organization), &format!("{organization}/{identity}"))
+    fn who(organization: &str, identity: &str) -> QuotaKey {
+        QuotaKey::new(Some(organization), &format!("{organization}/{identity}"))
     }
 
     /// Each of eve's steps keeps its thread until the test is over.

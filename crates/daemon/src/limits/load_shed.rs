@@ -19,7 +19,7 @@ type Queues = HashMap<Option<OrganizationId>, Queue>;
 
 /// The single calls that wait for their verdicts at this node.
 #[derive(Debug)]
-pub struct Overload {
+pub struct LoadShedder {
     /// What a call may wait; zero: nobody is refused.
     span: Duration,
     /// Of those who have calls under way, or whose last ones were shed.
@@ -35,11 +35,11 @@ struct Queue {
     /// For how many spans it has been too long.
     stood: u32,
     began: Instant,
-    span: Span,
+    span: WindowStats,
 }
 
 #[derive(Debug, Default)]
-struct Span {
+struct WindowStats {
     decided: usize,
     /// Decided, or given up.
     any_ended: bool,
@@ -48,14 +48,14 @@ struct Span {
 
 /// One call under way, until this is dropped.
 #[derive(Debug)]
-pub struct Waiting<'o> {
-    overload: &'o Overload,
+pub struct InFlightGuard<'o> {
+    overload: &'o LoadShedder,
     organization: Option<OrganizationId>,
     identity: Arc<str>,
     is_decided: bool,
 }
 
-impl Overload {
+impl LoadShedder {
     pub fn new(span: Duration) -> Self {
         let queues = Mutex::default();
         Self { span, queues }
@@ -67,7 +67,7 @@ impl Overload {
         organization: Option<&OrganizationId>,
         identity: Arc<str>,
         now: Instant,
-    ) -> Option<Waiting<'_>> {
+    ) -> Option<InFlightGuard<'_>> {
         let mut queues = self.lock();
         let queue = queues
             .entry(organization.cloned())
@@ -82,7 +82,7 @@ impl Overload {
         }
         queue.under_way += 1;
         *queue.by_identity.entry(Arc::clone(&identity)).or_default() += 1;
-        Some(Waiting {
+        Some(InFlightGuard {
             overload: self,
             organization: organization.cloned(),
             identity,
@@ -103,7 +103,7 @@ impl Queue {
             most: UNSHED_CALLS,
             stood: 0,
             began,
-            span: Span::default(),
+            span: WindowStats::default(),
         }
     }
 
@@ -123,13 +123,13 @@ impl Queue {
     }
 }
 
-impl Waiting<'_> {
+impl InFlightGuard<'_> {
     pub fn decided(mut self) {
         self.is_decided = true;
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         let mut queues = self.overload.lock();
         let Some(queue) = queues.get_mut(&self.organization) else {
@@ -156,7 +156,7 @@ mod tests {
 
     use decision::OrganizationId;
 
-    use super::Overload;
+    use super::LoadShedder;
 
     /// Ten seconds of one organization, in milliseconds.
     struct Load {
@@ -177,7 +177,7 @@ mod tests {
 
     /// Gives when the last call was refused and, of the last second, the verdicts and the longest wait.
     fn run(load: &Load) -> (Option<u64>, usize, u64) {
-        let (start, overload) = (Instant::now(), Overload::new(Duration::from_millis(load.span)));
+        let (start, overload) = (Instant::now(), LoadShedder::new(Duration::from_millis(load.span)));
         let [acme, globex] = ["acme", "globex"].map(|name| OrganizationId::parse(name).ok());
         let (mut queue, mut refused, mut waits) = (VecDeque::new(), None, Vec::new());
         let mut identities = (0..load.identities).cycle();

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use cluster::{Place, Room, Who};
+use cluster::{Permit, QuotaKey, QuotaPool};
 use http_body::{Frame, SizeHint};
 use tokio::time::Sleep;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
 /// Bytes of unfinished messages that a node keeps: 256 of the largest, or thousands of calls.
 pub const INCOMING_BYTES_MAX: usize = 256 << 20;
@@ -22,32 +22,32 @@ pub const AHEAD_BYTES_MAX: usize = 64 << 20;
 const MESSAGE: Duration = Duration::from_secs(5);
 
 /// The body of a request, counted as it comes.
-pub struct Incoming {
+pub struct LimitedRequestBody {
     body: Body,
-    room: Arc<Room>,
-    who: Who,
+    room: Arc<QuotaPool>,
+    who: QuotaKey,
     /// Given back with the message.
-    taken: Vec<Place>,
+    taken: Vec<Permit>,
     /// When what has begun has to be whole.
     ends: Option<Pin<Box<Sleep>>>,
     /// Of a stream: the message that comes.
-    coming: Option<Coming>,
+    coming: Option<FrameProgress>,
     /// Where its length counts.
-    single: Option<Single>,
+    single: Option<UnaryLengthCheck>,
 }
 
 /// A body of one message, which may be refused by the length that it announces.
-struct Single {
+struct UnaryLengthCheck {
     /// Until the head is whole.
     check: Option<LengthCheck>,
     head: Vec<u8>,
     bytes: usize,
 }
 
-type LengthCheck = Box<dyn FnOnce(usize) -> Result<(), Failure> + Send>;
+type LengthCheck = Box<dyn FnOnce(usize) -> Result<(), RpcError> + Send>;
 
-impl Single {
-    fn take(&mut self, data: &[u8]) -> Result<(), Failure> {
+impl UnaryLengthCheck {
+    fn take(&mut self, data: &[u8]) -> Result<(), RpcError> {
         self.bytes = self.bytes.saturating_add(data.len());
         self.head
             .extend(data.iter().take(HEAD.saturating_sub(self.head.len())));
@@ -56,7 +56,7 @@ impl Single {
         };
         // gRPC's own code would decode every further one.
         if self.bytes > length.saturating_add(HEAD) {
-            return Err(Failure::new(Code::InvalidRequest, "this call takes one message"));
+            return Err(RpcError::new(Code::InvalidRequest, "this call takes one message"));
         }
         self.check.take().map_or(Ok(()), |check| check(length))
     }
@@ -64,7 +64,7 @@ impl Single {
 
 /// How far one message of a stream has come: gRPC sends a flag and the length before each.
 #[derive(Debug, Default)]
-struct Coming {
+struct FrameProgress {
     head: Vec<u8>,
     left: usize,
 }
@@ -77,7 +77,7 @@ fn length(head: &[u8]) -> Option<usize> {
     Some(usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX))
 }
 
-impl Coming {
+impl FrameProgress {
     /// Takes in what came; gives how much of it belongs to a message that is not whole, and whether one has become so.
     fn take(&mut self, mut data: &[u8]) -> (usize, bool) {
         let (mut begun, mut ended) = (0_usize, false);
@@ -111,22 +111,22 @@ impl Coming {
     }
 }
 
-impl Incoming {
-    pub fn new(body: Body, room: Arc<Room>, who: Who, whole: bool) -> Self {
+impl LimitedRequestBody {
+    pub fn new(body: Body, room: Arc<QuotaPool>, who: QuotaKey, whole: bool) -> Self {
         Self {
             body,
             room,
             who,
             taken: Vec::new(),
             ends: whole.then(|| Box::pin(tokio::time::sleep(MESSAGE))),
-            coming: (!whole).then(Coming::default),
+            coming: (!whole).then(FrameProgress::default),
             single: None,
         }
     }
 
     /// Takes one message only, and has it refused by the length that it announces, before any more of it is read.
-    pub fn check_length(&mut self, check: impl FnOnce(usize) -> Result<(), Failure> + Send + 'static) {
-        self.single = Some(Single {
+    pub fn check_length(&mut self, check: impl FnOnce(usize) -> Result<(), RpcError> + Send + 'static) {
+        self.single = Some(UnaryLengthCheck {
             check: Some(Box::new(check)),
             head: Vec::new(),
             bytes: 0,
@@ -134,7 +134,7 @@ impl Incoming {
     }
 }
 
-impl http_body::Body for Incoming {
+impl http_body::Body for LimitedRequestBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -147,14 +147,14 @@ impl http_body::Body for Incoming {
             Poll::Ready(Some(Ok(frame))) => frame,
             Poll::Ready(other) => return Poll::Ready(other),
             Poll::Pending => {
-                if this.coming.as_ref().is_some_and(Coming::is_under_way) {
+                if this.coming.as_ref().is_some_and(FrameProgress::is_under_way) {
                     this.ends
                         .get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE)));
                 }
                 let ends = this.ends.as_mut();
                 if ends.is_some_and(|ends| ends.as_mut().poll(cx).is_ready()) {
                     let why = "the message did not come to its end in time";
-                    return Poll::Ready(Some(Err(Failure::new(Code::DaemonUnavailable, why).to_status())));
+                    return Poll::Ready(Some(Err(RpcError::new(Code::DaemonUnavailable, why).to_status())));
                 }
                 return Poll::Pending;
             }
@@ -178,7 +178,7 @@ impl http_body::Body for Incoming {
         if bytes > 0 {
             let Some(place) = this.room.take(&this.who, bytes) else {
                 let why = "too much is on its way to this node from this identity or organization";
-                let failure = Failure::new(Code::DaemonUnavailable, why).retry_after_ms(50);
+                let failure = RpcError::new(Code::DaemonUnavailable, why).retry_after_ms(50);
                 return Poll::Ready(Some(Err(failure.to_status())));
             };
             this.taken.push(place);
@@ -221,10 +221,11 @@ mod tests {
     #[tokio::test]
     async fn who_sends_half_messages_leaves_others_room() {
         const LARGE: usize = 1 << 20;
-        let room = Room::new(16 * LARGE);
+        let room = QuotaPool::new(16 * LARGE);
         let begins = |who: &str| {
             let body = Body::new(Half(Some(vec![7; LARGE].into())));
-            let mut message = Incoming::new(body, Arc::clone(&room), Who::new(Some("acme"), who), true);
+            let mut message =
+                LimitedRequestBody::new(body, Arc::clone(&room), QuotaKey::new(Some("acme"), who), true);
             let mut cx = Context::from_waker(std::task::Waker::noop());
             matches!(
                 Pin::new(&mut message).poll_frame(&mut cx),
@@ -232,7 +233,7 @@ mod tests {
             )
             .then_some(message)
         };
-        let kept: Vec<Incoming> = (0..16).filter_map(|_| begins("a")).collect();
+        let kept: Vec<LimitedRequestBody> = (0..16).filter_map(|_| begins("a")).collect();
         assert_eq!(kept.len(), 8, "half of the room, for one alone");
         assert!(begins("b").is_some());
         drop(kept);
@@ -242,8 +243,9 @@ mod tests {
     #[tokio::test]
     async fn a_length_is_checked_in_whatever_pieces_it_comes_and_nothing_follows() {
         for piece in [1, 2, 5, 9] {
-            let mut message = Incoming::new(Body::empty(), Room::new(1), Who::new(None, "a"), true);
-            message.check_length(|length| Err(Failure::new(Code::DaemonUnavailable, length.to_string())));
+            let mut message =
+                LimitedRequestBody::new(Body::empty(), QuotaPool::new(1), QuotaKey::new(None, "a"), true);
+            message.check_length(|length| Err(RpcError::new(Code::DaemonUnavailable, length.to_string())));
             let mut single = message.single.unwrap();
             let pieces = [0, 0, 0, 0, 4, 7, 7, 7, 7].chunks(piece).chain([[0].as_slice()]);
             let said = Vec::from_iter(pieces.filter_map(|data| Some(single.take(data).err()?.message)));
@@ -256,7 +258,7 @@ mod tests {
         let message = |length: u8| [vec![0, 0, 0, 0, length], vec![7; usize::from(length)]].concat();
         let all = [message(3), message(0), message(200)].concat();
         for piece in [1, 2, 5, 7, 400] {
-            let (mut coming, mut ended) = (Coming::default(), 0);
+            let (mut coming, mut ended) = (FrameProgress::default(), 0);
             for part in all.chunks(piece) {
                 let (begun, one_ended) = coming.take(part);
                 assert!(begun <= part.len());
@@ -267,7 +269,7 @@ mod tests {
                 "pieces of {piece}"
             );
         }
-        let mut coming = Coming::default();
+        let mut coming = FrameProgress::default();
         // The first message, and two bytes of the next one's head.
         assert_eq!(coming.take(&all[..10]), (2, true));
         assert!(coming.is_under_way());

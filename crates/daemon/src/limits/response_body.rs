@@ -5,13 +5,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use cluster::{Place, Room, Who};
+use cluster::{Permit, QuotaKey, QuotaPool};
 use http_body::{Frame, SizeHint};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
 use tonic::codegen::http::HeaderMap;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
 /// Bytes of answers that a node keeps for their readers: sixteen of the largest lists.
 pub const OUTGOING_BYTES_MAX: usize = 256 << 20;
@@ -19,19 +19,19 @@ pub const OUTGOING_BYTES_MAX: usize = 256 << 20;
 const COUNTED: usize = 4 << 10;
 
 /// The body of an answer, counted as it goes.
-pub struct Outgoing {
+pub struct LimitedResponseBody {
     body: Body,
-    room: Arc<Room>,
-    who: Who,
+    room: Arc<QuotaPool>,
+    who: QuotaKey,
     /// Of its call or stream, among those under way.
-    place: Option<Arc<Place>>,
+    place: Option<Arc<Permit>>,
 }
 
 /// A piece that HTTP/2 keeps whole until its reader has taken the end of it, with all that it takes meanwhile.
 struct Unsent {
     bytes: Bytes,
-    _taken: Option<Place>,
-    _place: Option<Arc<Place>>,
+    _taken: Option<Permit>,
+    _place: Option<Arc<Permit>>,
 }
 
 impl AsRef<[u8]> for Unsent {
@@ -40,8 +40,8 @@ impl AsRef<[u8]> for Unsent {
     }
 }
 
-impl Outgoing {
-    pub fn new(body: Body, room: Arc<Room>, who: Who, place: Option<Arc<Place>>) -> Self {
+impl LimitedResponseBody {
+    pub fn new(body: Body, room: Arc<QuotaPool>, who: QuotaKey, place: Option<Arc<Permit>>) -> Self {
         Self {
             body,
             room,
@@ -67,7 +67,7 @@ impl Outgoing {
     }
 }
 
-impl http_body::Body for Outgoing {
+impl http_body::Body for LimitedResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -87,7 +87,7 @@ impl http_body::Body for Outgoing {
         }
         self.body = Body::empty();
         let why = "this identity or organization leaves too much unread on this node";
-        let failure = Failure::new(Code::DaemonUnavailable, why).retry_after_ms(50);
+        let failure = RpcError::new(Code::DaemonUnavailable, why).retry_after_ms(50);
         let mut trailers = HeaderMap::new();
         failure.to_status().add_header(&mut trailers)?;
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
@@ -123,16 +123,16 @@ mod tests {
         }
     }
 
-    fn answer(room: &Arc<Room>, who: &str, bytes: usize) -> Outgoing {
+    fn answer(room: &Arc<QuotaPool>, who: &str, bytes: usize) -> LimitedResponseBody {
         let frames = vec![
             Frame::trailers(HeaderMap::new()),
             Frame::data(vec![7; bytes].into()),
         ];
-        let who = Who::new(Some("acme"), who);
-        Outgoing::new(Body::new(Answer(frames)), Arc::clone(room), who, None)
+        let who = QuotaKey::new(Some("acme"), who);
+        LimitedResponseBody::new(Body::new(Answer(frames)), Arc::clone(room), who, None)
     }
 
-    fn next(answer: &mut Outgoing) -> Frame<Bytes> {
+    fn next(answer: &mut LimitedResponseBody) -> Frame<Bytes> {
         let mut cx = Context::from_waker(std::task::Waker::noop());
         match Pin::new(answer).poll_frame(&mut cx) {
             Poll::Ready(Some(Ok(frame))) => frame,
@@ -143,8 +143,8 @@ mod tests {
     #[test]
     fn who_reads_nothing_keeps_a_share_and_leaves_others_room() {
         const LARGE: usize = 1 << 20;
-        let room = Room::new(16 * LARGE);
-        let mut asked: Vec<Outgoing> = (0..16).map(|_| answer(&room, "a", LARGE)).collect();
+        let room = QuotaPool::new(16 * LARGE);
+        let mut asked: Vec<LimitedResponseBody> = (0..16).map(|_| answer(&room, "a", LARGE)).collect();
         let unread: Vec<Bytes> = asked
             .iter_mut()
             .filter_map(|answer| next(answer).into_data().ok())
@@ -165,11 +165,11 @@ mod tests {
 
     #[test]
     fn a_call_keeps_its_place_until_its_answer_is_sent() {
-        let (room, calls) = (Room::new(1), Room::new(1));
-        let who = Who::new(Some("acme"), "a");
+        let (room, calls) = (QuotaPool::new(1), QuotaPool::new(1));
+        let who = QuotaKey::new(Some("acme"), "a");
         let place = calls.take(&who, 1).map(Arc::new);
         let body = Body::new(Answer(vec![Frame::data(Bytes::from_static(b"yes"))]));
-        let mut answer = Outgoing::new(body, room, who, place);
+        let mut answer = LimitedResponseBody::new(body, room, who, place);
         let sent = next(&mut answer).into_data().unwrap();
         drop(answer);
         assert_eq!(calls.taken(), 1);

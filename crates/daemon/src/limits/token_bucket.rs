@@ -6,14 +6,14 @@ use std::hash::Hash;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
 /// Keys that are remembered at once, twice over: some megabytes. Older ones begin anew with a full bucket.
 const KEYS_MAX: usize = 65_536;
 
 /// Token buckets of one rate: a second's worth of tokens, refilled evenly.
 #[derive(Debug)]
-pub struct Limit<K> {
+pub struct RateLimiter<K> {
     /// Tokens a second; none switches the limit off.
     rate: Option<u32>,
     keys_max: usize,
@@ -22,9 +22,9 @@ pub struct Limit<K> {
 
 /// Keys of which something was found that stays so.
 #[derive(Debug)]
-pub struct Known<K>(Mutex<Generations<K, ()>>);
+pub struct BoundedSet<K>(Mutex<Generations<K, ()>>);
 
-impl<K: Hash + Eq> Known<K> {
+impl<K: Hash + Eq> BoundedSet<K> {
     pub fn has(&self, key: &K) -> bool {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.young.contains_key(key) || known.old.contains_key(key)
@@ -36,7 +36,7 @@ impl<K: Hash + Eq> Known<K> {
     }
 }
 
-impl<K> Default for Known<K> {
+impl<K> Default for BoundedSet<K> {
     fn default() -> Self {
         Self(Mutex::new(Generations::default()))
     }
@@ -67,7 +67,7 @@ struct Bucket {
 
 const TOKEN: i64 = 1_000_000_000;
 
-impl<K: Hash + Eq> Limit<K> {
+impl<K: Hash + Eq> RateLimiter<K> {
     /// Takes tokens a second; 0 is no limit.
     pub fn new(per_second: u32) -> Self {
         Self::bounded(per_second, KEYS_MAX)
@@ -158,9 +158,9 @@ impl<K: Hash + Eq> Limit<K> {
 }
 
 /// What is said to whoever has reached a limit.
-pub fn too_often(name: &str, wait: Duration) -> Failure {
+pub fn rate_limited(name: &str, wait: Duration) -> RpcError {
     let why = format!("too often: the limit of {name} is reached");
-    Failure::new(Code::RateLimited, why).retry_after_ms(ms_after(wait))
+    RpcError::new(Code::RateLimited, why).retry_after_ms(ms_after(wait))
 }
 
 /// The milliseconds after which a wait is over.
@@ -187,13 +187,13 @@ impl<K: Hash + Eq, V> Generations<K, V> {
 
 #[cfg(test)]
 mod tests {
-    use super::Limit;
+    use super::RateLimiter;
     use std::time::{Duration, Instant};
 
     #[test]
     fn a_second_holds_the_rate_and_no_more() {
         let start = Instant::now();
-        let limit = Limit::new(10);
+        let limit = RateLimiter::new(10);
         for _ in 0..10 {
             assert_eq!(limit.take("a", start), Ok(()));
         }
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn turns_keep_to_the_rate_and_wait_for_a_second_at_most() {
         let start = Instant::now();
-        let limit = Limit::new(10);
+        let limit = RateLimiter::new(10);
         let turns: Vec<u128> = (0..30).map(|_| limit.turn("a", start).as_millis()).collect();
         assert!(turns[..10].iter().all(|wait| *wait == 0), "{turns:?}");
         let waits: Vec<u128> = (1..=10).map(|place| place * 100).collect();
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn a_clock_that_goes_back_gives_nothing() {
         let start = Instant::now() + Duration::from_secs(10);
-        let limit = Limit::new(1);
+        let limit = RateLimiter::new(1);
         assert_eq!(limit.take("a", start), Ok(()));
         assert!(limit.take("a", start - Duration::from_secs(5)).is_err());
         assert!(limit.take("a", start).is_err());
@@ -241,14 +241,14 @@ mod tests {
     #[test]
     fn zero_is_no_limit() {
         let now = Instant::now();
-        let limit = Limit::new(0);
+        let limit = RateLimiter::new(0);
         assert!((0..10_000).all(|_| limit.take("a", now).is_ok()));
     }
 
     #[test]
     fn a_flood_of_keys_pushes_out_only_those_that_are_not_used() {
         let now = Instant::now();
-        let limit = Limit::bounded(1, 100);
+        let limit = RateLimiter::bounded(1, 100);
         assert_eq!(limit.take(0, now), Ok(()));
         for key in 1..10_000 {
             assert_eq!(limit.take(key, now), Ok(()));

@@ -18,7 +18,7 @@ use tonic::codegen::Bytes;
 use tonic::codegen::http::{Request, Response};
 use tower::{Service, ServiceExt as _};
 
-use crate::auth::revocation::Trust;
+use crate::auth::revocation::RevocationChecker;
 use crate::limits::fair_scheduler::{FairExecutor, FairQueues};
 use crate::net::listener::Connection;
 
@@ -66,7 +66,7 @@ pub async fn serve<I, S, B>(
     mut incoming: mpsc::Receiver<Connection<I>>,
     http: Http,
     service: S,
-    trust: Arc<Trust>,
+    trust: Arc<RevocationChecker>,
     mut draining: watch::Receiver<bool>,
 ) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -100,7 +100,7 @@ async fn converse<I, S, B>(
     connection: Connection<I>,
     http: Http,
     service: S,
-    trust: Arc<Trust>,
+    trust: Arc<RevocationChecker>,
     mut draining: watch::Receiver<bool>,
 ) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,

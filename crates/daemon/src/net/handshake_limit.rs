@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use cluster::{Place, Room, Who};
+use cluster::{Permit, QuotaKey, QuotaPool};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -23,35 +23,35 @@ const SILENT_KEPT: Duration = Duration::from_millis(10);
 const ANSWERED_KEPT: Duration = Duration::from_millis(250);
 
 pub struct Handshakes {
-    room: Arc<Room>,
+    room: Arc<QuotaPool>,
     /// They share their threads with Raft.
     queues: [FairQueues; 2],
     /// The oldest first.
-    under_way: VecDeque<UnderWay>,
+    under_way: VecDeque<PendingHandshake>,
 }
 
-struct UnderWay {
-    network: Who,
+struct PendingHandshake {
+    network: QuotaKey,
     began: Instant,
-    steps: Arc<Steps>,
+    steps: Arc<HandshakeProgress>,
     task: JoinHandle<()>,
 }
 
 /// How far a handshake has come.
 #[derive(Default)]
-struct Steps {
+struct HandshakeProgress {
     has_greeted: AtomicBool,
     answered: OnceLock<Instant>,
 }
 
 /// A handshake's place, until it is dropped.
-pub struct Shaking {
-    _place: Place,
-    steps: Arc<Steps>,
+pub struct HandshakePermit {
+    _place: Permit,
+    steps: Arc<HandshakeProgress>,
     queues: [FairQueue; 2],
 }
 
-impl Shaking {
+impl HandshakePermit {
     /// Computes the answer to a whole ClientHello in its turn, which gives the rest of the handshake. That has a queue of its
     /// own: in one, whoever has hung up would keep its place behind all answers, and an operator would wait until it counts as
     /// stalled.
@@ -67,14 +67,14 @@ impl Shaking {
 impl Handshakes {
     pub fn new(connections: usize) -> Self {
         Self {
-            room: Room::new(connections.min(HANDSHAKES)),
+            room: QuotaPool::new(connections.min(HANDSHAKES)),
             queues: [FairQueues::new(), FairQueues::new()],
             under_way: VecDeque::new(),
         }
     }
 
     /// Runs a handshake where there is room for it, or can be made. Says whether that cost one its place: this or another.
-    pub async fn begin<F>(&mut self, from: IpAddr, shake: impl FnOnce(Shaking) -> F) -> bool
+    pub async fn begin<F>(&mut self, from: IpAddr, shake: impl FnOnce(HandshakePermit) -> F) -> bool
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -88,13 +88,13 @@ impl Handshakes {
             place = self.room.take(&network, 1);
         }
         if let Some(place) = place {
-            let steps = Arc::<Steps>::default();
-            let task = tokio::spawn(shake(Shaking {
+            let steps = Arc::<HandshakeProgress>::default();
+            let task = tokio::spawn(shake(HandshakePermit {
                 _place: place,
                 steps: Arc::clone(&steps),
                 queues: self.queues.each_ref().map(|queues| queues.of(&network)),
             }));
-            self.under_way.push_back(UnderWay {
+            self.under_way.push_back(PendingHandshake {
                 network,
                 began: Instant::now(),
                 steps,
@@ -105,22 +105,22 @@ impl Handshakes {
     }
 
     /// Who makes way: for a network that has no place, the oldest of all; else one of its own, a silent one first.
-    fn stalled(&mut self, network: &Who) -> Option<UnderWay> {
+    fn stalled(&mut self, network: &QuotaKey) -> Option<PendingHandshake> {
         if !self.room.has(network) {
             return self.under_way.pop_front();
         }
         let now = Instant::now();
-        let is_silent = |other: &UnderWay| {
+        let is_silent = |other: &PendingHandshake| {
             other.began + SILENT_KEPT <= now && !other.steps.has_greeted.load(Ordering::Relaxed)
         };
-        let is_late = |other: &UnderWay| {
+        let is_late = |other: &PendingHandshake| {
             other
                 .steps
                 .answered
                 .get()
                 .is_some_and(|at| *at + ANSWERED_KEPT <= now)
         };
-        let oldest = |has_stalled: &dyn Fn(&UnderWay) -> bool| {
+        let oldest = |has_stalled: &dyn Fn(&PendingHandshake) -> bool| {
             let mut all = self.under_way.iter();
             all.position(|other| has_stalled(other) && other.network == *network)
         };
@@ -140,7 +140,7 @@ mod tests {
     /// Begins one that never ends; gives whether it is still under way.
     async fn stall(all: &mut Handshakes, from: &str, greets: bool) -> impl FnMut() -> bool + use<> {
         let (alive, mut watch) = oneshot::channel::<()>();
-        let shake = |shaking: super::Shaking| async move {
+        let shake = |shaking: super::HandshakePermit| async move {
             let _alive = alive;
             if greets {
                 shaking.answer(pending::<()>).await;
@@ -191,7 +191,7 @@ mod tests {
         let mut all = Handshakes::new(2);
         let (alive, mut watch) = oneshot::channel::<()>();
         let (answered, is_answered) = oneshot::channel();
-        let shake = |shaking: super::Shaking| async move {
+        let shake = |shaking: super::HandshakePermit| async move {
             let _alive = alive;
             let slowly = || {
                 std::thread::sleep(super::ANSWERED_KEPT);

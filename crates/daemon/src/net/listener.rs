@@ -6,20 +6,19 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use cluster::{Place, Room};
-use rustls::server::Acceptor;
+use cluster::{Permit, QuotaPool};
 use rustls_pki_types::CertificateDer;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::auth::revocation::Trust;
-use crate::identity::caller::{Caller, Shown};
+use crate::auth::revocation::RevocationChecker;
+use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::quota_key;
 use crate::identity::{Identity, NoIdentity};
-use crate::limits::token_bucket::Known;
-use crate::net::handshake_limit::{Handshakes, Shaking};
+use crate::limits::token_bucket::BoundedSet;
+use crate::net::handshake_limit::{HandshakePermit, Handshakes};
 use crate::telemetry::metrics::{Metrics, Port};
 use crate::tls::{Tls, may_serve, not_after};
 
@@ -42,22 +41,22 @@ pub const AGAIN: Duration = Duration::from_millis(50);
 pub struct Connection<S = TlsStream<TcpStream>> {
     pub stream: S,
     pub caller: Arc<Caller>,
-    pub held: Held,
+    pub held: ConnectionPermit,
 }
 
 /// What a connection takes as long as it is open.
 #[derive(Debug)]
-pub struct Held {
-    _place: Place,
-    _counted: Counted,
+pub struct ConnectionPermit {
+    _place: Permit,
+    _counted: GaugeGuard,
 }
 
-impl Held {
+impl ConnectionPermit {
     /// `port`: the label under which it is counted.
-    pub fn new(place: Place, metrics: &Metrics, port: &str) -> Self {
+    pub fn new(place: Permit, metrics: &Metrics, port: &str) -> Self {
         Self {
             _place: place,
-            _counted: Counted::one(metrics, port),
+            _counted: GaugeGuard::one(metrics, port),
         }
     }
 }
@@ -79,14 +78,14 @@ pub fn incoming(
     listener: TcpListener,
     port: Port,
     tls: Arc<Tls>,
-    trust: Arc<Trust>,
+    trust: Arc<RevocationChecker>,
     metrics: Metrics,
     most: usize,
 ) -> mpsc::Receiver<Connection> {
     let (sender, receiver) = mpsc::channel(WAITING);
-    let door = Arc::new(Entrance {
-        places: Places::new(port, most),
-        may_serve: Known::default(),
+    let door = Arc::new(Acceptor {
+        places: ConnectionQuotas::new(port, most),
+        may_serve: BoundedSet::default(),
         port,
         tls,
         trust,
@@ -97,17 +96,17 @@ pub fn incoming(
 }
 
 /// One port, and what its connections are judged by.
-struct Entrance {
-    places: Places,
+struct Acceptor {
+    places: ConnectionQuotas,
     /// Whose certificates were complained of.
-    may_serve: Known<String>,
+    may_serve: BoundedSet<String>,
     port: Port,
     tls: Arc<Tls>,
-    trust: Arc<Trust>,
+    trust: Arc<RevocationChecker>,
     metrics: Metrics,
 }
 
-impl Entrance {
+impl Acceptor {
     async fn accept(
         self: Arc<Self>,
         listener: TcpListener,
@@ -150,7 +149,7 @@ impl Entrance {
         &self,
         tcp: TcpStream,
         from: SocketAddr,
-        shaking: Shaking,
+        shaking: HandshakePermit,
     ) -> Result<Connection, &'static str> {
         let shaken =
             tokio::time::timeout(HANDSHAKE, shake(tcp, from.ip(), &self.tls, self.port, &shaking)).await;
@@ -167,20 +166,22 @@ impl Entrance {
                 self.places.place(identity)
             }
             // Its requests bring keys.
-            (Err(_), Shown::Nothing) if self.port == Port::Https => self.places.agents.take(&caller.who, 1),
+            (Err(_), PresentedCredential::Nothing) if self.port == Port::Https => {
+                self.places.agents.take(&caller.who, 1)
+            }
             (Err(_), _) => return Err("nameless"),
         };
         let place = place.ok_or("full")?;
         Ok(Connection {
             stream,
             caller,
-            held: Held::new(place, &self.metrics, self.port.word()),
+            held: ConnectionPermit::new(place, &self.metrics, self.port.word()),
         })
     }
 
     /// A client's certificate that may also serve could pose as a node to clients that do not look at names.
-    fn look_at_uses(&self, identity: &Identity, shown: &Shown) {
-        let Shown::Certificate { chain, .. } = shown else {
+    fn look_at_uses(&self, identity: &Identity, shown: &PresentedCredential) {
+        let PresentedCredential::Certificate { chain, .. } = shown else {
             return;
         };
         let name = identity.to_string();
@@ -201,14 +202,14 @@ impl Entrance {
 }
 
 /// The places of a port.
-struct Places {
-    agents: Arc<Room>,
-    people: Arc<Room>,
+struct ConnectionQuotas {
+    agents: Arc<QuotaPool>,
+    people: Arc<QuotaPool>,
     /// Cluster-wide roles, and nodes.
-    cluster: Arc<Room>,
+    cluster: Arc<QuotaPool>,
 }
 
-impl Places {
+impl ConnectionQuotas {
     fn new(port: Port, most: usize) -> Self {
         let part = |sixteenths| (most / 16).saturating_mul(sixteenths).max(1);
         let (people, cluster) = match port {
@@ -217,14 +218,14 @@ impl Places {
             Port::Peers => (1, most),
         };
         Self {
-            agents: Room::new(most.saturating_sub(people.saturating_add(cluster)).max(1)),
-            people: Room::new(people),
-            cluster: Room::new(cluster),
+            agents: QuotaPool::new(most.saturating_sub(people.saturating_add(cluster)).max(1)),
+            people: QuotaPool::new(people),
+            cluster: QuotaPool::new(cluster),
         }
     }
 
     /// A place for a connection; none where those of its kind, or its share of them, are taken.
-    fn place(&self, identity: &Identity) -> Option<Place> {
+    fn place(&self, identity: &Identity) -> Option<Permit> {
         let room = match identity {
             Identity::Agent(..) | Identity::Sidecar { .. } => &self.agents,
             Identity::Person {
@@ -241,7 +242,7 @@ impl Places {
 }
 
 /// Parts agents' connections from everyone else's: each kind is served by threads of its own.
-pub fn agents_apart(
+pub fn split_agent_connections(
     mut incoming: mpsc::Receiver<Connection>,
 ) -> (mpsc::Receiver<Connection>, mpsc::Receiver<Connection>) {
     let (to_agents, agents) = mpsc::channel(WAITING);
@@ -267,10 +268,10 @@ async fn shake(
     address: IpAddr,
     tls: &Tls,
     port: Port,
-    shaking: &Shaking,
+    shaking: &HandshakePermit,
 ) -> io::Result<(TlsStream<TcpStream>, Arc<Caller>)> {
     tcp.set_nodelay(true)?;
-    let greeted = Box::pin(LazyConfigAcceptor::new(Acceptor::default(), tcp)).await?;
+    let greeted = Box::pin(LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp)).await?;
     let generation = tls.generation();
     let stream = shaking.answer(|| greeted.into_stream(tls.server(port))).await?;
     let chain: Vec<CertificateDer<'static>> = stream
@@ -287,12 +288,12 @@ async fn shake(
         None => Err(NoIdentity::Nothing),
     };
     let shown = match certificate {
-        Some(certificate) => Shown::Certificate {
+        Some(certificate) => PresentedCredential::Certificate {
             not_after: not_after(certificate).unwrap_or(0),
             chain: chain.clone(),
             verified_at: AtomicU64::new(generation),
         },
-        None => Shown::Nothing,
+        None => PresentedCredential::Nothing,
     };
     let mut marks = certificate
         .map(|certificate| audit::signed_command::marks(certificate))
@@ -306,16 +307,16 @@ async fn shake(
         identity,
         address,
         shown,
-        marks,
+        revocation_keys: marks,
     });
     Ok((stream, caller))
 }
 
 /// One open connection in the metric, for as long as it lives.
 #[derive(Debug)]
-struct Counted(prometheus::IntGauge);
+struct GaugeGuard(prometheus::IntGauge);
 
-impl Counted {
+impl GaugeGuard {
     fn one(metrics: &Metrics, port: &str) -> Self {
         let gauge = metrics.connections.with_label_values(&[port]);
         gauge.inc();
@@ -323,7 +324,7 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
@@ -331,7 +332,7 @@ impl Drop for Counted {
 
 #[cfg(test)]
 mod tests {
-    use super::{Places, Port};
+    use super::{ConnectionQuotas, Port};
     use crate::identity::Identity;
 
     fn somebody(path: &str) -> Identity {
@@ -349,7 +350,7 @@ mod tests {
 
     #[test]
     fn whoever_takes_all_they_can_leaves_places_for_everybody_else() {
-        let door = Places::new(Port::Clients, 4_096);
+        let door = ConnectionQuotas::new(Port::Clients, 4_096);
         let mut taken = Vec::new();
         for greedy in ["agent/a", "sidecar/s", "auditor/a", "auditor/b", "admin/a"] {
             let greedy = somebody(&format!("org/acme/{greedy}"));

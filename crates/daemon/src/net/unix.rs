@@ -7,13 +7,13 @@ use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::sync::Arc;
 
-use cluster::{Room, Who};
+use cluster::{QuotaKey, QuotaPool};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 
 use crate::identity::NoIdentity;
-use crate::identity::caller::{Caller, Shown};
-use crate::net::listener::{AGAIN, Connection, Held, WAITING};
+use crate::identity::caller::{Caller, PresentedCredential};
+use crate::net::listener::{AGAIN, Connection, ConnectionPermit, WAITING};
 use crate::telemetry::metrics::Metrics;
 
 /// As open as a port of this machine: a key says who asks.
@@ -41,7 +41,7 @@ pub fn incoming(
     most: usize,
 ) -> mpsc::Receiver<Connection<UnixStream>> {
     let (sender, receiver) = mpsc::channel(WAITING);
-    let places = Room::new(most);
+    let places = QuotaPool::new(most);
     tokio::spawn(async move {
         loop {
             let accepted = tokio::select! {
@@ -57,9 +57,9 @@ pub fn incoming(
             let caller = Arc::new(Caller {
                 identity: Err(NoIdentity::Nothing),
                 address: IpAddr::V4(Ipv4Addr::LOCALHOST),
-                who: Who::new(None, &format!("user {user}")),
-                shown: Shown::Nothing,
-                marks: Vec::new(),
+                who: QuotaKey::new(None, &format!("user {user}")),
+                shown: PresentedCredential::Nothing,
+                revocation_keys: Vec::new(),
             });
             // Who finds no room connects again.
             let room = places.take(&caller.who, 1).zip(sender.try_reserve().ok());
@@ -68,7 +68,7 @@ pub fn incoming(
                 failures.with_label_values(&[PORT, "full"]).inc();
                 continue;
             };
-            let held = Held::new(place, &metrics, PORT);
+            let held = ConnectionPermit::new(place, &metrics, PORT);
             next.send(Connection { stream, caller, held });
         }
     });

@@ -6,21 +6,25 @@ use std::collections::BTreeMap;
 use cluster::{Entropy as _, SystemEntropy};
 use decision::inspect::Inspectors;
 use decision::{Reason, Verdict};
-use machine::Working;
+use machine::Overlay;
 use machine::command::{PreExec, RuleFacts};
 use machine::guard::evaluate;
 use machine::reply::VerdictReply;
 use machine::row::{Fault, Read as _, Rows, Session};
 use machine::{Batch, GuardPath, Position};
-use wire::agent::{LookedAt, Question};
-use wire::{Code, Failure};
+use wire::agent::{ParsedPreExec, RuleInput};
+use wire::{Code, RpcError};
 
-use crate::auth::admission::Ask;
-use crate::state::proposal::{Judged, Order, answer_to};
-use crate::state::{Door, log_index};
+use crate::auth::admission::RequestContext;
+use crate::state::proposal::{PreExecOutcome, Proposal, answer_to};
+use crate::state::{ServerState, log_index};
 
 /// Decides over the state as it is and keeps nothing of it. Whatever comes out is answered as a DENY.
-pub async fn dry_run(door: &Door, ask: &Ask, question: &Question<'_>) -> Result<VerdictReply, Failure> {
+pub async fn dry_run(
+    door: &ServerState,
+    ask: &RequestContext,
+    question: &ParsedPreExec<'_>,
+) -> Result<VerdictReply, RpcError> {
     let supposed = door.read(ask, |view| {
         let next = |session: Session| session.highest_call.saturating_add(1);
         let asked = &question.call;
@@ -32,13 +36,13 @@ pub async fn dry_run(door: &Door, ask: &Ask, question: &Question<'_>) -> Result<
                 own => own,
             },
             nonce: match asked.nonce {
-                0 => drawn(),
+                0 => random_nonce(),
                 own => own,
             },
-            rules: found(door, view, question)?,
+            rules: evaluate_rules(door, view, question)?,
             ..asked.clone()
         };
-        suppose(&mut Working::over(view), log_index(view), call)
+        apply_speculatively(&mut Overlay::over(view), log_index(view), call)
     });
     let mut answer = verdict(supposed.await??)?;
     answer.verdict = Verdict::Deny;
@@ -51,17 +55,21 @@ pub async fn dry_run(door: &Door, ask: &Ask, question: &Question<'_>) -> Result<
 }
 
 /// What was judged by the rules that were read with it is answered at once.
-pub fn verdict(judged: Judged) -> Result<VerdictReply, Failure> {
+pub fn verdict(judged: PreExecOutcome) -> Result<VerdictReply, RpcError> {
     judged.map_err(|_| {
         let why = "a call was judged by other rules than were read with it";
-        Failure::new(Code::Internal, why)
+        RpcError::new(Code::Internal, why)
     })
 }
 
 /// What the rules above the call's session say; none where there are none.
-pub fn found<R: Rows>(door: &Door, rows: &R, question: &Question<'_>) -> Result<Option<RuleFacts>, Fault> {
+pub fn evaluate_rules<R: Rows>(
+    door: &ServerState,
+    rows: &R,
+    question: &ParsedPreExec<'_>,
+) -> Result<Option<RuleFacts>, Fault> {
     let mut inspectors = Inspectors::default();
-    let found = about(rows, &question.call, &question.looked_at, &mut inspectors);
+    let found = evaluate_call(rows, &question.call, &question.looked_at, &mut inspectors);
     door.metrics
         .inspector_faults_total
         .inc_by(inspectors.faults.into());
@@ -69,10 +77,10 @@ pub fn found<R: Rows>(door: &Door, rows: &R, question: &Question<'_>) -> Result<
 }
 
 /// The same of a call whose arguments these are.
-pub fn about<R: Rows>(
+pub fn evaluate_call<R: Rows>(
     rows: &R,
     call: &PreExec,
-    looked_at: &LookedAt<'_>,
+    looked_at: &RuleInput<'_>,
     inspectors: &mut Inspectors,
 ) -> Result<Option<RuleFacts>, Fault> {
     let Some(session) = rows.get::<Session>(&call.session)? else {
@@ -80,7 +88,7 @@ pub fn about<R: Rows>(
     };
     let tags = BTreeMap::from_iter(looked_at.tags.clone());
     let path = GuardPath::of(rows, &session)?;
-    Ok(evaluate::judge(
+    Ok(evaluate::evaluate_arguments(
         &path,
         &session,
         call,
@@ -90,16 +98,16 @@ pub fn about<R: Rows>(
 }
 
 /// A nonce that no call has had.
-pub fn drawn() -> u64 {
+pub fn random_nonce() -> u64 {
     SystemEntropy.number().max(1)
 }
 
 /// Carries an order out over the rows as they are. Whoever drops `working` keeps nothing of it.
-pub fn suppose<R: Rows, O: Order>(
-    working: &mut Working<'_, R>,
+pub fn apply_speculatively<R: Rows, O: Proposal>(
+    working: &mut Overlay<'_, R>,
     index: u64,
     order: O,
-) -> Result<Result<O::Answer, Failure>, Fault> {
+) -> Result<Result<O::Answer, RpcError>, Fault> {
     let mut seed = [0; 16];
     SystemEntropy.fill(&mut seed);
     let cluster = working.cluster()?.unwrap_or_default();

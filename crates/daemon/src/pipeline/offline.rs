@@ -6,19 +6,19 @@ use decision::inspect::Inspectors;
 use decision::{AgentId, OrganizationId, SessionId, Signals, Verdict};
 use machine::command::{Init, Principal};
 use machine::row::{Fault, Key, Row};
-use machine::{Batch, Command, Guard, PauseScope, Position, Reply, VERSION, Working};
+use machine::{Batch, Command, Guard, Overlay, PauseScope, Position, Reply, VERSION};
 use wire::proto::shackle::v1 as proto;
-use wire::{Code, Failure, Invalid, agent};
+use wire::{Code, RpcError, ValidationError, agent};
 
-use crate::pipeline::evaluate::{about, suppose, verdict};
-use crate::state::proposal::Order;
+use crate::pipeline::evaluate::{apply_speculatively, evaluate_call, verdict};
+use crate::state::proposal::Proposal;
 
 static NO_ROWS: BTreeMap<Key, Row> = BTreeMap::new();
 
 /// A state machine in which time stands still.
 #[derive(Debug)]
 pub struct Offline {
-    rows: Working<'static, BTreeMap<Key, Row>>,
+    rows: Overlay<'static, BTreeMap<Key, Row>>,
     by: Principal,
     session: SessionId,
     calls: u64,
@@ -26,8 +26,8 @@ pub struct Offline {
 
 impl Offline {
     /// Opens a session under a guard, which stands alone. Nobody answers questions here, so one holds up no other call.
-    pub fn under(config: &proto::GuardConfig, organization: &str, agent: &str) -> Result<Self, Failure> {
-        let named = |error: decision::InvalidId| Invalid::new(error.kind, error.to_string());
+    pub fn under(config: &proto::GuardConfig, organization: &str, agent: &str) -> Result<Self, RpcError> {
+        let named = |error: decision::InvalidId| ValidationError::new(error.kind, error.to_string());
         let by = Principal::agent(
             &OrganizationId::parse(organization).map_err(named)?,
             &AgentId::parse(agent).map_err(named)?,
@@ -53,14 +53,16 @@ impl Offline {
             clock: None,
             commands: vec![Command::Init(init)],
         };
-        let mut rows = Working::over(&NO_ROWS);
+        let mut rows = Overlay::over(&NO_ROWS);
         let mut applied =
             machine::apply(&mut rows, Position { term: 0, index: 0 }, &batch).map_err(internal)?;
         if let Some(Reply::Refused(refusal)) = applied.replies.pop() {
             return Err(refusal.into());
         }
         let (register, _) = agent::register(&proto::RegisterRequest::default(), by.clone())?;
-        let session = suppose(&mut rows, 0, register).map_err(internal)??.session;
+        let session = apply_speculatively(&mut rows, 0, register)
+            .map_err(internal)??
+            .session;
         Ok(Self {
             rows,
             by,
@@ -70,7 +72,10 @@ impl Offline {
     }
 
     /// Decides the session's next call; gives its signals too. What is allowed succeeds at once.
-    pub fn ask(&mut self, call: proto::PreExecRequest) -> Result<(proto::PreExecResponse, Signals), Failure> {
+    pub fn ask(
+        &mut self,
+        call: proto::PreExecRequest,
+    ) -> Result<(proto::PreExecResponse, Signals), RpcError> {
         self.calls += 1;
         let (session_id, call_number) = (self.session.to_string(), self.calls);
         let message = proto::PreExecRequest {
@@ -79,10 +84,11 @@ impl Offline {
             nonce: call_number,
             ..call
         };
-        let agent::Question {
+        let agent::ParsedPreExec {
             mut call, looked_at, ..
         } = agent::pre_exec(&message, self.by.clone())?;
-        call.rules = about(&self.rows, &call, &looked_at, &mut Inspectors::default()).map_err(internal)?;
+        call.rules =
+            evaluate_call(&self.rows, &call, &looked_at, &mut Inspectors::default()).map_err(internal)?;
         let signals = call
             .rules
             .iter()
@@ -102,11 +108,11 @@ impl Offline {
         Ok((agent::pre_exec_response(&answer), signals))
     }
 
-    fn order<O: Order>(&mut self, order: O) -> Result<O::Answer, Failure> {
-        suppose(&mut self.rows, self.calls, order).map_err(internal)?
+    fn order<O: Proposal>(&mut self, order: O) -> Result<O::Answer, RpcError> {
+        apply_speculatively(&mut self.rows, self.calls, order).map_err(internal)?
     }
 }
 
-fn internal(fault: Fault) -> Failure {
-    Failure::new(Code::Internal, fault.to_string())
+fn internal(fault: Fault) -> RpcError {
+    RpcError::new(Code::Internal, fault.to_string())
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
 /// Present while the stop is engaged.
 const FILE: &str = "EMERGENCY_STOP";
@@ -25,13 +25,13 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// What a running node is told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
+pub enum ControlCommand {
     Stop,
     Lift,
     Tell,
 }
 
-impl Order {
+impl ControlCommand {
     const fn word(self) -> &'static str {
         match self {
             Self::Stop => "stop",
@@ -72,9 +72,9 @@ impl Emergency {
     ///
     /// # Errors
     /// The stop is engaged.
-    pub fn check(&self) -> Result<(), Failure> {
+    pub fn check(&self) -> Result<(), RpcError> {
         if self.is_engaged() {
-            return Err(Failure::new(
+            return Err(RpcError::new(
                 Code::DaemonUnavailable,
                 "the emergency stop of this node is engaged: nothing may run",
             ));
@@ -86,15 +86,15 @@ impl Emergency {
     ///
     /// # Errors
     /// The file was not written: the stop holds, but would not survive a restart. Or it was not removed: it holds.
-    pub fn obey(&self, order: Order) -> io::Result<bool> {
+    pub fn execute(&self, order: ControlCommand) -> io::Result<bool> {
         match order {
-            Order::Stop => {
+            ControlCommand::Stop => {
                 // First what counts, then what keeps it.
                 self.engaged.store(true, Ordering::SeqCst);
                 tracing::error!("the emergency stop is engaged: this node allows nothing");
                 write_mark(&self.file)?;
             }
-            Order::Lift => {
+            ControlCommand::Lift => {
                 if self.file.exists() {
                     fs::remove_file(&self.file)?;
                     sync_directory(&self.file)?;
@@ -102,7 +102,7 @@ impl Emergency {
                 self.engaged.store(false, Ordering::SeqCst);
                 tracing::warn!("the emergency stop is lifted");
             }
-            Order::Tell => {}
+            ControlCommand::Tell => {}
         }
         Ok(self.is_engaged())
     }
@@ -119,7 +119,7 @@ impl Emergency {
             Err(error) => return tracing::warn!(%error, "SIGUSR1 does not stop this node"),
         };
         while signals.recv().await.is_some() {
-            if let Err(error) = self.obey(Order::Stop) {
+            if let Err(error) = self.execute(ControlCommand::Stop) {
                 tracing::error!(%error, "the emergency stop holds, but would not survive a restart");
             }
         }
@@ -148,8 +148,8 @@ impl Emergency {
         tokio::io::BufReader::new(tokio::io::AsyncReadExt::take(from, 64))
             .read_line(&mut line)
             .await?;
-        let said = match Order::parse(line.trim_end()) {
-            Some(order) => match self.obey(order) {
+        let said = match ControlCommand::parse(line.trim_end()) {
+            Some(order) => match self.execute(order) {
                 Ok(engaged) => told(engaged).to_owned(),
                 Err(error) => format!("error {error}\n"),
             },
@@ -201,7 +201,7 @@ fn sync_directory(file: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// The node did not carry it out, or the file could not be changed.
-pub fn order(data_dir: &Path, order: Order) -> io::Result<(bool, bool)> {
+pub fn order(data_dir: &Path, order: ControlCommand) -> io::Result<(bool, bool)> {
     let socket = data_dir.join(SOCKET);
     match std::os::unix::net::UnixStream::connect(&socket) {
         Ok(mut stream) => {
@@ -222,7 +222,7 @@ pub fn order(data_dir: &Path, order: Order) -> io::Result<(bool, bool)> {
                 io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
             ) =>
         {
-            let engaged = Emergency::open(data_dir).obey(order)?;
+            let engaged = Emergency::open(data_dir).execute(order)?;
             Ok((engaged, false))
         }
         Err(error) => Err(error),
@@ -248,14 +248,14 @@ pub fn lead(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// A process that hangs obeys when it wakes. That it shall stop is kept beside it: it may be ended before.
-fn hangs(error: io::Error, data_dir: &Path, order: Order) -> io::Error {
+fn hangs(error: io::Error, data_dir: &Path, order: ControlCommand) -> io::Error {
     if !matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
         return error;
     }
     let words = match order {
-        Order::Tell => "the node's process hangs: whether it is stopped shows when it wakes",
-        Order::Lift => "the node's process hangs, and goes on when it wakes",
-        Order::Stop => match write_mark(&data_dir.join(FILE)) {
+        ControlCommand::Tell => "the node's process hangs: whether it is stopped shows when it wakes",
+        ControlCommand::Lift => "the node's process hangs, and goes on when it wakes",
+        ControlCommand::Stop => match write_mark(&data_dir.join(FILE)) {
             Ok(()) => {
                 "the node's process hangs, and stops when it wakes: end it (`kill -9`) to be sure, its next start finds it \
                  stopped"
@@ -270,24 +270,24 @@ fn hangs(error: io::Error, data_dir: &Path, order: Order) -> io::Error {
 mod tests {
     use std::sync::Arc;
 
-    use super::{Emergency, Order, lead, order};
+    use super::{ControlCommand, Emergency, lead, order};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn it_is_obeyed_at_once_and_kept() {
         let dir = std::env::temp_dir().join(format!("haltgate-emergency-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         // No node runs: the file alone.
-        assert_eq!(order(&dir, Order::Tell).unwrap(), (false, false));
-        assert_eq!(order(&dir, Order::Stop).unwrap(), (true, false));
+        assert_eq!(order(&dir, ControlCommand::Tell).unwrap(), (false, false));
+        assert_eq!(order(&dir, ControlCommand::Stop).unwrap(), (true, false));
         let emergency = Arc::new(Emergency::open(&dir));
         assert!(emergency.is_engaged() && emergency.check().is_err());
 
         let listening = tokio::spawn(Arc::clone(&emergency).listen());
         let orders = [
-            (Order::Tell, true),
-            (Order::Lift, false),
-            (Order::Tell, false),
-            (Order::Stop, true),
+            (ControlCommand::Tell, true),
+            (ControlCommand::Lift, false),
+            (ControlCommand::Tell, false),
+            (ControlCommand::Stop, true),
         ];
         for (given, engaged) in orders {
             let at = dir.clone();
@@ -305,7 +305,7 @@ mod tests {
         // By the directory that the node's file names, where its data is elsewhere.
         let named = dir.join("named");
         lead(&named, &dir).unwrap();
-        let told = tokio::task::spawn_blocking(move || order(&named, Order::Tell));
+        let told = tokio::task::spawn_blocking(move || order(&named, ControlCommand::Tell));
         assert_eq!(told.await.unwrap().unwrap(), (true, true));
         listening.abort();
         std::fs::remove_dir_all(&dir).unwrap();

@@ -9,17 +9,17 @@ use decision::params::json::Value;
 use decision::{
     AgentId, Digest, NanoUsd, OrganizationId, Reason, RequestId, SessionId, ToolName, Verdict, hex,
 };
-use machine::Working;
+use machine::Overlay;
 use machine::command::{EndSession, Engage, Params, PreExec, Principal, Register, Release};
 use machine::row::{CALL_WINDOW, Fault, HaltMode, Read as _, Rows};
 use machine::{Command, Reply, Scope};
-use wire::agent::LookedAt;
+use wire::agent::RuleInput;
 use wire::proto::haltgate::admin::v1 as proto;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::auth::admission::Ask;
-use crate::pipeline::evaluate::{about, suppose, verdict};
-use crate::state::{Door, node_id};
+use crate::auth::admission::RequestContext;
+use crate::pipeline::evaluate::{apply_speculatively, evaluate_call, verdict};
+use crate::state::{ServerState, node_id};
 
 const AGENT: &str = "drill";
 const WHY: &str = "drill";
@@ -35,18 +35,18 @@ const AGAIN: Duration = Duration::from_millis(20);
 /// Runs the real path: a session of the reserved organization, an engagement, calls through every node, a release. It
 /// goes on to its end where the caller has gone.
 pub async fn drill(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     _: proto::HaltsDrillRequest,
-) -> Result<proto::HaltsDrillResponse, Failure> {
+) -> Result<proto::HaltsDrillResponse, RpcError> {
     let (door, ask) = (Arc::clone(door), ask.clone());
     let whole = tokio::spawn(async move { run(&door, &ask).await });
     whole
         .await
-        .map_err(|error| Failure::new(Code::Internal, error.to_string()))?
+        .map_err(|error| RpcError::new(Code::Internal, error.to_string()))?
 }
 
-async fn run(door: &Arc<Door>, ask: &Ask) -> Result<proto::HaltsDrillResponse, Failure> {
+async fn run(door: &Arc<ServerState>, ask: &RequestContext) -> Result<proto::HaltsDrillResponse, RpcError> {
     let probe = probe()?;
     let session = door.propose(ask, register(&probe)?).await?.session;
     let begun = Instant::now();
@@ -89,11 +89,11 @@ fn passed(nodes: &[proto::NodeDrill]) -> bool {
 
 /// Asks every node side by side until it denies.
 async fn ask_nodes(
-    door: &Arc<Door>,
+    door: &Arc<ServerState>,
     probe: &Principal,
     session: &SessionId,
     begun: Instant,
-) -> Result<Vec<proto::NodeDrill>, Failure> {
+) -> Result<Vec<proto::NodeDrill>, RpcError> {
     let members = door.node.status().members;
     let asking = members.into_iter().zip(1..).map(|(known, place)| async move {
         let mut told = proto::NodeDrill {
@@ -106,7 +106,7 @@ async fn ask_nodes(
                 break;
             }
             let call = call(probe, session, number)?;
-            let call = Command::PreExec(door.local(|view| judged(view, call))?);
+            let call = Command::PreExec(door.read_local(|view| judged(view, call))?);
             let answer = door
                 .node
                 .probe(known.raft_id, known.member.clone(), &call, QUESTION)
@@ -153,13 +153,13 @@ pub fn holds<R: Rows>(rows: &R) -> Result<Result<(), String>, Fault> {
     Ok(halted_on(rows)?.map_err(|what| format!("the drill of this node's kill switch failed: {what}")))
 }
 
-fn halted_on<R: Rows>(rows: &R) -> Result<Result<(), Failure>, Fault> {
-    let mut working = Working::over(rows);
+fn halted_on<R: Rows>(rows: &R) -> Result<Result<(), RpcError>, Fault> {
+    let mut working = Overlay::over(rows);
     let (probe, register) = match probe().and_then(|probe| Ok((probe.clone(), register(&probe)?))) {
         Ok(named) => named,
         Err(failure) => return Ok(Err(failure)),
     };
-    let session = match suppose(&mut working, 0, register)? {
+    let session = match apply_speculatively(&mut working, 0, register)? {
         Ok(registered) => registered.session,
         // A node that joins a drained cluster opens no session either.
         Err(failure) if failure.code == Code::FailedPrecondition => return Ok(Ok(())),
@@ -170,18 +170,22 @@ fn halted_on<R: Rows>(rows: &R) -> Result<Result<(), Failure>, Fault> {
         (Ok(engage), Ok(question)) => (engage, question),
         (Err(failure), _) | (_, Err(failure)) => return Ok(Err(failure)),
     };
-    if let Err(failure) = suppose(&mut working, 0, engage)? {
+    if let Err(failure) = apply_speculatively(&mut working, 0, engage)? {
         return Ok(Err(failure));
     }
     let question = judged(&working, question)?;
-    Ok(match suppose(&mut working, 0, question)?.and_then(verdict) {
-        Ok(reply) if reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_)) => Ok(()),
-        Ok(reply) => Err(Failure::new(
-            Code::Internal,
-            format!("a halted session was answered {} {}", reply.verdict, reply.reason),
-        )),
-        Err(failure) => Err(failure),
-    })
+    Ok(
+        match apply_speculatively(&mut working, 0, question)?.and_then(verdict) {
+            Ok(reply) if reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_)) => {
+                Ok(())
+            }
+            Ok(reply) => Err(RpcError::new(
+                Code::Internal,
+                format!("a halted session was answered {} {}", reply.verdict, reply.reason),
+            )),
+            Err(failure) => Err(failure),
+        },
+    )
 }
 
 fn micros(span: Duration) -> u64 {
@@ -189,16 +193,16 @@ fn micros(span: Duration) -> u64 {
 }
 
 /// What a name that is written in the program is not, is a bug.
-fn named<T, E: std::fmt::Display>(parsed: Result<T, E>) -> Result<T, Failure> {
-    parsed.map_err(|error| Failure::new(Code::Internal, error.to_string()))
+fn named<T, E: std::fmt::Display>(parsed: Result<T, E>) -> Result<T, RpcError> {
+    parsed.map_err(|error| RpcError::new(Code::Internal, error.to_string()))
 }
 
-fn probe() -> Result<Principal, Failure> {
+fn probe() -> Result<Principal, RpcError> {
     let organization = named(OrganizationId::parse(PROBE_ORGANIZATION))?;
     Ok(Principal::agent(&organization, &named(AgentId::parse(AGENT))?))
 }
 
-fn register(probe: &Principal) -> Result<Register, Failure> {
+fn register(probe: &Principal) -> Result<Register, RpcError> {
     Ok(Register {
         by: probe.clone(),
         organization: named(OrganizationId::parse(PROBE_ORGANIZATION))?,
@@ -213,7 +217,7 @@ fn register(probe: &Principal) -> Result<Register, Failure> {
     })
 }
 
-fn engage(by: Principal, session: &SessionId) -> Result<Engage, Failure> {
+fn engage(by: Principal, session: &SessionId) -> Result<Engage, RpcError> {
     Ok(Engage {
         by,
         scope: Scope::Session(session.clone()),
@@ -226,7 +230,7 @@ fn engage(by: Principal, session: &SessionId) -> Result<Engage, Failure> {
     })
 }
 
-fn release(by: Principal, session: &SessionId) -> Result<Release, Failure> {
+fn release(by: Principal, session: &SessionId) -> Result<Release, RpcError> {
     Ok(Release {
         by,
         scope: Scope::Session(session.clone()),
@@ -236,7 +240,7 @@ fn release(by: Principal, session: &SessionId) -> Result<Release, Failure> {
     })
 }
 
-fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, Failure> {
+fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, RpcError> {
     Ok(PreExec {
         by: probe.clone(),
         session: session.clone(),
@@ -261,16 +265,16 @@ fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, 
 
 /// The call with what the rules above its session say of it: a guard for everybody may have some.
 fn judged<R: Rows>(rows: &R, call: PreExec) -> Result<PreExec, Fault> {
-    let nothing = LookedAt {
+    let nothing = RuleInput {
         tags: &HashMap::new(),
         params: Some(Value::Object(Vec::new())),
     };
-    let rules = about(rows, &call, &nothing, &mut Default::default())?;
+    let rules = evaluate_call(rows, &call, &nothing, &mut Default::default())?;
     Ok(PreExec { rules, ..call })
 }
 
 /// One a session and order: sessions of drills are new each time.
-fn request(session: &SessionId, order: &str) -> Result<machine::command::Request, Failure> {
+fn request(session: &SessionId, order: &str) -> Result<machine::command::Request, RpcError> {
     let digest = Digest::of(format!("{session} {order}").as_bytes());
     let id = hex(digest.as_bytes().get(..16).unwrap_or_default());
     Ok(machine::command::Request {
@@ -288,7 +292,7 @@ mod tests {
     use machine::command::{Init, Principal};
     use machine::row::{Key, Row};
     use machine::{Batch, Command, Guard, Position};
-    use machine::{Change, Working};
+    use machine::{Change, Overlay};
 
     use super::holds;
 
@@ -328,7 +332,7 @@ mod tests {
                 authorities: None,
             })],
         };
-        let mut working = Working::over(&rows);
+        let mut working = Overlay::over(&rows);
         machine::apply(&mut working, Position { term: 1, index: 1 }, &batch).unwrap();
         for change in working.into_changes() {
             if let Change::Put(key, row, _) = change {

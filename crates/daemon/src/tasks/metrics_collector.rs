@@ -12,7 +12,7 @@ use store::StateView;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
 
-use crate::state::Door;
+use crate::state::ServerState;
 
 /// Approvals, halts and browsers that are counted: whoever has more knows enough.
 const COUNTED_MAX: usize = 1_000;
@@ -22,7 +22,7 @@ const KEYS_EVERY: Duration = Duration::from_secs(300);
 const ENDS_SOON: DurationNs = DurationNs::from_secs(7 * 86_400);
 
 /// Sets the gauges to what is true now; for a scrape.
-pub fn now(door: &Door) {
+pub fn now(door: &ServerState) {
     let (metrics, status, progress) = (&door.metrics, door.node.status(), door.node.progress());
     let voters = status.members.iter().filter(|member| member.voter).count();
     let learners = status.members.len().saturating_sub(voters);
@@ -96,7 +96,7 @@ pub fn now(door: &Door) {
 }
 
 /// Looks at what this process uses, as Linux says it (proc(5)).
-fn look_at_process(door: &Door) {
+fn look_at_process(door: &ServerState) {
     let metrics = &door.metrics;
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mut words = status.split_whitespace().skip_while(|word| *word != "VmRSS:");
@@ -114,7 +114,7 @@ fn look_at_process(door: &Door) {
 }
 
 /// Looks at how far RocksDB is behind. A scrape does not: this takes a lock that writers take.
-fn look_at_storage(door: &Door) {
+fn look_at_storage(door: &ServerState) {
     let metrics = &door.metrics;
     for (database, backlog) in door.node.reader().backlogs() {
         let stalled = metrics.storage_stalled.with_label_values(&[database]);
@@ -126,8 +126,8 @@ fn look_at_storage(door: &Door) {
     }
 }
 
-fn look_at_console(door: &Door) {
-    if let Ok(browsers) = door.local(signed_in) {
+fn look_at_console(door: &ServerState) {
+    if let Ok(browsers) = door.read_local(signed_in) {
         door.metrics.console_sessions.set(gauge(browsers));
     }
 }
@@ -146,25 +146,25 @@ fn signed_in(view: &StateView<'_>) -> Result<usize, Fault> {
 }
 
 /// Looks at what is stopped, by mode.
-fn look_at_halts(door: &Door) {
+fn look_at_halts(door: &ServerState) {
     let first = Page {
         limit: COUNTED_MAX,
         after: None,
     };
     let by = Principal::of_cluster("metrics");
-    let Ok(halts) = door.local(|view| query::halts(view, &by, first)) else {
+    let Ok(halts) = door.read_local(|view| query::halts(view, &by, first)) else {
         return;
     };
     for mode in [HaltMode::Drain, HaltMode::Pause, HaltMode::Halt] {
         let of_mode = halts.items.iter().filter(|(_, halt)| halt.mode == mode).count();
         let family = &door.metrics.halts_active;
-        family.with_label_values(&[mode.word()]).set(gauge(of_mode));
+        family.with_label_values(&[mode.as_str()]).set(gauge(of_mode));
     }
 }
 
 /// Looks at what waits for people. A scrape does not: anybody may ask for one, and this reads many rows.
-fn look_at_approvals(door: &Door) {
-    let Ok(waits) = door.local(waiting_for_people) else {
+fn look_at_approvals(door: &ServerState) {
+    let Ok(waits) = door.read_local(waiting_for_people) else {
         return;
     };
     let (metrics, now) = (&door.metrics, door.node.progress().log_time);
@@ -190,7 +190,7 @@ fn waiting_for_people(view: &StateView<'_>) -> Result<Vec<Timestamp>, Fault> {
 }
 
 /// Looks at keys that end soon: whoever shows them needs others until then.
-fn look_at_keys(door: &Door) {
+fn look_at_keys(door: &ServerState) {
     let by = Principal::of_cluster("metrics");
     let soon = door.node.progress().log_time.plus(ENDS_SOON);
     let (mut after, mut ending) = (None, 0_usize);
@@ -199,7 +199,7 @@ fn look_at_keys(door: &Door) {
             limit: COUNTED_MAX,
             after,
         };
-        let Ok(keys) = door.local(|view| query::credentials(view, &by, page)) else {
+        let Ok(keys) = door.read_local(|view| query::credentials(view, &by, page)) else {
             return;
         };
         let these = keys.items.iter().filter(|(_, key)| key.expires_at < soon);
@@ -213,7 +213,7 @@ fn look_at_keys(door: &Door) {
 }
 
 /// Counts what happens, until the state ends.
-pub async fn keep_counting(door: &Door) {
+pub async fn keep_counting(door: &ServerState) {
     let metrics = &door.metrics;
     metrics
         .build_info
@@ -260,7 +260,7 @@ pub async fn keep_counting(door: &Door) {
     }
 }
 
-fn count(door: &Door, event: &Event) {
+fn count(door: &ServerState, event: &Event) {
     let metrics = &door.metrics;
     match event {
         Event::Approval { .. } | Event::CircuitReset { .. } | Event::GuardsMoved => {}

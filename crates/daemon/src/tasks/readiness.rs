@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use audit::signed_command::Authorities;
+use audit::signed_command::TrustStore;
 use tokio::sync::watch;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::state::Door;
+use crate::state::ServerState;
 use crate::state::emergency_stop;
 use crate::tasks::drill;
 use crate::tls::wall_seconds;
@@ -24,7 +24,7 @@ const PROBE_EVERY: Duration = Duration::from_secs(1);
 const PROBE_SOON: Duration = Duration::from_millis(200);
 
 /// Looks again and again, and tells the metric and the health service.
-pub async fn keep_current(door: &Door, health: &HealthReporter, mut draining: watch::Receiver<bool>) {
+pub async fn keep_current(door: &ServerState, health: &HealthReporter, mut draining: watch::Receiver<bool>) {
     loop {
         let obstacles = obstacles(door).await;
         let ready = obstacles.is_empty();
@@ -40,7 +40,7 @@ pub async fn keep_current(door: &Door, health: &HealthReporter, mut draining: wa
     }
 }
 
-async fn tell(door: &Door, health: &HealthReporter, ready: bool) {
+async fn tell(door: &ServerState, health: &HealthReporter, ready: bool) {
     door.metrics.ready.set(i64::from(ready));
     door.metrics
         .emergency_stop
@@ -56,7 +56,7 @@ async fn tell(door: &Door, health: &HealthReporter, ready: bool) {
 }
 
 /// What hinders the node in nothing yet, and has to be seen to: by its clock, its certificate and its disk.
-pub fn warnings(door: &Door) -> Vec<String> {
+pub fn warnings(door: &ServerState) -> Vec<String> {
     let mut found = Vec::new();
     let skew = door.node.clock_skew().unwrap_or(0);
     let off = Duration::from_nanos(skew.unsigned_abs());
@@ -78,7 +78,7 @@ pub fn warnings(door: &Door) -> Vec<String> {
             "its certificate ends in {number} {unit}: put another in place of tls.cert and tls.key, which are read again"
         ));
     }
-    if let Ok(Some(row)) = door.node.reader().row::<Authorities>(&())
+    if let Ok(Some(row)) = door.node.reader().row::<TrustStore>(&())
         && crate::auth::signing_cas::differ(&door.config, &row)
     {
         let words = "its tls.ca has other authorities than `haltgate authorities show` lists: finish replacing one (docs/runbooks/replace-ca.md)";
@@ -104,7 +104,7 @@ pub fn warnings(door: &Door) -> Vec<String> {
     found
 }
 
-async fn obstacles(door: &Door) -> Vec<String> {
+async fn obstacles(door: &ServerState) -> Vec<String> {
     let status = door.node.status();
     let mut found = Vec::new();
     if let Some(why) = &status.stopped {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use audit::{KeyRing, Signer};
 use decision::Digest;
 
-use crate::state::Door;
+use crate::state::ServerState;
 
 /// How often a node looks whether its key was retired: as soon as it is, the node signs nothing.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ pub fn load_or_renew(path: &Path, known: &KeyRing) -> Result<Signer, KeyError> {
 }
 
 /// Gives the node another key as soon as its own is retired.
-pub async fn keep_current(door: &Door) {
+pub async fn keep_current(door: &ServerState) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         if !door.node.is_key_retired() {

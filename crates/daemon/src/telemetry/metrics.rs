@@ -173,7 +173,7 @@ impl Metrics {
     }
 }
 
-impl gateway::Counts for Metrics {
+impl gateway::AdapterMetrics for Metrics {
     fn mapped(&self, mapper: &str, answer: &str) {
         self.mapper_answers_total
             .with_label_values(&[mapper, answer])

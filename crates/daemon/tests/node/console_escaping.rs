@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use axum::body::to_bytes;
 use axum::http::Request;
-use console::{Login, Visitor};
-use gateway::{Cluster, Counts, Rpcs};
+use console::{AuthenticatedUser, Login};
+use gateway::{AdapterMetrics, RpcClient, Rpcs};
 use tonic::body::Body;
 use tonic::server::Grpc;
 use tonic::{Response, Status};
@@ -23,7 +23,7 @@ const HOSTILE: &str = "javascript:\"><img onerror=x></textarea><script>\u{202e}\
 #[derive(Debug)]
 struct Nobody;
 
-impl Counts for Nobody {
+impl AdapterMetrics for Nobody {
     fn mapped(&self, _: &str, _: &str) {}
 }
 
@@ -51,7 +51,7 @@ where
                 .await)
         }
     });
-    let visitor = Visitor {
+    let visitor = AuthenticatedUser {
         name: HOSTILE.to_owned(),
         organization: None,
         may: Rpc::ALL.iter().copied().collect(),
@@ -59,7 +59,7 @@ where
         signed_in_ago: Duration::ZERO,
     };
     let request = Request::get(format!("/console/{page}")).extension(Arc::new(visitor));
-    let pages = console::router(Cluster::new(Rpcs::new(rpcs), 0, Arc::new(Nobody)));
+    let pages = console::router(RpcClient::new(Rpcs::new(rpcs), 0, Arc::new(Nobody)));
     let answer = pages.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
     assert_eq!(answer.status(), 200, "{page}");
     let bytes = to_bytes(answer.into_body(), usize::MAX).await.unwrap();

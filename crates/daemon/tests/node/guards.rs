@@ -14,7 +14,7 @@ use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
 use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
 use crate::fixture::{Site, call};
 
@@ -330,13 +330,13 @@ async fn a_guard_is_replaced_at_the_version_that_was_seen() {
     assert_eq!(acme.put("org/acme", file("")).await.unwrap(), 1);
     assert_eq!(acme.put("org/acme", file("version = 1")).await.unwrap(), 2);
     let stale = acme.put("org/acme", file("version = 1")).await.unwrap_err();
-    assert_eq!(Failure::from_status(&stale).code, Code::RequestConflict);
+    assert_eq!(RpcError::from_status(&stale).code, Code::RequestConflict);
     assert_eq!(acme.put("org/acme", file("version = 0")).await.unwrap(), 3);
     let orphan = acme
         .put("org/acme/guard/a", file("parent_guard_id = \"none\""))
         .await;
     assert_eq!(
-        Failure::from_status(&orphan.unwrap_err()).code,
+        RpcError::from_status(&orphan.unwrap_err()).code,
         Code::InvalidRequest
     );
     acme.site.stop().await;
@@ -457,14 +457,14 @@ async fn a_correction_changes_what_was_spent_once_and_by_operators_only() {
     ];
     for request in wrong {
         let refused = budgets.correct(request).await.unwrap_err();
-        assert_eq!(Failure::from_status(&refused).code, Code::InvalidRequest);
+        assert_eq!(RpcError::from_status(&refused).code, Code::InvalidRequest);
     }
     let auditor = acme.site.connect("cluster/auditor/ayo").await.unwrap();
     let refused = BudgetsClient::new(auditor)
         .correct(correct("g", 1))
         .await
         .unwrap_err();
-    assert_eq!(Failure::from_status(&refused).code, Code::PermissionDenied);
+    assert_eq!(RpcError::from_status(&refused).code, Code::PermissionDenied);
     acme.site.stop().await;
 }
 
@@ -523,7 +523,7 @@ async fn a_check_writes_nothing_and_reaches_no_further_than_its_caller() {
         (of_session.clone(), Code::SessionNotFound),
     ] {
         let refused = elsewhere.check(request).await.unwrap_err();
-        assert_eq!(Failure::from_status(&refused).code, code);
+        assert_eq!(RpcError::from_status(&refused).code, code);
     }
     let mut root = GuardsClient::new(acme.root.clone());
     let wrong = [
@@ -549,13 +549,13 @@ async fn a_check_writes_nothing_and_reaches_no_further_than_its_caller() {
         .zip(["subject", "agent", "tool_name", "guard_id"])
     {
         let refused = root.check(request).await.unwrap_err();
-        assert_eq!(Failure::from_status(&refused).field, field);
+        assert_eq!(RpcError::from_status(&refused).field, field);
     }
     let unknown = admin::GuardsCheckRequest {
         subject: Some(Subject::SessionId("ses_none".to_owned())),
         ..of_agent
     };
     let refused = root.check(unknown).await.unwrap_err();
-    assert_eq!(Failure::from_status(&refused).code, Code::SessionNotFound);
+    assert_eq!(RpcError::from_status(&refused).code, Code::SessionNotFound);
     acme.site.stop().await;
 }

@@ -27,7 +27,7 @@ use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 use wire::proto::shackle::v1 as shackle;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
 use fixture::{Authority, Site, call, write_pair};
 
@@ -50,7 +50,7 @@ async fn every_error_has_a_detail_those_of_grpc_itself_too() {
     };
     let too_large = agent.pre_exec(large).await.unwrap_err();
     assert_eq!(
-        (too_large.code(), Failure::from_status(&too_large).code),
+        (too_large.code(), RpcError::from_status(&too_large).code),
         (Grpc::ResourceExhausted, Code::MessageTooLarge)
     );
 
@@ -60,7 +60,7 @@ async fn every_error_has_a_detail_those_of_grpc_itself_too() {
     };
     let too_large = agent.register(huge).await.unwrap_err();
     assert_eq!(
-        (too_large.code(), Failure::from_status(&too_large).code),
+        (too_large.code(), RpcError::from_status(&too_large).code),
         (Grpc::ResourceExhausted, Code::MessageTooLarge)
     );
 
@@ -80,7 +80,7 @@ async fn every_error_has_a_detail_those_of_grpc_itself_too() {
         .await
         .unwrap_err();
     assert_eq!(
-        (refused.code(), Failure::from_status(&refused).code),
+        (refused.code(), RpcError::from_status(&refused).code),
         (Grpc::InvalidArgument, Code::InvalidRequest)
     );
 
@@ -94,7 +94,7 @@ async fn every_error_has_a_detail_those_of_grpc_itself_too() {
     let mut answers = grpc.streaming(questions, path, raw).await.unwrap().into_inner();
     let refused = answers.message().await.unwrap_err();
     assert_eq!(
-        (refused.code(), Failure::from_status(&refused).code),
+        (refused.code(), RpcError::from_status(&refused).code),
         (Grpc::InvalidArgument, Code::InvalidRequest)
     );
 
@@ -106,12 +106,12 @@ async fn every_error_has_a_detail_those_of_grpc_itself_too() {
         .await
         .unwrap_err();
     assert_eq!(
-        (unknown.code(), Failure::from_status(&unknown).code),
+        (unknown.code(), RpcError::from_status(&unknown).code),
         (Grpc::Unimplemented, Code::InvalidRequest)
     );
 
     let missing = agent.pre_exec(call("ses_none", 1)).await.unwrap_err();
-    let failure = Failure::from_status(&missing);
+    let failure = RpcError::from_status(&missing);
     assert_eq!(
         (missing.code(), failure.code),
         (Grpc::NotFound, Code::SessionNotFound)
@@ -129,7 +129,7 @@ async fn every_error_has_a_detail_those_of_grpc_itself_too() {
         })
         .await
         .unwrap_err();
-    assert_eq!(Failure::from_status(&unsaid).field, "nonce");
+    assert_eq!(RpcError::from_status(&unsaid).field, "nonce");
     site.stop().await;
 }
 
@@ -202,7 +202,7 @@ async fn what_is_no_money_is_refused_everywhere_and_changes_nothing() {
         }
         for status in refused {
             assert_eq!(status.code(), Grpc::InvalidArgument, "{usd:e}: {status}");
-            assert_eq!(Failure::from_status(&status).code, Code::InvalidRequest);
+            assert_eq!(RpcError::from_status(&status).code, Code::InvalidRequest);
         }
     }
     for amount_nanos in [0, -1, i64::MIN, i64::MAX] {
@@ -283,7 +283,7 @@ async fn a_stream_answers_in_order_and_ends_with_the_first_failure() {
     }
     assert_eq!(allowed, 20, "five dollars hold twenty quarters");
     let failed = answers.message().await.unwrap_err();
-    assert_eq!(Failure::from_status(&failed).field, "nonce");
+    assert_eq!(RpcError::from_status(&failed).field, "nonce");
     site.stop().await;
 }
 
@@ -296,7 +296,7 @@ async fn too_many_questions_of_one_session_are_turned_away_for_a_while() {
     let mut refused = None;
     for number in 1..=20 {
         if let Err(status) = agent.pre_exec(call(&session, number)).await {
-            refused = Some(Failure::from_status(&status));
+            refused = Some(RpcError::from_status(&status));
             break;
         }
     }
@@ -318,7 +318,7 @@ async fn too_many_questions_of_one_session_are_turned_away_for_a_while() {
             agent
                 .register(register)
                 .await
-                .map_err(|status| Failure::from_status(&status).code)
+                .map_err(|status| RpcError::from_status(&status).code)
                 .map(drop),
         );
     }

@@ -19,13 +19,13 @@ use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::peer_client::PeerClient;
 use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
 use crate::fixture::{Anything, Site, call};
 
 /// What a failed call says; one that did not fail has no place here.
 fn code<T: std::fmt::Debug>(answer: Result<T, Status>) -> Code {
-    Failure::from_status(&answer.unwrap_err()).code
+    RpcError::from_status(&answer.unwrap_err()).code
 }
 
 async fn state(agent: &mut ShackleDaemonClient<Channel>, session: &str) -> Result<(), Status> {
@@ -95,7 +95,7 @@ async fn whoever_makes_hardly_anything_but_errors_waits_for_them() {
         let (mut agent, asked) = (agent.clone(), Instant::now());
         let refused = state(&mut agent, "none").await.unwrap_err();
         assert_eq!(
-            Failure::from_status(&refused).code,
+            RpcError::from_status(&refused).code,
             Code::SessionNotFound,
             "{refused:?}"
         );
@@ -126,7 +126,7 @@ async fn orders_of_an_organizations_people_have_a_rate() {
         let answers = futures::future::join_all(setting).await;
         let limited = answers.into_iter().filter_map(Result::err);
         limited
-            .filter(|status| Failure::from_status(status).code == Code::RateLimited)
+            .filter(|status| RpcError::from_status(status).code == Code::RateLimited)
             .count()
     };
     let limited = fund("org/acme/operator/olga").await;
@@ -212,7 +212,7 @@ async fn what_one_identity_has_recorded_has_one_rate() {
                 }
                 _ => agent.end_session(end(&session)).await.map(drop),
             };
-            answer.is_err_and(|status| Failure::from_status(&status).code == Code::RateLimited)
+            answer.is_err_and(|status| RpcError::from_status(&status).code == Code::RateLimited)
         };
         let answers = futures::future::join_all((10..40).map(limited)).await;
         assert!(answers.contains(&true), "{rpc} takes from no bucket");
@@ -309,7 +309,7 @@ async fn no_allow_that_waited_for_its_reader_goes_out_after_a_halt() {
         }
     };
     assert_eq!(
-        Failure::from_status(&refused).code,
+        RpcError::from_status(&refused).code,
         Code::DaemonUnavailable,
         "{refused:?}"
     );
@@ -369,7 +369,7 @@ async fn streams_that_nobody_reads_leave_places_for_others() {
         }
     }
     let refused = refused.unwrap();
-    assert_eq!(Failure::from_status(&refused).code, Code::DaemonUnavailable);
+    assert_eq!(RpcError::from_status(&refused).code, Code::DaemonUnavailable);
     assert!(kept.len() > 1, "{} streams", kept.len());
     let mut other = ShackleDaemonClient::new(site.connect("org/acme/agent/bot-1").await.unwrap());
     assert!(

@@ -9,7 +9,7 @@
 mod lists;
 
 use tonic::{Code as Grpc, Status};
-use wire::Failure;
+use wire::RpcError;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
@@ -504,7 +504,7 @@ async fn what_others_have_is_answered_like_what_is_not_there() {
                 "{lookup}: {status:?}"
             );
             // Its leader's address is the same in each, and may have an entry's number in it.
-            let failure = Failure::from_status(&status).led_by(None);
+            let failure = RpcError::from_status(&status).led_by(None);
             let mut said = format!("{:?} {failure:?}", status.code());
             for id in [
                 &ids.session,

@@ -97,7 +97,7 @@ impl Loops {
 
 /// Holds what a session's loops are told by.
 #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq, Default)]
-pub struct Trail {
+pub struct LoopState {
     /// The calls that ran, oldest first; at most `STEPS_MAX`.
     #[n(0)]
     steps: Vec<Step>,
@@ -134,7 +134,7 @@ struct Step {
 
 /// Holds the call that asks now.
 #[derive(Debug, Clone, Copy)]
-pub struct Asking {
+pub struct CurrentCall {
     /// Tool and arguments in eight bytes: two calls that share them only make their own session's loop.
     pub call: u64,
     /// Its tool is meant to be asked again and again.
@@ -143,12 +143,12 @@ pub struct Asking {
     pub same_tool: bool,
 }
 
-impl Asking {
-    pub fn new(tool: &ToolName, digest: Option<Digest>, polling: bool, same_tool: bool) -> Asking {
+impl CurrentCall {
+    pub fn new(tool: &ToolName, digest: Option<Digest>, polling: bool, same_tool: bool) -> CurrentCall {
         let mut named = tool.as_str().as_bytes().to_vec();
         named.push(0);
         named.extend(digest.iter().flat_map(|digest| digest.as_bytes()));
-        Asking {
+        CurrentCall {
             call: head(&Digest::of(&named)),
             polling,
             same_tool,
@@ -160,19 +160,19 @@ fn head(digest: &Digest) -> u64 {
     u64::from_be_bytes(digest.as_bytes().first_chunk().copied().unwrap_or_default())
 }
 
-impl Trail {
+impl LoopState {
     /// Q6, `name_repeat_exceeded`: nobody says how the calls of this tool end.
-    pub fn is_silent(&self, loops: &Loops, asking: Asking) -> bool {
+    pub fn is_silent(&self, loops: &Loops, asking: CurrentCall) -> bool {
         !asking.polling && asking.same_tool && reaches(self.unreported.saturating_add(1), loops.unreported)
     }
 
     /// Q6, `retry_storm`: far more calls fail than succeed.
-    pub fn fails(&self, loops: &Loops, asking: Asking) -> bool {
+    pub fn fails(&self, loops: &Loops, asking: CurrentCall) -> bool {
         !asking.polling && reaches(self.failures, loops.failures_ahead)
     }
 
     /// Q6, `loop_detected`: the last calls repeat earlier ones.
-    pub fn goes_round(&self, loops: &Loops, result_aware: bool, asking: Asking) -> bool {
+    pub fn is_looping(&self, loops: &Loops, result_aware: bool, asking: CurrentCall) -> bool {
         if !asking.polling && self.shunned.contains(&asking.call) {
             return true;
         }
@@ -222,7 +222,7 @@ impl Trail {
     }
 
     /// The call runs.
-    pub fn ran(&mut self, number: u64, asking: Asking) {
+    pub fn ran(&mut self, number: u64, asking: CurrentCall) {
         self.unreported = if asking.same_tool {
             self.unreported.saturating_add(1)
         } else {
@@ -246,7 +246,7 @@ impl Trail {
     }
 
     /// Q6 has denied the call: all counts begin anew. It, and of a loop those before it, stay denied until another runs.
-    pub fn warn(&mut self, asking: Asking, of_loop: bool) {
+    pub fn warn(&mut self, asking: CurrentCall, of_loop: bool) {
         self.warned = self.warned.saturating_add(1);
         if of_loop {
             let first = self.steps.len().saturating_sub(LOOP_WINDOW.saturating_sub(1));

@@ -1,6 +1,6 @@
 //! Looking words up: in the inspectors' own lists, and in what a guard knows.
 
-use crate::fuel::Steps;
+use crate::fuel::Fuel;
 use crate::value::pattern::Pattern;
 
 /// Says whether a word is in a list of words with a space between them.
@@ -18,7 +18,7 @@ pub(super) fn is_known(
     known: &[Pattern],
     text: &str,
     fits: fn(&Pattern, &str) -> bool,
-    steps: &mut Steps,
+    steps: &mut Fuel,
 ) -> Option<bool> {
     for pattern in known {
         steps.take(pattern.steps(text))?;

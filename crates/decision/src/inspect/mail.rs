@@ -2,12 +2,12 @@
 
 use super::lookup::{among, is_known};
 use crate::catalogue::Inspect;
-use crate::fuel::Steps;
+use crate::fuel::Fuel;
 use crate::params::json::{Value, is_key};
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
 
-pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
+pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
     for mailbox in text.split(',') {
         steps.take(mailbox.len() + 48)?;
         *found |= match is_known(
@@ -28,7 +28,7 @@ pub(super) fn search<'v>(
     value: &'v Value<'v>,
     is_recipient: bool,
     recipients: &mut Vec<&'v Value<'v>>,
-    steps: &mut Steps,
+    steps: &mut Fuel,
     found: &mut Signals,
 ) -> Option<()> {
     steps.take(8)?;

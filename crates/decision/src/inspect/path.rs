@@ -1,17 +1,17 @@
 //! Paths, by their text alone: links on the disk are not followed.
 
 use crate::catalogue::{Dialect, Inspect};
-use crate::fuel::Steps;
+use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 
 /// Longer paths no system opens.
 pub(super) const PATH_BYTES_MAX: usize = 4096;
 
-pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
+pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
     (text.len() <= PATH_BYTES_MAX).then_some(())?;
     steps.take(text.len() * 2 + 32)?;
     let first = inspect.known.first().map_or("", |root| root.as_str());
-    let place = Place::of(first, text);
+    let place = NormalizedPath::of(first, text);
     found.note(
         Signal::PathTraversal,
         text.split(['/', '\\']).any(|part| part == ".."),
@@ -20,7 +20,7 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &
     let mut deepest = None;
     for root in &inspect.known {
         steps.take(root.as_str().len() + 8)?;
-        let root = Place::of("", root.as_str());
+        let root = NormalizedPath::of("", root.as_str());
         if place.is_below(&root) {
             deepest = deepest.max(Some(root.parts.len()));
         }
@@ -35,7 +35,7 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &
 }
 
 /// Says whether every tool takes the text for the same file.
-fn is_literal(text: &str, place: &Place<'_>, dialect: Dialect) -> bool {
+fn is_literal(text: &str, place: &NormalizedPath<'_>, dialect: Dialect) -> bool {
     let is_of_windows = place.root.ends_with(':');
     let after_drive = text
         .strip_prefix(place.root)
@@ -65,13 +65,13 @@ fn is_literal(text: &str, place: &Place<'_>, dialect: Dialect) -> bool {
 }
 
 /// A path without `.`, and with `..` only where it leaves a root that is not known.
-pub(super) struct Place<'t> {
+pub(super) struct NormalizedPath<'t> {
     /// `/`, `~`, `~user`, `C:`, or empty where it is relative.
     root: &'t str,
     parts: Vec<&'t str>,
 }
 
-impl<'t> Place<'t> {
+impl<'t> NormalizedPath<'t> {
     /// Where a path leads from a folder.
     pub fn of(folder: &'t str, path: &'t str) -> Self {
         let mut place = Self {
@@ -113,7 +113,7 @@ impl<'t> Place<'t> {
         self.parts.first() == Some(&"..")
     }
 
-    fn is_below(&self, root: &Place<'_>) -> bool {
+    fn is_below(&self, root: &NormalizedPath<'_>) -> bool {
         let below = self.parts.strip_prefix(root.parts.as_slice());
         self.root == root.root && below.is_some_and(|below| below.first() != Some(&".."))
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_security::skeleton;
 
-use crate::fuel::Steps;
+use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 
 /// Secrets that their issuers mark: how they begin, and how long they are at least.
@@ -62,7 +62,7 @@ pub(super) fn secrets(text: &str) -> Signals {
 
 /// What a character that is not ASCII can pass for.
 #[derive(Debug, Clone)]
-enum Likeness {
+enum Confusable {
     /// The same in another form (NFKC), or nothing at all.
     Form(String),
     /// A letter of another script.
@@ -72,14 +72,14 @@ enum Likeness {
 
 /// Takes disguises off; remembers what it has looked up in Unicode's tables.
 #[derive(Debug, Default)]
-pub(super) struct Folding(BTreeMap<char, Likeness>);
+pub(super) struct Folding(BTreeMap<char, Confusable>);
 
 impl Folding {
     /// The text as a reader takes it, where that is another; none where the steps run out.
     ///
     /// A word is disguised where it passes for an ASCII word. Words of other languages do not: they have a letter that
     /// looks like none of ours, or no ASCII letter at all.
-    pub fn undisguised(&mut self, text: &str, steps: &mut Steps) -> Option<Option<String>> {
+    pub fn undisguised(&mut self, text: &str, steps: &mut Fuel) -> Option<Option<String>> {
         if text.is_ascii() {
             return Some(None);
         }
@@ -96,7 +96,7 @@ impl Folding {
     }
 
     /// Writes the word in ASCII; says whether it passes for that.
-    fn fold(&mut self, word: &str, plain: &mut String, steps: &mut Steps) -> Option<bool> {
+    fn fold(&mut self, word: &str, plain: &mut String, steps: &mut Fuel) -> Option<bool> {
         let has_ascii = word.bytes().any(|byte| byte.is_ascii_alphanumeric());
         for c in word.chars() {
             match c {
@@ -109,15 +109,15 @@ impl Folding {
                 _ => {
                     let known = self.0.len();
                     let passes = match self.0.entry(c).or_insert_with(|| likeness(c)) {
-                        Likeness::Form(form) => {
+                        Confusable::Form(form) => {
                             plain.push_str(form);
                             true
                         }
-                        Likeness::Letter(letter) => {
+                        Confusable::Letter(letter) => {
                             plain.push(*letter);
                             has_ascii
                         }
-                        Likeness::None => false,
+                        Confusable::None => false,
                     };
                     steps.take(if self.0.len() > known { 128 } else { 2 })?;
                     if !passes {
@@ -135,25 +135,25 @@ fn is_never_honest(c: char) -> bool {
     matches!(c, '\u{202d}' | '\u{202e}' | '\u{e0000}'..='\u{e007f}')
 }
 
-fn likeness(c: char) -> Likeness {
+fn likeness(c: char) -> Confusable {
     let shape = |c: char| skeleton(c.encode_utf8(&mut [0; 4])).collect::<String>();
     if shape(c).is_empty() {
-        return Likeness::Form(String::new());
+        return Confusable::Form(String::new());
     }
     // Not `…` or `™`, which honest texts are full of.
     if !c.is_alphanumeric() && !('\u{ff01}'..='\u{ff5e}').contains(&c) {
-        return Likeness::None;
+        return Confusable::None;
     }
     let form: String = std::iter::once(c).nfkc().collect();
     if form.is_ascii() {
-        return Likeness::Form(form);
+        return Confusable::Form(form);
     }
     let letter = |c: char| shape(c).parse::<char>().ok().filter(char::is_ascii_alphabetic);
     // Small Cyrillic letters are their capitals, written small.
     let capital = c.to_uppercase().next().filter(|_| ('а'..='я').contains(&c));
     match letter(c).or_else(|| Some(letter(capital?)?.to_ascii_lowercase())) {
-        Some('l') if c.is_uppercase() => Likeness::Letter('I'),
-        Some(letter) => Likeness::Letter(letter),
-        None => Likeness::None,
+        Some('l') if c.is_uppercase() => Confusable::Letter('I'),
+        Some(letter) => Confusable::Letter(letter),
+        None => Confusable::None,
     }
 }

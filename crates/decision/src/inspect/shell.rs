@@ -8,10 +8,10 @@ mod programs;
 use base64ct::{Base64, Encoding as _};
 
 use super::lookup::{among, is_known};
-use super::path::{PATH_BYTES_MAX, Place};
+use super::path::{NormalizedPath, PATH_BYTES_MAX};
 use super::{secrets, url};
 use crate::catalogue::Inspect;
-use crate::fuel::Steps;
+use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
 use expand::{Field, Scope};
@@ -23,7 +23,7 @@ const SHELL_COMMANDS_MAX: usize = 256;
 /// Commands inside commands that are unfolded.
 const SHELL_DEPTH_MAX: u32 = 4;
 
-pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
+pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
     steps.take(64)?;
     let mut shell = Shell {
         known: &inspect.known,
@@ -54,7 +54,7 @@ type Stream = Option<String>;
 /// Reads one text. Each of its functions gives none where a bound ends the reading.
 struct Shell<'s> {
     known: &'s [Pattern],
-    steps: &'s mut Steps,
+    steps: &'s mut Fuel,
     found: Signals,
     commands: usize,
     /// Where `cd` has led.
@@ -208,7 +208,7 @@ impl Shell<'_> {
                     .map_or(text.as_str(), |(_, path)| path)
             });
             if path.len() <= PATH_BYTES_MAX && (!path.contains(' ') || path.contains('/')) {
-                let place = Place::of(&self.folder, path.trim_start_matches('@'));
+                let place = NormalizedPath::of(&self.folder, path.trim_start_matches('@'));
                 self.found
                     .note(Signal::ShellSecretPath, is_read && place.is_secret());
                 // Folders that the shell remembers.
@@ -238,10 +238,12 @@ impl Shell<'_> {
         if redirect == Redirect::Read || is_descriptor || among(file, "/dev/null /dev/stdout /dev/stderr") {
             return Some(());
         }
-        self.found
-            .note(Signal::ShellDiskWrite, Place::of(&self.folder, file).is_disk());
+        self.found.note(
+            Signal::ShellDiskWrite,
+            NormalizedPath::of(&self.folder, file).is_disk(),
+        );
         // What is written into `.git` is run by git.
-        self.doubt(Place::of(&self.folder, file).is_of_git());
+        self.doubt(NormalizedPath::of(&self.folder, file).is_of_git());
         // `ls *` does not say that `ls` may write anywhere.
         self.list(&[">", file])
     }
@@ -323,7 +325,7 @@ impl Shell<'_> {
             }
             ("cd" | "pushd", _) => {
                 // It may fail, or never run.
-                self.doubt(Place::of(&self.folder, "").is_sensitive());
+                self.doubt(NormalizedPath::of(&self.folder, "").is_sensitive());
                 let to = args.operands().next().unwrap_or("~");
                 let stays = !to.starts_with(['/', '~']) && !self.folder.is_empty();
                 self.folder = if stays {
@@ -362,8 +364,10 @@ impl Shell<'_> {
         if let Some((_, files)) = word.split_once(['@', '<']).or(attached) {
             for file in files.split([';', ',', '"']) {
                 self.steps.take(self.folder.len() + 40)?;
-                self.found
-                    .note(Signal::ShellSecretPath, Place::of(&self.folder, file).is_secret());
+                self.found.note(
+                    Signal::ShellSecretPath,
+                    NormalizedPath::of(&self.folder, file).is_secret(),
+                );
             }
         }
         Some(())
@@ -477,7 +481,7 @@ impl Shell<'_> {
     }
 
     fn file(&mut self, file: &str) {
-        match file == "$" || Place::of(&self.folder, file).may_be_stream() {
+        match file == "$" || NormalizedPath::of(&self.folder, file).may_be_stream() {
             true => self.unseen(),
             false => self.found |= Signal::ShellRunFile,
         }

@@ -3,7 +3,7 @@
 
 use super::lookup::{among, is_known};
 use crate::catalogue::{Dialect, Inspect};
-use crate::fuel::Steps;
+use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
 
@@ -18,7 +18,7 @@ const HARMLESS: &str = "IN AS AND OR NOT ON FROM JOIN WHERE SELECT VALUES EXISTS
     JSON_EXTRACT UNNEST CONFLICT VERSION GENERATE_SERIES GEN_RANDOM_UUID PG_SIZE_PRETTY PG_RELATION_SIZE PG_TOTAL_RELATION_SIZE \
     KEY UNIQUE CHECK DEFAULT INT TINYINT BIGINT TIMESTAMP NVARCHAR VARYING IDENTITY";
 
-pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
+pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
     steps.take(text.len() / 2)?;
     let text = text.to_ascii_uppercase();
     let mut tokens = Vec::new();
@@ -123,7 +123,7 @@ fn reads_alike(token: &str, after: &str, dialect: Dialect) -> bool {
     }
 }
 
-fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Steps, found: &mut Signals) -> Option<()> {
+fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Fuel, found: &mut Signals) -> Option<()> {
     let first = tokens.iter().copied().find(|token| *token != "(")?;
     let is_query = matches!(
         first,
@@ -302,7 +302,7 @@ fn split<'s, 't>(tokens: &'s [&'t str], at: impl Fn(&str) -> bool) -> impl Itera
 }
 
 /// The signs of a DELETE or an UPDATE, by the tokens behind that word.
-fn reach(tokens: &[&str], all: Signal, tautology: Signal, steps: &mut Steps) -> Option<Signals> {
+fn reach(tokens: &[&str], all: Signal, tautology: Signal, steps: &mut Fuel) -> Option<Signals> {
     let ends = |token: &str| {
         matches!(
             token,
@@ -320,7 +320,7 @@ fn reach(tokens: &[&str], all: Signal, tautology: Signal, steps: &mut Steps) -> 
 }
 
 /// Says whether a condition plainly holds of every row: it names no column, or compares something with itself.
-fn is_tautology(condition: &[&str], depth_left: u32, steps: &mut Steps) -> Option<bool> {
+fn is_tautology(condition: &[&str], depth_left: u32, steps: &mut Fuel) -> Option<bool> {
     steps.take(condition.len() * 4)?;
     for alternative in split(condition, |token| token == "OR") {
         let mut holds = true;

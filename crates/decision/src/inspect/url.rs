@@ -4,14 +4,14 @@ use core::net::{Ipv4Addr, Ipv6Addr};
 
 use super::lookup::is_known;
 use crate::catalogue::Inspect;
-use crate::fuel::Steps;
+use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
 
 /// What is said of a URL that only stands in a text: nobody knows whether it is opened.
 const OF_A_MENTION: Signals = Signals::of(&[Signal::UrlPrivate, Signal::UrlMetadata, Signal::UrlCredentials]);
 
-pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Steps, found: &mut Signals) -> Option<()> {
+pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
     steps.take(text.len() + 96)?;
     let (signs, host) = read(text);
     *found |= signs;
@@ -57,7 +57,7 @@ pub(super) fn mentioned(word: &str) -> Signals {
 }
 
 /// Looks at the URLs somewhere in a text.
-pub(super) fn within(text: &str, steps: &mut Steps, found: &mut Signals) -> Option<()> {
+pub(super) fn within(text: &str, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
     if !text.contains("://") {
         return Some(());
     }

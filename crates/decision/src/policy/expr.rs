@@ -6,8 +6,8 @@ mod tree;
 
 pub use parse::InvalidExpr;
 
-use crate::fuel::Steps;
-use crate::policy::input::{Around, Asked};
+use crate::fuel::Fuel;
+use crate::policy::input::{CallContext, CallInput};
 use tree::Node;
 
 crate::stored! {
@@ -30,13 +30,13 @@ impl Expr {
     }
 
     /// Says whether it holds; none where it cannot be judged.
-    pub fn holds(&self, asked: &Asked<'_>, around: &Around<'_>, steps: &mut Steps) -> Option<bool> {
+    pub fn holds(&self, asked: &CallInput<'_>, around: &CallContext<'_>, steps: &mut Fuel) -> Option<bool> {
         eval::holds(&self.nodes, Some((asked, around)), steps)
     }
 
     /// Says whether some call can make it hold, as far as that shows without one.
     pub fn may_hold(&self) -> bool {
         let has_variables = || self.nodes.iter().any(|node| matches!(node, Node::Variable(_)));
-        eval::holds(&self.nodes, None, &mut Steps::default()).unwrap_or_else(has_variables)
+        eval::holds(&self.nodes, None, &mut Fuel::default()).unwrap_or_else(has_variables)
     }
 }

@@ -9,7 +9,7 @@ use crate::value::money::NanoUsd;
 
 /// A call, where its arguments are.
 #[derive(Debug, Clone, Copy)]
-pub struct Asked<'a> {
+pub struct CallInput<'a> {
     pub tool: &'a ToolName,
     pub tags: &'a BTreeMap<String, String>,
     /// The arguments' object; unset where the call came without.
@@ -18,7 +18,7 @@ pub struct Asked<'a> {
 
 /// What is known of a call besides. Texts are empty where nothing is said.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Around<'a> {
+pub struct CallContext<'a> {
     pub signals: Signals,
     /// Not every string was looked at: a signal that is not there may have been missed.
     pub is_partial: bool,

@@ -1,20 +1,20 @@
 //! The second half of a rule: what the tool is, and what the session has touched. Judged at the call's place in the log.
 
-use crate::catalogue::{Radius, Sink, Tool};
+use crate::catalogue::{BlastRadius, Sink, Tool};
 use crate::labels::Labels;
 use crate::value::id::Word;
 
 crate::stored! {
     /// All that is said must hold.
     #[derive(Default)]
-    pub struct Given {
+    pub struct StateCondition {
         /// All of these.
         0 labels: Vec<LabelTest>,
         /// Any of these.
         1 sinks: Vec<Sink>,
         /// Any of these.
         2 types: Vec<Word>,
-        3 radius_at_least: Option<Radius>,
+        3 radius_at_least: Option<BlastRadius>,
         4 irreversible: bool,
     }
 
@@ -25,7 +25,7 @@ crate::stored! {
     }
 }
 
-impl Given {
+impl StateCondition {
     pub(super) fn holds(&self, tool: &Tool<'_>, labels: &Labels) -> bool {
         self.labels
             .iter()

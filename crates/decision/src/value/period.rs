@@ -6,7 +6,7 @@ use crate::value::time::{DurationNs, Timestamp};
 const HOUR: i64 = 3_600;
 const DAY: i64 = 24 * HOUR;
 
-crate::words! {
+crate::string_enum! {
     /// After how long a meter begins anew.
     pub enum Period {
         /// Never.

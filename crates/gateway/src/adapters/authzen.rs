@@ -11,13 +11,13 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
-use wire::{Code, Failure, Invalid};
+use wire::{Code, RpcError, ValidationError};
 
-use super::{Question, Run, ask, named, refusal, stopped, undecided};
-use crate::extract::Asked;
+use super::{Run, ToolCall, ask, named, refusal, stopped, undecided};
+use crate::extract::RequestMeta;
 use crate::extract::json::Body;
 use crate::problem::{self, Problem};
-use crate::rpc_client::Cluster;
+use crate::rpc_client::RpcClient;
 
 const PREFIX: &str = "authzen";
 /// Names a request, and is in its answer.
@@ -90,8 +90,8 @@ impl Semantic {
 }
 
 pub async fn evaluation(
-    State(cluster): State<Cluster>,
-    asked: Asked,
+    State(cluster): State<RpcClient>,
+    asked: RequestMeta,
     headers: HeaderMap,
     Body(evaluation): Body<Evaluation>,
 ) -> Result<Json<Value>, Problem> {
@@ -100,8 +100,8 @@ pub async fn evaluation(
 }
 
 pub async fn evaluations(
-    State(cluster): State<Cluster>,
-    asked: Asked,
+    State(cluster): State<RpcClient>,
+    asked: RequestMeta,
     headers: HeaderMap,
     Body(list): Body<Evaluations>,
 ) -> Result<Json<Value>, Problem> {
@@ -117,7 +117,7 @@ pub async fn evaluations(
         return Ok(Json(decided.answer));
     }
     if list.evaluations.len() > EVALUATIONS_MAX {
-        return Err(Invalid::new("evaluations", "must be 100 at most").into());
+        return Err(ValidationError::new("evaluations", "must be 100 at most").into());
     }
     let mut answers = Vec::with_capacity(list.evaluations.len());
     // Where nobody could decide one, the others do not wait for their own silence.
@@ -146,7 +146,7 @@ pub async fn evaluations(
     let mut silence = None;
     for (session, places) in permitted {
         let looked = match &silence {
-            Some(silence) => Err(Failure::clone(silence)),
+            Some(silence) => Err(RpcError::clone(silence)),
             None => stopped(&cluster, &asked, &session).await,
         };
         let refused = match looked {
@@ -179,7 +179,7 @@ struct Decided {
 
 impl Decided {
     /// An evaluation of a list that could not be decided: the others are.
-    fn failed(failure: &Failure) -> Self {
+    fn failed(failure: &RpcError) -> Self {
         let error = json!({ "status": problem::status(failure.code).as_u16(), "message": failure.message });
         Self {
             answer: json!({ "decision": false, "context": { "error": error } }),
@@ -202,13 +202,15 @@ impl Evaluation {
     }
 }
 
-fn question(evaluation: Evaluation, request_id: &str, place: usize) -> Result<Question, Invalid> {
-    let lacks = |member| Invalid::new(member, "is needed");
+fn question(evaluation: Evaluation, request_id: &str, place: usize) -> Result<ToolCall, ValidationError> {
+    let lacks = |member| ValidationError::new(member, "is needed");
     let subject = evaluation.subject.ok_or_else(|| lacks("subject"))?;
     let action = evaluation.action.ok_or_else(|| lacks("action"))?;
     let resource = evaluation.resource.ok_or_else(|| lacks("resource"))?;
     let object = |member, given: Option<Properties>| match given {
-        Some(given) if !given.get().starts_with('{') => Err(Invalid::new(member, "must be an object")),
+        Some(given) if !given.get().starts_with('{') => {
+            Err(ValidationError::new(member, "must be an object"))
+        }
         given => Ok(given),
     };
     let context = object("context", evaluation.context)?.unwrap_or_else(|| RawValue::NULL.to_owned());
@@ -242,13 +244,13 @@ fn question(evaluation: Evaluation, request_id: &str, place: usize) -> Result<Qu
     let params: Result<BTreeMap<_, _>, _> =
         params.into_iter().map(|(name, part)| Ok((name, part?))).collect();
     let params = params.and_then(|params| serde_json::to_vec(&params));
-    Ok(Question {
+    Ok(ToolCall {
         run: Run::OfMany(PREFIX),
         agent: subject.id,
         framework: PREFIX,
         request_id: named("az", &[request_id, &place.to_string()]),
         tool: resource.id,
-        params: params.map_err(|error| Invalid::new("body", error.to_string()))?,
+        params: params.map_err(|error| ValidationError::new("body", error.to_string()))?,
     })
 }
 
@@ -260,7 +262,7 @@ fn part(member: &str, value: &str, properties: Option<Properties>) -> serde_json
 
 /// What is allowed is left to be charged when its hold ends: nobody says here how it ended, and until then the same request has the
 /// same answer.
-async fn decide(cluster: &Cluster, asked: &Asked, question: Question) -> Result<Decided, Failure> {
+async fn decide(cluster: &RpcClient, asked: &RequestMeta, question: ToolCall) -> Result<Decided, RpcError> {
     let answer = match ask(cluster, asked, Duration::ZERO, question).await {
         Ok(answer) => answer,
         // A client that gets no decision may have one of its own; this one it can read.

@@ -12,15 +12,15 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use wire::proto::shackle::v1 as proto;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use super::{Question, Run, ask, refusal, undecided};
+use super::{Run, ToolCall, ask, refusal, undecided};
 use crate::extract::json::Body;
-use crate::extract::{Asked, Query, Wait};
+use crate::extract::{Query, RequestMeta, Wait};
 use crate::problem::Problem;
 use crate::routes::calls::Answer;
 use crate::routes::sessions;
-use crate::rpc_client::Cluster;
+use crate::rpc_client::RpcClient;
 
 const FRAMEWORK: &str = "claude-code";
 /// Longest error text that is reported, bytes.
@@ -48,7 +48,7 @@ pub struct Event {
 /// How the hook's address says it shall answer.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Manner {
+pub struct HookOptions {
     wait: Option<String>,
     #[serde(default)]
     allow: Allow,
@@ -78,9 +78,9 @@ enum Hitl {
 }
 
 pub async fn hook(
-    State(cluster): State<Cluster>,
-    asked: Asked,
-    Query(manner): Query<Manner>,
+    State(cluster): State<RpcClient>,
+    asked: RequestMeta,
+    Query(manner): Query<HookOptions>,
     Body(event): Body<Event>,
 ) -> Result<Json<Value>, Problem> {
     if let Some(report) = report(&event) {
@@ -95,8 +95,8 @@ pub async fn hook(
 }
 
 /// The call that wants to run; none for an event that is no question.
-fn question(event: Event) -> Option<Question> {
-    (event.hook_event_name == "PreToolUse").then(|| Question {
+fn question(event: Event) -> Option<ToolCall> {
+    (event.hook_event_name == "PreToolUse").then(|| ToolCall {
         run: Run::Named(event.session_id),
         agent: String::new(),
         framework: FRAMEWORK,
@@ -106,7 +106,7 @@ fn question(event: Event) -> Option<Question> {
     })
 }
 
-fn written(manner: &Manner, answer: &Answer) -> Value {
+fn written(manner: &HookOptions, answer: &Answer) -> Value {
     match (refusal(answer), manner.allow, manner.hitl) {
         (None, Allow::Pass, _) => json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } }),
         (None, Allow::Decide, _) => decided("allow", &answer.reason),
@@ -155,8 +155,8 @@ fn report(event: &Event) -> Option<proto::PostExecNotification> {
 }
 
 async fn settle(
-    cluster: &Cluster,
-    asked: &Asked,
+    cluster: &RpcClient,
+    asked: &RequestMeta,
     event: Event,
     mut report: proto::PostExecNotification,
 ) -> Result<Json<Value>, Problem> {
@@ -169,7 +169,7 @@ async fn settle(
     match cluster.ask(asked, report).await {
         // A call that began before the hook was there.
         Ok(_)
-        | Err(Failure {
+        | Err(RpcError {
             code: Code::FailedPrecondition,
             ..
         }) => Ok(Json(json!({}))),

@@ -9,11 +9,11 @@ use axum::extract::State;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{End, Question, Run, ask, named, refusal, settle, stopped};
+use super::{End, Run, ToolCall, ask, named, refusal, settle, stopped};
 use crate::extract::json::Body;
-use crate::extract::{Asked, Query, Wait};
+use crate::extract::{Query, RequestMeta, Wait};
 use crate::problem::Problem;
-use crate::rpc_client::Cluster;
+use crate::rpc_client::RpcClient;
 
 const PREFIX: &str = "litellm";
 /// Headers by which a client names its run. Where both come the first counts, or one run would be two sessions.
@@ -21,15 +21,15 @@ const NAMES: [&str; 2] = ["x-litellm-trace-id", "x-litellm-session-id"];
 
 /// What the proxy sends; members that are not named here are passed over.
 #[derive(Debug, Deserialize)]
-pub struct Moderated {
+pub struct GuardrailRequest {
     input_type: String,
-    tool_calls: Option<Vec<ToolCall>>,
+    tool_calls: Option<Vec<ModelToolCall>>,
     litellm_call_id: Option<String>,
     request_headers: Option<HashMap<String, Value>>,
 }
 
 #[derive(Debug, Deserialize)]
-struct ToolCall {
+struct ModelToolCall {
     id: Option<String>,
     function: Function,
 }
@@ -43,10 +43,10 @@ struct Function {
 }
 
 pub async fn judge(
-    State(cluster): State<Cluster>,
-    asked: Asked,
+    State(cluster): State<RpcClient>,
+    asked: RequestMeta,
     Query(wait): Query<Wait>,
-    Body(moderated): Body<Moderated>,
+    Body(moderated): Body<GuardrailRequest>,
 ) -> Result<Json<Value>, Problem> {
     let wait = wait.long()?;
     let mut allowed = Vec::new();
@@ -79,7 +79,7 @@ pub async fn judge(
 }
 
 /// One question for each call of an answer. In a request, the calls are those of earlier answers.
-fn questions(moderated: Moderated) -> Vec<Question> {
+fn questions(moderated: GuardrailRequest) -> Vec<ToolCall> {
     if moderated.input_type != "response" {
         return Vec::new();
     }
@@ -97,7 +97,7 @@ fn questions(moderated: Moderated) -> Vec<Question> {
         None => Run::OfMany(PREFIX),
     };
     let calls = moderated.tool_calls.unwrap_or_default().into_iter().enumerate();
-    let question = |(place, call): (usize, ToolCall)| Question {
+    let question = |(place, call): (usize, ModelToolCall)| ToolCall {
         run: run.clone(),
         agent: String::new(),
         framework: PREFIX,

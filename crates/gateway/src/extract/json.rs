@@ -6,7 +6,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use serde::de::DeserializeOwned;
-use wire::{Code, Failure, Invalid};
+use wire::{Code, RpcError, ValidationError};
 
 use crate::problem::Problem;
 
@@ -20,8 +20,10 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         let bytes = Bytes::from_request(request, state).await.map_err(|why| {
             let words = why.body_text();
             match why.into_response().status() {
-                StatusCode::PAYLOAD_TOO_LARGE => Failure::new(Code::MessageTooLarge, "the body is too large"),
-                _ => Failure::new(Code::InvalidRequest, words),
+                StatusCode::PAYLOAD_TOO_LARGE => {
+                    RpcError::new(Code::MessageTooLarge, "the body is too large")
+                }
+                _ => RpcError::new(Code::InvalidRequest, words),
             }
         })?;
         // The types below would take a list for an object, member by member.
@@ -30,13 +32,13 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
             .find(|byte| !byte.is_ascii_whitespace())
             .is_some_and(|first| *first != b'{')
         {
-            return Err(Invalid::new("body", "must be a JSON object").into());
+            return Err(ValidationError::new("body", "must be a JSON object").into());
         }
         // No body says as much as an empty object.
         let text = if bytes.is_empty() { b"{}" } else { &*bytes };
         let read = serde_json::from_slice(text);
         read.map(Self)
-            .map_err(|error| Invalid::new("body", error.to_string()).into())
+            .map_err(|error| ValidationError::new("body", error.to_string()).into())
     }
 }
 
@@ -48,7 +50,7 @@ pub async fn framed(request: Request, next: Next) -> Response {
     let mut response = match is_other(headers, &header::TRANSFER_ENCODING, "chunked")
         || is_other(headers, &header::CONTENT_ENCODING, "identity")
     {
-        true => Problem(Invalid::new("body", "must come plain, in no coding").into()).into_response(),
+        true => Problem(ValidationError::new("body", "must come plain, in no coding").into()).into_response(),
         false => next.run(request).await,
     };
     if is_in_chunks {

@@ -8,12 +8,12 @@ use serde_json::value::RawValue;
 use tokio::time::{Instant, timeout_at};
 use utoipa::ToSchema;
 use wire::proto::shackle::v1 as proto;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::extract::{Asked, Query, Wait};
+use crate::extract::{Query, RequestMeta, Wait};
 use crate::json_types::{Whole, some, time};
 use crate::problem::{Problem, Written};
-use crate::rpc_client::Cluster;
+use crate::rpc_client::RpcClient;
 
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Approval {
@@ -58,9 +58,9 @@ impl Successor {
     responses((status = OK, body = Approval), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn wait(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     Path(approval): Path<String>,
-    asked: Asked,
+    asked: RequestMeta,
     Query(wait): Query<Wait>,
 ) -> Result<Json<Approval>, Problem> {
     let until = Instant::now() + wait.long()?;
@@ -79,29 +79,29 @@ pub async fn wait(
 
 /// Waits until an agent can act on an approval, or never.
 pub async fn decided(
-    cluster: &Cluster,
-    asked: &Asked,
+    cluster: &RpcClient,
+    asked: &RequestMeta,
     session: &str,
     approval: &str,
-) -> Result<proto::WaitApprovalResponse, Failure> {
+) -> Result<proto::WaitApprovalResponse, RpcError> {
     let mut states = cluster.follow(asked, request(session, approval)).await?;
     let mut last = None;
     while let Some(state) = states.next().await {
-        last = Some(state.map_err(|status| Failure::from_status(&status))?);
+        last = Some(state.map_err(|status| RpcError::from_status(&status))?);
     }
     last.ok_or_else(ended)
 }
 
 /// An approval as it is now.
 pub async fn look(
-    cluster: &Cluster,
-    asked: &Asked,
+    cluster: &RpcClient,
+    asked: &RequestMeta,
     session: &str,
     approval: &str,
-) -> Result<proto::WaitApprovalResponse, Failure> {
+) -> Result<proto::WaitApprovalResponse, RpcError> {
     let mut states = cluster.follow(asked, request(session, approval)).await?;
     let state = states.next().await.ok_or_else(ended)?;
-    state.map_err(|status| Failure::from_status(&status))
+    state.map_err(|status| RpcError::from_status(&status))
 }
 
 fn request(session: &str, approval: &str) -> proto::WaitApprovalRequest {
@@ -111,8 +111,8 @@ fn request(session: &str, approval: &str) -> proto::WaitApprovalRequest {
     }
 }
 
-fn ended() -> Failure {
-    Failure::new(Code::DaemonUnavailable, "this node stops: ask another one")
+fn ended() -> RpcError {
+    RpcError::new(Code::DaemonUnavailable, "this node stops: ask another one")
 }
 
 /// A status in the words of the command line; none where there is none.

@@ -14,16 +14,16 @@ use serde_json::value::RawValue;
 use tokio::time::{Instant, timeout_at};
 use utoipa::ToSchema;
 use wire::proto::shackle::v1 as proto;
-use wire::{Code, Failure, Invalid};
+use wire::{Code, RpcError, ValidationError};
 
 use crate::extract::json::Body;
-use crate::extract::{Asked, Query, Wait};
+use crate::extract::{Query, RequestMeta, Wait};
 use crate::json_types::{Amount, Count, Price, Whole, pairs, some, time};
 use crate::problem::{Problem, Written};
 use crate::routes::approvals::{self, Successor};
 use crate::routes::sessions::{self, Run};
 use crate::routes::tickets;
-use crate::rpc_client::Cluster;
+use crate::rpc_client::RpcClient;
 
 /// A tool call that wants to run.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -217,8 +217,8 @@ pub struct Reported {
     responses((status = OK, body = Answer), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn ask(
-    State(cluster): State<Cluster>,
-    asked: Asked,
+    State(cluster): State<RpcClient>,
+    asked: RequestMeta,
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
 ) -> Result<Json<Answer>, Problem> {
@@ -237,9 +237,9 @@ pub async fn ask(
     responses((status = OK, body = Answer), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn ask_in_session(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     Path(session): Path<String>,
-    asked: Asked,
+    asked: RequestMeta,
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
 ) -> Result<Json<Answer>, Problem> {
@@ -250,11 +250,11 @@ pub async fn ask_in_session(
 
 /// Asks, and where people are asked asks again once they have decided.
 pub async fn decide(
-    cluster: &Cluster,
-    asked: &Asked,
+    cluster: &RpcClient,
+    asked: &RequestMeta,
     wait: Duration,
     mut question: proto::PreExecRequest,
-) -> Result<Answer, Failure> {
+) -> Result<Answer, RpcError> {
     let until = Instant::now() + wait;
     by_digest(&mut question, cluster.question_bytes);
     // What people decided may still be held back by others: each approval is waited for once.
@@ -291,10 +291,10 @@ fn by_digest(question: &mut proto::PreExecRequest, most: usize) {
 
 /// What a person said of a call, and put in its place.
 async fn ruling(
-    cluster: &Cluster,
-    asked: &Asked,
+    cluster: &RpcClient,
+    asked: &RequestMeta,
     answer: &proto::PreExecResponse,
-) -> Result<proto::WaitApprovalResponse, Failure> {
+) -> Result<proto::WaitApprovalResponse, RpcError> {
     if answer.verdict() != proto::Verdict::Deny || answer.approval_id.is_empty() {
         return Ok(proto::WaitApprovalResponse::default());
     }
@@ -384,12 +384,12 @@ fn written(answer: proto::PreExecResponse, ruling: proto::WaitApprovalResponse) 
     responses((status = OK, body = Reported), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn report(
-    State(cluster): State<Cluster>,
-    asked: Asked,
+    State(cluster): State<RpcClient>,
+    asked: RequestMeta,
     Body(mut outcome): Body<Outcome>,
 ) -> Result<Json<Reported>, Problem> {
     if outcome.call.is_empty() {
-        return Err(Invalid::new("call", "must be the request_id of the call").into());
+        return Err(ValidationError::new("call", "must be the request_id of the call").into());
     }
     let session = sessions::find(&cluster, &asked, outcome.run()).await?;
     settle(&cluster, &asked, session, outcome).await
@@ -403,28 +403,28 @@ pub async fn report(
     responses((status = OK, body = Reported), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn report_in_session(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     Path((session, call)): Path<(String, String)>,
-    asked: Asked,
+    asked: RequestMeta,
     Body(mut outcome): Body<Outcome>,
 ) -> Result<Json<Reported>, Problem> {
     named_by_path(&outcome.run())?;
     if !std::mem::replace(&mut outcome.call, call).is_empty() {
-        return Err(Invalid::new("call", "the path names the call").into());
+        return Err(ValidationError::new("call", "the path names the call").into());
     }
     settle(&cluster, &asked, session, outcome).await
 }
 
 async fn settle(
-    cluster: &Cluster,
-    asked: &Asked,
+    cluster: &RpcClient,
+    asked: &RequestMeta,
     session: String,
     outcome: Outcome,
 ) -> Result<Json<Reported>, Problem> {
     let result_hash = match outcome.result_hash.as_str() {
         "" => Vec::new(),
         digits => decision::unhex(digits)
-            .ok_or_else(|| Invalid::new("result_hash", "must be 64 hexadecimal digits"))?,
+            .ok_or_else(|| ValidationError::new("result_hash", "must be 64 hexadecimal digits"))?,
     };
     let call = outcome.call;
     let report = proto::PostExecNotification {
@@ -432,7 +432,7 @@ async fn settle(
         success: outcome.ok,
         error_message: outcome.error,
         duration_ms: i64::try_from(outcome.duration_ms.0)
-            .map_err(|_| Invalid::new("duration_ms", "must be below 2^63"))?,
+            .map_err(|_| ValidationError::new("duration_ms", "must be below 2^63"))?,
         tokens_in: outcome.tokens_in.0,
         tokens_out: outcome.tokens_out.0,
         tokens_cached: outcome.tokens_cached.0,
@@ -450,10 +450,10 @@ async fn settle(
 }
 
 /// Nothing that is said is passed over.
-fn named_by_path(run: &Run) -> Result<(), Invalid> {
+fn named_by_path(run: &Run) -> Result<(), ValidationError> {
     match *run == Run::default() {
         true => Ok(()),
-        false => Err(Invalid::new(
+        false => Err(ValidationError::new(
             "session_key",
             "and what belongs to it must be left out: the path names the session",
         )),

@@ -10,11 +10,11 @@ use serde::Serialize;
 use utoipa::ToSchema;
 use wire::proto::shackle::v1 as proto;
 
-use crate::extract::Asked;
+use crate::extract::RequestMeta;
 use crate::json_types::some;
 use crate::problem::{Problem, Written};
 use crate::routes::approvals;
-use crate::rpc_client::Cluster;
+use crate::rpc_client::RpcClient;
 
 /// A comment so often: proxies close what is silent.
 const COMMENT: Duration = Duration::from_secs(15);
@@ -37,9 +37,9 @@ pub struct Control {
         (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn follow(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     Path(session): Path<String>,
-    asked: Asked,
+    asked: RequestMeta,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
     let watch = proto::WatchControlRequest {
         session_ids: vec![session],

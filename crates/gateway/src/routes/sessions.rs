@@ -7,13 +7,13 @@ use axum::extract::{Path, State};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use wire::proto::shackle::v1 as proto;
-use wire::{Failure, Invalid};
+use wire::{RpcError, ValidationError};
 
-use crate::extract::Asked;
+use crate::extract::RequestMeta;
 use crate::extract::json::Body;
 use crate::json_types::{Amount, Whole, pairs, some};
 use crate::problem::{Problem, Written};
-use crate::rpc_client::Cluster;
+use crate::rpc_client::RpcClient;
 
 /// One run of an agent.
 #[derive(Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
@@ -73,8 +73,8 @@ pub struct Alive {
     responses((status = OK, body = Session), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn open(
-    State(cluster): State<Cluster>,
-    asked: Asked,
+    State(cluster): State<RpcClient>,
+    asked: RequestMeta,
     Body(run): Body<Run>,
 ) -> Result<Json<Session>, Problem> {
     let request_id = match run.session_key.is_empty() {
@@ -87,15 +87,20 @@ pub async fn open(
 }
 
 /// The session of whoever names none: that of its `session_key`. Without one, the same request sent again would be another call.
-pub async fn find(cluster: &Cluster, asked: &Asked, run: Run) -> Result<String, Failure> {
+pub async fn find(cluster: &RpcClient, asked: &RequestMeta, run: Run) -> Result<String, RpcError> {
     if run.session_key.is_empty() {
         let why = "is needed here: a name for this run, such as run-42, that all its calls have";
-        return Err(Invalid::new("session_key", why).into());
+        return Err(ValidationError::new("session_key", why).into());
     }
     register(cluster, asked, run, String::new()).await
 }
 
-async fn register(cluster: &Cluster, asked: &Asked, run: Run, request_id: String) -> Result<String, Failure> {
+async fn register(
+    cluster: &RpcClient,
+    asked: &RequestMeta,
+    run: Run,
+    request_id: String,
+) -> Result<String, RpcError> {
     let register = proto::RegisterRequest {
         agent_id: run.agent,
         session_key: run.session_key,
@@ -115,9 +120,9 @@ async fn register(cluster: &Cluster, asked: &Asked, run: Run, request_id: String
     responses((status = OK, body = Standing), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn look(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
-    asked: Asked,
+    asked: RequestMeta,
 ) -> Result<Json<Standing>, Problem> {
     let asks = proto::GetSessionStateRequest {
         session_id,
@@ -145,9 +150,9 @@ pub async fn look(
     responses((status = OK, body = Alive), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn heartbeat(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
-    asked: Asked,
+    asked: RequestMeta,
 ) -> Result<Json<Alive>, Problem> {
     let pulse = proto::Heartbeat {
         session_id,
@@ -167,9 +172,9 @@ pub async fn heartbeat(
     responses((status = OK, body = Session), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn end(
-    State(cluster): State<Cluster>,
+    State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
-    asked: Asked,
+    asked: RequestMeta,
 ) -> Result<Json<Session>, Problem> {
     let end = proto::EndSessionRequest {
         session_id,

@@ -5,14 +5,14 @@ use axum::extract::State;
 use base64ct::{Base64, Encoding as _};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-use wire::Invalid;
+use wire::ValidationError;
 use wire::proto::shackle::v1 as proto;
 
-use crate::extract::Asked;
+use crate::extract::RequestMeta;
 use crate::extract::json::Body;
 use crate::json_types::some;
 use crate::problem::{Problem, Written};
-use crate::rpc_client::Cluster;
+use crate::rpc_client::RpcClient;
 
 /// As an answer had it.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -42,8 +42,8 @@ pub struct Redeemable {
     responses((status = OK, body = Redeemed), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn redeem(
-    State(cluster): State<Cluster>,
-    asked: Asked,
+    State(cluster): State<RpcClient>,
+    asked: RequestMeta,
     Body(ticket): Body<Ticket>,
 ) -> Result<Json<Redeemed>, Problem> {
     let redeem = proto::RedeemRequest {
@@ -63,8 +63,8 @@ pub async fn redeem(
     responses((status = OK, body = Redeemable), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn verify(
-    State(cluster): State<Cluster>,
-    asked: Asked,
+    State(cluster): State<RpcClient>,
+    asked: RequestMeta,
     Body(ticket): Body<Ticket>,
 ) -> Result<Json<Redeemable>, Problem> {
     let verify = proto::VerifyAuthorizationRequest {
@@ -81,7 +81,7 @@ pub fn text(ticket: &[u8]) -> String {
     Base64::encode_string(ticket)
 }
 
-fn bytes(Ticket { ticket }: &Ticket) -> Result<Vec<u8>, Invalid> {
+fn bytes(Ticket { ticket }: &Ticket) -> Result<Vec<u8>, ValidationError> {
     Base64::decode_vec(ticket)
-        .map_err(|_| Invalid::new("ticket", "must be the ticket of an answer, in base64"))
+        .map_err(|_| ValidationError::new("ticket", "must be the ticket of an answer, in base64"))
 }

@@ -101,7 +101,11 @@ pub fn ineffective(
         let is_inspected = rows()
             .flat_map(|row| &row.inspect)
             .any(|inspect| inspect.kind == kind);
-        if !is_inspected && wanted.iter().any(|signal| signal.word().starts_with(kind.word())) {
+        if !is_inspected
+            && wanted
+                .iter()
+                .any(|signal| signal.as_str().starts_with(kind.as_str()))
+        {
             said.push(format!(
                 "rules on {kind}.*: no tool here or above has an argument inspected as {kind}"
             ));

@@ -1,4 +1,4 @@
-//! A call under the catalogues and rules of its path, in two halves: [`judge`] where its arguments are, [`Weighed`] at its
+//! A call under the catalogues and rules of its path, in two halves: [`judge`] where its arguments are, [`RuleEvaluation`] at its
 //! place in the log.
 //!
 //! INVARIANT: a guard below loosens nothing. Its rows could lend a tool a proof, a type or a place in the catalogue, so each
@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use decision::catalogue::Tool;
 use decision::facts::Mode;
-use decision::fuel::Steps;
+use decision::fuel::Fuel;
 use decision::inspect::{INSPECTORS_VERSION, Inspectors};
-use decision::labels::Noticed;
+use decision::labels::Findings;
 use decision::params::json::Value;
-use decision::policy::{Around, Asked, Hits, Matched, Rule, evaluate};
+use decision::policy::{CallContext, CallInput, Hits, Matched, Rule, evaluate};
 use decision::{GuardId, Labels, Reason, Signal, Signals, Timestamp, Word};
 
 use crate::command::{Inspected, Params, PreExec, RuleFacts};
@@ -21,14 +21,14 @@ use crate::row::{Fault, Guard, Read as _, Rows, Session};
 use crate::scope::AccountId;
 
 /// Judges the first halves of the rules above a session; none where its guards ask nothing.
-pub fn judge(
+pub fn evaluate_arguments(
     path: &GuardPath,
     session: &Session,
     call: &PreExec,
     (tags, params): (&BTreeMap<String, String>, Option<&Value<'_>>),
     inspectors: &mut Inspectors,
 ) -> Option<RuleFacts> {
-    let asked = Asked {
+    let asked = CallInput {
         tool: &call.tool,
         tags,
         params,
@@ -39,13 +39,13 @@ pub fn judge(
         inspected: None,
     };
     if path.reads_content() {
-        let around = Around {
+        let around = CallContext {
             model: call.model.as_deref().unwrap_or_default(),
             estimate: path.price(call.called(), call.estimate),
             agent: session.agent.as_str(),
             organization: session.organization.as_str(),
             guard: session.guard.as_ref().map_or("", GuardId::as_str),
-            ..Around::default()
+            ..CallContext::default()
         };
         facts.inspected = Some(inspect(path, &asked, around, inspectors));
     } else if path.has_rules() {
@@ -63,14 +63,14 @@ pub fn judge(
 /// From the top, so that no guard below uses up the steps of one above; nor does one that only observes.
 fn inspect<'p>(
     path: &'p GuardPath,
-    asked: &Asked<'_>,
-    mut around: Around<'p>,
+    asked: &CallInput<'_>,
+    mut around: CallContext<'p>,
     inspectors: &mut Inspectors,
 ) -> Inspected {
     let (mut tool, mut rows_seen) = (Tool::default(), None);
     let mut reading = asked.params.map(|params| inspectors.read(params));
     around.is_partial = reading.as_ref().is_some_and(|reading| reading.is_partial);
-    let (mut enforcing, mut observing) = (Steps::default(), Steps::default());
+    let (mut enforcing, mut observing) = (Fuel::default(), Fuel::default());
     let (mut judged, mut wanted, mut is_asked) = (BTreeMap::new(), Signals::NONE, false);
     for (place, guard) in path.downwards() {
         tool.join(guard.tools.as_ref(), asked.tool);
@@ -140,9 +140,9 @@ pub fn labels(rows: &(impl Rows + ?Sized), session: &Session, now: Timestamp) ->
 
 /// What both halves come to.
 #[derive(Debug, Clone, Default)]
-pub struct Weighed {
+pub struct RuleEvaluation {
     /// The call's signals, and the session's labels with the tool's own among them.
-    pub noticed: Noticed,
+    pub noticed: Findings,
     pub points: u32,
     pub level: u32,
     /// The version of the inspectors.
@@ -158,7 +158,7 @@ pub struct Weighed {
     pub(crate) operation_refused: BTreeSet<Mode>,
 }
 
-impl Weighed {
+impl RuleEvaluation {
     /// Of a call that was judged under this path.
     pub fn of(
         rows: &(impl Rows + ?Sized),
@@ -235,14 +235,14 @@ impl Weighed {
     }
 
     /// The signals and labels that the deciding rule asked for, where it asked for any.
-    pub(crate) fn because(&self, path: &GuardPath, reason: &Reason) -> Option<Noticed> {
+    pub(crate) fn because(&self, path: &GuardPath, reason: &Reason) -> Option<Findings> {
         let Reason::Policy(id) = reason else { return None };
         let guards = path.guards().iter().zip(&self.hits);
         let rule = guards
             .flat_map(|((_, guard), hits)| hits.holding(&guard.rules))
             .find(|rule| rule.id.as_str() == id)?;
         let counted = |label: &Word| (label.clone(), self.noticed.labels.count(label));
-        Noticed {
+        Findings {
             signals: rule.wanted(self.noticed.signals),
             labels: Labels(rule.asks_for().map(counted).collect()),
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use decision::NanoUsd;
 
 use super::Check;
-use crate::row::{Account, DueWork, Key, Row};
+use crate::row::{Account, Key, Row, Timer};
 use crate::scope::AccountId;
 
 fn accounts(rows: &BTreeMap<Key, Row>) -> impl Iterator<Item = (&AccountId, &Account)> {
@@ -67,7 +67,7 @@ impl Check<'_> {
                 let end = figures.end(&state.meter).filter(|_| figures.is_used);
                 let is_armed = end.is_none_or(|end| {
                     self.rows
-                        .contains_key(&Key::Due(end, DueWork::PeriodEnd(id.clone())))
+                        .contains_key(&Key::Due(end, Timer::PeriodEnd(id.clone())))
                 });
                 self.fail(is_armed, || {
                     format!("meter {id}#{name}: the end of its period is not armed")

@@ -7,7 +7,7 @@ use decision::{ApprovalId, GuardId, Labels, OrganizationId, SessionId, Timestamp
 
 use super::Check;
 use crate::guard::path::{GUARD_DEPTH_MAX, branch};
-use crate::row::{DueWork, Guard, Halt, HaltMode, Hold, Key, Row, Session, Tally};
+use crate::row::{Guard, Halt, HaltMode, Hold, Key, Row, ScopeState, Session, Timer};
 use crate::scope::{AccountId, GuardScope, Scope};
 
 impl Check<'_> {
@@ -101,12 +101,12 @@ impl Check<'_> {
     /// What is kept of each tally is what its sessions come to.
     pub(super) fn tallies(&mut self) {
         for (key, row) in self.rows {
-            let (Key::Tally(of), Row::Tally(kept)) = (key, row) else {
+            let (Key::Tally(of), Row::ScopeState(kept)) = (key, row) else {
                 continue;
             };
             let counted = self.tallies.remove(of).unwrap_or_default();
-            let counts = |tally: &Tally| (tally.open, tally.tripped);
-            let stays = |tally: &Tally| -> BTreeMap<GuardId, (u32, u32)> {
+            let counts = |tally: &ScopeState| (tally.open, tally.tripped);
+            let stays = |tally: &ScopeState| -> BTreeMap<GuardId, (u32, u32)> {
                 let stays = tally.guards.iter().flatten();
                 stays
                     .map(|(guard, stay)| (guard.clone(), (stay.kept, stay.open)))
@@ -131,13 +131,13 @@ impl Check<'_> {
         let (mut armed, mut holding) = (Vec::new(), Vec::new());
         for (key, row) in self.rows {
             let holds = match (key, row) {
-                (Key::Due(_, DueWork::LabelsExpiry(of, agent)), _) => {
+                (Key::Due(_, Timer::LabelsExpiry(of, agent)), _) => {
                     armed.push(AccountId::Agent(of.clone(), agent.clone()));
                     true
                 }
                 (
                     Key::Tally(of),
-                    Row::Tally(Tally {
+                    Row::ScopeState(ScopeState {
                         labels: Some(held), ..
                     }),
                 ) => {
@@ -169,7 +169,7 @@ impl Check<'_> {
         if let Some(until) = halt.until {
             let armed = self
                 .rows
-                .contains_key(&Key::Due(until, DueWork::DrainEnd(scope.clone())));
+                .contains_key(&Key::Due(until, Timer::DrainEnd(scope.clone())));
             self.fail(armed, || format!("the end of the drain of {scope} is not armed"));
         }
         self.fail(halt.engaged || halt.release_asked.is_none(), || {

@@ -4,13 +4,13 @@
 use audit::{Detail, Entry, Kind};
 
 use crate::command::ActivateVersion;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Refusal, Reply};
 use crate::scope::GuardScope;
 use crate::step::guard_audit;
 use crate::version::{self, Feature};
 
-pub(crate) fn apply(turn: &mut Turn<'_>, activate: &ActivateVersion) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, activate: &ActivateVersion) -> ApplyResult {
     turn.reaches(&activate.by, None, || "cluster".to_owned())?;
     let (active, version) = (turn.cluster.version, activate.version);
     if version != active.saturating_add(1) {

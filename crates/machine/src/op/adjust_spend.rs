@@ -3,13 +3,13 @@
 use audit::Kind;
 use decision::NanoUsd;
 
-use crate::command::Correct;
-use crate::context::{Done, Turn};
+use crate::command::AdjustSpend;
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::Account;
 use crate::row::reply::Refusal;
 use crate::step::accounts::{Order, order};
 
-pub(crate) fn apply(turn: &mut Turn<'_>, correct: &Correct) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, correct: &AdjustSpend) -> ApplyResult {
     let order = order!(correct, Kind::Correction);
     order.carry_out(turn, |account| {
         let Some(account) = account else {

@@ -3,16 +3,16 @@
 use audit::{Entry, Kind};
 use decision::{Limit, NanoUsd};
 
-use crate::command::Carve;
-use crate::context::{Done, Turn};
+use crate::command::AllocateBudget;
+use crate::context::{ApplyContext, ApplyResult};
 use crate::guard::path::branch;
-use crate::row::account::Slice;
+use crate::row::account::Allocation;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Account, Read as _, Record};
 use crate::scope::{AccountId, GuardScope};
 use crate::step::accounts::{Order, bears, fits, left, order};
 
-pub(crate) fn apply(turn: &mut Turn<'_>, it: &Carve) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &AllocateBudget) -> ApplyResult {
     let order = order!(it, Kind::Carved);
     order.once(turn, |turn, entry| {
         let (id, amount) = (below(turn, it)?, it.amount);
@@ -43,7 +43,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &Carve) -> Done {
             ..entry
         });
         slice.limit = Limit::Amount(amount);
-        slice.slice = Some(Box::new(Slice {
+        slice.slice = Some(Box::new(Allocation {
             of: source.id.clone(),
             id: turn.cluster.lasting(sequence),
             by_provider: it.by.organization.is_none(),
@@ -55,7 +55,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &Carve) -> Done {
 }
 
 /// The guard's account, where every call that draws on it has the source on its path.
-fn below(turn: &Turn<'_>, carve: &Carve) -> Done<AccountId> {
+fn below(turn: &ApplyContext<'_>, carve: &AllocateBudget) -> ApplyResult<AccountId> {
     let not_above = || {
         Refusal::Invalid(format!(
             "{} is not above the guard {}",

@@ -4,15 +4,15 @@ use audit::{Entry, Kind};
 use decision::Word;
 
 use crate::command::ClearLabels;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::guard::evaluate;
 use crate::row::reply::{Refusal, Reply};
-use crate::row::{Requester, Tally};
+use crate::row::{Requester, ScopeState};
 use crate::scope::AccountId;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, clear: &ClearLabels) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, clear: &ClearLabels) -> ApplyResult {
     let mut session = turn.session_in_reach(&clear.by, &clear.session)?;
-    turn.once(Requester::identity(&clear.by), &clear.request, |turn| {
+    turn.idempotent(Requester::identity(&clear.by), &clear.request, |turn| {
         let goes = |label: &Word| clear.labels.is_empty() || clear.labels.contains(label);
         let mut cleared = evaluate::labels(&*turn.rows, &session, turn.now())?;
         cleared.0.retain(|label, _| goes(label));
@@ -25,7 +25,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, clear: &ClearLabels) -> Done {
         own.0.retain(|label, _| !goes(label));
         session.labels = (!own.is_empty()).then_some(own);
         let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
-        let mut tally = turn.find_or_default::<Tally>(&agent)?;
+        let mut tally = turn.find_or_default::<ScopeState>(&agent)?;
         if let Some(held) = &mut tally.labels {
             held.until.retain(|label, _| !goes(label));
             held.expire(turn.now());

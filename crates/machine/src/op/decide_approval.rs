@@ -1,7 +1,7 @@
 //! A person decides about a held call. The first decision that ends the question wins.
 
-use crate::command::{Decide, Ruling};
-use crate::context::{Done, Turn};
+use crate::command::{ApprovalDecision, Decide};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::encoding::Canonical;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Approval, ApprovalStatus, Decided, REJECTED_MAX, Record, Requester, Session, Successor};
@@ -10,24 +10,24 @@ use crate::step::dedup::{fresh_nonce, nonce_seen};
 use crate::version::Feature;
 use audit::{Entry, Kind};
 
-pub(crate) fn apply(turn: &mut Turn<'_>, decide: &Decide) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, decide: &Decide) -> ApplyResult {
     let approval = approval::named(turn, &decide.approval)?;
     let what = || format!("approval/{}", approval.id);
     if !decide.by.reaches(&approval.organization) {
         let absent = approval::absent(&decide.approval);
-        return Err(turn.hidden(&decide.by, &approval.organization, what(), absent));
+        return Err(turn.deny_as_not_found(&decide.by, &approval.organization, what(), absent));
     }
     let is_whose_call_it_is = decide.by.name == approval.requested_by
         || decide.by.speaks_for(&approval.organization, &approval.agent);
     if is_whose_call_it_is {
-        return Err(turn.not_yours(&decide.by, format!("{}: who asked does not decide", what())));
+        return Err(turn.permission_denied(&decide.by, format!("{}: who asked does not decide", what())));
     }
-    turn.once(Requester::identity(&decide.by), &decide.request, |turn| {
+    turn.idempotent(Requester::identity(&decide.by), &decide.request, |turn| {
         rule(turn, decide, approval)
     })
 }
 
-fn rule(turn: &mut Turn<'_>, decide: &Decide, mut approval: Record<Approval>) -> Done {
+fn rule(turn: &mut ApplyContext<'_>, decide: &Decide, mut approval: Record<Approval>) -> ApplyResult {
     let said = Canonical::of("haltgate ruling v1")
         .put(0, &decide.ruling)
         .put(1, &decide.info_digest)
@@ -40,11 +40,11 @@ fn rule(turn: &mut Turn<'_>, decide: &Decide, mut approval: Record<Approval>) ->
     }
     may_be_decided(turn, decide, &approval)?;
     approval.status = match &decide.ruling {
-        Ruling::Approve => ApprovalStatus::Approved,
-        Ruling::Reject => ApprovalStatus::Rejected,
-        Ruling::Defer => ApprovalStatus::Deferred,
-        Ruling::Escalate => ApprovalStatus::Escalated,
-        Ruling::Modify(successor) => {
+        ApprovalDecision::Approve => ApprovalStatus::Approved,
+        ApprovalDecision::Reject => ApprovalStatus::Rejected,
+        ApprovalDecision::Defer => ApprovalStatus::Deferred,
+        ApprovalDecision::Escalate => ApprovalStatus::Escalated,
+        ApprovalDecision::Modify(successor) => {
             approval.successor = Some(complete(turn, &approval, successor.clone())?);
             ApprovalStatus::Modified
         }
@@ -64,7 +64,7 @@ fn rule(turn: &mut Turn<'_>, decide: &Decide, mut approval: Record<Approval>) ->
     });
     let answer = approval::reply(turn, &approval, sequence);
     if approval.status == ApprovalStatus::Rejected {
-        let mut session = turn.need::<Session>(&approval.session)?;
+        let mut session = turn.require::<Session>(&approval.session)?;
         approval::cancel_call(turn, &mut session, &approval)?;
         if turn.has(Feature::ApprovalsAreFollowed) {
             let rejected = session.rejected.get_or_insert_default();
@@ -79,10 +79,14 @@ fn rule(turn: &mut Turn<'_>, decide: &Decide, mut approval: Record<Approval>) ->
     Ok(Reply::Approval(answer))
 }
 
-fn may_be_decided(turn: &Turn<'_>, decide: &Decide, approval: &Record<Approval>) -> Result<(), Refusal> {
+fn may_be_decided(
+    turn: &ApplyContext<'_>,
+    decide: &Decide,
+    approval: &Record<Approval>,
+) -> Result<(), Refusal> {
     let id = &approval.id;
     if !approval.status.is_open() {
-        let status = approval.status.word();
+        let status = approval.status.as_str();
         return Err(Refusal::Conflict(format!("approval {id} is {status} already")));
     }
     if turn.now() >= approval.expires_at {
@@ -97,7 +101,11 @@ fn may_be_decided(turn: &Turn<'_>, decide: &Decide, approval: &Record<Approval>)
 }
 
 /// The successor as it may run: with a nonce that is new, and a number.
-fn complete(turn: &mut Turn<'_>, approval: &Approval, mut successor: Successor) -> Done<Successor> {
+fn complete(
+    turn: &mut ApplyContext<'_>,
+    approval: &Approval,
+    mut successor: Successor,
+) -> ApplyResult<Successor> {
     if successor.nonce == 0 {
         successor.nonce = fresh_nonce(turn, &approval.session, approval.nonce)?;
     }

@@ -4,12 +4,12 @@ use audit::{Entry, Kind};
 use decision::CredentialId;
 
 use crate::command::EndConsole;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
 use crate::step::credential::{end_console, named};
 
 /// Carried out twice it does the same: it needs no memory of requests.
-pub(crate) fn apply(turn: &mut Turn<'_>, order: &EndConsole) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &EndConsole) -> ApplyResult {
     let person = &order.person;
     if person.name != order.by.name {
         turn.reaches(&order.by, person.organization.as_ref(), || {

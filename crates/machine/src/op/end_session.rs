@@ -1,13 +1,13 @@
 //! Ends a session at its own agent's wish.
 
 use crate::command::EndSession;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::SessionStatus;
 use crate::row::reply::Reply;
 use crate::step::session::{DUE_MAX, forget_run, terminate};
 use crate::version::Feature;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, end: &EndSession) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, end: &EndSession) -> ApplyResult {
     let mut session = turn.session_of_agent(&end.by, &end.session)?;
     let sequence = match session.status {
         // Ending twice is one end.

@@ -4,16 +4,16 @@ use audit::{Detail, Entry, Kind};
 use decision::HaltMode;
 
 use crate::command::Engage;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
 use crate::row::reply::{HaltReply, Refusal, Reply};
-use crate::row::{DueWork, Halt, Read as _, Record, Requester};
-use crate::step::halts::{self, Word, change, disarm};
+use crate::row::{Halt, Read as _, Record, Requester, Timer};
+use crate::step::halts::{self, ChangeReason, change, disarm};
 use crate::version::Feature;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, engage: &Engage) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, engage: &Engage) -> ApplyResult {
     let organization = halts::reach(turn, &engage.by, &engage.scope)?;
-    let reply = turn.once(Requester::identity(&engage.by), &engage.request, |turn| {
+    let reply = turn.idempotent(Requester::identity(&engage.by), &engage.request, |turn| {
         let organization = organization.map_or(String::new(), |of| of.as_str().to_owned());
         carry_out(turn, engage, organization)
     })?;
@@ -34,7 +34,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, engage: &Engage) -> Done {
     }
 }
 
-fn carry_out(turn: &mut Turn<'_>, engage: &Engage, organization: String) -> Done {
+fn carry_out(turn: &mut ApplyContext<'_>, engage: &Engage, organization: String) -> ApplyResult {
     if engage.ttl.is_some() && engage.mode != HaltMode::Drain {
         return Err(Refusal::Invalid(
             "only a drain ends by itself: a halt stays until it is released".to_owned(),
@@ -52,9 +52,9 @@ fn carry_out(turn: &mut Turn<'_>, engage: &Engage, organization: String) -> Done
     // Whoever engages it again does not want it released.
     halt.release_asked = None;
     if let Some(until) = halt.until {
-        turn.arm(until, DueWork::DrainEnd(engage.scope.clone()));
+        turn.schedule(until, Timer::DrainEnd(engage.scope.clone()));
     }
-    let word = Word {
+    let word = ChangeReason {
         reason: &engage.reason,
         ticket: &engage.ticket,
         by: &engage.by.name,
@@ -72,7 +72,7 @@ fn carry_out(turn: &mut Turn<'_>, engage: &Engage, organization: String) -> Done
         .to_string(),
         ..turn.order(Kind::HaltEngaged, &engage.by, &engage.request, &engage.reason)
     });
-    turn.tell(Event::Engaged {
+    turn.emit(Event::Engaged {
         scope: engage.scope.clone(),
         mode: halt.mode,
         epoch: halt.epoch,
@@ -90,7 +90,7 @@ fn carry_out(turn: &mut Turn<'_>, engage: &Engage, organization: String) -> Done
 }
 
 /// The first reason sticks; later ones join the history.
-fn first(turn: &Turn<'_>, engage: &Engage, released: Option<Record<Halt>>) -> Record<Halt> {
+fn first(turn: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>>) -> Record<Halt> {
     let earlier = released.map(|halt| halt.row);
     let halt = Halt {
         engaged: true,
@@ -111,7 +111,7 @@ fn first(turn: &Turn<'_>, engage: &Engage, released: Option<Record<Halt>>) -> Re
 }
 
 /// A stronger mode takes the place of a weaker one, and what lasts longer that of what ends.
-fn stronger(turn: &mut Turn<'_>, engage: &Engage, mut halt: Record<Halt>) -> Record<Halt> {
+fn stronger(turn: &mut ApplyContext<'_>, engage: &Engage, mut halt: Record<Halt>) -> Record<Halt> {
     disarm(turn, &halt);
     let until = engage.ttl.map(|ttl| turn.now().plus(ttl));
     let was = (halt.mode, halt.until);

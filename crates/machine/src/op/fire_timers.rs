@@ -2,15 +2,15 @@
 
 use decision::Timestamp;
 
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
-use crate::row::{DueWork, Fault, Hold, Key, Recorded};
+use crate::row::{Fault, Hold, IdempotencyRecord, Key, Timer};
 use crate::step::session::{DUE_MAX, idle, remove, settle_ended};
 use crate::step::{approval, credential, guard_audit, halts, hold_expiry, labels, meters};
 
-pub(crate) fn apply(turn: &mut Turn<'_>) -> Done {
-    let first = Key::Due(Timestamp::ZERO, DueWork::first());
-    let until = Key::Due(turn.now().just_after(), DueWork::first());
+pub(crate) fn apply(turn: &mut ApplyContext<'_>) -> ApplyResult {
+    let first = Key::Due(Timestamp::ZERO, Timer::first());
+    let until = Key::Due(turn.now().just_after(), Timer::first());
     let works = turn.scan(&first, &until, DUE_MAX)?;
     let mut left = DUE_MAX;
     let mut more = works.len() == DUE_MAX;
@@ -31,14 +31,14 @@ pub(crate) fn apply(turn: &mut Turn<'_>) -> Done {
 }
 
 /// Does one work, or as much of it as `left` allows; gives how many rows it took.
-fn carry_out(turn: &mut Turn<'_>, work: DueWork, left: usize) -> Result<usize, Fault> {
+fn carry_out(turn: &mut ApplyContext<'_>, work: Timer, left: usize) -> Result<usize, Fault> {
     match work {
-        DueWork::SessionIdle(id) => return idle(turn, id, left),
-        DueWork::SessionEnd(id) => return settle_ended(turn, &id, left),
-        DueWork::SessionRemoval(id) => return remove(turn, id, left),
-        DueWork::OlderGuards => return guard_audit::keep_older(turn),
-        DueWork::PeriodEnd(id) => return meters::end_periods(turn, &id),
-        DueWork::HoldExpiry(id, number) => {
+        Timer::SessionIdle(id) => return idle(turn, id, left),
+        Timer::SessionEnd(id) => return settle_ended(turn, &id, left),
+        Timer::SessionRemoval(id) => return remove(turn, id, left),
+        Timer::OlderGuards => return guard_audit::keep_older(turn),
+        Timer::PeriodEnd(id) => return meters::end_periods(turn, &id),
+        Timer::HoldExpiry(id, number) => {
             let metered = turn
                 .find::<Hold>(&(id.clone(), number))?
                 .and_then(|hold| hold.row.metered);
@@ -48,12 +48,12 @@ fn carry_out(turn: &mut Turn<'_>, work: DueWork, left: usize) -> Result<usize, F
                 metered.draws.iter().map(|(_, draws)| draws.len()).sum()
             }));
         }
-        DueWork::ApprovalExpiry(id) => approval::expire(turn, &id)?,
-        DueWork::ApprovalRemoval(id) => approval::forget(turn, id)?,
-        DueWork::LabelsExpiry(organization, agent) => labels::expire(turn, organization, agent)?,
-        DueWork::DrainEnd(scope) => halts::end_drain(turn, &scope)?,
-        DueWork::RequestExpiry(by, request) => turn.remove::<Recorded>(&(by, request)),
-        DueWork::CredentialExpiry(id) => credential::expire(turn, &id)?,
+        Timer::ApprovalExpiry(id) => approval::expire(turn, &id)?,
+        Timer::ApprovalRemoval(id) => approval::forget(turn, id)?,
+        Timer::LabelsExpiry(organization, agent) => labels::expire(turn, organization, agent)?,
+        Timer::DrainEnd(scope) => halts::end_drain(turn, &scope)?,
+        Timer::RequestExpiry(by, request) => turn.remove::<IdempotencyRecord>(&(by, request)),
+        Timer::CredentialExpiry(id) => credential::expire(turn, &id)?,
     }
     Ok(1)
 }

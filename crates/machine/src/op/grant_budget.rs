@@ -4,12 +4,12 @@ use audit::Kind;
 use decision::{Limit, NanoUsd};
 
 use crate::command::GrantBudget;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::Account;
 use crate::row::reply::Refusal;
 use crate::step::accounts::{Order, order};
 
-pub(crate) fn apply(turn: &mut Turn<'_>, grant: &GrantBudget) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, grant: &GrantBudget) -> ApplyResult {
     let order = order!(grant, Kind::BudgetGranted);
     order.carry_out(turn, |account| {
         if grant.amount <= NanoUsd::ZERO {

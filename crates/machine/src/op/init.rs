@@ -3,14 +3,14 @@
 use audit::{Entry, Kind};
 
 use crate::command::Init;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::cluster::AlwaysFalse;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Chain, Cluster, Record, SharedGuard};
 use crate::scope::GuardScope;
 use crate::version::Feature;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, init: &Init) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
     if turn.begun {
         return Err(Refusal::AlreadyInitialized.into());
     }

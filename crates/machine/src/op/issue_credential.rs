@@ -4,14 +4,14 @@ use audit::{Entry, Kind};
 use decision::{CredentialId, OrganizationId};
 
 use crate::command::{IssueCredential, Principal};
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Issued, Refusal, Reply};
 use crate::row::{
-    CREDENTIAL_LEAST, CREDENTIAL_MOST, CREDENTIALS_MAX, Credential, DueWork, Key, Record, Requester,
+    CREDENTIAL_LEAST, CREDENTIAL_MOST, CREDENTIALS_MAX, Credential, Key, Record, Requester, Timer,
 };
 use crate::version::Feature;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, order: &IssueCredential) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &IssueCredential) -> ApplyResult {
     let holder = &order.holder;
     turn.reaches(&order.by, holder.organization.as_ref(), || {
         format!("keys of {}", holder.name)
@@ -32,12 +32,12 @@ pub(crate) fn apply(turn: &mut Turn<'_>, order: &IssueCredential) -> Done {
         let why = "ttl_seconds must be 3,600 (an hour) to 34,560,000 (400 days)";
         return Err(Refusal::Invalid(why.to_owned()).into());
     }
-    turn.once(Requester::identity(&order.by), &order.request, |turn| {
+    turn.idempotent(Requester::identity(&order.by), &order.request, |turn| {
         issue(turn, order, organization)
     })
 }
 
-fn issue(turn: &mut Turn<'_>, order: &IssueCredential, organization: OrganizationId) -> Done {
+fn issue(turn: &mut ApplyContext<'_>, order: &IssueCredential, organization: OrganizationId) -> ApplyResult {
     let all = [CredentialId::below_all(), CredentialId::above_all()];
     let [first, last] = all.map(|id| Key::CredentialOf(organization.clone(), id));
     if turn.scan(&first, &last, CREDENTIALS_MAX)?.len() >= CREDENTIALS_MAX {
@@ -59,7 +59,7 @@ fn issue(turn: &mut Turn<'_>, order: &IssueCredential, organization: Organizatio
         expires_at,
         console: None,
     };
-    turn.arm(expires_at, DueWork::CredentialExpiry(order.id.clone()));
+    turn.schedule(expires_at, Timer::CredentialExpiry(order.id.clone()));
     turn.mark(Key::CredentialOf(organization.clone(), order.id.clone()));
     turn.save(Record::new(order.id.clone(), credential));
     let sequence = turn.record(Entry {

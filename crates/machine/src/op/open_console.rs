@@ -4,16 +4,16 @@ use audit::{Entry, Kind};
 use decision::{CredentialId, Timestamp};
 
 use crate::command::{OpenConsole, Principal};
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Issued, Refusal, Reply};
 use crate::row::{
-    CONSOLE_IDLE, CONSOLE_LINK, CONSOLE_MOST, CONSOLE_SESSIONS_MAX, ConsoleSession, Credential, DueWork, Key,
-    Record,
+    CONSOLE_IDLE, CONSOLE_LINK, CONSOLE_MOST, CONSOLE_SESSIONS_MAX, ConsoleSession, Credential, Key, Record,
+    Timer,
 };
 use crate::step::credential::{console_of, named, remove};
 use crate::version::Feature;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, order: &OpenConsole) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &OpenConsole) -> ApplyResult {
     if let Some(there) = turn.find::<Credential>(&order.id)? {
         // Whoever draws a link sends the same one again where the answer was lost.
         let is_same =
@@ -44,13 +44,13 @@ pub(crate) fn apply(turn: &mut Turn<'_>, order: &OpenConsole) -> Done {
         expires_at,
         console: Some(console),
     };
-    turn.arm(expires_at, DueWork::CredentialExpiry(order.id.clone()));
+    turn.schedule(expires_at, Timer::CredentialExpiry(order.id.clone()));
     turn.mark(Key::ConsoleOf(order.by.name.clone(), order.id.clone()));
     turn.save(Record::new(order.id.clone(), credential));
     Ok(issued(turn, order, expires_at, sequence))
 }
 
-fn issued(turn: &Turn<'_>, order: &OpenConsole, expires_at: Timestamp, sequence: u64) -> Reply {
+fn issued(turn: &ApplyContext<'_>, order: &OpenConsole, expires_at: Timestamp, sequence: u64) -> Reply {
     Reply::Issued(Issued {
         id: order.id.clone(),
         expires_at,
@@ -58,7 +58,7 @@ fn issued(turn: &Turn<'_>, order: &OpenConsole, expires_at: Timestamp, sequence:
     })
 }
 
-fn link(turn: &Turn<'_>, order: &OpenConsole) -> Done<ConsoleSession> {
+fn link(turn: &ApplyContext<'_>, order: &OpenConsole) -> ApplyResult<ConsoleSession> {
     let name = &order.by.name;
     if console_of(turn, name)?.len() >= CONSOLE_SESSIONS_MAX {
         let why = format!(
@@ -76,7 +76,7 @@ fn link(turn: &Turn<'_>, order: &OpenConsole) -> Done<ConsoleSession> {
 }
 
 /// INVARIANT: the link goes in the entry that opens the session: of all who try, one gets in.
-fn open(turn: &mut Turn<'_>, link: &CredentialId) -> Done<ConsoleSession> {
+fn open(turn: &mut ApplyContext<'_>, link: &CredentialId) -> ApplyResult<ConsoleSession> {
     let found = turn.find::<Credential>(link)?;
     let found = found.and_then(|link| Some((link.console.clone()?, link)));
     let (console, link) = found.ok_or_else(|| Refusal::Invalid("this is no link".to_owned()))?;
@@ -88,7 +88,7 @@ fn open(turn: &mut Turn<'_>, link: &CredentialId) -> Done<ConsoleSession> {
     })
 }
 
-fn record(turn: &mut Turn<'_>, order: &OpenConsole, until: Timestamp) -> u64 {
+fn record(turn: &mut ApplyContext<'_>, order: &OpenConsole, until: Timestamp) -> u64 {
     let entry = Entry {
         operator_id: order.by.name.clone(),
         organization_id: named(order.by.organization.as_ref()),

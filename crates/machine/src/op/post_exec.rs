@@ -1,11 +1,11 @@
 //! PostExec: a hold becomes what the call cost, once.
 
-use audit::facts::{Basis, Map as _, Used};
+use audit::facts::{CostSource, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
 use decision::{Digest, NanoUsd};
 
 use crate::command::PostExec;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
 use crate::guard::path::GuardPath;
 use crate::row::guard::OVERDRAFT;
@@ -19,7 +19,7 @@ use crate::step::labels;
 use crate::step::meters;
 use crate::version::Feature;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, report: &PostExec) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
     let session = turn.session_of_agent(&report.by, &report.session)?;
     accounts::not_negative("actual_cost", report.actual)?;
     if report.partial && report.request.is_none() {
@@ -27,7 +27,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, report: &PostExec) -> Done {
         return Err(Refusal::Invalid(needed.to_owned()).into());
     }
     let by = Requester::Session(report.session.clone());
-    turn.once(by, report.request.as_ref(), |turn| {
+    turn.idempotent(by, report.request.as_ref(), |turn| {
         let Some(named) = &report.call else {
             return settle_call(turn, report, session);
         };
@@ -42,7 +42,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, report: &PostExec) -> Done {
     })
 }
 
-fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Session>) -> Done {
+fn settle_call(turn: &mut ApplyContext<'_>, report: &PostExec, mut session: Record<Session>) -> ApplyResult {
     let number = report.call_number;
     let id = (report.session.clone(), number);
     let Some(call) = turn.find::<Call>(&id)? else {
@@ -52,9 +52,9 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
     let guard = path.effective();
     let before = own_available(turn, &path, &session)?;
     let late = match call.phase {
-        Phase::Held => None,
+        Phase::Allowed => None,
         Phase::Expired(charged) => Some(charged),
-        Phase::Denied | Phase::DeniedForNow | Phase::Waiting | Phase::Cancelled => {
+        Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
             return Err(never_allowed(number));
         }
         Phase::Settled { charged, .. } if is_said_again(report, call.phase) => {
@@ -70,7 +70,7 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
     may_be_partial(report, &call, late.is_some())?;
     labels_are_known(report, &path)?;
 
-    let mut hold = turn.need::<Hold>(&id)?;
+    let mut hold = turn.require::<Hold>(&id)?;
     let by_time = late.unwrap_or(NanoUsd::ZERO);
     let (charge, basis) = charge(turn, report, &path, &hold, by_time);
     let booked = charge.min(most(turn, guard, &hold));
@@ -104,7 +104,7 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
         facts: turn.facts(|| used.bytes()),
         ..turn.entry_of(Kind::Settlement, &session)
     });
-    turn.tell(Event::Settled { not_booked });
+    turn.emit(Event::Settled { not_booked });
     let reply = settled(turn, hold.charged, remaining, sequence);
     close(turn, report, &session, call, hold);
     turn.save(session);
@@ -113,13 +113,13 @@ fn settle_call(turn: &mut Turn<'_>, report: &PostExec, mut session: Record<Sessi
 
 /// Moves accounts and meters; gives the facts of the entry. `booked` is on top of what time has charged.
 fn book<'r>(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     report: &'r PostExec,
     hold: &mut Hold,
     booked: NanoUsd,
     by_time: NanoUsd,
-    basis: Basis,
-) -> Done<Used<'r>> {
+    basis: CostSource,
+) -> ApplyResult<Usage<'r>> {
     let (of_money, of_meters) = match report.partial {
         true => (Settle::Part(booked), meters::Settled::Part),
         false if !report.success && report.actual == Some(NanoUsd::ZERO) => {
@@ -128,15 +128,15 @@ fn book<'r>(
         false => (Settle::Close(booked), meters::Settled::Whole),
     };
     let estimated = match basis {
-        Basis::Reported => NanoUsd::ZERO.saturating_sub(by_time),
-        Basis::Priced | Basis::Held | Basis::Expired => booked,
+        CostSource::Reported => NanoUsd::ZERO.saturating_sub(by_time),
+        CostSource::Priced | CostSource::Held | CostSource::Expired => booked,
     };
     if !settle(turn, hold, of_money, estimated)? {
         return Err(Refusal::Invalid("the account could not book this amount".to_owned()).into());
     }
     let usage = report.usage.as_ref();
     let model = usage.map_or("", |usage| &usage.model);
-    Ok(Used {
+    Ok(Usage {
         basis: Some(basis),
         labels: report.labels.iter().flatten().cloned().collect(),
         success: (!report.partial).then_some(report.success),
@@ -168,7 +168,7 @@ fn is_said_again(report: &PostExec, phase: Phase) -> bool {
 
 /// Saves what the report leaves of the call and its hold.
 fn close(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     report: &PostExec,
     session: &Session,
     mut call: Record<Call>,
@@ -193,7 +193,7 @@ fn close(
 }
 
 /// What the session is counted by.
-fn note(turn: &Turn<'_>, report: &PostExec, session: &mut Session, booked: NanoUsd) {
+fn note(turn: &ApplyContext<'_>, report: &PostExec, session: &mut Session, booked: NanoUsd) {
     heard_from(session, turn.now());
     session.cost = session.cost.saturating_add(booked);
     session.tokens = session.tokens.saturating_add(tokens(report));
@@ -234,14 +234,14 @@ fn may_be_partial(report: &PostExec, call: &Call, late: bool) -> Result<(), Refu
     Ok(())
 }
 
-fn never_allowed(number: u64) -> crate::context::Stop {
+fn never_allowed(number: u64) -> crate::context::ApplyError {
     Refusal::Precondition(format!(
         "call {number} was never allowed in this session: nothing to settle"
     ))
     .into()
 }
 
-fn settled(turn: &Turn<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, sequence: u64) -> Reply {
+fn settled(turn: &ApplyContext<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, sequence: u64) -> Reply {
     Reply::Settled(Settled {
         charged,
         remaining,
@@ -253,22 +253,22 @@ fn settled(turn: &Turn<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, sequen
 /// What the report adds to what is charged: a part, or the final amount on top of the partial ones and in the place
 /// of what time has charged. An unknown cost is charged at the hold, never at zero.
 fn charge(
-    turn: &Turn<'_>,
+    turn: &ApplyContext<'_>,
     report: &PostExec,
     path: &GuardPath,
     hold: &Hold,
     by_time: NanoUsd,
-) -> (NanoUsd, Basis) {
-    let reported = report.actual.map(|actual| (actual, Basis::Reported));
-    let known = reported.or_else(|| Some((priced(turn, path, report)?, Basis::Priced)));
+) -> (NanoUsd, CostSource) {
+    let reported = report.actual.map(|actual| (actual, CostSource::Reported));
+    let known = reported.or_else(|| Some((priced(turn, path, report)?, CostSource::Priced)));
     if report.partial {
-        return known.unwrap_or((NanoUsd::ZERO, Basis::Held));
+        return known.unwrap_or((NanoUsd::ZERO, CostSource::Held));
     }
     let in_parts = hold.charged.saturating_sub(by_time);
     let rest_of_hold = hold.amount.saturating_sub(in_parts).max(NanoUsd::ZERO);
     let (due, basis) = known
         .filter(|(actual, _)| !hold.at_least || *actual >= rest_of_hold)
-        .unwrap_or((rest_of_hold, Basis::Held));
+        .unwrap_or((rest_of_hold, CostSource::Held));
     (due.saturating_sub(by_time), basis)
 }
 
@@ -297,7 +297,7 @@ fn use_of(report: &PostExec) -> u64 {
 }
 
 /// What reported tokens cost, where no cost came with them.
-fn priced(turn: &Turn<'_>, path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
+fn priced(turn: &ApplyContext<'_>, path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
     let prices = path.guards().iter().map(|(_, guard)| &guard.prices);
     let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
     let tokens = price::Tokens {
@@ -314,7 +314,7 @@ fn priced(turn: &Turn<'_>, path: &GuardPath, report: &PostExec) -> Option<NanoUs
 }
 
 /// The most that may still be charged for a call: its hold, and as far beyond it as its guard lets one report go.
-fn most(turn: &Turn<'_>, guard: &Guard, hold: &Hold) -> NanoUsd {
+fn most(turn: &ApplyContext<'_>, guard: &Guard, hold: &Hold) -> NanoUsd {
     let beyond = |overdraft| hold.amount.saturating_add(overdraft).saturating_sub(hold.charged);
     let shipped = || turn.has(Feature::BoundsAreShipped).then_some(OVERDRAFT);
     let overdraft = guard.max_overdraft.or_else(shipped);

@@ -5,10 +5,10 @@ use audit::facts::Bytes;
 use decision::policy::Denied;
 use decision::{ApprovalId, Decision, Reason, RequestId, Rule, Verdict};
 
-use crate::active_halts::Stops;
+use crate::active_halts::ActiveHalts;
 use crate::command::PreExec;
-use crate::context::{Done, Turn};
-use crate::guard::evaluate::{Weighed, is_judged};
+use crate::context::{ApplyContext, ApplyResult};
+use crate::guard::evaluate::{RuleEvaluation, is_judged};
 use crate::guard::path::GuardPath;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, Authorization, Call, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy};
@@ -18,13 +18,13 @@ use crate::step::dedup::{
     Arrival, arrival, forget_request, move_window, nonces, number_in_window, numbered, remember,
 };
 use crate::step::facts::{CallApproval, CallFacts, first_denied, found_by, is_full, price};
-use crate::step::retry::answer_again;
+use crate::step::retry::answer_retry;
 use crate::step::session::enter_guards;
 use crate::step::verdict::{self, Recorded, blocked_by};
 use crate::step::{approval, labels};
 use crate::version::{Feature, in_case};
 
-pub(crate) fn apply(turn: &mut Turn<'_>, call: &PreExec) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let streaks = turn.has(Feature::StreaksIgnoreCase).then_some(true);
     if (call.any_case, call.streaks_any_case) == (turn.has(Feature::CaseIsIgnored), streaks) {
         return decide(turn, call);
@@ -33,21 +33,21 @@ pub(crate) fn apply(turn: &mut Turn<'_>, call: &PreExec) -> Done {
     decide(turn, &in_case(call.clone(), turn.version()))
 }
 
-fn decide(turn: &mut Turn<'_>, call: &PreExec) -> Done {
+fn decide(turn: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut session = turn.session_of_agent(&call.by, &call.session)?;
     accounts::not_negative("estimated_cost", call.estimate)?;
     let call = &*numbered(turn, &session, call)?;
     let (held, earlier) = match arrive(turn, &mut session, call)? {
         // The first arrival after a person's decision is decided like a new call.
         Arrival::Again(earlier) if is_decided(turn, &earlier)? => (Some(earlier), None),
-        Arrival::Again(earlier) => return answer_again(turn, &session, call, earlier),
+        Arrival::Again(earlier) => return answer_retry(turn, &session, call, earlier),
         Arrival::New(earlier) => (None, earlier),
     };
     let path = GuardPath::of(&*turn.rows, &session)?;
     if !is_judged(&path, call) {
         return Ok(Reply::Reevaluate(turn.place(0)));
     }
-    let weighed = &Weighed::of(&*turn.rows, &path, &session, call, turn.now())?;
+    let weighed = &RuleEvaluation::of(&*turn.rows, &path, &session, call, turn.now())?;
     let hold = price(&path, call, &weighed.matched);
     let accounts = Accounts::of(turn, call, &session, &path, hold)?;
     let approval = CallApproval::of(turn, &session, call, held, earlier.as_ref(), path.effective())?;
@@ -60,7 +60,7 @@ fn decide(turn: &mut Turn<'_>, call: &PreExec) -> Done {
         accounts: &accounts,
         approval: &approval,
         weighed,
-        stops: Stops::on(&*turn.rows, &session, Some(&call.session), &path)?,
+        stops: ActiveHalts::on(&*turn.rows, &session, Some(&call.session), &path)?,
         nonces: &nonces,
         now: turn.now(),
         drawn: u32::from_be_bytes([a, b, c, d]),
@@ -88,13 +88,13 @@ fn decide(turn: &mut Turn<'_>, call: &PreExec) -> Done {
                 .is_some_and(|earlier| earlier.is_labelled.is_some()),
         number_taken: earlier
             .as_ref()
-            .is_some_and(|earlier| !matches!(earlier.phase, Phase::Denied | Phase::DeniedForNow)),
+            .is_some_and(|earlier| !matches!(earlier.phase, Phase::Denied | Phase::DeniedRetryable)),
         taken_back: earlier
             .as_ref()
-            .filter(|earlier| earlier.phase == Phase::DeniedForNow && turn.has(Feature::PausesPass))
+            .filter(|earlier| earlier.phase == Phase::DeniedRetryable && turn.has(Feature::PausesPass))
             .and_then(|earlier| earlier.approval.clone()),
         older: earlier
-            .filter(|earlier| earlier.phase == Phase::DeniedForNow)
+            .filter(|earlier| earlier.phase == Phase::DeniedRetryable)
             .and_then(|earlier| earlier.row.request),
     };
     decided.carry_out(turn, session, accounts, approval, nonces)
@@ -102,7 +102,11 @@ fn decide(turn: &mut Turn<'_>, call: &PreExec) -> Done {
 
 /// Looks up whether the call came before. Where it, or a new one, meets questions that a released pause had asked, these
 /// are taken back first.
-fn arrive(turn: &mut Turn<'_>, session: &mut Record<Session>, call: &PreExec) -> Done<Arrival> {
+fn arrive(
+    turn: &mut ApplyContext<'_>,
+    session: &mut Record<Session>,
+    call: &PreExec,
+) -> ApplyResult<Arrival> {
     let found = arrival(turn, call)?;
     if let Arrival::New(_) = &found {
         number_in_window(session, call.call_number)?;
@@ -124,8 +128,8 @@ fn arrive(turn: &mut Turn<'_>, session: &mut Record<Session>, call: &PreExec) ->
 }
 
 /// Says whether the call waited for people, and they have decided.
-fn is_decided(turn: &Turn<'_>, earlier: &Call) -> Result<bool, Fault> {
-    let (Phase::Waiting, Some(id)) = (earlier.phase, &earlier.approval) else {
+fn is_decided(turn: &ApplyContext<'_>, earlier: &Call) -> Result<bool, Fault> {
+    let (Phase::AwaitingApproval, Some(id)) = (earlier.phase, &earlier.approval) else {
         return Ok(false);
     };
     let approval = turn.find::<Approval>(id)?;
@@ -140,7 +144,7 @@ struct Decided<'d> {
     decision: Decision,
     /// What it was found on, as its entry has it.
     grounds: Option<Bytes>,
-    weighed: &'d Weighed,
+    weighed: &'d RuleEvaluation,
     /// The request came as far as the rules before.
     was_labelled: bool,
     /// A plain client's repeated number must not hide the call that ran under it.
@@ -164,12 +168,12 @@ struct Outcome {
 impl Decided<'_> {
     fn carry_out(
         mut self,
-        turn: &mut Turn<'_>,
+        turn: &mut ApplyContext<'_>,
         mut session: Record<Session>,
         mut accounts: Accounts,
         approval: CallApproval,
         nonces: Record<Nonces>,
-    ) -> Done {
+    ) -> ApplyResult {
         let (call, verdict) = (self.call, self.decision.verdict);
         let refused_by = self.refused_by(turn, &approval);
         heard_from(&mut session, turn.now());
@@ -205,7 +209,7 @@ impl Decided<'_> {
                 digest: call.digest,
                 reports: Vec::new(),
                 approval: match outcome.phase {
-                    Phase::DeniedForNow => outcome.approval.or(self.taken_back),
+                    Phase::DeniedRetryable => outcome.approval.or(self.taken_back),
                     _ => outcome.approval,
                 },
                 ticket: outcome.ticket,
@@ -222,8 +226,8 @@ impl Decided<'_> {
 
     /// Gives the session the labels of the rules that matched, once a request, and those of a tool that is to run. Says
     /// whether the rules' are counted now.
-    fn label(&self, turn: &mut Turn<'_>, session: &mut Session) -> Result<bool, Fault> {
-        let Weighed { marks, reads, .. } = self.weighed;
+    fn label(&self, turn: &mut ApplyContext<'_>, session: &mut Session) -> Result<bool, Fault> {
+        let RuleEvaluation { marks, reads, .. } = self.weighed;
         if marks.is_empty() && reads.is_empty() {
             return Ok(false);
         }
@@ -250,7 +254,7 @@ impl Decided<'_> {
     }
 
     /// The approval that a denial comes from: whoever reads it finds the call that took its place.
-    fn refused_by(&self, turn: &Turn<'_>, approval: &CallApproval) -> Option<ApprovalId> {
+    fn refused_by(&self, turn: &ApplyContext<'_>, approval: &CallApproval) -> Option<ApprovalId> {
         let is_theirs = self.decision.verdict == Verdict::Deny && self.decision.rule == Rule::R4;
         let known = approval.approval.as_ref().map(|approval| approval.id.clone());
         known.filter(|_| is_theirs && turn.has(Feature::ApprovalsAreFollowed))
@@ -258,7 +262,7 @@ impl Decided<'_> {
 
     fn allow(
         &self,
-        turn: &mut Turn<'_>,
+        turn: &mut ApplyContext<'_>,
         session: &mut Record<Session>,
         accounts: &mut Accounts,
         approval: CallApproval,
@@ -275,7 +279,7 @@ impl Decided<'_> {
             approval::consume(turn, session, self.call, approval)?;
         }
         Ok(Outcome {
-            phase: Phase::Held,
+            phase: Phase::Allowed,
             approval: id,
             ticket: issue(turn, self.path),
             held: approval.held,
@@ -285,7 +289,7 @@ impl Decided<'_> {
 
     fn deny(
         &self,
-        turn: &mut Turn<'_>,
+        turn: &mut ApplyContext<'_>,
         session: &mut Record<Session>,
         accounts: &Accounts,
         approval: CallApproval,
@@ -312,7 +316,7 @@ impl Decided<'_> {
         }
         Ok(Outcome {
             phase: if passes {
-                Phase::DeniedForNow
+                Phase::DeniedRetryable
             } else {
                 Phase::Denied
             },
@@ -326,7 +330,7 @@ impl Decided<'_> {
 
     fn ask(
         &self,
-        turn: &mut Turn<'_>,
+        turn: &mut ApplyContext<'_>,
         session: &mut Record<Session>,
         accounts: &Accounts,
         approval: CallApproval,
@@ -347,7 +351,7 @@ impl Decided<'_> {
             ),
         };
         Outcome {
-            phase: Phase::Waiting,
+            phase: Phase::AwaitingApproval,
             approval: id,
             ticket: None,
             held: approval.held,
@@ -357,7 +361,7 @@ impl Decided<'_> {
 
     fn answer(
         &self,
-        turn: &Turn<'_>,
+        turn: &ApplyContext<'_>,
         session: &Record<Session>,
         accounts: &Accounts,
         outcome: &Outcome,
@@ -421,7 +425,7 @@ impl Decided<'_> {
     }
 
     /// Says whether the denial trips the session's circuit. Money that open holds have is no misbehaviour.
-    fn trips(&self, turn: &Turn<'_>, session: &Session, may_pass: bool) -> bool {
+    fn trips(&self, turn: &ApplyContext<'_>, session: &Session, may_pass: bool) -> bool {
         let decision = &self.decision;
         let of_money = matches!(decision.rule, Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2);
         if may_pass && of_money {
@@ -456,7 +460,7 @@ impl Decided<'_> {
 }
 
 /// The ticket of a call that is allowed now, where its guard hands out tickets.
-fn issue(turn: &mut Turn<'_>, path: &GuardPath) -> Option<Ticket> {
+fn issue(turn: &mut ApplyContext<'_>, path: &GuardPath) -> Option<Ticket> {
     let ttl = path.effective().ticket_ttl?;
     Some(Ticket {
         id: turn.mint("tkt_"),

@@ -9,11 +9,11 @@ use decision::labels::LABELS_MAX;
 use decision::{GuardId, OrganizationId};
 
 use crate::command::{PutBundle, PutGuard};
-use crate::context::{Done, Stop, Turn};
+use crate::context::{ApplyContext, ApplyError, ApplyResult};
 use crate::event::Event;
 use crate::guard::ancestors;
 use crate::guard::path::{GUARD_DEPTH_MAX, assigned, branch};
-use crate::overlay::{Rewrite as _, Working};
+use crate::overlay::{Overlay, RowsMut as _};
 use crate::row::guard::BudgetScope;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Fault, Guard, Key, Read as _, Record, Requester, Row, Rows, SharedGuard};
@@ -21,17 +21,17 @@ use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::{accounts, guard_audit};
 use crate::version::Feature;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, put: &PutGuard) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
     let what = || format!("guard {}", put.scope);
     turn.reaches(&put.by, put.scope.organization(), what)?;
-    turn.once(Requester::identity(&put.by), &put.request, |turn| {
+    turn.idempotent(Requester::identity(&put.by), &put.request, |turn| {
         admit(turn, std::slice::from_ref(put), None)?;
         let (guard, sequence) = write(turn, put)?;
         Ok(Reply::Guard(Box::new(guard), turn.place(sequence)))
     })
 }
 
-pub(crate) fn apply_bundle(turn: &mut Turn<'_>, bundle: &PutBundle) -> Done {
+pub(crate) fn apply_bundle(turn: &mut ApplyContext<'_>, bundle: &PutBundle) -> ApplyResult {
     let mut puts = Vec::new();
     for (scope, guard) in bundle.guards.iter().cloned() {
         turn.reaches(&bundle.by, scope.organization(), || format!("guard {scope}"))?;
@@ -43,7 +43,7 @@ pub(crate) fn apply_bundle(turn: &mut Turn<'_>, bundle: &PutBundle) -> Done {
             justification: bundle.justification.clone(),
         });
     }
-    turn.once(Requester::identity(&bundle.by), &bundle.request, |turn| {
+    turn.idempotent(Requester::identity(&bundle.by), &bundle.request, |turn| {
         admit(
             turn,
             &puts,
@@ -58,7 +58,7 @@ pub(crate) fn apply_bundle(turn: &mut Turn<'_>, bundle: &PutBundle) -> Done {
 }
 
 /// Refuses all where one may not be put behind those before it. Keys count as they are before the first.
-fn admit(turn: &mut Turn<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> Done<()> {
+fn admit(turn: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> ApplyResult<()> {
     let signed = signed.map(|bundle| (PutBundle::signed(&bundle.guards), &bundle.signature));
     let mut tried = BTreeMap::new();
     let mut has_signed = |key: &[u8; 32]| {
@@ -70,12 +70,12 @@ fn admit(turn: &mut Turn<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> 
         *tried.entry(*key).or_insert_with(check)
     };
     let before = &*turn.rows;
-    let mut after = Working::over(&before);
+    let mut after = Overlay::over(&before);
     for put in puts {
         let checked = is_signed(&before, put, &mut has_signed)
             .and_then(|()| check(turn, &after, put, signed.is_some()));
-        if let Err(Stop::Refused(Refusal::NotYours(what))) = checked {
-            return Err(turn.not_yours(&put.by, what));
+        if let Err(ApplyError::Refused(Refusal::PermissionDenied(what))) = checked {
+            return Err(turn.permission_denied(&put.by, what));
         }
         checked?;
         after.put(
@@ -88,7 +88,11 @@ fn admit(turn: &mut Turn<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> 
 
 /// A key of each guard above has signed, and one of its own, which could be dropped otherwise. The cluster's admin alone
 /// replaces keys that were lost: a guard's own, and in a tree those of the guards that run in it.
-fn is_signed(rows: &impl Rows, put: &PutGuard, has_signed: &mut impl FnMut(&[u8; 32]) -> bool) -> Done<()> {
+fn is_signed(
+    rows: &impl Rows,
+    put: &PutGuard,
+    has_signed: &mut impl FnMut(&[u8; 32]) -> bool,
+) -> ApplyResult<()> {
     for (scope, guard) in ancestors::governing(rows, &put.scope, &put.guard)? {
         let Some(keys) = &guard.policy_keys else { continue };
         let above_it = ancestors::on_its_path(rows, &scope, &guard)?;
@@ -99,13 +103,13 @@ fn is_signed(rows: &impl Rows, put: &PutGuard, has_signed: &mut impl FnMut(&[u8;
                 "guard {} without the signature of one of the policy_keys of {scope}",
                 put.scope
             );
-            return Err(Refusal::NotYours(what).into());
+            return Err(Refusal::PermissionDenied(what).into());
         }
     }
     Ok(())
 }
 
-fn check(turn: &Turn<'_>, rows: &impl Rows, put: &PutGuard, is_signed: bool) -> Done<()> {
+fn check(turn: &ApplyContext<'_>, rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
     let earlier = rows.guard(&put.scope)?;
     let version = earlier.as_ref().map_or(0, |earlier| earlier.version);
     // A signature is for one version: nobody brings an old guard back with it.
@@ -129,7 +133,7 @@ fn check(turn: &Turn<'_>, rows: &impl Rows, put: &PutGuard, is_signed: bool) -> 
             "guard {}: only the cluster's operators fund an organization",
             put.scope
         );
-        return Err(Refusal::NotYours(what).into());
+        return Err(Refusal::PermissionDenied(what).into());
     }
     parent_is_above(rows, put)?;
     place_is_kept(put, earlier.as_deref())?;
@@ -138,7 +142,7 @@ fn check(turn: &Turn<'_>, rows: &impl Rows, put: &PutGuard, is_signed: bool) -> 
 }
 
 /// Gives the guard as it is stored, and the sequence of its entry.
-fn write(turn: &mut Turn<'_>, put: &PutGuard) -> Result<(Guard, u64), Fault> {
+fn write(turn: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fault> {
     let earlier = turn.rows.guard(&put.scope)?;
     let version = earlier.as_ref().map_or(0, |earlier| earlier.version);
     let mut guard = put.guard.clone();
@@ -154,13 +158,13 @@ fn write(turn: &mut Turn<'_>, put: &PutGuard) -> Result<(Guard, u64), Fault> {
     let order = turn.order(Kind::GuardPut, &put.by, &put.request, &put.justification);
     let sequence = guard_audit::record(turn, &put.scope, &guard, order);
     if put.guard.parent != earlier.as_ref().and_then(|earlier| earlier.parent.clone()) {
-        turn.tell(Event::GuardsMoved);
+        turn.emit(Event::GuardsMoved);
     }
     turn.save(Record::new(put.scope.clone(), SharedGuard::from(guard.clone())));
     Ok((guard, sequence))
 }
 
-fn labels_have_room(rows: &impl Rows, put: &PutGuard) -> Done<()> {
+fn labels_have_room(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
     let above = ancestors::on_its_path(rows, &put.scope, &put.guard)?;
     let mut named: BTreeSet<_> = above.iter().flat_map(|(_, guard)| guard.names_labels()).collect();
     let most = named.len().max(LABELS_MAX);
@@ -185,7 +189,7 @@ fn funds_the_organization(put: &PutGuard, earlier: Option<&Guard>) -> bool {
 }
 
 /// The parent is there, and the guard has a place below it in its organization's tree.
-fn parent_is_above(rows: &impl Rows, put: &PutGuard) -> Done<()> {
+fn parent_is_above(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
     let Some(parent) = &put.guard.parent else {
         return Ok(());
     };
@@ -228,7 +232,7 @@ fn place_is_kept(put: &PutGuard, earlier: Option<&Guard>) -> Result<(), Refusal>
 }
 
 /// An agent does not leave what stops it: a halt of the tree that its guard is in holds until it is released.
-fn leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard>) -> Done<()> {
+fn leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard>) -> ApplyResult<()> {
     let (organization, parent) = match &put.scope {
         GuardScope::Agent(organization, agent) => (
             organization,
@@ -249,7 +253,7 @@ fn leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard>) -> 
     Ok(())
 }
 
-fn not_halted(rows: &impl Rows, organization: &OrganizationId, id: &GuardId) -> Done<()> {
+fn not_halted(rows: &impl Rows, organization: &OrganizationId, id: &GuardId) -> ApplyResult<()> {
     let of = Scope::Guard(organization.clone(), id.clone());
     if rows.halt(&of)?.is_some_and(|halt| halt.engaged) {
         return Err(Refusal::Precondition(format!(

@@ -1,8 +1,8 @@
 //! Records a call that the edge refused for its identity.
 
-use crate::command::RefusedAtEdge;
-use crate::context::{Done, Turn};
+use crate::command::RecordAuthFailure;
+use crate::context::{ApplyContext, ApplyResult};
 
-pub(crate) fn apply(turn: &mut Turn<'_>, refused: &RefusedAtEdge) -> Done {
-    Err(turn.not_yours(&refused.by, format!("{}: {}", refused.rpc, refused.why)))
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, refused: &RecordAuthFailure) -> ApplyResult {
+    Err(turn.permission_denied(&refused.by, format!("{}: {}", refused.rpc, refused.why)))
 }

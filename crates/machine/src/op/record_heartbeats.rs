@@ -1,12 +1,12 @@
 //! Sessions that one node heard from since it last said so.
 
-use crate::command::Seen;
-use crate::context::{Done, Turn};
+use crate::command::RecordHeartbeats;
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::Session;
 use crate::row::reply::Reply;
 use crate::step::counters::heard_from;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, seen: &Seen) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, seen: &RecordHeartbeats) -> ApplyResult {
     for id in &seen.sessions {
         let Some(mut session) = turn.find::<Session>(id)? else {
             continue;

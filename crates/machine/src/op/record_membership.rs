@@ -3,10 +3,10 @@
 use audit::{Entry, Kind};
 
 use crate::command::Members;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, members: &Members) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, members: &Members) -> ApplyResult {
     let sequence = turn.record(Entry {
         operator_id: members.by.name.clone(),
         detail: members.change.clone(),

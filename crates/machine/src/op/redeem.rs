@@ -3,23 +3,23 @@
 use audit::{Entry, Kind};
 
 use crate::command::Redeem;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Redeemed, Reply};
 use crate::row::{Call, Record, Requester, Session};
-use crate::ticket_check::stands_against;
+use crate::ticket_check::rejection_reason;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, redeem: &Redeem) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, redeem: &Redeem) -> ApplyResult {
     let own = redeem.by.organization.as_ref();
     let session = turn.session_where(&redeem.by, &redeem.session, |it| own == Some(&it.organization))?;
-    turn.once(Requester::identity(&redeem.by), &redeem.request, |turn| {
+    turn.idempotent(Requester::identity(&redeem.by), &redeem.request, |turn| {
         use_up(turn, redeem, &session)
     })
 }
 
-fn use_up(turn: &mut Turn<'_>, redeem: &Redeem, session: &Record<Session>) -> Done {
+fn use_up(turn: &mut ApplyContext<'_>, redeem: &Redeem, session: &Record<Session>) -> ApplyResult {
     let call = turn.find::<Call>(&(session.id.clone(), redeem.call_number))?;
     let known = call.as_ref().map(|call| &call.row);
-    let refused = stands_against(
+    let refused = rejection_reason(
         &*turn.rows,
         turn.now(),
         &session.id,

@@ -4,16 +4,16 @@ use audit::facts::{Bytes, Map as _};
 use audit::{Detail, Entry, Kind};
 use decision::{Reason, SessionId};
 
-use crate::active_halts::{Stops, scope_of};
+use crate::active_halts::{ActiveHalts, scope_of};
 use crate::command::Register;
-use crate::context::{Done, Stop, Turn};
+use crate::context::{ApplyContext, ApplyError, ApplyResult};
 use crate::event::Event;
 use crate::guard::path::GuardPath;
 use crate::row::guard::{AGENT_SESSIONS, ORGANIZATION_SESSIONS};
 use crate::row::reply::{Refusal, Registered, Reply};
 use crate::row::scope_state::STAYS_MAX;
 use crate::row::{
-    Answer, Fault, Guard, Key, LatchScope, Read as _, Record, Recorded, Requester, Run, Session,
+    Answer, Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
     SessionStatus,
 };
 use crate::scope::{AccountId, GuardScope};
@@ -21,7 +21,7 @@ use crate::step::counters::trip;
 use crate::step::{accounts, session};
 use crate::version::Feature;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, register: &Register) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult {
     let Register {
         by,
         organization,
@@ -29,10 +29,10 @@ pub(crate) fn apply(turn: &mut Turn<'_>, register: &Register) -> Done {
         ..
     } = register;
     if !by.speaks_for(organization, agent) {
-        return Err(turn.not_yours(by, format!("org/{organization}/agent/{agent}")));
+        return Err(turn.permission_denied(by, format!("org/{organization}/agent/{agent}")));
     }
     forget_removed(turn, register)?;
-    turn.once(Requester::identity(by), register.request.as_ref(), |turn| {
+    turn.idempotent(Requester::identity(by), register.request.as_ref(), |turn| {
         let (session, guard, sequence) = match (&register.resume, run(turn, register)?) {
             (Some(id), _) => resume(turn, register, id)?,
             (None, Some(session)) => find_again(turn, register, session)?,
@@ -48,7 +48,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, register: &Register) -> Done {
 
 /// A registration whose session is gone opens another one, also where it comes again: its answer would name an id that
 /// nobody has any more.
-fn forget_removed(turn: &mut Turn<'_>, register: &Register) -> Done<()> {
+fn forget_removed(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<()> {
     let Some(request) = register
         .request
         .as_ref()
@@ -57,19 +57,23 @@ fn forget_removed(turn: &mut Turn<'_>, register: &Register) -> Done<()> {
         return Ok(());
     };
     let id = (Requester::identity(&register.by), request.id.clone());
-    let Some(recorded) = turn.find::<Recorded>(&id)? else {
+    let Some(recorded) = turn.find::<IdempotencyRecord>(&id)? else {
         return Ok(());
     };
     if let Answer::Reply(reply) = recorded.row.answer_to(request)?
         && let Reply::Registered(registered) = *reply
         && turn.session(&registered.session).is_err()
     {
-        turn.remove::<Recorded>(&id);
+        turn.remove::<IdempotencyRecord>(&id);
     }
     Ok(())
 }
 
-fn resume(turn: &mut Turn<'_>, register: &Register, id: &SessionId) -> Done<(SessionId, Guard, u64)> {
+fn resume(
+    turn: &mut ApplyContext<'_>,
+    register: &Register,
+    id: &SessionId,
+) -> ApplyResult<(SessionId, Guard, u64)> {
     let is_theirs = |it: &Session| it.organization == register.organization && it.agent == register.agent;
     let mut session = turn.session_where(&register.by, id, is_theirs)?;
     match session.status {
@@ -90,7 +94,7 @@ fn resume(turn: &mut Turn<'_>, register: &Register, id: &SessionId) -> Done<(Ses
 }
 
 /// The session that the agent's own name stands for.
-fn run(turn: &Turn<'_>, register: &Register) -> Done<Option<Record<Session>>> {
+fn run(turn: &ApplyContext<'_>, register: &Register) -> ApplyResult<Option<Record<Session>>> {
     let Some(name) = register.session_key.clone() else {
         return Ok(None);
     };
@@ -100,7 +104,7 @@ fn run(turn: &Turn<'_>, register: &Register) -> Done<Option<Record<Session>>> {
     };
     match turn.session(&run.session) {
         Ok(session) => Ok(Some(session)),
-        Err(Stop::Refused(_)) => Ok(None),
+        Err(ApplyError::Refused(_)) => Ok(None),
         Err(fault) => Err(fault),
     }
 }
@@ -108,10 +112,10 @@ fn run(turn: &Turn<'_>, register: &Register) -> Done<Option<Record<Session>>> {
 /// Gives a session to whoever names it again: also one that an operator ended, so that its calls are told so. What goes on
 /// costs no entry.
 fn find_again(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     register: &Register,
     session: Record<Session>,
-) -> Done<(SessionId, Guard, u64)> {
+) -> ApplyResult<(SessionId, Guard, u64)> {
     if register.guard.is_some() && register.guard != session.guard {
         let why = "this session_key names a session under another guard: end it, or name another";
         return Err(Refusal::Precondition(why.to_owned()).into());
@@ -123,7 +127,7 @@ fn find_again(
     Ok((session.id, path.effective().clone(), 0))
 }
 
-fn open(turn: &mut Turn<'_>, register: &Register) -> Done<(SessionId, Guard, u64)> {
+fn open(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(SessionId, Guard, u64)> {
     let mut session = Session::opened(
         register.organization.clone(),
         register.agent.clone(),
@@ -161,25 +165,25 @@ fn open(turn: &mut Turn<'_>, register: &Register) -> Done<(SessionId, Guard, u64
         start_tripped(turn, &mut session)?;
     }
     let enters_a_halt = session.guard.is_some()
-        && Stops::on(&*turn.rows, &session, None, &path)?
+        && ActiveHalts::on(&*turn.rows, &session, None, &path)?
             .any_call()
             .is_some();
     session::arm_idle(turn, &session, &id);
     session::insert(turn, session)?;
     if enters_a_halt {
-        turn.tell(Event::GuardsMoved);
+        turn.emit(Event::GuardsMoved);
     }
-    turn.tell(Event::SessionOpened);
+    turn.emit(Event::SessionOpened);
     Ok((id, guard, sequence))
 }
 
-fn software(turn: &Turn<'_>, register: &Register) -> Option<Bytes> {
+fn software(turn: &ApplyContext<'_>, register: &Register) -> Option<Bytes> {
     let said = register.software.as_ref()?;
     turn.facts(|| said.bytes())
 }
 
 /// A new id, unless it is somebody's already: no seed may ever give one session's rows to another.
-fn mint(turn: &mut Turn<'_>) -> Done<SessionId> {
+fn mint(turn: &mut ApplyContext<'_>) -> ApplyResult<SessionId> {
     let minted = SessionId::parse(&turn.mint("ses_")).ok();
     match minted {
         Some(id) if turn.rows.session(&id)?.is_none() => Ok(id),
@@ -188,14 +192,14 @@ fn mint(turn: &mut Turn<'_>) -> Done<SessionId> {
 }
 
 /// What is not there and what is not for this agent are refused alike.
-fn may_name_guard(turn: &mut Turn<'_>, register: &Register) -> Done<()> {
+fn may_name_guard(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<()> {
     let Some(named) = &register.guard else {
         return Ok(());
     };
     let scope = GuardScope::Named(register.organization.clone(), named.clone());
     match turn.rows.guard(&scope)? {
         Some(guard) if guard.is_for(&register.agent) => Ok(()),
-        Some(_) | None => Err(turn.not_yours(&register.by, scope.to_string())),
+        Some(_) | None => Err(turn.permission_denied(&register.by, scope.to_string())),
     }
 }
 
@@ -214,8 +218,12 @@ fn names_what_it_must(path: &GuardPath) -> Result<(), Refusal> {
 }
 
 /// Says whether this agent may open one more session; gives the one that has to end for it.
-fn may_open(turn: &mut Turn<'_>, session: &Session, path: &GuardPath) -> Done<Option<Record<Session>>> {
-    let stops = Stops::on(&*turn.rows, session, None, path)?;
+fn may_open(
+    turn: &mut ApplyContext<'_>,
+    session: &Session,
+    path: &GuardPath,
+) -> ApplyResult<Option<Record<Session>>> {
+    let stops = ActiveHalts::on(&*turn.rows, session, None, path)?;
     if let Some(scope) = stops.drain {
         let drained = scope_of(&scope, session, None).map_or(String::new(), |scope| scope.to_string());
         return Err(Refusal::Precondition(format!(
@@ -227,7 +235,7 @@ fn may_open(turn: &mut Turn<'_>, session: &Session, path: &GuardPath) -> Done<Op
     let organization = AccountId::Organization(session.organization.clone());
     let are_shipped = turn.has(Feature::BoundsAreShipped);
     let bounded = |most: Option<u32>, shipped| most.or(are_shipped.then_some(shipped));
-    let is_full = |turn: &Turn<'_>, place: &AccountId, most: Option<u32>, ends: u32| {
+    let is_full = |turn: &ApplyContext<'_>, place: &AccountId, most: Option<u32>, ends: u32| {
         let open = turn.rows.tally(place)?.unwrap_or_default().open;
         Ok::<_, Fault>(most.filter(|most| open.saturating_sub(ends) >= *most).map(|_| {
             Refusal::Precondition(format!(
@@ -256,7 +264,7 @@ fn may_open(turn: &mut Turn<'_>, session: &Session, path: &GuardPath) -> Done<Op
 /// A session of this agent that was not heard from, which gives way to the next one: few say that a run is over, and a thousand
 /// of them come and go within the hour that silence takes. One of some that chance picks: looking at all would let whoever
 /// asks again and again hold up every replica.
-fn silent_one(turn: &mut Turn<'_>, next: &Session) -> Done<Option<Record<Session>>> {
+fn silent_one(turn: &mut ApplyContext<'_>, next: &Session) -> ApplyResult<Option<Record<Session>>> {
     const LOOKED_AT: usize = 64;
     if !turn.has(Feature::SilentOnesMakeRoom) {
         return Ok(None);
@@ -281,7 +289,7 @@ fn silent_one(turn: &mut Turn<'_>, next: &Session) -> Done<Option<Record<Session
 }
 
 /// Says whether this agent may be under these guards besides those of its other sessions.
-fn may_enter(turn: &Turn<'_>, session: &Session, path: &GuardPath) -> Done<()> {
+fn may_enter(turn: &ApplyContext<'_>, session: &Session, path: &GuardPath) -> ApplyResult<()> {
     if session.guard.is_none() || !turn.has(Feature::HaltsFollow) {
         return Ok(());
     }
@@ -305,7 +313,7 @@ fn agent_of(session: &Session) -> AccountId {
 }
 
 /// The latch of the agent's other sessions holds for a new one.
-fn start_tripped(turn: &mut Turn<'_>, session: &mut Record<Session>) -> Done<()> {
+fn start_tripped(turn: &mut ApplyContext<'_>, session: &mut Record<Session>) -> ApplyResult<()> {
     if turn
         .rows
         .tally(&agent_of(session))?

@@ -3,11 +3,11 @@
 use audit::{Entry, KeyChange, KeyRing, Kind};
 
 use crate::command::RegisterKey;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Read as _, Record};
 
-pub(crate) fn apply(turn: &mut Turn<'_>, key: &RegisterKey) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, key: &RegisterKey) -> ApplyResult {
     let mut keys: KeyRing = turn.rows.keys()?.unwrap_or_default();
     if keys.iter().any(|known| known.public == key.public) {
         return Ok(Reply::Done(turn.place(0)));

@@ -3,35 +3,35 @@
 use audit::{Detail, Entry, Kind};
 
 use crate::command::Release;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::halt::person;
 use crate::row::reply::{HaltReply, Refusal, Reply};
-use crate::row::{Halt, RELEASE_ASKED_KEPT, Record, ReleaseAsked, Requester};
-use crate::step::halts::{self, Word, lift};
+use crate::row::{Halt, PendingRelease, RELEASE_ASKED_KEPT, Record, Requester};
+use crate::step::halts::{self, ChangeReason, lift};
 use crate::version::Feature;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, release: &Release) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, release: &Release) -> ApplyResult {
     let organization = halts::reach(turn, &release.by, &release.scope)?;
     let provided = turn
         .find::<Halt>(&release.scope)?
         .and_then(|halt| halt.row.provider);
     if provided.is_some() && release.by.organization.is_some() {
         let what = format!("{}: the cluster's operators engaged it", release.scope);
-        return Err(turn.not_yours(&release.by, what));
+        return Err(turn.permission_denied(&release.by, what));
     }
-    turn.once(Requester::identity(&release.by), &release.request, |turn| {
+    turn.idempotent(Requester::identity(&release.by), &release.request, |turn| {
         let organization = organization.map_or(String::new(), |of| of.as_str().to_owned());
         carry_out(turn, release, organization)
     })
 }
 
-fn carry_out(turn: &mut Turn<'_>, release: &Release, organization: String) -> Done {
+fn carry_out(turn: &mut ApplyContext<'_>, release: &Release, organization: String) -> ApplyResult {
     let halt = turn.find::<Halt>(&release.scope)?.filter(|halt| halt.engaged);
     let Some(mut halt) = halt else {
         return Err(Refusal::NotFound(format!("{} is not halted", release.scope)).into());
     };
     let expires = turn.has(Feature::FirstWordsExpire);
-    let over = |asked: &ReleaseAsked| expires && turn.now() >= asked.at.plus(RELEASE_ASKED_KEPT);
+    let over = |asked: &PendingRelease| expires && turn.now() >= asked.at.plus(RELEASE_ASKED_KEPT);
     if halt.release_asked.as_ref().is_some_and(over) {
         halt.release_asked = None;
     }
@@ -39,13 +39,13 @@ fn carry_out(turn: &mut Turn<'_>, release: &Release, organization: String) -> Do
     let scope = release.scope.to_string();
     let ticket = release.ticket.clone();
     let (kind, detail) = if is_first {
-        halt.release_asked = Some(ReleaseAsked {
+        halt.release_asked = Some(PendingRelease {
             by: release.by.name.clone(),
             at: turn.now(),
         });
         (Kind::ReleaseAsked, Detail::Asked { scope, ticket })
     } else {
-        let word = Word {
+        let word = ChangeReason {
             reason: &release.justification,
             ticket: &release.ticket,
             by: &release.by.name,

@@ -3,12 +3,12 @@
 use audit::{Entry, Kind};
 
 use crate::command::ResetLatch;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Refusal, Reply};
-use crate::row::{Requester, Tally};
+use crate::row::{Requester, ScopeState};
 use crate::scope::AccountId;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, reset: &ResetLatch) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, reset: &ResetLatch) -> ApplyResult {
     let organization = match &reset.scope {
         AccountId::Agent(organization, _) | AccountId::Guard(organization, _) => organization.clone(),
         AccountId::Organization(_) | AccountId::Session(_) => {
@@ -18,8 +18,8 @@ pub(crate) fn apply(turn: &mut Turn<'_>, reset: &ResetLatch) -> Done {
         }
     };
     turn.reaches(&reset.by, Some(&organization), || reset.scope.to_string())?;
-    turn.once(Requester::identity(&reset.by), &reset.request, |turn| {
-        let mut tally = turn.find_or_default::<Tally>(&reset.scope)?;
+    turn.idempotent(Requester::identity(&reset.by), &reset.request, |turn| {
+        let mut tally = turn.find_or_default::<ScopeState>(&reset.scope)?;
         if !tally.is_latched() {
             return Err(Refusal::Precondition(format!("nothing is latched at {}", reset.scope)).into());
         }

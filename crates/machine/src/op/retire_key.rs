@@ -3,13 +3,13 @@
 use audit::{Entry, Kind};
 
 use crate::command::RetireKey;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Read as _, Record, Requester};
 
-pub(crate) fn apply(turn: &mut Turn<'_>, retire: &RetireKey) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, retire: &RetireKey) -> ApplyResult {
     turn.reaches(&retire.by, None, || format!("key {}", retire.key_id))?;
-    turn.once(Requester::identity(&retire.by), &retire.request, |turn| {
+    turn.idempotent(Requester::identity(&retire.by), &retire.request, |turn| {
         let mut keys = turn.rows.keys()?.unwrap_or_default();
         // It may still sign up to this entry, as a key that is rotated does.
         keys.retire(&retire.key_id, turn.next_sequence())

@@ -4,12 +4,12 @@ use audit::{Entry, Kind};
 use decision::{Limit, NanoUsd};
 
 use crate::command::ReturnSlice;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Account, Record};
 use crate::step::accounts::{Order, left, order};
 
-pub(crate) fn apply(turn: &mut Turn<'_>, it: &ReturnSlice) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &ReturnSlice) -> ApplyResult {
     let order = order!(it, Kind::Carved);
     order.once(turn, |turn, entry| {
         let Record { id, row: account } = order.find(turn)?;
@@ -17,9 +17,9 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &ReturnSlice) -> Done {
             return Err(Refusal::Precondition(format!("{id} is no slice")).into());
         };
         if slice.by_provider && it.by.organization.is_some() {
-            return Err(turn.not_yours(&it.by, format!("{id}: the cluster's operators carved it")));
+            return Err(turn.permission_denied(&it.by, format!("{id}: the cluster's operators carved it")));
         }
-        let mut source = turn.need::<Account>(&slice.of)?;
+        let mut source = turn.require::<Account>(&slice.of)?;
         let budget_before = left(&source);
         let Account { spent, held, .. } = account;
         let too_much =

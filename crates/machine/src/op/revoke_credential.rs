@@ -3,13 +3,13 @@
 use audit::{Entry, Kind};
 
 use crate::command::RevokeCredential;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Credential, Requester};
 use crate::step::credential::remove;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, order: &RevokeCredential) -> Done {
-    turn.once(Requester::identity(&order.by), &order.request, |turn| {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &RevokeCredential) -> ApplyResult {
+    turn.idempotent(Requester::identity(&order.by), &order.request, |turn| {
         let absent = || Refusal::NotFound(format!("no key {}", order.id));
         let found = turn.find::<Credential>(&order.id)?;
         let found = found.filter(|found| found.console.is_none()).ok_or_else(absent)?;
@@ -17,7 +17,12 @@ pub(crate) fn apply(turn: &mut Turn<'_>, order: &RevokeCredential) -> Done {
             return Err(absent().into());
         };
         if !order.by.reaches(&organization) {
-            return Err(turn.hidden(&order.by, &organization, format!("key {}", order.id), absent()));
+            return Err(turn.deny_as_not_found(
+                &order.by,
+                &organization,
+                format!("key {}", order.id),
+                absent(),
+            ));
         }
         let detail = format!("{} for {}", order.id, found.holder.name);
         remove(turn, found);

@@ -3,12 +3,12 @@
 
 use audit::Seal;
 
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Read as _, Record};
 use crate::version::Feature;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, seal: &Seal) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, seal: &Seal) -> ApplyResult {
     let (sealed_to, head) = (turn.chain.sealed_to, turn.chain.head.sequence);
     if seal.from != sealed_to.saturating_add(1) || seal.to > head {
         return Err(Refusal::Conflict(format!(

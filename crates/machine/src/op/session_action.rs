@@ -4,8 +4,8 @@ use audit::{Entry, Kind};
 use decision::breaker::limits::RateWindow;
 use decision::{NanoUsd, Outcomes, Reason};
 
-use crate::command::{Act, SessionAct};
-use crate::context::{Done, Turn};
+use crate::command::{SessionAct, SessionAction};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Fault, Record, Requester, Session, SessionStatus};
@@ -14,43 +14,49 @@ use crate::step::counters::tally;
 use crate::step::session::{DUE_MAX, terminate};
 use crate::version::Feature;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, act: &SessionAct) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, act: &SessionAct) -> ApplyResult {
     let session = turn.session_in_reach(&act.by, &act.session)?;
-    if act.act == Act::Resume && act.by.organization.is_some() && session.paused_by_provider.is_some() {
+    if act.act == SessionAction::Resume
+        && act.by.organization.is_some()
+        && session.paused_by_provider.is_some()
+    {
         let what = format!("session/{}: the cluster's operators paused it", session.id);
-        return Err(turn.not_yours(&act.by, what));
+        return Err(turn.permission_denied(&act.by, what));
     }
-    turn.once(Requester::identity(&act.by), &act.request, |turn| {
+    turn.idempotent(Requester::identity(&act.by), &act.request, |turn| {
         may(act.act, &session)?;
         carry_out(turn, act, session)
     })
 }
 
-fn may(act: Act, session: &Session) -> Result<(), Refusal> {
+fn may(act: SessionAction, session: &Session) -> Result<(), Refusal> {
     let against = match (act, session.status) {
-        (Act::Pause | Act::Resume | Act::Terminate, SessionStatus::Terminated) => "the session has ended",
-        (Act::ResetCircuit, _) if session.trip.is_none() => "the circuit is not tripped",
-        (Act::Pause, SessionStatus::Stale) => "a stale session denies every call already",
-        (Act::Resume, SessionStatus::Active | SessionStatus::Stale) => "the session is not paused",
+        (
+            SessionAction::Pause | SessionAction::Resume | SessionAction::Terminate,
+            SessionStatus::Terminated,
+        ) => "the session has ended",
+        (SessionAction::ResetCircuit, _) if session.trip.is_none() => "the circuit is not tripped",
+        (SessionAction::Pause, SessionStatus::Stale) => "a stale session denies every call already",
+        (SessionAction::Resume, SessionStatus::Active | SessionStatus::Stale) => "the session is not paused",
         _ => return Ok(()),
     };
     Err(Refusal::Precondition(against.to_owned()))
 }
 
-fn carry_out(turn: &mut Turn<'_>, act: &SessionAct, mut session: Record<Session>) -> Done {
+fn carry_out(turn: &mut ApplyContext<'_>, act: &SessionAct, mut session: Record<Session>) -> ApplyResult {
     let kind = match act.act {
-        Act::Terminate => {
+        SessionAction::Terminate => {
             let ended = terminate(turn, session, &act.by.name, &act.justification, DUE_MAX)?;
             return Ok(Reply::Session(
                 SessionStatus::Terminated,
                 turn.place(ended.sequence),
             ));
         }
-        Act::ResetCircuit => {
+        SessionAction::ResetCircuit => {
             reset_circuit(turn, &mut session)?;
             Kind::CircuitReset
         }
-        Act::Pause => {
+        SessionAction::Pause => {
             session.status = SessionStatus::Paused;
             session.paused_by_operator = true;
             if turn.has(Feature::ProviderAboveTenant) && act.by.organization.is_none() {
@@ -59,7 +65,7 @@ fn carry_out(turn: &mut Turn<'_>, act: &SessionAct, mut session: Record<Session>
             session.tickets_void_to = turn.next_sequence();
             Kind::SessionPaused
         }
-        Act::Resume => {
+        SessionAction::Resume => {
             session.paused_by_operator = false;
             session.paused_by_provider = None;
             cancel_all(turn, &mut session)?;
@@ -82,11 +88,11 @@ fn carry_out(turn: &mut Turn<'_>, act: &SessionAct, mut session: Record<Session>
 
 /// Unlatches the circuit and clears the counter that tripped it, so that it does not trip again at once. The
 /// others keep their count: a reset is not a new session.
-fn reset_circuit(turn: &mut Turn<'_>, session: &mut Record<Session>) -> Result<(), Fault> {
+fn reset_circuit(turn: &mut ApplyContext<'_>, session: &mut Record<Session>) -> Result<(), Fault> {
     let Some(trip) = session.trip.take() else {
         return Ok(());
     };
-    turn.tell(Event::CircuitReset {
+    turn.emit(Event::CircuitReset {
         session: session.id.clone(),
     });
     match trip.reason {

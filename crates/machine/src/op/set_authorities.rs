@@ -3,17 +3,17 @@
 use audit::{Entry, Kind};
 
 use crate::command::SetAuthorities;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Record, Requester};
 
-pub(crate) fn apply(turn: &mut Turn<'_>, set: &SetAuthorities) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, set: &SetAuthorities) -> ApplyResult {
     let new = &set.authorities;
     new.check_form().map_err(Refusal::Invalid)?;
     if turn.proof.is_none() {
-        return Err(turn.not_yours(&set.by, "the authorities: the order is not signed".to_owned()));
+        return Err(turn.permission_denied(&set.by, "the authorities: the order is not signed".to_owned()));
     }
-    turn.once(Requester::identity(&set.by), &set.request, |turn| {
+    turn.idempotent(Requester::identity(&set.by), &set.request, |turn| {
         let (count, required) = (new.certificates.len(), new.required);
         let sequence = turn.record(Entry {
             detail: format!(

@@ -3,13 +3,13 @@
 use audit::{Entry, Kind};
 
 use crate::command::{MeterChange, SetMeter};
-use crate::context::{Done, Turn};
-use crate::row::meter::{Figures, METERS_MAX, Meter, MeterState};
+use crate::context::{ApplyContext, ApplyResult};
+use crate::row::meter::{METERS_MAX, Meter, MeterState, PeriodUsage};
 use crate::row::reply::{Refusal, Reply};
 use crate::step::accounts::{Order, order};
 use crate::step::meters;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, it: &SetMeter) -> ApplyResult {
     let order = order!(it, Kind::BudgetSet);
     let by_provider = it.by.organization.is_none();
     order.once(turn, |turn, entry| {
@@ -19,7 +19,7 @@ pub(crate) fn apply(turn: &mut Turn<'_>, it: &SetMeter) -> Done {
         let is_named = |state: &MeterState| state.meter.name == *name;
         let earlier = account.meters().iter().find(|state| is_named(state));
         if order.is_tenants_own() && earlier.is_some_and(|state| state.by_provider) {
-            return Err(turn.not_yours(&it.by, format!("{named}: the cluster's operators set it")));
+            return Err(turn.permission_denied(&it.by, format!("{named}: the cluster's operators set it")));
         }
         let detail = match (&it.change, earlier) {
             (MeterChange::Put(meter), _) => {
@@ -78,7 +78,7 @@ fn may_put(meter: &Meter, earlier: Option<&MeterState>, others: usize) -> Result
 }
 
 /// What was used stays. A higher amount arms again the thresholds that now lie above it.
-fn kept(earlier: &MeterState, meter: &Meter) -> Figures {
+fn kept(earlier: &MeterState, meter: &Meter) -> PeriodUsage {
     let mut figures = earlier.figures.clone();
     if meter.amount > earlier.meter.amount {
         figures

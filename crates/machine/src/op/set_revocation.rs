@@ -3,22 +3,23 @@
 use audit::{Entry, Kind};
 use decision::OrganizationId;
 
-use crate::command::Identities;
-use crate::context::{Done, Turn};
+use crate::command::SetRevocation;
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{
-    Key, MARK_BYTES_MAX, REVOKED_MAX, REVOKED_OF_ONE_MAX, Read as _, Record, ReleaseAsked, Requester, Revoked,
+    Key, MARK_BYTES_MAX, PendingRelease, REVOKED_MAX, REVOKED_OF_ONE_MAX, Read as _, Record, Requester,
+    Revoked,
 };
 use crate::step::credential::end_console;
 use crate::version::Feature;
 
-pub(crate) fn apply(turn: &mut Turn<'_>, order: &Identities) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &SetRevocation) -> ApplyResult {
     let what = || format!("identity {}", order.mark);
     turn.reaches(&order.by, organization_of(&order.mark)?.as_ref(), what)?;
     // INVARIANT: whoever revokes counts still, and cannot revoke itself: so somebody is left who can take it back.
     for own in order.own.iter().chain([&order.by.name]) {
         if turn.rows.get::<Revoked>(own)?.is_some() {
-            return Err(turn.not_yours(&order.by, format!("{}: it is revoked itself", what())));
+            return Err(turn.permission_denied(&order.by, format!("{}: it is revoked itself", what())));
         }
     }
     if order.mark == order.by.name || order.own.contains(&order.mark) {
@@ -26,12 +27,12 @@ pub(crate) fn apply(turn: &mut Turn<'_>, order: &Identities) -> Done {
             Refusal::Precondition("nobody revokes itself: let another admin do it".to_owned()).into(),
         );
     }
-    turn.once(Requester::identity(&order.by), &order.request, |turn| {
+    turn.idempotent(Requester::identity(&order.by), &order.request, |turn| {
         carry_out(turn, order)
     })
 }
 
-fn carry_out(turn: &mut Turn<'_>, order: &Identities) -> Done {
+fn carry_out(turn: &mut ApplyContext<'_>, order: &SetRevocation) -> ApplyResult {
     let there = turn.rows.get::<Revoked>(&order.mark)?;
     let is_tenant = order.by.organization.is_some();
     let by_provider = there
@@ -49,7 +50,7 @@ fn carry_out(turn: &mut Turn<'_>, order: &Identities) -> Done {
         (true, true) if (is_tenant || by_provider) && !asks_for_two => return Ok(Reply::Done(turn.place(0))),
         (false, true) if is_tenant && by_provider => {
             let what = format!("identity {}: the cluster's operators revoked it", order.mark);
-            return Err(turn.not_yours(&order.by, what));
+            return Err(turn.permission_denied(&order.by, what));
         }
         // INVARIANT: no two orders together cut off a quorum.
         (true, _)
@@ -99,7 +100,7 @@ fn carry_out(turn: &mut Turn<'_>, order: &Identities) -> Done {
     };
     let is_first = kind == Kind::RestoreAsked;
     if let Some(revoked) = there.filter(|_| is_first) {
-        let asked = ReleaseAsked {
+        let asked = PendingRelease {
             by: order.by.name.clone(),
             at: turn.now(),
         };
@@ -128,14 +129,14 @@ fn carry_out(turn: &mut Turn<'_>, order: &Identities) -> Done {
 }
 
 /// Says whether two people have to take it back, and this is the first.
-fn needs_second(turn: &Turn<'_>, order: &Identities, revoked: &Revoked) -> bool {
+fn needs_second(turn: &ApplyContext<'_>, order: &SetRevocation, revoked: &Revoked) -> bool {
     let by = &order.by.name;
-    let is_answered = |asked: &ReleaseAsked| asked.is_answered_by(by, turn.now());
+    let is_answered = |asked: &PendingRelease| asked.is_answered_by(by, turn.now());
     revoked.two_person == Some(true) && !revoked.restore_asked.as_ref().is_some_and(is_answered)
 }
 
 /// Keeps the number of those that are revoked.
-fn count(turn: &mut Turn<'_>, more: u32, fewer: u32) {
+fn count(turn: &mut ApplyContext<'_>, more: u32, fewer: u32) {
     let now = turn
         .cluster
         .revoked
@@ -146,7 +147,7 @@ fn count(turn: &mut Turn<'_>, more: u32, fewer: u32) {
 }
 
 /// All nodes keep all marks. One organization fills neither the others' room nor the cluster's.
-fn has_room(turn: &Turn<'_>, order: &Identities) -> Done<()> {
+fn has_room(turn: &ApplyContext<'_>, order: &SetRevocation) -> ApplyResult<()> {
     let found = |first: String, last: String| {
         let marks = turn.scan(&Key::Revoked(first), &Key::Revoked(last), REVOKED_MAX);
         marks.map(|marks| marks.len())

@@ -1,11 +1,11 @@
 //! A browser session goes on while it is used, up to its latest end.
 
 use crate::command::ConsoleUsed;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
-use crate::row::{CONSOLE_IDLE, Credential, DueWork};
+use crate::row::{CONSOLE_IDLE, Credential, Timer};
 
-pub(crate) fn apply(turn: &mut Turn<'_>, used: &ConsoleUsed) -> Done {
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, used: &ConsoleUsed) -> ApplyResult {
     let found = turn.find::<Credential>(&used.id)?;
     // One that has ended by now is not revived.
     let Some(mut session) = found.filter(|found| turn.now() < found.expires_at) else {
@@ -14,8 +14,8 @@ pub(crate) fn apply(turn: &mut Turn<'_>, used: &ConsoleUsed) -> Done {
     if let Some(console) = session.console.clone().filter(|console| !console.is_link) {
         let ends = turn.now().plus(CONSOLE_IDLE).min(console.until);
         if ends > session.expires_at {
-            turn.disarm(session.expires_at, DueWork::CredentialExpiry(used.id.clone()));
-            turn.arm(ends, DueWork::CredentialExpiry(used.id.clone()));
+            turn.disarm(session.expires_at, Timer::CredentialExpiry(used.id.clone()));
+            turn.schedule(ends, Timer::CredentialExpiry(used.id.clone()));
             session.expires_at = ends;
             turn.save(session);
         }

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use decision::{NanoUsd, SessionId};
 
-use super::{Listed, Page, Part, ScopePlace, of_organization, of_scopes, parts, scan};
+use super::{Listed, Page, Part, ScopeCursor, of_organization, of_scopes, parts, scan};
 use crate::principal::Principal;
 use crate::row::{Account, Fault, Key, Read as _, Row, Rows};
 use crate::scope::{AccountId, Scope};
@@ -17,7 +17,7 @@ const HOLDS_COUNTED_MAX: usize = 100_000;
 pub struct AccountsWanted {
     /// This one and those below it; none for all.
     pub below: Option<AccountId>,
-    pub page: Page<ScopePlace>,
+    pub page: Page<ScopeCursor>,
 }
 
 /// Lists the accounts that a principal may see.
@@ -25,7 +25,7 @@ pub fn accounts<R: Rows>(
     rows: &R,
     by: &Principal,
     wanted: AccountsWanted,
-) -> Result<Listed<(AccountId, Account), ScopePlace>, Fault> {
+) -> Result<Listed<(AccountId, Account), ScopeCursor>, Fault> {
     let parts = match wanted.below {
         None => parts(by),
         Some(id) if !reaches_account(rows, by, &id)? => Vec::new(),

@@ -16,11 +16,11 @@ decision::stored! {
         4 meters: Option<Vec<MeterState>>,
         /// What of `held` its slices have, their overdrafts included.
         5 carved: Option<NanoUsd>,
-        6 slice: Option<Box<Slice>>,
+        6 slice: Option<Box<Allocation>>,
     }
 
     /// A guard's account that is held of another as a whole: the money of calls ends here.
-    pub struct Slice {
+    pub struct Allocation {
         0 of: AccountId,
         /// The sequence of the entry that carved it: a later slice of its guard is another one.
         1 id: u64,

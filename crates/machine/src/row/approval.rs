@@ -1,6 +1,6 @@
 //! A question to people, and what they said.
 
-use decision::labels::Noticed;
+use decision::labels::Findings;
 use decision::{
     AgentId, ApprovalId, Digest, HumanDecision, NanoUsd, OrganizationId, Reason, RequestId, SessionId,
     Terminal, Timestamp, ToolName, Transition,
@@ -34,7 +34,7 @@ decision::stored! {
         /// What may run in the original's place; its parameters are gone once it ran.
         17 successor: Option<Successor>,
         /// The call's signals and its session's labels, where there are any.
-        18 noticed: Option<Noticed>,
+        18 noticed: Option<Findings>,
         /// Unset where it was opened before version 10.
         19 metering: Option<Box<Metering>>,
     }
@@ -49,7 +49,7 @@ decision::stored! {
     }
 }
 
-decision::words! {
+decision::string_enum! {
     pub enum ApprovalStatus {
         0 Pending "pending",
         /// Put off, or handed up: still open, its call still waits.

@@ -35,11 +35,11 @@ decision::stored! {
     pub enum Phase {
         0 Denied,
         /// Waits for a human.
-        1 Waiting,
+        1 AwaitingApproval,
         /// Waited, and never runs: rejected, expired, cancelled, or another ran in its place.
         2 Cancelled,
         /// Allowed; its hold is open.
-        3 Held,
+        3 Allowed,
         /// Closed by its agent: charged so much in all, on this last report (none: cost unknown).
         4 Settled {
             0 charged: NanoUsd,
@@ -53,6 +53,6 @@ decision::stored! {
         /// had; one late report may put its own amount in the place of that.
         5 Expired(NanoUsd),
         /// Denied by what may pass: the same request is decided anew. Nothing ran, and nothing is held.
-        6 DeniedForNow,
+        6 DeniedRetryable,
     }
 }

@@ -21,7 +21,7 @@ decision::stored! {
         /// The version of the rules that is active: the founder's, until another is activated.
         5 version: u32,
         /// The leader at work and since when, from the first version that reads silence off the clock.
-        6 led: Option<Led>,
+        6 led: Option<LeaderTerm>,
         /// Identities that are revoked; none where nobody is, and nobody pays for looking.
         7 revoked: Option<u32>,
         /// The halt epoch of the last revocation of a node: whatever was judged before that is judged again.
@@ -34,7 +34,7 @@ decision::stored! {
 
     /// One leader's time in office.
     #[derive(Copy)]
-    pub struct Led {
+    pub struct LeaderTerm {
         0 term: u64,
         /// Log time at its first command.
         1 since: Timestamp,

@@ -26,7 +26,7 @@ decision::stored! {
         /// Its release needs two people.
         9 two_person: bool,
         /// The first of the two.
-        10 release_asked: Option<ReleaseAsked>,
+        10 release_asked: Option<PendingRelease>,
         /// A drain was engaged as well: below a pause it goes on.
         11 drains: bool,
         /// The cluster-wide role that engaged it, also where a tenant had: only such a role releases it.
@@ -46,7 +46,7 @@ impl Halt {
     }
 }
 
-impl ReleaseAsked {
+impl PendingRelease {
     /// Says whether another person asked first, and not too long ago.
     pub fn is_answered_by(&self, name: &str, now: Timestamp) -> bool {
         now < self.at.plus(RELEASE_ASKED_KEPT) && !person(&self.by).eq_ignore_ascii_case(person(name))
@@ -59,7 +59,7 @@ pub(crate) fn person(name: &str) -> &str {
 }
 
 decision::stored! {
-    pub struct ReleaseAsked {
+    pub struct PendingRelease {
         0 by: String,
         1 at: Timestamp,
     }

@@ -2,7 +2,7 @@
 
 use decision::{NanoUsd, Timestamp};
 
-use crate::row::account::{Account, Slice};
+use crate::row::account::{Account, Allocation};
 use crate::row::guard::Unsettled;
 use crate::scope::AccountId;
 
@@ -23,7 +23,7 @@ decision::stored! {
         /// Where any meter on its path counts its tool.
         7 metered: Option<Box<Metered>>,
         /// Those of its accounts that were slices.
-        8 slices: Option<Vec<(AccountId, Slice)>>,
+        8 slices: Option<Vec<(AccountId, Allocation)>>,
     }
 
     /// What a call has of meters.
@@ -31,11 +31,11 @@ decision::stored! {
     pub struct Metered {
         0 tokens_held: i64,
         1 tokens_reported: i64,
-        2 draws: Vec<(AccountId, Vec<Draw>)>,
+        2 draws: Vec<(AccountId, Vec<MeterCharge>)>,
     }
 
     /// What it has of one meter, in that meter's unit.
-    pub struct Draw {
+    pub struct MeterCharge {
         /// [`MeterState::id`](crate::row::meter::MeterState::id)
         0 meter: u64,
         /// Of the period in which the call was allowed: all of it is booked there.
@@ -48,7 +48,7 @@ decision::stored! {
 }
 
 impl Hold {
-    pub(crate) fn is_of(&self, slice: &Slice) -> bool {
+    pub(crate) fn is_of(&self, slice: &Allocation) -> bool {
         self.slices.iter().flatten().any(|(_, own)| own == slice)
     }
 

@@ -9,7 +9,7 @@ pub const REQUEST_KEPT: DurationNs = DurationNs::from_secs(24 * 3600);
 
 decision::stored! {
     /// An answer kept for a retry.
-    pub struct Recorded {
+    pub struct IdempotencyRecord {
         0 payload: Digest,
         1 answer: Answer,
     }

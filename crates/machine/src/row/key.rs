@@ -25,7 +25,7 @@ decision::stored! {
         /// A block of 256 nonces: `nonce >> 8`.
         9 Nonces(SessionId, u64),
         10 Request(Requester, RequestId),
-        11 Due(Timestamp, DueWork),
+        11 Due(Timestamp, Timer),
         12 Keys,
         /// Signatures over the entries up to this sequence.
         13 Seal(u64),
@@ -57,7 +57,7 @@ decision::stored! {
 
     /// What log time makes due.
     #[derive(PartialOrd, Ord)]
-    pub enum DueWork {
+    pub enum Timer {
         0 HoldExpiry(SessionId, u64),
         /// Looks whether the session was heard from; re-arms itself when it was.
         1 SessionIdle(SessionId),
@@ -89,7 +89,7 @@ impl Requester {
     }
 }
 
-impl DueWork {
+impl Timer {
     /// The least of all works: where a scan of one instant begins.
     pub fn first() -> Self {
         Self::HoldExpiry(SessionId::below_all(), 0)

@@ -15,7 +15,7 @@ pub const CALL_TOKENS_MAX: i64 = 100_000_000;
 /// How far clocks anywhere are from UTC.
 pub const OFFSET_MINUTES_MAX: u16 = 840;
 
-decision::words! {
+decision::string_enum! {
     pub enum Unit {
         /// Counted in nano-USD.
         0 Usd "usd",
@@ -47,12 +47,12 @@ decision::stored! {
         1 id: u64,
         /// A cluster-wide role set it last.
         2 by_provider: bool,
-        3 figures: Figures,
+        3 figures: PeriodUsage,
     }
 
     /// One period of a meter.
     #[derive(Default)]
-    pub struct Figures {
+    pub struct PeriodUsage {
         0 start: Timestamp,
         1 spent: i64,
         2 held: i64,
@@ -144,19 +144,19 @@ impl fmt::Display for Meter {
 
 impl MeterState {
     /// The figures of the period that `now` is in, whether or not anybody has written down that it began.
-    pub fn at(&self, now: Timestamp) -> Figures {
+    pub fn at(&self, now: Timestamp) -> PeriodUsage {
         let (start, _) = self.meter.period.around(now, self.meter.offset_minutes);
         match start > self.figures.start {
-            true => Figures {
+            true => PeriodUsage {
                 start,
-                ..Figures::default()
+                ..PeriodUsage::default()
             },
             false => self.figures.clone(),
         }
     }
 }
 
-impl Figures {
+impl PeriodUsage {
     pub fn end(&self, meter: &Meter) -> Option<Timestamp> {
         meter.period.around(self.start, meter.offset_minutes).1
     }

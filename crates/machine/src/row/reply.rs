@@ -1,6 +1,6 @@
 //! What `apply` answers.
 
-use decision::labels::Noticed;
+use decision::labels::Findings;
 use decision::{
     ApprovalId, CredentialId, Digest, DurationNs, HaltMode, NanoUsd, Reason, SessionId, Timestamp, Verdict,
 };
@@ -17,35 +17,35 @@ decision::stored! {
     /// The answer to one command.
     pub enum Reply {
         /// The command was applied; nothing more to say.
-        0 Done(Place),
+        0 Done(CommitPosition),
         1 Registered(Box<Registered>),
         2 Verdict(VerdictReply),
         3 Settled(Settled),
-        4 Account(Account, Place),
-        5 Guard(Box<Guard>, Place),
+        4 Account(Account, CommitPosition),
+        5 Guard(Box<Guard>, CommitPosition),
         /// The kill switch as it now stands: the epoch after which every node refuses, or no longer does.
         6 Halt(HaltReply),
-        7 Session(SessionStatus, Place),
+        7 Session(SessionStatus, CommitPosition),
         /// Due work: whether some is left for another command.
         8 Due(bool),
         /// Nothing was decided; the command changed nothing but, where said so, the audit chain.
         9 Refused(Refusal),
         10 Approval(ApprovalReply),
         /// Nothing was decided: rules newer than those that the facts came from are current as of this place.
-        11 Reevaluate(Place),
+        11 Reevaluate(CommitPosition),
         12 Redeemed(Redeemed),
         /// Nothing was decided: the batch was stamped with another version than the active one. It is to be proposed
         /// again under this one, by the node that proposed it.
         13 OtherVersion(u32),
         /// The first of two people has asked: that is recorded, and nothing else is done.
-        14 NeedsSecond(Place),
+        14 NeedsSecond(CommitPosition),
         15 Issued(Issued),
         /// The versions that the guards of a bundle have now.
-        16 Bundle(Vec<u64>, Place),
+        16 Bundle(Vec<u64>, CommitPosition),
         /// The source, and its slice.
-        20 Carved(Account, Account, Place),
+        20 Carved(Account, Account, CommitPosition),
         /// The source.
-        21 Returned(AccountId, Account, Place),
+        21 Returned(AccountId, Account, CommitPosition),
     }
 }
 
@@ -66,12 +66,12 @@ decision::stored! {
     /// A ticket was used up, or what stood against it.
     pub struct Redeemed {
         0 refused: Option<Reason>,
-        1 place: Place,
+        1 place: CommitPosition,
     }
 
     /// Where in the log and in the chain an answer was made.
     #[derive(Copy, Default)]
-    pub struct Place {
+    pub struct CommitPosition {
         0 log_index: u64,
         /// The audit entry's sequence; 0 where the command makes none.
         1 sequence: u64,
@@ -82,7 +82,7 @@ decision::stored! {
     pub struct Registered {
         0 session: SessionId,
         1 guard: Guard,
-        2 place: Place,
+        2 place: CommitPosition,
     }
 
     /// A verdict, recorded.
@@ -102,7 +102,7 @@ decision::stored! {
         8 blocked_by: Option<String>,
         /// The answer was given before; nothing was written again.
         9 replayed: bool,
-        10 place: Place,
+        10 place: CommitPosition,
         /// Limits that an allowed call brought near their end.
         11 warnings: Vec<Warning>,
         /// The single-use authorization that goes with an ALLOW, where the guard hands out any.
@@ -110,11 +110,11 @@ decision::stored! {
         /// When the same call may fare better, of a full rate, window or meter.
         13 retry_after: Option<DurationNs>,
         /// The signals and labels that the deciding rule asked for.
-        14 because: Option<Box<Noticed>>,
+        14 because: Option<Box<Findings>>,
     }
 }
 
-decision::words! {
+decision::string_enum! {
     /// A limit that is used up beyond the guard's `warn_at`.
     pub enum Warning {
         0 Budget "budget",
@@ -132,14 +132,14 @@ decision::stored! {
         0 charged: NanoUsd,
         1 remaining: Option<NanoUsd>,
         2 replayed: bool,
-        3 place: Place,
+        3 place: CommitPosition,
     }
 
     pub struct HaltReply {
         /// The reason that sticks: of the first engagement.
         0 reason: String,
         1 engaged: bool,
-        2 place: Place,
+        2 place: CommitPosition,
         3 mode: HaltMode,
         /// Another person has to ask for the release, too.
         4 needs_second: bool,
@@ -152,7 +152,7 @@ decision::stored! {
     pub struct Issued {
         0 id: CredentialId,
         1 expires_at: Timestamp,
-        2 place: Place,
+        2 place: CommitPosition,
     }
 
     /// An approval as it now stands.
@@ -162,7 +162,7 @@ decision::stored! {
         2 info_digest: Digest,
         /// What may run in the original's place, without its parameters.
         3 successor: Option<Successor>,
-        4 place: Place,
+        4 place: CommitPosition,
     }
 
     /// Why a command was not carried out. A refusal is data: every replica comes to the same one.
@@ -176,7 +176,7 @@ decision::stored! {
         2 SessionNotFound,
         /// The certificate does not own the session, agent or organization.
         #[error("this identity may not act on {0}")]
-        3 NotYours(String),
+        3 PermissionDenied(String),
         /// The same request id with another payload, or a call number that another request used.
         #[error("{0}")]
         4 Conflict(String),

@@ -2,7 +2,7 @@
 
 use decision::Timestamp;
 
-use crate::row::halt::ReleaseAsked;
+use crate::row::halt::PendingRelease;
 
 /// Marks of certificates that may be revoked at once: each node keeps them all in memory.
 pub const REVOKED_MAX: usize = 10_000;
@@ -21,6 +21,6 @@ decision::stored! {
         /// Two people have to take it back.
         3 two_person: Option<bool>,
         /// The first of them.
-        4 restore_asked: Option<ReleaseAsked>,
+        4 restore_asked: Option<PendingRelease>,
     }
 }

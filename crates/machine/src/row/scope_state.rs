@@ -10,7 +10,7 @@ use crate::scope::AccountId;
 decision::stored! {
     /// Sessions of one organization, agent, or directly under one guard.
     #[derive(Default)]
-    pub struct Tally {
+    pub struct ScopeState {
         0 open: u32,
         /// With a tripped circuit, ended ones too as long as they are kept.
         1 tripped: u32,
@@ -20,7 +20,7 @@ decision::stored! {
         3 lifted: Option<u32>,
         /// Of an agent: the guards that its sessions named, and those above them. A halt of one of them goes with the
         /// agent.
-        4 guards: Option<BTreeMap<GuardId, Stay>>,
+        4 guards: Option<BTreeMap<GuardId, GuardMembership>>,
         /// Of an agent: what counts for all its sessions. As long as this is set, its expiry is armed.
         5 labels: Option<HeldLabels>,
     }
@@ -47,7 +47,7 @@ pub const STAYS_MAX: usize = 64;
 decision::stored! {
     /// An agent's sessions under one guard.
     #[derive(Copy, Default)]
-    pub struct Stay {
+    pub struct GuardMembership {
         /// Sessions whose rows are there, ended ones too.
         0 kept: u32,
         1 open: u32,
@@ -56,7 +56,7 @@ decision::stored! {
     }
 }
 
-impl Stay {
+impl GuardMembership {
     /// Says whether the agent was under the guard at a time, or has been since.
     pub fn since(&self, at: Timestamp) -> bool {
         self.open > 0 || self.left_at.is_some_and(|left| left >= at)
@@ -72,7 +72,7 @@ decision::stored! {
     }
 }
 
-impl Tally {
+impl ScopeState {
     /// Says whether a trip below this scope still stops what the scope stops by it.
     pub fn is_latched(&self) -> bool {
         self.latch.is_some() || self.tripped > self.lifted.unwrap_or(0)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use decision::breaker::limits::{self, RateWindow};
-use decision::breaker::loops::Trail;
+use decision::breaker::loops::LoopState;
 use decision::{
     AgentId, ApprovalId, Digest, DurationNs, GuardId, Labels, NanoUsd, OrganizationId, Outcomes, Reason,
     RecentCall, SessionId, SessionKey, Timestamp, ToolName,
@@ -74,7 +74,7 @@ decision::stored! {
         /// The cluster-wide role that paused it: its organization does not resume it.
         25 paused_by_provider: Option<String>,
         /// What its loops are told by, where its guards look for any.
-        26 trail: Option<Trail>,
+        26 trail: Option<LoopState>,
         /// Its agent's tally has the guards that it is under.
         27 is_followed: Option<bool>,
         /// Its agent's name for it, until the agent or its silence ends it.

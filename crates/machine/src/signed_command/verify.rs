@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use audit::signed_command::{Authorities, Order, Proof, Statement, Unproven, Verb, person};
+use audit::signed_command::{
+    AdminCommand, CommandKind, Proof, SignatureError, Statement, TrustStore, person,
+};
 use audit::{Detail, Entry, Kind};
 use decision::{Digest, Limit, hex};
 
@@ -10,9 +12,9 @@ use crate::principal::PROBE_ORGANIZATION;
 use crate::row::Guard;
 
 /// What an entry says of the order that made it: some of the order's fields. None where no signed order makes such an entry.
-pub(crate) fn told(entry: &Entry) -> Option<Order> {
+pub(crate) fn told(entry: &Entry) -> Option<AdminCommand> {
     let asked = |verb| {
-        Order::new(verb)
+        AdminCommand::new(verb)
             .with("request", &entry.request_id)
             .with("reason", &entry.reason)
     };
@@ -24,59 +26,61 @@ pub(crate) fn told(entry: &Entry) -> Option<Order> {
         Kind::HaltReleased | Kind::ReleaseAsked if is_drill(&entry.operator_id, &entry.organization_id) => {
             return None;
         }
-        Kind::HaltReleased | Kind::ReleaseAsked => asked(Verb::Release).with("scope", word(0)),
+        Kind::HaltReleased | Kind::ReleaseAsked => asked(CommandKind::Release).with("scope", word(0)),
         Kind::BudgetSet => match entry.detail.split_once('#') {
-            None => of_account(Verb::SetBudget).with("limit", word(1)),
+            None => of_account(CommandKind::SetBudget).with("limit", word(1)),
             Some((account, meter)) if meter.ends_with(" removed") => {
                 let name = meter.split(' ').next();
-                asked(Verb::RemoveMeter)
+                asked(CommandKind::RemoveMeter)
                     .with("account", account)
                     .with_each("meter", name)
             }
-            Some((account, meter)) => asked(Verb::SetMeter)
+            Some((account, meter)) => asked(CommandKind::SetMeter)
                 .with("account", account)
                 .with("meter", meter),
         },
-        Kind::BudgetGranted => of_account(Verb::Grant).with("amount", after.saturating_sub(before)),
+        Kind::BudgetGranted => of_account(CommandKind::Grant).with("amount", after.saturating_sub(before)),
         // What is left of an account without a limit does not show it.
         Kind::Correction => match Detail::of(entry) {
             Ok(Detail::Limited {
                 limit: Limit::Unlimited,
                 ..
-            }) => of_account(Verb::Correct),
-            _ => of_account(Verb::Correct).with("amount", before.saturating_sub(after)),
+            }) => of_account(CommandKind::Correct),
+            _ => of_account(CommandKind::Correct).with("amount", before.saturating_sub(after)),
         },
-        Kind::Carved if word(1) == "returned" => of_account(Verb::Return),
-        Kind::Carved => asked(Verb::Carve)
+        Kind::Carved if word(1) == "returned" => of_account(CommandKind::Return),
+        Kind::Carved => asked(CommandKind::Carve)
             .with("account", word(4))
             .with("amount", word(2))
             .with_each("guard", word(0).rsplit('/').next()),
         Kind::GuardPut => {
             let guard = entry.guard_body().and_then(Guard::from_body);
-            asked(Verb::PutGuards).with(
+            asked(CommandKind::PutGuards).with(
                 "guard",
                 guard.map_or("?".to_owned(), |guard| named(word(0), guard)),
             )
         }
-        Kind::ApprovalDecided if entry.reason != "reject" => Order::new(Verb::Decide)
+        Kind::ApprovalDecided if entry.reason != "reject" => AdminCommand::new(CommandKind::Decide)
             .with("request", &entry.request_id)
             .with("reason", &entry.detail)
             .with("approval", &entry.approval_id)
             .with("ruling", &entry.reason)
             .with("shown", hex(&entry.info_digest)),
-        Kind::CircuitReset => of_session(Verb::ResetCircuit),
-        Kind::SessionUnpaused => of_session(Verb::Resume),
-        Kind::LabelsCleared => of_session(Verb::ClearLabels),
-        Kind::LatchReset => asked(Verb::ResetLatch).with("scope", word(0)),
-        Kind::CredentialIssued => asked(Verb::IssueKey).with("identity", word(2)),
-        Kind::IdentityRestored | Kind::RestoreAsked => asked(Verb::RestoreIdentity).with("identity", word(0)),
-        Kind::KeyRetired => asked(Verb::RetireKey).with("key", word(0)),
-        Kind::VersionActivated => Order::new(Verb::ActivateVersion).with("version", word(1)),
-        Kind::MembershipChanged if !entry.operator_id.starts_with("node/") => {
-            Order::new(Verb::ChangeMembers).with("change", &entry.detail)
+        Kind::CircuitReset => of_session(CommandKind::ResetCircuit),
+        Kind::SessionUnpaused => of_session(CommandKind::Resume),
+        Kind::LabelsCleared => of_session(CommandKind::ClearLabels),
+        Kind::LatchReset => asked(CommandKind::ResetLatch).with("scope", word(0)),
+        Kind::CredentialIssued => asked(CommandKind::IssueKey).with("identity", word(2)),
+        Kind::IdentityRestored | Kind::RestoreAsked => {
+            asked(CommandKind::RestoreIdentity).with("identity", word(0))
         }
-        Kind::AuthoritiesSet => asked(Verb::SetAuthorities),
-        Kind::ConsoleSignedIn => Order::new(Verb::OpenConsole),
+        Kind::KeyRetired => asked(CommandKind::RetireKey).with("key", word(0)),
+        Kind::VersionActivated => AdminCommand::new(CommandKind::ActivateVersion).with("version", word(1)),
+        Kind::MembershipChanged if !entry.operator_id.starts_with("node/") => {
+            AdminCommand::new(CommandKind::ChangeMembers).with("change", &entry.detail)
+        }
+        Kind::AuthoritiesSet => asked(CommandKind::SetAuthorities),
+        Kind::ConsoleSignedIn => AdminCommand::new(CommandKind::OpenConsole),
         _ => return None,
     })
 }
@@ -93,13 +97,13 @@ pub(super) fn named(scope: impl std::fmt::Display, guard: Guard) -> String {
 
 /// Why an entry is not what a person ordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unordered {
+pub enum SignedCommandError {
     #[error("nobody signed its order, which the cluster demanded then")]
     Unsigned,
     #[error("its order cannot be read")]
     Unreadable,
     #[error("its order does not count: {0}")]
-    Unproven(#[from] Unproven),
+    Unproven(#[from] SignatureError),
     #[error("the order that was signed is another, or another person's, or for another cluster")]
     Another,
     #[error("its order is beyond the role or the organization of who gave it")]
@@ -112,27 +116,27 @@ pub enum Unordered {
 
 /// The orders of a chain, from its first entry on.
 #[derive(Debug, Clone, Default)]
-pub struct Orders {
+pub struct SignedCommandVerifier {
     /// Entries whose order its person signed, and those that stand on a node's word.
     pub signed: u64,
     pub vouched: u64,
-    authorities: Option<Authorities>,
+    authorities: Option<TrustStore>,
     revoked: BTreeSet<String>,
     carried_out: BTreeSet<Digest>,
 }
 
-impl Orders {
+impl SignedCommandVerifier {
     /// # Errors
     /// No node that follows the rules has made this entry.
-    pub fn push(&mut self, entry: &Entry) -> Result<(), Unordered> {
+    pub fn push(&mut self, entry: &Entry) -> Result<(), SignedCommandError> {
         match (told(entry), &entry.order) {
             (Some(told), Some(proof)) => self.signed(entry, &told, proof)?,
             (Some(told), None) => self.vouched(entry, &told)?,
             (None, Some(first)) if entry.kind == Kind::Genesis => {
-                let named = Order::parse(first).and_then(|order| Authorities::of(&order));
-                self.authorities = Some(named.ok_or(Unordered::Unreadable)?);
+                let named = AdminCommand::parse(first).and_then(|order| TrustStore::of(&order));
+                self.authorities = Some(named.ok_or(SignedCommandError::Unreadable)?);
             }
-            (None, Some(_)) => return Err(Unordered::Another),
+            (None, Some(_)) => return Err(SignedCommandError::Another),
             (None, None) => {}
         }
         match entry.kind {
@@ -143,42 +147,42 @@ impl Orders {
         Ok(())
     }
 
-    fn vouched(&mut self, entry: &Entry, told: &Order) -> Result<(), Unordered> {
-        let demand = |known: &Authorities| known.demand(told.verb, &entry.operator_id);
-        if told.verb == Verb::SetAuthorities || self.authorities.as_ref().is_some_and(demand) {
-            return Err(Unordered::Unsigned);
+    fn vouched(&mut self, entry: &Entry, told: &AdminCommand) -> Result<(), SignedCommandError> {
+        let demand = |known: &TrustStore| known.demand(told.verb, &entry.operator_id);
+        if told.verb == CommandKind::SetAuthorities || self.authorities.as_ref().is_some_and(demand) {
+            return Err(SignedCommandError::Unsigned);
         }
         if self.authorities.is_some() && !is_theirs(entry, told) {
-            return Err(Unordered::NotTheirs);
+            return Err(SignedCommandError::NotTheirs);
         }
         self.vouched = self.vouched.saturating_add(1);
         Ok(())
     }
 
-    fn signed(&mut self, entry: &Entry, told: &Order, proof: &str) -> Result<(), Unordered> {
-        let proof = Proof::parse(proof).ok_or(Unordered::Unreadable)?;
-        let (last, _) = proof.signed.last().ok_or(Unordered::Unreadable)?;
-        let next = Authorities::of(&last.order);
-        let judges = Authorities::judges(self.authorities.as_ref(), next.as_ref());
+    fn signed(&mut self, entry: &Entry, told: &AdminCommand, proof: &str) -> Result<(), SignedCommandError> {
+        let proof = Proof::parse(proof).ok_or(SignedCommandError::Unreadable)?;
+        let (last, _) = proof.signed.last().ok_or(SignedCommandError::Unreadable)?;
+        let next = TrustStore::of(&last.order);
+        let judges = TrustStore::judges(self.authorities.as_ref(), next.as_ref());
         let marks = judges.map(|judge| judge.check(&proof)).reduce(Result::and);
-        let marks = marks.ok_or(Unproven::Untrusted)??;
+        let marks = marks.ok_or(SignatureError::Untrusted)??;
         if !is_of(entry, told, last) {
-            return Err(Unordered::Another);
+            return Err(SignedCommandError::Another);
         }
         if !is_theirs(entry, told) {
-            return Err(Unordered::NotTheirs);
+            return Err(SignedCommandError::NotTheirs);
         }
         if marks
             .iter()
             .chain([&last.by])
             .any(|mark| self.revoked.contains(mark))
         {
-            return Err(Unordered::Revoked);
+            return Err(SignedCommandError::Revoked);
         }
         // What has no request id is recorded again where its answer was lost.
         let once = Digest::of(format!("{last}{told}").as_bytes());
         if !entry.request_id.is_empty() && !self.carried_out.insert(once) {
-            return Err(Unordered::Again);
+            return Err(SignedCommandError::Again);
         }
         self.authorities = next.or(self.authorities.take());
         self.signed = self.signed.saturating_add(1);
@@ -186,7 +190,7 @@ impl Orders {
     }
 }
 
-fn is_of(entry: &Entry, told: &Order, signed: &Statement) -> bool {
+fn is_of(entry: &Entry, told: &AdminCommand, signed: &Statement) -> bool {
     let says_it = told
         .fields
         .iter()
@@ -199,7 +203,7 @@ fn is_of(entry: &Entry, told: &Order, signed: &Statement) -> bool {
         && says_it
 }
 
-fn is_theirs(entry: &Entry, told: &Order) -> bool {
+fn is_theirs(entry: &Entry, told: &AdminCommand) -> bool {
     let own = person(&entry.operator_id).and_then(|(organization, _)| organization);
     told.verb.is_for(&entry.operator_id) && own.is_none_or(|own| own == entry.organization_id)
 }

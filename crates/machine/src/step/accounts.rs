@@ -2,18 +2,18 @@
 //! Available is granted − spent − held; nothing is derived twice.
 
 use audit::{Detail, Entry, Kind};
-use decision::facts::{Lack, Mode};
+use decision::facts::{Mode, Shortfall};
 use decision::{GuardId, Limit, NanoUsd, Reason, Timestamp};
 
 use crate::command::{PreExec, Principal, Request};
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::guard::path::GuardPath;
 use crate::row::hold::Metered;
 use crate::row::meter::CALL_TOKENS_MAX;
 use crate::row::reply::{Refusal, Reply};
-use crate::row::{Account, DueWork, Fault, Guard, Hold, Read as _, Record, Requester, Session, Unsettled};
+use crate::row::{Account, Fault, Guard, Hold, Read as _, Record, Requester, Session, Timer, Unsettled};
 use crate::scope::AccountId;
-use crate::step::meters::Short;
+use crate::step::meters::MeterShortfall;
 use crate::version::Feature;
 
 /// The accounts a call draws on, innermost first, and which of them would not bear it.
@@ -29,14 +29,14 @@ pub(crate) struct Accounts {
     pub hold: NanoUsd,
     metered: Metered,
     /// The meters that do not bear it, and whether that is enforced.
-    short: Vec<(Short, Mode)>,
+    short: Vec<(MeterShortfall, Mode)>,
     /// What the meters of the own account lack.
-    pub own_meter: Option<Lack>,
+    pub own_meter: Option<Shortfall>,
 }
 
 impl Accounts {
     pub fn of(
-        turn: &Turn<'_>,
+        turn: &ApplyContext<'_>,
         call: &PreExec,
         session: &Record<Session>,
         path: &GuardPath,
@@ -78,7 +78,13 @@ impl Accounts {
     }
 
     /// Takes one account onto the path, where it is there.
-    fn draw(&mut self, turn: &Turn<'_>, call: &PreExec, id: AccountId, mode: Mode) -> Result<(), Fault> {
+    fn draw(
+        &mut self,
+        turn: &ApplyContext<'_>,
+        call: &PreExec,
+        id: AccountId,
+        mode: Mode,
+    ) -> Result<(), Fault> {
         let is_organization = matches!(id, AccountId::Organization(_));
         let Some(account) = turn.find::<Account>(&id)? else {
             self.organization_exceeded |= is_organization && !turn.cluster.unfunded_organizations;
@@ -137,7 +143,7 @@ impl Accounts {
     }
 
     /// The meter that a reason is about; none where its account's own limit would deny the call in any period.
-    pub fn meter_behind(&self, reason: &Reason) -> Option<&Short> {
+    pub fn meter_behind(&self, reason: &Reason) -> Option<&MeterShortfall> {
         let short = self.enforced_short().find(|short| match reason {
             Reason::BudgetExhausted | Reason::BudgetOverrun => short.account == self.own_id,
             Reason::ParentGuardDenied(name) => *name == shown_meter(short),
@@ -167,7 +173,7 @@ impl Accounts {
         Some(&short.words)
     }
 
-    fn enforced_short(&self) -> impl Iterator<Item = &Short> {
+    fn enforced_short(&self) -> impl Iterator<Item = &MeterShortfall> {
         self.short
             .iter()
             .filter_map(|(short, mode)| (*mode == Mode::Enforce).then_some(short))
@@ -222,7 +228,12 @@ impl Accounts {
     }
 
     /// Takes an allowed call's hold from every account on its path.
-    pub fn hold(&mut self, turn: &mut Turn<'_>, call: &PreExec, path: &GuardPath) -> Result<(), Fault> {
+    pub fn hold(
+        &mut self,
+        turn: &mut ApplyContext<'_>,
+        call: &PreExec,
+        path: &GuardPath,
+    ) -> Result<(), Fault> {
         let guard = path.effective();
         let insists = |ceiling: &&Guard| ceiling.settle_at_least_hold && turn.has(Feature::CeilingsCharge);
         let unsettled = guard
@@ -252,7 +263,7 @@ impl Accounts {
             slices: (!slices.is_empty()).then_some(slices),
         };
         let id = (call.session.clone(), call.call_number);
-        turn.arm(hold.expires_at, DueWork::HoldExpiry(id.0.clone(), id.1));
+        turn.schedule(hold.expires_at, Timer::HoldExpiry(id.0.clone(), id.1));
         turn.save(Record::new(id, hold));
         Ok(())
     }
@@ -287,7 +298,7 @@ fn shown(id: &AccountId) -> String {
     }
 }
 
-fn shown_meter(short: &Short) -> String {
+fn shown_meter(short: &MeterShortfall) -> String {
     format!("{}#{}", shown(&short.account), short.name)
 }
 
@@ -298,7 +309,7 @@ pub(crate) fn own_account(guard: &Guard, session: &Record<Session>) -> AccountId
 
 /// What is left in a session's own account; none where it has no limit.
 pub(crate) fn own_available(
-    turn: &Turn<'_>,
+    turn: &ApplyContext<'_>,
     path: &GuardPath,
     session: &Record<Session>,
 ) -> Result<Option<NanoUsd>, Fault> {
@@ -320,7 +331,7 @@ pub(crate) fn not_negative(field: &str, amount: Option<NanoUsd>) -> Result<(), R
 pub(crate) fn bears(account: &Account, hold: NanoUsd) -> bool {
     account
         .available()
-        .is_none_or(|left| Lack::of(left.nanos(), hold.nanos()).is_none())
+        .is_none_or(|left| Shortfall::of(left.nanos(), hold.nanos()).is_none())
 }
 
 /// The same where every open hold came back.
@@ -355,7 +366,7 @@ pub(crate) enum Settle {
 /// Moves a settlement along the hold's whole path; false where a sum would not fit, and nothing is moved.
 /// `estimated` is what it adds to the part that no agent reported.
 pub(crate) fn settle(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     hold: &mut Hold,
     settle: Settle,
     estimated: NanoUsd,
@@ -366,9 +377,9 @@ pub(crate) fn settle(
     };
     let mut moved = Vec::with_capacity(hold.accounts.len());
     for id in &hold.accounts {
-        let mut account = turn.need::<Account>(id)?;
+        let mut account = turn.require::<Account>(id)?;
         if let Some(source) = hold.returned_to(id, &account) {
-            account = turn.need(source)?;
+            account = turn.require(source)?;
         }
         // It became a slice while the call held nothing of it: its source is charged, and must not be again at the return.
         if account.slice.as_deref().is_some_and(|slice| !hold.is_of(slice)) {
@@ -391,7 +402,7 @@ pub(crate) fn settle(
             .filter(|_| account.overdraft() != overdraft)
         {
             // Nobody has to return a slice: its source holds its overdraft from now on.
-            let mut source = turn.need::<Account>(&slice.of)?;
+            let mut source = turn.require::<Account>(&slice.of)?;
             let more = account.overdraft().saturating_sub(overdraft);
             if source.held.checked_add(more).is_none() {
                 return Ok(false);
@@ -419,7 +430,7 @@ pub(crate) fn unsettled_charge(hold: &Hold) -> NanoUsd {
 }
 
 /// Opens an account with a guard's budget, where there is a budget and no account yet.
-pub(crate) fn open(turn: &mut Turn<'_>, id: AccountId, budget: Option<NanoUsd>) -> Result<(), Fault> {
+pub(crate) fn open(turn: &mut ApplyContext<'_>, id: AccountId, budget: Option<NanoUsd>) -> Result<(), Fault> {
     if let Some(budget) = budget
         && turn.rows.account(&id)?.is_none()
     {
@@ -469,7 +480,11 @@ pub(crate) use order;
 
 impl Order<'_> {
     /// What every order about money is: in reach, and carried out once. `act` gets its entry, to fill in and record.
-    pub fn once(&self, turn: &mut Turn<'_>, act: impl FnOnce(&mut Turn<'_>, Entry) -> Done) -> Done {
+    pub fn once(
+        &self,
+        turn: &mut ApplyContext<'_>,
+        act: impl FnOnce(&mut ApplyContext<'_>, Entry) -> ApplyResult,
+    ) -> ApplyResult {
         let organization = match self.account {
             AccountId::Session(session) => turn.session_in_reach(self.by, session)?.organization.clone(),
             AccountId::Organization(of) | AccountId::Agent(of, _) | AccountId::Guard(of, _) => of.clone(),
@@ -479,13 +494,13 @@ impl Order<'_> {
             organization_id: organization.as_str().to_owned(),
             ..turn.order(self.kind, self.by, self.request, self.justification)
         };
-        turn.once(Requester::identity(self.by), self.request, |turn| {
+        turn.idempotent(Requester::identity(self.by), self.request, |turn| {
             act(turn, entry)
         })
     }
 
     /// The account, where the order needs one.
-    pub fn find(&self, turn: &Turn<'_>) -> Done<Record<Account>> {
+    pub fn find(&self, turn: &ApplyContext<'_>) -> ApplyResult<Record<Account>> {
         let none = || {
             format!(
                 "{} has no account: set its budget first, to an amount or to unlimited",
@@ -505,9 +520,9 @@ impl Order<'_> {
     /// The one way for an operator to change an account's limit, or what it has spent.
     pub fn carry_out(
         self,
-        turn: &mut Turn<'_>,
+        turn: &mut ApplyContext<'_>,
         change: impl FnOnce(Option<Account>) -> Result<Account, Refusal>,
-    ) -> Done {
+    ) -> ApplyResult {
         self.once(turn, |turn, entry| {
             let before = turn.rows.account(self.account)?;
             // It would be money that its source never gave, or never gets back.
@@ -525,7 +540,7 @@ impl Order<'_> {
                 && is_raised(before.as_ref(), &after, was_unlimited)
             {
                 let what = format!("{}: only the cluster's operators raise it", self.account);
-                return Err(turn.not_yours(self.by, what));
+                return Err(turn.permission_denied(self.by, what));
             }
             let entry = Entry {
                 budget_before: before.as_ref().map_or(NanoUsd::ZERO, left),

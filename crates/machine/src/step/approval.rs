@@ -1,26 +1,26 @@
 //! Approvals: a HITL verdict asks people; their decision releases exactly one call, once, or never.
 
 use audit::{Entry, Kind};
-use decision::labels::Noticed;
+use decision::labels::Findings;
 use decision::{ApprovalId, Digest, Reason};
 
-use crate::active_halts::Stops;
+use crate::active_halts::ActiveHalts;
 use crate::command::PreExec;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
 use crate::guard::path::GuardPath;
 use crate::row::approval::Metering;
 use crate::row::reply::{ApprovalReply, Refusal};
 use crate::row::{
-    Approval, ApprovalStatus, Call, DueWork, Fault, Key, PauseScope, Phase, Record, SESSION_KEPT, Session,
-    SessionStatus, Waiting,
+    Approval, ApprovalStatus, Call, Fault, Key, PauseScope, Phase, Record, SESSION_KEPT, Session,
+    SessionStatus, Timer, Waiting,
 };
 use crate::step::accounts::Accounts;
 use crate::step::dedup::{close_call, see_nonce};
 use crate::version::Feature;
 
 /// Reads an approval that an order names.
-pub(crate) fn named(turn: &Turn<'_>, id: &ApprovalId) -> Done<Record<Approval>> {
+pub(crate) fn named(turn: &ApplyContext<'_>, id: &ApprovalId) -> ApplyResult<Record<Approval>> {
     let found = turn.find(id)?;
     Ok(found.ok_or_else(|| absent(id))?)
 }
@@ -31,13 +31,13 @@ pub(crate) fn absent(id: &ApprovalId) -> Refusal {
 
 /// Opens the approval of a call that was answered with HITL; the session or only the call waits for it.
 pub(crate) fn open(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     call: &PreExec,
     path: &GuardPath,
     accounts: &Accounts,
     why: &Reason,
-    noticed: &Noticed,
+    noticed: &Findings,
 ) -> Option<ApprovalId> {
     let guard = path.effective();
     let id = ApprovalId::parse(&turn.mint("apr_")).ok()?;
@@ -78,15 +78,15 @@ pub(crate) fn open(
         call_number: call.call_number,
         approval_id: id.clone(),
     });
-    turn.arm(approval.expires_at, DueWork::ApprovalExpiry(id.clone()));
+    turn.schedule(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
     turn.mark(Key::ApprovalOf(approval.organization.clone(), id.clone()));
     save(turn, Record::new(id.clone(), approval));
     Some(id)
 }
 
 /// Writes an approval, and tells whoever follows it.
-pub(crate) fn save(turn: &mut Turn<'_>, approval: Record<Approval>) {
-    turn.tell(Event::Approval {
+pub(crate) fn save(turn: &mut ApplyContext<'_>, approval: Record<Approval>) {
+    turn.emit(Event::Approval {
         session: approval.session.clone(),
         id: approval.id.clone(),
     });
@@ -94,17 +94,17 @@ pub(crate) fn save(turn: &mut Turn<'_>, approval: Record<Approval>) {
 }
 
 /// Ends an approval: its timer gives way to that of its removal.
-pub(crate) fn finish(turn: &mut Turn<'_>, mut approval: Record<Approval>, status: ApprovalStatus) {
+pub(crate) fn finish(turn: &mut ApplyContext<'_>, mut approval: Record<Approval>, status: ApprovalStatus) {
     let id = approval.id.clone();
-    turn.disarm(approval.expires_at, DueWork::ApprovalExpiry(id.clone()));
-    turn.arm(turn.now().plus(SESSION_KEPT), DueWork::ApprovalRemoval(id));
+    turn.disarm(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
+    turn.schedule(turn.now().plus(SESSION_KEPT), Timer::ApprovalRemoval(id));
     approval.status = status;
     save(turn, approval);
 }
 
 /// The session no longer waits for this call; it goes on unless something else holds it. Its silence counts from here:
 /// it had been told to wait.
-fn stop_waiting(turn: &Turn<'_>, session: &mut Session, call_number: u64) {
+fn stop_waiting(turn: &ApplyContext<'_>, session: &mut Session, call_number: u64) {
     session
         .waiting
         .retain(|waiting| waiting.call_number != call_number);
@@ -118,7 +118,7 @@ fn stop_waiting(turn: &Turn<'_>, session: &mut Session, call_number: u64) {
 
 /// The held call never runs: its nonce, and its successor's, are spent.
 pub(crate) fn cancel_call(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &mut Session,
     approval: &Approval,
 ) -> Result<(), Fault> {
@@ -129,7 +129,7 @@ pub(crate) fn cancel_call(
         see_nonce(turn, id, successor.nonce)?;
     }
     let call = turn.find::<Call>(&(id.clone(), number))?;
-    if let Some(mut call) = call.filter(|call| call.phase == Phase::Waiting) {
+    if let Some(mut call) = call.filter(|call| call.phase == Phase::AwaitingApproval) {
         call.phase = Phase::Cancelled;
         close_call(turn, session, call);
     }
@@ -138,7 +138,7 @@ pub(crate) fn cancel_call(
 
 /// The call runs on this approval: the approval is used up with the ALLOW it made.
 pub(crate) fn consume(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &mut Session,
     call: &PreExec,
     approval: Record<Approval>,
@@ -153,16 +153,19 @@ pub(crate) fn consume(
 }
 
 /// The questions that a pause asked and nobody answered, where it is released: nothing stands behind them any more.
-pub(crate) fn passed(turn: &Turn<'_>, session: &Record<Session>) -> Result<Vec<Record<Approval>>, Fault> {
+pub(crate) fn passed(
+    turn: &ApplyContext<'_>,
+    session: &Record<Session>,
+) -> Result<Vec<Record<Approval>>, Fault> {
     let mut passed = Vec::new();
     for waiting in &session.waiting {
-        let approval = turn.need::<Approval>(&waiting.approval_id)?;
+        let approval = turn.require::<Approval>(&waiting.approval_id)?;
         if approval.status.is_open() && matches!(approval.why, Reason::RunHalted(_)) {
             passed.push(approval);
         }
     }
     if !passed.is_empty()
-        && Stops::above(&*turn.rows, session, Some(&session.id))?
+        && ActiveHalts::above(&*turn.rows, session, Some(&session.id))?
             .any_call()
             .is_some()
     {
@@ -173,7 +176,7 @@ pub(crate) fn passed(turn: &Turn<'_>, session: &Record<Session>) -> Result<Vec<R
 
 /// Takes such questions back: their calls are decided anew.
 pub(crate) fn withdraw(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     passed: Vec<Record<Approval>>,
 ) -> Result<(), Fault> {
@@ -186,18 +189,18 @@ pub(crate) fn withdraw(
 }
 
 /// The call was denied for the time being: no nonce is spent, and the same request is decided anew.
-fn take_back(turn: &mut Turn<'_>, session: &mut Session, approval: &Approval) -> Result<(), Fault> {
+fn take_back(turn: &mut ApplyContext<'_>, session: &mut Session, approval: &Approval) -> Result<(), Fault> {
     stop_waiting(turn, session, approval.call_number);
-    let mut call = turn.need::<Call>(&(approval.session.clone(), approval.call_number))?;
-    call.phase = Phase::DeniedForNow;
+    let mut call = turn.require::<Call>(&(approval.session.clone(), approval.call_number))?;
+    call.phase = Phase::DeniedRetryable;
     close_call(turn, session, call);
     Ok(())
 }
 
 /// Every call of the session that waits never runs: an operator resumed or ended the session.
-pub(crate) fn cancel_all(turn: &mut Turn<'_>, session: &mut Session) -> Result<(), Fault> {
+pub(crate) fn cancel_all(turn: &mut ApplyContext<'_>, session: &mut Session) -> Result<(), Fault> {
     for waiting in session.waiting.clone() {
-        let approval = turn.need::<Approval>(&waiting.approval_id)?;
+        let approval = turn.require::<Approval>(&waiting.approval_id)?;
         cancel_call(turn, session, &approval)?;
         finish(turn, approval, ApprovalStatus::Cancelled);
     }
@@ -205,12 +208,12 @@ pub(crate) fn cancel_all(turn: &mut Turn<'_>, session: &mut Session) -> Result<(
 }
 
 /// Log time has reached its end: a decision of its own, with an entry of its own.
-pub(crate) fn expire(turn: &mut Turn<'_>, id: &ApprovalId) -> Result<(), Fault> {
+pub(crate) fn expire(turn: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), Fault> {
     let found = turn.find::<Approval>(id)?;
     let Some(approval) = found.filter(|approval| !approval.status.is_over()) else {
         return Ok(());
     };
-    let mut session = turn.need::<Session>(&approval.session)?;
+    let mut session = turn.require::<Session>(&approval.session)?;
     let is_of_pause = approval.status.is_open() && matches!(approval.why, Reason::RunHalted(_));
     if is_of_pause && turn.has(Feature::PausesPass) {
         take_back(turn, &mut session, &approval)?;
@@ -224,7 +227,7 @@ pub(crate) fn expire(turn: &mut Turn<'_>, id: &ApprovalId) -> Result<(), Fault> 
 }
 
 /// Forgets an approval that has been over for long enough.
-pub(crate) fn forget(turn: &mut Turn<'_>, id: ApprovalId) -> Result<(), Fault> {
+pub(crate) fn forget(turn: &mut ApplyContext<'_>, id: ApprovalId) -> Result<(), Fault> {
     if let Some(approval) = turn.find::<Approval>(&id)? {
         turn.unmark(Key::ApprovalOf(approval.organization.clone(), id.clone()));
         turn.remove::<Approval>(&id);
@@ -233,7 +236,7 @@ pub(crate) fn forget(turn: &mut Turn<'_>, id: ApprovalId) -> Result<(), Fault> {
 }
 
 /// An approval as it now stands.
-pub(crate) fn reply(turn: &Turn<'_>, approval: &Record<Approval>, sequence: u64) -> ApprovalReply {
+pub(crate) fn reply(turn: &ApplyContext<'_>, approval: &Record<Approval>, sequence: u64) -> ApprovalReply {
     ApprovalReply {
         id: approval.id.clone(),
         status: approval.status,
@@ -244,7 +247,7 @@ pub(crate) fn reply(turn: &Turn<'_>, approval: &Record<Approval>, sequence: u64)
 }
 
 /// An entry about an approval.
-pub(crate) fn entry(turn: &Turn<'_>, kind: Kind, approval: &Record<Approval>) -> Entry {
+pub(crate) fn entry(turn: &ApplyContext<'_>, kind: Kind, approval: &Record<Approval>) -> Entry {
     let digest = approval.digest.map(|digest| digest.as_bytes().to_vec());
     Entry {
         session_id: approval.session.as_str().to_owned(),

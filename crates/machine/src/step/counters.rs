@@ -2,16 +2,17 @@
 //! limits, and the latch of its circuit.
 
 use audit::{Entry, Kind};
-use decision::breaker::loops::Asking;
+use decision::breaker::loops::CurrentCall;
 use decision::breaker::patterns::{Candidate, Outcome};
 use decision::{Breakers, Called, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Timestamp};
 
 use crate::command::{PostExec, PreExec};
-use crate::context::Turn;
+use crate::context::ApplyContext;
 use crate::event::Event;
 use crate::row::reply::Warning;
 use crate::row::{
-    Account, Fault, Guard, LastCall, Record, Session, SessionStatus, Tally, Trip, WINDOW_TOOLS_MAX, Window,
+    Account, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip, WINDOW_TOOLS_MAX,
+    Window,
 };
 use crate::scope::AccountId;
 use crate::version::Feature;
@@ -27,12 +28,12 @@ pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {
 }
 
 /// The same for what tells a loop by its results.
-pub(crate) fn asking(session: &Session, call: &PreExec, breakers: &Breakers) -> Asking {
+pub(crate) fn asking(session: &Session, call: &PreExec, breakers: &Breakers) -> CurrentCall {
     let same_tool = session
         .last_call
         .as_ref()
         .is_some_and(|last| candidate(call).is_of(&last.tool));
-    Asking::new(
+    CurrentCall::new(
         &call.followed_as(),
         call.digest,
         breakers.is_polling(&call.tool),
@@ -211,7 +212,7 @@ pub(crate) fn note_outcome(session: &mut Session, report: &PostExec) {
 
 /// Trips the session where what its calls used and came to is at its end: the next call finds the circuit open.
 pub(crate) fn trip_if_outgrown(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     guard: &Guard,
     call_number: u64,
@@ -259,7 +260,7 @@ pub(crate) fn is_warned(session: &Session, guard: &Guard) -> bool {
 
 /// Latches the circuit with its first reason.
 pub(crate) fn trip(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     reason: Reason,
     call_number: u64,
@@ -283,7 +284,7 @@ pub(crate) fn trip(
     tally(turn, session, |_, tally| {
         tally.tripped = tally.tripped.saturating_add(1)
     })?;
-    turn.tell(Event::Tripped {
+    turn.emit(Event::Tripped {
         session: session.id.clone(),
     });
     Ok(())
@@ -291,12 +292,12 @@ pub(crate) fn trip(
 
 /// Changes the tallies that a session counts in.
 pub(crate) fn tally(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &Session,
-    change: impl Fn(&AccountId, &mut Tally),
+    change: impl Fn(&AccountId, &mut ScopeState),
 ) -> Result<(), Fault> {
     for of in session.tallies() {
-        let mut tally = turn.find_or_default::<Tally>(&of)?;
+        let mut tally = turn.find_or_default::<ScopeState>(&of)?;
         change(&of, &mut tally);
         turn.save_unless_empty(tally);
     }

@@ -4,16 +4,16 @@ use audit::{Entry, Kind};
 use decision::{CredentialId, OrganizationId};
 
 use crate::command::Command;
-use crate::context::Turn;
+use crate::context::ApplyContext;
 use crate::principal::Principal;
-use crate::row::{CONSOLE_SESSIONS_MAX, Credential, DueWork, Fault, Key, Record};
+use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, Record, Timer};
 
 /// Says whether what somebody showed holds for an order.
 ///
 /// INVARIANT: no order is carried out under a key that was revoked before it in the log, nor after its time, whatever the node
 /// knew that let it in; and a link opens the console, once, and does nothing else.
 pub(crate) fn holds(
-    turn: &Turn<'_>,
+    turn: &ApplyContext<'_>,
     id: &CredentialId,
     by: &Principal,
     order: &Command,
@@ -27,7 +27,7 @@ pub(crate) fn holds(
 }
 
 /// Its time is over.
-pub(crate) fn expire(turn: &mut Turn<'_>, id: &CredentialId) -> Result<(), Fault> {
+pub(crate) fn expire(turn: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
     let Some(credential) = turn.find::<Credential>(id)? else {
         return Ok(());
     };
@@ -49,9 +49,9 @@ pub(crate) fn expire(turn: &mut Turn<'_>, id: &CredentialId) -> Result<(), Fault
     Ok(())
 }
 
-pub(crate) fn remove(turn: &mut Turn<'_>, credential: Record<Credential>) {
+pub(crate) fn remove(turn: &mut ApplyContext<'_>, credential: Record<Credential>) {
     let Record { id, row } = credential;
-    turn.disarm(row.expires_at, DueWork::CredentialExpiry(id.clone()));
+    turn.disarm(row.expires_at, Timer::CredentialExpiry(id.clone()));
     match (row.console, row.holder.organization) {
         (Some(_), _) => turn.unmark(Key::ConsoleOf(row.holder.name, id.clone())),
         (None, Some(organization)) => turn.unmark(Key::CredentialOf(organization, id.clone())),
@@ -61,7 +61,7 @@ pub(crate) fn remove(turn: &mut Turn<'_>, credential: Record<Credential>) {
 }
 
 /// The browser sessions and links of a person.
-pub(crate) fn console_of(turn: &Turn<'_>, person: &str) -> Result<Vec<CredentialId>, Fault> {
+pub(crate) fn console_of(turn: &ApplyContext<'_>, person: &str) -> Result<Vec<CredentialId>, Fault> {
     let all = [CredentialId::below_all(), CredentialId::above_all()];
     let [first, last] = all.map(|id| Key::ConsoleOf(person.to_owned(), id));
     let found = turn.scan(&first, &last, CONSOLE_SESSIONS_MAX)?;
@@ -74,14 +74,14 @@ pub(crate) fn console_of(turn: &Turn<'_>, person: &str) -> Result<Vec<Credential
 
 /// Ends them, or the one that is named; says which there were.
 pub(crate) fn end_console(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     person: &str,
     only: Option<&CredentialId>,
 ) -> Result<Vec<CredentialId>, Fault> {
     let mut ids = console_of(turn, person)?;
     ids.retain(|id| only.is_none_or(|only| only == id));
     for id in &ids {
-        let credential = turn.need::<Credential>(id)?;
+        let credential = turn.require::<Credential>(id)?;
         remove(turn, credential);
     }
     Ok(ids)

@@ -5,11 +5,11 @@ use std::borrow::Cow;
 use decision::{Digest, RequestId, SessionId};
 
 use crate::command::PreExec;
-use crate::context::{Done, Turn, used_for_another};
+use crate::context::{ApplyContext, ApplyResult, used_for_another};
 use crate::row::reply::Refusal;
 use crate::row::{
-    Answer, CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, Key, Nonces, Phase, Record, Recorded, Requester,
-    Row, Session, Table as _,
+    Answer, CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, Phase, Record,
+    Requester, Row, Session, Table as _,
 };
 
 /// What is known of a call that comes in.
@@ -21,14 +21,14 @@ pub(crate) enum Arrival {
 }
 
 /// Looks a call up by its request id, or by its number where it has none.
-pub(crate) fn arrival(turn: &Turn<'_>, call: &PreExec) -> Done<Arrival> {
+pub(crate) fn arrival(turn: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<Arrival> {
     if let Some(request) = &call.request {
         let id = (Requester::Session(call.session.clone()), request.id.clone());
-        if let Some(recorded) = turn.find::<Recorded>(&id)? {
+        if let Some(recorded) = turn.find::<IdempotencyRecord>(&id)? {
             let Answer::Call(number) = recorded.row.answer_to(request)? else {
                 return Err(used_for_another(request).into());
             };
-            return Ok(known(turn.need(&(call.session.clone(), number))?));
+            return Ok(known(turn.require(&(call.session.clone(), number))?));
         }
     }
     let Some(earlier) = turn.find::<Call>(&(call.session.clone(), call.call_number))? else {
@@ -37,10 +37,10 @@ pub(crate) fn arrival(turn: &Turn<'_>, call: &PreExec) -> Done<Arrival> {
     let alike = earlier.tool == call.tool && earlier.digest == call.digest;
     // Frameworks send a call that people were asked about again as a new request: it is the same call still.
     let put_to_people = match earlier.phase {
-        Phase::Waiting | Phase::Cancelled | Phase::DeniedForNow => earlier.approval.is_some(),
+        Phase::AwaitingApproval | Phase::Cancelled | Phase::DeniedRetryable => earlier.approval.is_some(),
         // A final answer is kept for whoever has retry service; rule 3 tells the others.
         Phase::Denied => earlier.approval.is_some() && earlier.request.is_some(),
-        Phase::Held | Phase::Settled { .. } | Phase::Expired(_) => false,
+        Phase::Allowed | Phase::Settled { .. } | Phase::Expired(_) => false,
     };
     if put_to_people && earlier.nonce == call.nonce && alike {
         return Ok(known(earlier));
@@ -58,10 +58,10 @@ pub(crate) fn arrival(turn: &Turn<'_>, call: &PreExec) -> Done<Arrival> {
     match earlier.phase {
         // No retry service without a request id; only a call that waits for a human is known again.
         Phase::Cancelled if same => Ok(Arrival::Again(earlier)),
-        Phase::Denied | Phase::DeniedForNow if same => Ok(Arrival::New(Some(earlier))),
-        Phase::Waiting | Phase::Denied | Phase::DeniedForNow => Err(taken.into()),
+        Phase::Denied | Phase::DeniedRetryable if same => Ok(Arrival::New(Some(earlier))),
+        Phase::AwaitingApproval | Phase::Denied | Phase::DeniedRetryable => Err(taken.into()),
         // Its nonce is spent: rule 3 says so.
-        Phase::Cancelled | Phase::Held | Phase::Settled { .. } | Phase::Expired(_) => {
+        Phase::Cancelled | Phase::Allowed | Phase::Settled { .. } | Phase::Expired(_) => {
             Ok(Arrival::New(Some(earlier)))
         }
     }
@@ -70,17 +70,17 @@ pub(crate) fn arrival(turn: &Turn<'_>, call: &PreExec) -> Done<Arrival> {
 /// What was denied for the time being is decided anew.
 fn known(earlier: Record<Call>) -> Arrival {
     match earlier.phase {
-        Phase::DeniedForNow => Arrival::New(Some(earlier)),
+        Phase::DeniedRetryable => Arrival::New(Some(earlier)),
         _ => Arrival::Again(earlier),
     }
 }
 
 /// A call whose number or nonce are the cluster's to give: those that its request came with before, else new ones.
 pub(crate) fn numbered<'c>(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &Session,
     call: &'c PreExec,
-) -> Done<Cow<'c, PreExec>> {
+) -> ApplyResult<Cow<'c, PreExec>> {
     if call.call_number > 0 && call.nonce > 0 {
         return Ok(Cow::Borrowed(call));
     }
@@ -112,13 +112,16 @@ fn nonce_of(request: &RequestId) -> u64 {
 
 /// The call that a request brought.
 pub(crate) fn call_of(
-    turn: &Turn<'_>,
+    turn: &ApplyContext<'_>,
     session: &SessionId,
     request: &RequestId,
 ) -> Result<Option<Record<Call>>, Fault> {
     let id = (Requester::Session(session.clone()), request.clone());
-    match turn.find::<Recorded>(&id)?.map(|recorded| recorded.row.answer) {
-        Some(Answer::Call(number)) => turn.need(&(session.clone(), number)).map(Some),
+    match turn
+        .find::<IdempotencyRecord>(&id)?
+        .map(|recorded| recorded.row.answer)
+    {
+        Some(Answer::Call(number)) => turn.require(&(session.clone(), number)).map(Some),
         Some(Answer::Reply(_)) | None => Ok(None),
     }
 }
@@ -145,7 +148,7 @@ fn behind_window(highest: u64, number: u64) -> bool {
 }
 
 /// Remembers a call and its answer.
-pub(crate) fn remember(turn: &mut Turn<'_>, call: &PreExec, row: Call) {
+pub(crate) fn remember(turn: &mut ApplyContext<'_>, call: &PreExec, row: Call) {
     if let Some(request) = &call.request {
         let id = (Requester::Session(call.session.clone()), request.id.clone());
         turn.remember(id, request, Answer::Call(call.call_number));
@@ -158,7 +161,7 @@ const POINTS_MAX: u64 = 4;
 
 /// Notes that a number was used; forgets the calls that the window has left behind.
 pub(crate) fn move_window(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     number: u64,
 ) -> Result<(), Fault> {
@@ -194,8 +197,8 @@ pub(crate) fn move_window(
 }
 
 /// Drops a call's row and its requests, unless it is open: then its end drops it.
-fn forget_call(turn: &mut Turn<'_>, call: Record<Call>) {
-    if matches!(call.phase, Phase::Held | Phase::Waiting) {
+fn forget_call(turn: &mut ApplyContext<'_>, call: Record<Call>) {
+    if matches!(call.phase, Phase::Allowed | Phase::AwaitingApproval) {
         return;
     }
     let Record { id, row } = call;
@@ -206,12 +209,12 @@ fn forget_call(turn: &mut Turn<'_>, call: Record<Call>) {
     turn.remove::<Call>(&id);
 }
 
-pub(crate) fn forget_request(turn: &mut Turn<'_>, session: &SessionId, request: RequestId) {
-    turn.remove::<Recorded>(&(Requester::Session(session.clone()), request));
+pub(crate) fn forget_request(turn: &mut ApplyContext<'_>, session: &SessionId, request: RequestId) {
+    turn.remove::<IdempotencyRecord>(&(Requester::Session(session.clone()), request));
 }
 
 /// Writes a call's last phase, or forgets the call where its number has fallen behind the window.
-pub(crate) fn close_call(turn: &mut Turn<'_>, session: &Session, call: Record<Call>) {
+pub(crate) fn close_call(turn: &mut ApplyContext<'_>, session: &Session, call: Record<Call>) {
     if behind_window(session.highest_call, call.id.1) {
         forget_call(turn, call);
     } else {
@@ -220,16 +223,24 @@ pub(crate) fn close_call(turn: &mut Turn<'_>, session: &Session, call: Record<Ca
 }
 
 /// The block of the session's seen nonces that a nonce is in.
-pub(crate) fn nonces(turn: &Turn<'_>, session: &SessionId, nonce: u64) -> Result<Record<Nonces>, Fault> {
+pub(crate) fn nonces(
+    turn: &ApplyContext<'_>,
+    session: &SessionId,
+    nonce: u64,
+) -> Result<Record<Nonces>, Fault> {
     turn.find_or_default(&(session.clone(), Nonces::block(nonce)))
 }
 
-pub(crate) fn nonce_seen(turn: &Turn<'_>, session: &SessionId, nonce: u64) -> Result<bool, Fault> {
+pub(crate) fn nonce_seen(turn: &ApplyContext<'_>, session: &SessionId, nonce: u64) -> Result<bool, Fault> {
     Ok(nonces(turn, session, nonce)?.has(nonce))
 }
 
 /// A nonce that the session has not seen, drawn alike on every replica.
-pub(crate) fn fresh_nonce(turn: &mut Turn<'_>, session: &SessionId, besides: u64) -> Result<u64, Fault> {
+pub(crate) fn fresh_nonce(
+    turn: &mut ApplyContext<'_>,
+    session: &SessionId,
+    besides: u64,
+) -> Result<u64, Fault> {
     loop {
         let [a, b, c, d, e, f, g, h, ..] = turn.random();
         // As many bits as a number of JSON keeps in every language.
@@ -241,7 +252,7 @@ pub(crate) fn fresh_nonce(turn: &mut Turn<'_>, session: &SessionId, besides: u64
 }
 
 /// Adds a nonce to the session's seen set.
-pub(crate) fn see_nonce(turn: &mut Turn<'_>, session: &SessionId, nonce: u64) -> Result<(), Fault> {
+pub(crate) fn see_nonce(turn: &mut ApplyContext<'_>, session: &SessionId, nonce: u64) -> Result<(), Fault> {
     let mut nonces = nonces(turn, session, nonce)?;
     nonces.add(nonce);
     turn.save(nonces);

@@ -1,6 +1,6 @@
 //! What is looked up for one call: the facts of every rule, by the guards above it and the approval it comes after.
 
-use audit::facts::{About, Bytes, Grounds};
+use audit::facts::{Bytes, CallMetadata, DecisionInputs};
 use decision::breaker::limits::{timed_out, total_calls_reached};
 use decision::facts::Mode;
 use decision::policy::{Denied, Matched};
@@ -9,10 +9,10 @@ use decision::{
     Timestamp, Transition,
 };
 
-use crate::active_halts::Stops;
+use crate::active_halts::ActiveHalts;
 use crate::command::{Params, PreExec};
-use crate::context::Turn;
-use crate::guard::evaluate::Weighed;
+use crate::context::ApplyContext;
+use crate::guard::evaluate::RuleEvaluation;
 use crate::guard::path::GuardPath;
 use crate::row::{
     Approval, Call, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, Phase, Record, Session, SessionStatus,
@@ -43,7 +43,7 @@ impl CallApproval {
     /// The approval of the held call, else the one that is named, else the one that the session waits for, else that
     /// of an earlier arrival of the same number.
     pub fn of(
-        turn: &Turn<'_>,
+        turn: &ApplyContext<'_>,
         session: &Session,
         call: &PreExec,
         held: Option<Record<Call>>,
@@ -61,7 +61,7 @@ impl CallApproval {
             return Ok(Self::following(turn, call, approval));
         }
         // A question that was taken back decides nothing, also where it is named.
-        let taken_back = earlier.filter(|earlier| earlier.phase == Phase::DeniedForNow);
+        let taken_back = earlier.filter(|earlier| earlier.phase == Phase::DeniedRetryable);
         let taken_back = taken_back.and_then(|earlier| earlier.approval.as_ref());
         let named = call.approval.as_ref();
         let named = named.filter(|id| !turn.has(Feature::PausesPass) || taken_back != Some(*id));
@@ -121,7 +121,7 @@ impl CallApproval {
 
     /// The approval of a call with other numbers that this one comes in the place of: what people decided binds tool,
     /// arguments and money alone.
-    fn following(turn: &Turn<'_>, call: &PreExec, approval: Record<Approval>) -> Self {
+    fn following(turn: &ApplyContext<'_>, call: &PreExec, approval: Record<Approval>) -> Self {
         let successor = approval.successor.as_ref();
         let is_successor = successor.is_some_and(|successor| Some(successor.digest) == call.digest);
         let bound = Transition {
@@ -173,7 +173,7 @@ impl CallApproval {
 /// What people were asked last about the same tool and arguments in this session: what they gave goes before what is open, and
 /// that before what they refused.
 fn asked_before(
-    turn: &Turn<'_>,
+    turn: &ApplyContext<'_>,
     session: &Session,
     call: &PreExec,
 ) -> Result<Option<Record<Approval>>, Fault> {
@@ -207,7 +207,7 @@ fn is_about(approval: &Approval, call: &PreExec) -> bool {
 }
 
 /// Says whether people have decided about every call that a session waits for. What an operator paused stays so.
-fn are_decided(turn: &Turn<'_>, session: &Session) -> Result<bool, Fault> {
+fn are_decided(turn: &ApplyContext<'_>, session: &Session) -> Result<bool, Fault> {
     for waiting in &session.waiting {
         let approval = turn.find::<Approval>(&waiting.approval_id)?;
         if approval.is_none_or(|approval| approval.status.is_open()) {
@@ -224,8 +224,8 @@ pub(crate) struct CallFacts<'a> {
     pub path: &'a GuardPath,
     pub accounts: &'a Accounts,
     pub approval: &'a CallApproval,
-    pub weighed: &'a Weighed,
-    pub stops: Stops,
+    pub weighed: &'a RuleEvaluation,
+    pub stops: ActiveHalts,
     pub nonces: &'a Nonces,
     pub now: Timestamp,
     pub drawn: u32,
@@ -239,10 +239,10 @@ pub(crate) struct CallFacts<'a> {
 
 impl CallFacts<'_> {
     /// Decides; gives the facts of the entry, too.
-    pub fn decide(&self, turn: &Turn<'_>) -> (Decision, Option<Bytes>) {
+    pub fn decide(&self, turn: &ApplyContext<'_>) -> (Decision, Option<Bytes>) {
         let (all, enforced) = (self.path.effective(), self.path.enforced());
         let budget_off = enforced.is_some() && !self.path.enforces_own_account();
-        let grounds = Grounds {
+        let grounds = DecisionInputs {
             about: self.about(),
             enforced: self.facts(enforced.unwrap_or(all), Mode::Enforce, budget_off),
             observed: enforced.map(|_| self.facts(all, Mode::Observe, false)),
@@ -250,9 +250,9 @@ impl CallFacts<'_> {
         decide_on(turn, &grounds, self.call)
     }
 
-    fn about(&self) -> About<'_> {
+    fn about(&self) -> CallMetadata<'_> {
         let weighed = self.weighed;
-        About {
+        CallMetadata {
             inspectors: weighed.inspectors,
             signals: weighed.noticed.signals,
             rules: weighed.hits.clone(),
@@ -377,21 +377,25 @@ impl CallFacts<'_> {
 }
 
 /// INVARIANT: what is recorded is what was decided on (I16).
-pub(crate) fn decide_on(turn: &Turn<'_>, grounds: &Grounds<'_>, call: &PreExec) -> (Decision, Option<Bytes>) {
+pub(crate) fn decide_on(
+    turn: &ApplyContext<'_>,
+    grounds: &DecisionInputs<'_>,
+    call: &PreExec,
+) -> (Decision, Option<Bytes>) {
     let facts = turn.facts(|| grounds.bytes(Some(call.nonce), call.digest));
     (grounds.decide(), facts)
 }
 
 /// What every verdict's entry says of its call and its guards.
-pub(crate) fn about<'c>(path: &GuardPath, call: &'c PreExec) -> About<'c> {
-    About {
+pub(crate) fn about<'c>(path: &GuardPath, call: &'c PreExec) -> CallMetadata<'c> {
+    CallMetadata {
         guards: match path.guards() {
             [_] => Vec::new(),
             many => many.iter().map(|(_, guard)| guard.digest()).collect(),
         },
         model: call.model.as_deref(),
         estimated_tokens: call.tokens,
-        ..About::default()
+        ..CallMetadata::default()
     }
 }
 
@@ -417,7 +421,7 @@ pub(crate) fn behaviour<'f>(session: &Session, guard: &Guard, call: &PreExec) ->
         retry_storm: breakers.retry_storm(recent, &candidate)
             || trail.is_some_and(|(trail, loops)| trail.fails(loops, asking)),
         loop_detected: breakers.loop_detected(recent, &candidate)
-            || trail.is_some_and(|(trail, loops)| trail.goes_round(loops, breakers.result_aware, asking)),
+            || trail.is_some_and(|(trail, loops)| trail.is_looping(loops, breakers.result_aware, asking)),
         ..Facts::default()
     }
 }

@@ -2,15 +2,15 @@
 
 use audit::{Detail, Entry, Kind};
 
-use crate::context::Turn;
-use crate::row::{DueWork, Fault, Guard, Key, Read as _, Row};
+use crate::context::ApplyContext;
+use crate::row::{Fault, Guard, Key, Read as _, Row, Timer};
 use crate::scope::GuardScope;
 
 /// Guards from before the upgrade that one command puts on record.
 const KEPT_AT_ONCE: usize = 64;
 
 /// Records an entry about a guard; gives its sequence.
-pub(crate) fn record(turn: &mut Turn<'_>, scope: &GuardScope, guard: &Guard, entry: Entry) -> u64 {
+pub(crate) fn record(turn: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Guard, entry: Entry) -> u64 {
     let detail = Detail::Version {
         guard: scope.to_string(),
         version: guard.version,
@@ -25,7 +25,7 @@ pub(crate) fn record(turn: &mut Turn<'_>, scope: &GuardScope, guard: &Guard, ent
 }
 
 /// Records some of the guards that were put before entries had bodies, and leaves the rest to due work; gives how many.
-pub(crate) fn keep_older(turn: &mut Turn<'_>) -> Result<usize, Fault> {
+pub(crate) fn keep_older(turn: &mut ApplyContext<'_>) -> Result<usize, Fault> {
     let Some(from) = turn.cluster.unrecorded_from.take() else {
         return Ok(0);
     };
@@ -43,7 +43,7 @@ pub(crate) fn keep_older(turn: &mut Turn<'_>) -> Result<usize, Fault> {
         };
         if kept == KEPT_AT_ONCE {
             turn.cluster.unrecorded_from = Some(scope.clone());
-            turn.arm(turn.now().just_after(), DueWork::OlderGuards);
+            turn.schedule(turn.now().just_after(), Timer::OlderGuards);
             break;
         }
         record(turn, scope, guard, turn.entry(Kind::GuardKept));
@@ -52,7 +52,7 @@ pub(crate) fn keep_older(turn: &mut Turn<'_>) -> Result<usize, Fault> {
 }
 
 /// Records a guard that is replaced before its turn came: a verdict may have cited it meanwhile.
-pub(crate) fn keep_replaced(turn: &mut Turn<'_>, scope: &GuardScope, guard: &Guard) {
+pub(crate) fn keep_replaced(turn: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Guard) {
     if turn
         .cluster
         .unrecorded_from

@@ -4,15 +4,19 @@ use audit::Detail;
 use decision::OrganizationId;
 
 use crate::command::Principal;
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::event::Event;
 use crate::row::reply::Refusal;
-use crate::row::{DueWork, Fault, HALT_HISTORY_MAX, Halt, HaltChange, Read as _, Record};
+use crate::row::{Fault, HALT_HISTORY_MAX, Halt, HaltChange, Read as _, Record, Timer};
 use crate::scope::{AccountId, GuardScope, Scope};
 
 /// Lets an order about a scope through: a cluster-wide role reaches every scope, an organization's role its own, its
 /// agents, guards and sessions. Gives the organization that the scope is of; none for all.
-pub(crate) fn reach(turn: &mut Turn<'_>, by: &Principal, scope: &Scope) -> Done<Option<OrganizationId>> {
+pub(crate) fn reach(
+    turn: &mut ApplyContext<'_>,
+    by: &Principal,
+    scope: &Scope,
+) -> ApplyResult<Option<OrganizationId>> {
     let organization = match scope {
         Scope::Session(id) => Some(turn.session_in_reach(by, id)?.organization.clone()),
         scope => scope.organization().cloned(),
@@ -31,14 +35,14 @@ pub(crate) fn reach(turn: &mut Turn<'_>, by: &Principal, scope: &Scope) -> Done<
 
 /// Why a halt was changed, and by whom.
 #[derive(Clone, Copy)]
-pub(crate) struct Word<'w> {
+pub(crate) struct ChangeReason<'w> {
     pub reason: &'w str,
     pub ticket: &'w str,
     pub by: &'w str,
 }
 
 /// Counts one more change of the kill switch, and keeps it with the halt.
-pub(crate) fn change(turn: &mut Turn<'_>, halt: &mut Halt, word: Word<'_>) {
+pub(crate) fn change(turn: &mut ApplyContext<'_>, halt: &mut Halt, word: ChangeReason<'_>) {
     turn.cluster.halt_epoch = turn.cluster.halt_epoch.saturating_add(1);
     halt.epoch = turn.cluster.halt_epoch;
     if halt.history.len() >= HALT_HISTORY_MAX {
@@ -55,7 +59,7 @@ pub(crate) fn change(turn: &mut Turn<'_>, halt: &mut Halt, word: Word<'_>) {
 }
 
 /// Opens the scope again.
-pub(crate) fn lift(turn: &mut Turn<'_>, halt: &mut Record<Halt>, word: Word<'_>) {
+pub(crate) fn lift(turn: &mut ApplyContext<'_>, halt: &mut Record<Halt>, word: ChangeReason<'_>) {
     disarm(turn, halt);
     halt.engaged = false;
     halt.until = None;
@@ -64,20 +68,20 @@ pub(crate) fn lift(turn: &mut Turn<'_>, halt: &mut Record<Halt>, word: Word<'_>)
     halt.provider = None;
     halt.release_asked = None;
     change(turn, halt, word);
-    turn.tell(Event::Released {
+    turn.emit(Event::Released {
         scope: halt.id.clone(),
         epoch: halt.epoch,
     });
 }
 
 /// A drain's time is over.
-pub(crate) fn end_drain(turn: &mut Turn<'_>, scope: &Scope) -> Result<(), Fault> {
+pub(crate) fn end_drain(turn: &mut ApplyContext<'_>, scope: &Scope) -> Result<(), Fault> {
     let now = turn.now();
     let over = |halt: &Record<Halt>| halt.engaged && halt.until.is_some_and(|until| until <= now);
     let Some(mut halt) = turn.find::<Halt>(scope)?.filter(over) else {
         return Ok(());
     };
-    let word = Word {
+    let word = ChangeReason {
         reason: "its time was over",
         ticket: "",
         by: "",
@@ -97,7 +101,7 @@ pub(crate) fn end_drain(turn: &mut Turn<'_>, scope: &Scope) -> Result<(), Fault>
 }
 
 /// The scope is gone: its halt goes too, with the timer of a drain.
-pub(crate) fn forget(turn: &mut Turn<'_>, scope: &Scope) -> Result<(), Fault> {
+pub(crate) fn forget(turn: &mut ApplyContext<'_>, scope: &Scope) -> Result<(), Fault> {
     if let Some(halt) = turn.find::<Halt>(scope)? {
         disarm(turn, &halt);
         turn.remove::<Halt>(scope);
@@ -106,8 +110,8 @@ pub(crate) fn forget(turn: &mut Turn<'_>, scope: &Scope) -> Result<(), Fault> {
 }
 
 /// A drain that ends by itself no longer does.
-pub(crate) fn disarm(turn: &mut Turn<'_>, halt: &Record<Halt>) {
+pub(crate) fn disarm(turn: &mut ApplyContext<'_>, halt: &Record<Halt>) {
     if let Some(until) = halt.until {
-        turn.disarm(until, DueWork::DrainEnd(halt.id.clone()));
+        turn.disarm(until, Timer::DrainEnd(halt.id.clone()));
     }
 }

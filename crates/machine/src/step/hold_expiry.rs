@@ -1,13 +1,13 @@
 //! A hold that nobody settled is settled by time, or by its session's end.
 
-use audit::facts::{Basis, Map as _, Used};
+use audit::facts::{CostSource, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
 use decision::{NanoUsd, SessionId};
 
-use crate::context::Turn;
+use crate::context::ApplyContext;
 use crate::event::Event;
 use crate::guard::path::GuardPath;
-use crate::row::{Call, DueWork, Fault, Hold, Phase, Record, Session};
+use crate::row::{Call, Fault, Hold, Phase, Record, Session, Timer};
 use crate::step::accounts::{self, Settle, own_available, settle};
 use crate::step::counters::trip_if_outgrown;
 use crate::step::dedup::close_call;
@@ -15,7 +15,7 @@ use crate::step::meters;
 
 /// Settles a hold that nobody settled; says whether it was open.
 pub(crate) fn expire_hold(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &SessionId,
     number: u64,
     why: &str,
@@ -25,10 +25,10 @@ pub(crate) fn expire_hold(
     else {
         return Ok(false);
     };
-    if call.phase != Phase::Held {
+    if call.phase != Phase::Allowed {
         return Ok(false);
     }
-    let mut hold = turn.need::<Hold>(&id)?;
+    let mut hold = turn.require::<Hold>(&id)?;
     let path = GuardPath::of(&*turn.rows, &session)?;
     let before = own_available(turn, &path, &session)?;
     let in_parts = hold.charged;
@@ -38,10 +38,10 @@ pub(crate) fn expire_hold(
         settle(turn, &mut hold, Settle::Close(NanoUsd::ZERO), NanoUsd::ZERO)?;
     }
     let after = own_available(turn, &path, &session)?;
-    let used = Used {
-        basis: Some(Basis::Expired),
+    let used = Usage {
+        basis: Some(CostSource::Expired),
         closed_periods: meters::settle(turn, &mut hold, meters::Settled::ByTime, "", 0)?,
-        ..Used::default()
+        ..Usage::default()
     };
     let entry = Entry {
         facts: turn.facts(|| used.bytes()),
@@ -58,7 +58,7 @@ pub(crate) fn expire_hold(
         ..turn.entry_of(Kind::HoldExpired, &session)
     };
     turn.record(entry);
-    turn.tell(Event::HoldExpired);
+    turn.emit(Event::HoldExpired);
     disarm(turn, &hold);
     let charged = hold.charged.saturating_sub(in_parts);
     // Silence is no way around a ceiling.
@@ -73,7 +73,7 @@ pub(crate) fn expire_hold(
 }
 
 /// The hold is closed: its timer goes.
-pub(crate) fn disarm(turn: &mut Turn<'_>, hold: &Record<Hold>) {
+pub(crate) fn disarm(turn: &mut ApplyContext<'_>, hold: &Record<Hold>) {
     let (session, number) = hold.id.clone();
-    turn.disarm(hold.expires_at, DueWork::HoldExpiry(session, number));
+    turn.disarm(hold.expires_at, Timer::HoldExpiry(session, number));
 }

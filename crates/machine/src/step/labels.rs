@@ -4,14 +4,14 @@
 
 use decision::{AgentId, DurationNs, Labels, OrganizationId, Word};
 
-use crate::context::Turn;
+use crate::context::ApplyContext;
 use crate::guard::path::GuardPath;
-use crate::row::{DueWork, Fault, Session, Tally};
+use crate::row::{Fault, ScopeState, Session, Timer};
 use crate::scope::AccountId;
 
 /// Counts each label once more. The agent has it from now on, not from the session's end: that it could put off.
 pub(crate) fn gain<'l>(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &mut Session,
     path: &GuardPath,
     labels: impl Iterator<Item = &'l Word> + Clone,
@@ -25,7 +25,7 @@ pub(crate) fn gain<'l>(
 }
 
 /// The labels of a session that ends are held for the whole time once more.
-pub(crate) fn leave(turn: &mut Turn<'_>, session: &Session) -> Result<(), Fault> {
+pub(crate) fn leave(turn: &mut ApplyContext<'_>, session: &Session) -> Result<(), Fault> {
     let Some(Labels(own)) = &session.labels else {
         return Ok(());
     };
@@ -39,16 +39,17 @@ pub(crate) fn leave(turn: &mut Turn<'_>, session: &Session) -> Result<(), Fault>
 
 /// Changes the agent's labels, and holds those that the change names.
 fn hold(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &Session,
     span: Option<DurationNs>,
     change: impl FnOnce(&mut Labels) -> Vec<Word>,
 ) -> Result<(), Fault> {
     let Some(span) = span else { return Ok(()) };
     let (organization, agent, until) = (&session.organization, &session.agent, turn.now().plus(span));
-    let mut tally = turn.find_or_default::<Tally>(&AccountId::Agent(organization.clone(), agent.clone()))?;
+    let mut tally =
+        turn.find_or_default::<ScopeState>(&AccountId::Agent(organization.clone(), agent.clone()))?;
     if tally.labels.is_none() {
-        turn.arm(until, DueWork::LabelsExpiry(organization.clone(), agent.clone()));
+        turn.schedule(until, Timer::LabelsExpiry(organization.clone(), agent.clone()));
     }
     let held = tally.labels.get_or_insert_default();
     held.expire(turn.now());
@@ -61,14 +62,19 @@ fn hold(
 }
 
 /// Forgets what is held no longer; an agent has one timer for as long as it has any.
-pub(crate) fn expire(turn: &mut Turn<'_>, organization: OrganizationId, agent: AgentId) -> Result<(), Fault> {
-    let mut tally = turn.find_or_default::<Tally>(&AccountId::Agent(organization.clone(), agent.clone()))?;
+pub(crate) fn expire(
+    turn: &mut ApplyContext<'_>,
+    organization: OrganizationId,
+    agent: AgentId,
+) -> Result<(), Fault> {
+    let mut tally =
+        turn.find_or_default::<ScopeState>(&AccountId::Agent(organization.clone(), agent.clone()))?;
     let last = tally
         .labels
         .as_ref()
         .and_then(|held| held.until.values().max().copied());
     match last.filter(|last| *last > turn.now()) {
-        Some(last) => turn.arm(last, DueWork::LabelsExpiry(organization, agent)),
+        Some(last) => turn.schedule(last, Timer::LabelsExpiry(organization, agent)),
         None => tally.labels = None,
     }
     turn.save_unless_empty(tally);

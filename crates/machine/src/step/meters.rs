@@ -1,21 +1,21 @@
 //! Meters along a call's path: whether they bear it, what it takes of them, their alerts and the ends of their periods.
 
 use audit::{Entry, Kind};
-use decision::facts::Lack;
+use decision::facts::Shortfall;
 use decision::{MeterName, NanoUsd, Period, Timestamp};
 
 use crate::command::PreExec;
-use crate::context::Turn;
-use crate::row::hold::{Draw, Metered};
-use crate::row::meter::{CALL_TOKENS_MAX, Figures, METERS_MAX, Meter, MeterState, Unit};
-use crate::row::{Account, DueWork, Fault, Hold, Record, Session, Unsettled};
+use crate::context::ApplyContext;
+use crate::row::hold::{MeterCharge, Metered};
+use crate::row::meter::{CALL_TOKENS_MAX, METERS_MAX, Meter, MeterState, PeriodUsage, Unit};
+use crate::row::{Account, Fault, Hold, Record, Session, Timer, Unsettled};
 use crate::scope::AccountId;
 
 /// A meter that does not bear a call.
-pub(crate) struct Short {
+pub(crate) struct MeterShortfall {
     pub account: AccountId,
     pub name: MeterName,
-    pub lack: Lack,
+    pub lack: Shortfall,
     /// The hold fits into its sums: else no guard and no person lets the call pass.
     pub fits: bool,
     /// When it will bear the call; none where no period does.
@@ -32,7 +32,7 @@ impl Metered {
         call: &PreExec,
         hold: NanoUsd,
         now: Timestamp,
-    ) -> Vec<Short> {
+    ) -> Vec<MeterShortfall> {
         let (mut draws, mut short) = (Vec::new(), Vec::new());
         for state in account
             .meters()
@@ -47,8 +47,8 @@ impl Metered {
                 Unit::Tokens => self.tokens_held,
                 Unit::Calls => 1,
             };
-            if counts && let Some(lack) = Lack::of(figures.available(meter), open) {
-                short.push(Short {
+            if counts && let Some(lack) = Shortfall::of(figures.available(meter), open) {
+                short.push(MeterShortfall {
                     account: account.id.clone(),
                     name: meter.name.clone(),
                     lack,
@@ -57,7 +57,7 @@ impl Metered {
                     words: words(&account.id, meter, &figures),
                 });
             }
-            draws.push(Draw {
+            draws.push(MeterCharge {
                 meter: state.id,
                 start: figures.start,
                 counts,
@@ -72,7 +72,7 @@ impl Metered {
     }
 
     /// Holds what was noted.
-    pub(crate) fn hold(&mut self, turn: &mut Turn<'_>) -> Result<(), Fault> {
+    pub(crate) fn hold(&mut self, turn: &mut ApplyContext<'_>) -> Result<(), Fault> {
         self.each(turn, "", |_, state, draw| {
             state.figures.held = state.figures.held.saturating_add(draw.open);
         })
@@ -81,12 +81,12 @@ impl Metered {
     /// Changes each meter that counts the call, also by the model that it reports. One that was removed is passed over.
     fn each(
         &mut self,
-        turn: &mut Turn<'_>,
+        turn: &mut ApplyContext<'_>,
         model: &str,
-        mut change: impl FnMut(&AccountId, &mut MeterState, &mut Draw),
+        mut change: impl FnMut(&AccountId, &mut MeterState, &mut MeterCharge),
     ) -> Result<(), Fault> {
         for (id, draws) in &mut self.draws {
-            let mut account = turn.need::<Account>(id)?;
+            let mut account = turn.require::<Account>(id)?;
             turn_over(turn, &mut account)?;
             for state in account.meters.iter_mut().flatten() {
                 let Some(draw) = draws.iter_mut().find(|draw| draw.meter == state.id) else {
@@ -120,7 +120,7 @@ pub(crate) enum Settled {
 
 /// Brings the meters up to what a hold has been charged by now; gives in words what of it belongs to periods that are over.
 pub(crate) fn settle(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     hold: &mut Hold,
     settled: Settled,
     model: &str,
@@ -171,16 +171,20 @@ pub(crate) fn settle(
 }
 
 /// A period in which nothing was counted needs no timer, and leaves no entry.
-fn mark_used(turn: &mut Turn<'_>, id: &AccountId, state: &mut MeterState) {
+fn mark_used(turn: &mut ApplyContext<'_>, id: &AccountId, state: &mut MeterState) {
     if !std::mem::replace(&mut state.figures.is_used, true)
         && let Some(end) = state.figures.end(&state.meter)
     {
-        turn.arm(end, DueWork::PeriodEnd(id.clone()));
+        turn.schedule(end, Timer::PeriodEnd(id.clone()));
     }
 }
 
 /// Tells of a threshold that is reached, once a period; of several at a stroke, of the highest.
-pub(crate) fn alert(turn: &mut Turn<'_>, id: &AccountId, state: &mut MeterState) -> Result<(), Fault> {
+pub(crate) fn alert(
+    turn: &mut ApplyContext<'_>,
+    id: &AccountId,
+    state: &mut MeterState,
+) -> Result<(), Fault> {
     let mut highest = None;
     for percent in &state.meter.alerts {
         if state.figures.reach(&state.meter, *percent) && !state.figures.alerted.contains(percent) {
@@ -198,7 +202,7 @@ pub(crate) fn alert(turn: &mut Turn<'_>, id: &AccountId, state: &mut MeterState)
 }
 
 /// Closes the periods that are over. Whoever writes a meter does this first, and so does due work: once, whichever is first.
-pub(crate) fn turn_over(turn: &mut Turn<'_>, account: &mut Record<Account>) -> Result<(), Fault> {
+pub(crate) fn turn_over(turn: &mut ApplyContext<'_>, account: &mut Record<Account>) -> Result<(), Fault> {
     for state in account.row.meters.iter_mut().flatten() {
         let present = state.at(turn.now());
         if present.start != state.figures.start && state.figures.is_used {
@@ -210,7 +214,7 @@ pub(crate) fn turn_over(turn: &mut Turn<'_>, account: &mut Record<Account>) -> R
 }
 
 /// A period's end is due; gives how many meters were looked at.
-pub(crate) fn end_periods(turn: &mut Turn<'_>, id: &AccountId) -> Result<usize, Fault> {
+pub(crate) fn end_periods(turn: &mut ApplyContext<'_>, id: &AccountId) -> Result<usize, Fault> {
     // A session's account goes with the session.
     let Some(mut account) = turn.find::<Account>(id)? else {
         return Ok(0);
@@ -221,9 +225,9 @@ pub(crate) fn end_periods(turn: &mut Turn<'_>, id: &AccountId) -> Result<usize, 
     Ok(meters)
 }
 
-fn entry(turn: &Turn<'_>, kind: Kind, id: &AccountId, state: &MeterState) -> Result<Entry, Fault> {
+fn entry(turn: &ApplyContext<'_>, kind: Kind, id: &AccountId, state: &MeterState) -> Result<Entry, Fault> {
     let mut entry = match id {
-        AccountId::Session(session) => turn.entry_of(kind, &turn.need::<Session>(session)?),
+        AccountId::Session(session) => turn.entry_of(kind, &turn.require::<Session>(session)?),
         AccountId::Organization(of) | AccountId::Agent(of, _) | AccountId::Guard(of, _) => Entry {
             organization_id: of.to_string(),
             ..turn.entry(kind)
@@ -233,7 +237,7 @@ fn entry(turn: &Turn<'_>, kind: Kind, id: &AccountId, state: &MeterState) -> Res
     Ok(entry)
 }
 
-pub(crate) fn words(id: &AccountId, meter: &Meter, figures: &Figures) -> String {
+pub(crate) fn words(id: &AccountId, meter: &Meter, figures: &PeriodUsage) -> String {
     let (name, unit) = (&meter.name, meter.unit);
     let span = match meter.period {
         Period::Total => "in all".to_owned(),

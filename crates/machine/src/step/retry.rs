@@ -1,11 +1,11 @@
 //! A call that was decided before gets what was said then, unless that no longer holds.
 
-use audit::facts::Grounds;
+use audit::facts::DecisionInputs;
 use decision::{Facts, HumanDecision, Rule, Status, Terminal, Transition, Verdict};
 
-use crate::active_halts::Stops;
+use crate::active_halts::ActiveHalts;
 use crate::command::{Params, PreExec};
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::guard::path::GuardPath;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
@@ -16,27 +16,27 @@ use crate::version::Feature;
 
 /// Answers a call that was decided before. Whatever no longer holds becomes a denial with an entry of its own, which
 /// trips nothing and moves no counter.
-pub(crate) fn answer_again(
-    turn: &mut Turn<'_>,
+pub(crate) fn answer_retry(
+    turn: &mut ApplyContext<'_>,
     session: &Record<Session>,
     call: &PreExec,
     mut earlier: Record<Call>,
-) -> Done {
+) -> ApplyResult {
     if earlier.phase == Phase::Denied {
         return Ok(repeat(earlier.row.answer));
     }
     let path = GuardPath::of(&*turn.rows, session)?;
-    let people = People::of(turn, call, &earlier)?;
-    let stops = Stops::on(&*turn.rows, session, Some(&session.id), &path)?;
-    let grounds = Grounds {
+    let people = ApprovalState::of(turn, call, &earlier)?;
+    let stops = ActiveHalts::on(&*turn.rows, session, Some(&session.id), &path)?;
+    let grounds = DecisionInputs {
         about: about(&path, call),
         enforced: facts(session, call, &earlier, &people, &stops),
         observed: None,
     };
     let (decision, facts) = decide_on(turn, &grounds, call);
     match (earlier.phase, decision.verdict) {
-        (Phase::Held, Verdict::Allow) => return Ok(repeat(earlier.row.answer)),
-        (Phase::Waiting, Verdict::Hitl) => {
+        (Phase::Allowed, Verdict::Allow) => return Ok(repeat(earlier.row.answer)),
+        (Phase::AwaitingApproval, Verdict::Hitl) => {
             let answer = VerdictReply {
                 reason: decision.reason,
                 also: Vec::new(),
@@ -82,15 +82,15 @@ pub(crate) fn answer_again(
 }
 
 /// What people have said of the call so far.
-struct People {
+struct ApprovalState {
     /// They put it off, or handed it up.
     put_off: Option<Transition>,
     /// What rule 4 looks at where the call never runs.
     over: Transition,
 }
 
-impl People {
-    fn of(turn: &Turn<'_>, call: &PreExec, earlier: &Call) -> Result<Self, Fault> {
+impl ApprovalState {
+    fn of(turn: &ApplyContext<'_>, call: &PreExec, earlier: &Call) -> Result<Self, Fault> {
         let approval = match &earlier.approval {
             Some(id) => turn.find::<Approval>(id)?,
             None => None,
@@ -123,8 +123,8 @@ fn facts(
     session: &Session,
     call: &PreExec,
     earlier: &Call,
-    people: &People,
-    stops: &Stops,
+    people: &ApprovalState,
+    stops: &ActiveHalts,
 ) -> Facts<'static> {
     let facts = Facts {
         halt: stops.halt.clone(),
@@ -140,15 +140,15 @@ fn facts(
     };
     match earlier.phase {
         // An ALLOW is not given again under a pause: it would be a question now.
-        Phase::Held => Facts {
+        Phase::Allowed => Facts {
             halt: stops.any_call().cloned(),
             ..facts
         },
-        Phase::Denied | Phase::DeniedForNow | Phase::Settled { .. } | Phase::Expired(_) => Facts {
+        Phase::Denied | Phase::DeniedRetryable | Phase::Settled { .. } | Phase::Expired(_) => Facts {
             nonce_seen: true,
             ..facts
         },
-        Phase::Waiting => Facts {
+        Phase::AwaitingApproval => Facts {
             status: status(session, call.call_number, people.put_off.is_some()),
             malformed: call.params == Params::Malformed,
             transition: people.put_off,

@@ -4,12 +4,12 @@ use audit::{Entry, Kind};
 use decision::{GuardId, RequestId, SessionId};
 
 use crate::active_halts;
-use crate::context::Turn;
+use crate::context::ApplyContext;
 use crate::event::Event;
 use crate::guard::path::{GuardPath, branch};
 use crate::row::{
-    Account, DueWork, Fault, Key, Latch, LatchScope, Record, Requester, Run, SESSION_IDLE, SESSION_KEPT,
-    SESSION_TTL, Session, SessionStatus, Stay, Table, Tally, Trip,
+    Account, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, Run, SESSION_IDLE,
+    SESSION_KEPT, SESSION_TTL, ScopeState, Session, SessionStatus, Table, Timer, Trip,
 };
 use crate::scope::{AccountId, Scope};
 use crate::step::counters::tally;
@@ -24,17 +24,17 @@ pub(crate) const DUE_MAX: usize = 256;
 
 /// Arms the first look whether the session is silent: whether it has to end, and before silence was read off the
 /// clock, whether it is stale.
-pub(crate) fn arm_idle(turn: &mut Turn<'_>, session: &Session, id: &SessionId) {
+pub(crate) fn arm_idle(turn: &mut ApplyContext<'_>, session: &Session, id: &SessionId) {
     let span = if turn.has(Feature::SilenceIsRead) {
         session.ttl()
     } else {
         SESSION_IDLE
     };
-    turn.arm(turn.now().plus(span), DueWork::SessionIdle(id.clone()));
+    turn.schedule(turn.now().plus(span), Timer::SessionIdle(id.clone()));
 }
 
 /// A stale session is heard from again.
-pub(crate) fn wake(turn: &mut Turn<'_>, session: &mut Record<Session>) {
+pub(crate) fn wake(turn: &mut ApplyContext<'_>, session: &mut Record<Session>) {
     session.status = SessionStatus::Active;
     if turn.has(Feature::SilenceIsRead) {
         // The timer of its end is armed, and finds out when it is due.
@@ -42,12 +42,12 @@ pub(crate) fn wake(turn: &mut Turn<'_>, session: &mut Record<Session>) {
     }
     // One timer a session: that of its end gives way to that of its silence.
     let end = session.last_activity.plus(SESSION_TTL);
-    turn.disarm(end, DueWork::SessionIdle(session.id.clone()));
+    turn.disarm(end, Timer::SessionIdle(session.id.clone()));
     arm_idle(turn, session, &session.id);
 }
 
 /// Writes a new session, its index, and counts it.
-pub(crate) fn insert(turn: &mut Turn<'_>, session: Record<Session>) -> Result<(), Fault> {
+pub(crate) fn insert(turn: &mut ApplyContext<'_>, session: Record<Session>) -> Result<(), Fault> {
     let mut session = session;
     tally(turn, &session, |_, tally| {
         tally.open = tally.open.saturating_add(1);
@@ -57,7 +57,7 @@ pub(crate) fn insert(turn: &mut Turn<'_>, session: Record<Session>) -> Result<()
     if let Some(id) = run_of(&session) {
         // Whoever has the name still is past its time, and its rows are being removed.
         if let Some(before) = turn.find::<Run>(&id)? {
-            let mut before = turn.need::<Session>(&before.session)?;
+            let mut before = turn.require::<Session>(&before.session)?;
             before.key = None;
             turn.save(before);
         }
@@ -77,7 +77,7 @@ fn run_of(session: &Session) -> Option<<Run as Table>::Id> {
 }
 
 /// Its agent, or nobody, ends the session: whoever names the run again opens another one.
-pub(crate) fn forget_run(turn: &mut Turn<'_>, session: &mut Session) {
+pub(crate) fn forget_run(turn: &mut ApplyContext<'_>, session: &mut Session) {
     if let Some(id) = run_of(session) {
         turn.remove::<Run>(&id);
         session.key = None;
@@ -86,19 +86,19 @@ pub(crate) fn forget_run(turn: &mut Turn<'_>, session: &mut Session) {
 
 /// Notes of an agent which guards it is under: their halts go with it. Sessions of earlier versions come to it with their
 /// first call.
-pub(crate) fn enter_guards(turn: &mut Turn<'_>, session: &mut Record<Session>) -> Result<(), Fault> {
+pub(crate) fn enter_guards(turn: &mut ApplyContext<'_>, session: &mut Record<Session>) -> Result<(), Fault> {
     if session.is_followed.is_some() || session.guard.is_none() || !turn.has(Feature::HaltsFollow) {
         return Ok(());
     }
     session.is_followed = Some(true);
-    of_guards(turn, session, Tally::enter)
+    of_guards(turn, session, ScopeState::enter)
 }
 
 /// Changes what an agent's tally says of the guards that a session is under.
 fn of_guards(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &Session,
-    change: impl Fn(&mut Tally, &GuardId),
+    change: impl Fn(&mut ScopeState, &GuardId),
 ) -> Result<(), Fault> {
     if session.is_followed.is_none() {
         return Ok(());
@@ -131,7 +131,7 @@ pub(crate) struct Ended {
 /// Ends a session: what waits is cancelled, what is held is settled (so many at once), the rows stay for a
 /// while.
 pub(crate) fn terminate(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     mut session: Record<Session>,
     by: &str,
     why: &str,
@@ -153,14 +153,14 @@ pub(crate) fn terminate(
     });
     let (id, kept) = (session.id.clone(), session.kept());
     turn.save(session);
-    turn.arm(turn.now().plus(kept), DueWork::SessionRemoval(id.clone()));
+    turn.schedule(turn.now().plus(kept), Timer::SessionRemoval(id.clone()));
     let settled = settle_ended(turn, &id, limit)?;
-    turn.tell(Event::SessionClosed { session: id });
+    turn.emit(Event::SessionClosed { session: id });
     Ok(Ended { sequence, settled })
 }
 
 /// Looks whether a session was heard from; arms the next look. Gives how many rows that took.
-pub(crate) fn idle(turn: &mut Turn<'_>, id: SessionId, left: usize) -> Result<usize, Fault> {
+pub(crate) fn idle(turn: &mut ApplyContext<'_>, id: SessionId, left: usize) -> Result<usize, Fault> {
     let Some(mut session) = turn.find::<Session>(&id)? else {
         return Ok(1);
     };
@@ -196,12 +196,16 @@ pub(crate) fn idle(turn: &mut Turn<'_>, id: SessionId, left: usize) -> Result<us
             end
         }
     };
-    turn.arm(again.max(now.just_after()), DueWork::SessionIdle(id));
+    turn.schedule(again.max(now.just_after()), Timer::SessionIdle(id));
     Ok(1)
 }
 
 /// Settles what an ended session holds, so many holds at a time; gives how many it did.
-pub(crate) fn settle_ended(turn: &mut Turn<'_>, id: &SessionId, limit: usize) -> Result<usize, Fault> {
+pub(crate) fn settle_ended(
+    turn: &mut ApplyContext<'_>,
+    id: &SessionId,
+    limit: usize,
+) -> Result<usize, Fault> {
     if turn.find::<Session>(id)?.is_none() {
         return Ok(0);
     }
@@ -218,7 +222,7 @@ pub(crate) fn settle_ended(turn: &mut Turn<'_>, id: &SessionId, limit: usize) ->
                 return Err(Fault::WrongRow(key));
             };
             if settled == limit {
-                turn.arm(turn.now().just_after(), DueWork::SessionEnd(id.clone()));
+                turn.schedule(turn.now().just_after(), Timer::SessionEnd(id.clone()));
                 return Ok(settled);
             }
             if expire_hold(turn, id, number, "session ended")? {
@@ -233,12 +237,12 @@ pub(crate) fn settle_ended(turn: &mut Turn<'_>, id: &SessionId, limit: usize) ->
 }
 
 /// Removes an ended session's rows, so many at a time, its own row last; gives how many it did.
-pub(crate) fn remove(turn: &mut Turn<'_>, id: SessionId, limit: usize) -> Result<usize, Fault> {
+pub(crate) fn remove(turn: &mut ApplyContext<'_>, id: SessionId, limit: usize) -> Result<usize, Fault> {
     let Some(session) = turn.find::<Session>(&id)? else {
         return Ok(1);
     };
     if follows_a_halt(turn, &session)? {
-        turn.arm(turn.now().plus(SESSION_KEPT), DueWork::SessionRemoval(id));
+        turn.schedule(turn.now().plus(SESSION_KEPT), Timer::SessionRemoval(id));
         return Ok(1);
     }
     // After a long outage its holds may be open still: their money goes back to the accounts first.
@@ -254,13 +258,13 @@ pub(crate) fn remove(turn: &mut Turn<'_>, id: SessionId, limit: usize) -> Result
         }
     }
     if left == 0 {
-        turn.arm(turn.now().just_after(), DueWork::SessionRemoval(id));
+        turn.schedule(turn.now().just_after(), Timer::SessionRemoval(id));
         return Ok(limit);
     }
     if let Some(trip) = session.trip.clone() {
         lose_tripped(turn, &session, &trip)?;
     }
-    of_guards(turn, &session, Tally::forget)?;
+    of_guards(turn, &session, ScopeState::forget)?;
     turn.remove::<Account>(&AccountId::Session(id.clone()));
     // A halt of what is gone could never be released: its id comes to nobody again.
     halts::forget(turn, &Scope::Session(id.clone()))?;
@@ -273,10 +277,10 @@ pub(crate) fn remove(turn: &mut Turn<'_>, id: SessionId, limit: usize) -> Result
 }
 
 /// Says whether an ended session is why its agent's others are stopped: its rows stay until that halt is released.
-fn follows_a_halt(turn: &Turn<'_>, session: &Session) -> Result<bool, Fault> {
-    let stay = Stay {
+fn follows_a_halt(turn: &ApplyContext<'_>, session: &Session) -> Result<bool, Fault> {
+    let stay = GuardMembership {
         left_at: session.ended_at,
-        ..Stay::default()
+        ..GuardMembership::default()
     };
     if session.is_followed.is_some() {
         for (scope, _) in branch(&*turn.rows, &session.organization, session.guard.as_ref())? {
@@ -291,7 +295,7 @@ fn follows_a_halt(turn: &Turn<'_>, session: &Session) -> Result<bool, Fault> {
 }
 
 /// The latches above a tripped session outlive it: a guard's, and an agent's where its guards say so.
-fn lose_tripped(turn: &mut Turn<'_>, session: &Record<Session>, trip: &Trip) -> Result<(), Fault> {
+fn lose_tripped(turn: &mut ApplyContext<'_>, session: &Record<Session>, trip: &Trip) -> Result<(), Fault> {
     let stays = turn.has(Feature::LatchesStay);
     let of_agent = stays && GuardPath::of(&*turn.rows, session)?.effective().latch_scope == LatchScope::Agent;
     tally(turn, session, |of, tally| {

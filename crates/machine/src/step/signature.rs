@@ -1,10 +1,10 @@
 //! Whether a person gave an order, or a node only says so.
 
-use audit::signed_command::{Authorities, Order, Proof, Signature, Statement, Verb, person};
+use audit::signed_command::{AdminCommand, CommandKind, Proof, Signature, Statement, TrustStore, person};
 use decision::{DurationNs, OrganizationId};
 
 use crate::command::{Command, Principal};
-use crate::context::{Done, Turn};
+use crate::context::{ApplyContext, ApplyResult};
 use crate::row::{Credential, Fault, Read as _, Revoked};
 use crate::signed_command;
 use crate::version::Feature;
@@ -15,22 +15,22 @@ pub const ORDER_GOOD: DurationNs = DurationNs::from_secs(300);
 /// Refuses an order that has to be signed and is not; a proof that holds goes into the order's entries.
 ///
 /// INVARIANT: a signed order is carried out once: its request id is remembered far longer than its signature is good.
-pub(crate) fn admit(turn: &mut Turn<'_>, command: &Command) -> Done<()> {
+pub(crate) fn admit(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResult<()> {
     let (Some(by), Some(order)) = (command.by(), signed_command::of(command)) else {
         return Ok(());
     };
     if !turn.has(Feature::OrdersAreSigned) {
         return Ok(());
     }
-    let present = turn.rows.get::<Authorities>(&())?;
-    let next = Authorities::of(&order);
-    let judges = Vec::from_iter(Authorities::judges(present.as_ref(), next.as_ref()));
+    let present = turn.rows.get::<TrustStore>(&())?;
+    let next = TrustStore::of(&order);
+    let judges = Vec::from_iter(TrustStore::judges(present.as_ref(), next.as_ref()));
     let (verb, Some(first)) = (order.verb, judges.first()) else {
         return Ok(());
     };
     let own = by.organization.as_ref().map(OrganizationId::as_str);
     if !verb.is_for(&by.name) || person(&by.name).is_none_or(|(named, _)| named != own) {
-        return Err(turn.not_yours(by, format!("{verb}: that is not for its role")));
+        return Err(turn.permission_denied(by, format!("{verb}: that is not for its role")));
     }
     let proof = match &by.signature {
         Some(signature) => proven(turn, by, order, signature, &judges)?,
@@ -38,15 +38,17 @@ pub(crate) fn admit(turn: &mut Turn<'_>, command: &Command) -> Done<()> {
     };
     match proof {
         Ok(proof) => turn.proof = Some(proof),
-        Err(why) if first.demand(verb, &by.name) => return Err(turn.not_yours(by, format!("{verb}: {why}"))),
+        Err(why) if first.demand(verb, &by.name) => {
+            return Err(turn.permission_denied(by, format!("{verb}: {why}")));
+        }
         Err(_node_is_believed) => {}
     }
     Ok(())
 }
 
-const fn unsigned(verb: Verb) -> &'static str {
+const fn unsigned(verb: CommandKind) -> &'static str {
     match verb {
-        Verb::SetAuthorities => "the order is not signed",
+        CommandKind::SetAuthorities => "the order is not signed",
         _ => {
             "the order is not signed, and the cluster has require_signed_orders: use the command line, or a browser that \
              `haltgate console` has signed in; who cannot is named by `haltgate authorities set --unsigned`"
@@ -56,11 +58,11 @@ const fn unsigned(verb: Verb) -> &'static str {
 
 /// The proof as it stands in the chain, or why there is none.
 fn proven(
-    turn: &Turn<'_>,
+    turn: &ApplyContext<'_>,
     by: &Principal,
-    order: Order,
+    order: AdminCommand,
     signature: &Signature,
-    judges: &[&Authorities],
+    judges: &[&TrustStore],
 ) -> Result<Result<String, String>, Fault> {
     let (at, now) = (signature.at, turn.clock());
     if at.since(now).max(now.since(at)) > ORDER_GOOD {

@@ -6,7 +6,7 @@ use decision::{Decision, NanoUsd, Reason};
 
 use crate::active_halts::scope_of;
 use crate::command::PreExec;
-use crate::context::Turn;
+use crate::context::ApplyContext;
 use crate::guard::path::GuardPath;
 use crate::row::{Record, Session};
 
@@ -21,7 +21,7 @@ pub(crate) struct Recorded<'r> {
 
 /// Records a verdict; gives its sequence.
 pub(crate) fn record(
-    turn: &mut Turn<'_>,
+    turn: &mut ApplyContext<'_>,
     session: &Record<Session>,
     call: &PreExec,
     decision: &Decision,

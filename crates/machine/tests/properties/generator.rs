@@ -7,8 +7,8 @@ use decision::{
     AgentId, ApprovalId, Digest, DurationNs, NanoUsd, OrganizationId, SessionId, SessionKey, ToolName,
 };
 use machine::command::{
-    Correct, EndSession, Engage, GrantBudget, Init, Limit, Members, Params, PostExec, PreExec, PutGuard,
-    Redeem, RefusedAtEdge, Register, RegisterKey, Release, Seen, SessionAct, SetBudget,
+    AdjustSpend, EndSession, Engage, GrantBudget, Init, Limit, Members, Params, PostExec, PreExec, PutGuard,
+    RecordAuthFailure, RecordHeartbeats, Redeem, Register, RegisterKey, Release, SessionAct, SetBudget,
 };
 use machine::reply::Reply;
 use machine::row::Approval;
@@ -167,7 +167,7 @@ impl Cast {
                 Command::PreExec(self.follow(rows, id, &approval, *successor, *changed, *request)?)
             }
             Step::Report(report) => Command::PostExec(self.post_exec(rows, report)?),
-            Step::Seen(place) => Command::Seen(Seen {
+            Step::Seen(place) => Command::RecordHeartbeats(RecordHeartbeats {
                 sessions: vec![self.session_at(*place)?.0.clone()],
             }),
             Step::End(place) => {
@@ -242,7 +242,7 @@ impl Cast {
                 by: root(),
                 change: "add-learner 5".into(),
             }),
-            Step::Refused => Command::Refused(RefusedAtEdge {
+            Step::Refused => Command::Refused(RecordAuthFailure {
                 by: agent_of(0),
                 rpc: "Engage".into(),
                 why: "an agent engages nothing".into(),
@@ -482,7 +482,7 @@ impl Cast {
                     .map_or(NanoUsd::ZERO, |account| account.spent);
                 let amount = amount.map_or(NanoUsd::ZERO.saturating_sub(all), NanoUsd::new);
                 let request = operators(*request, &format!("correct {account} {amount}"));
-                Command::Correct(Correct {
+                Command::AdjustSpend(AdjustSpend {
                     by,
                     account,
                     amount,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use audit::Entry;
 use decision::Timestamp;
 use machine::row::{Key, Row};
-use machine::{Applied, Batch, Change, Command, Context, Position, VERSION, Working, apply};
+use machine::{Applied, ApplyInput, Batch, Change, Command, Overlay, Position, VERSION, apply};
 
 /// The batch at a place of the log.
 pub fn batch(place: usize, now: u64, commands: Vec<Command>) -> Batch {
@@ -21,7 +21,7 @@ pub fn batch(place: usize, now: u64, commands: Vec<Command>) -> Batch {
 
 /// Applies one batch to rows in memory, after the entries of those before it.
 pub fn run(rows: &mut BTreeMap<Key, Row>, chain: &[Entry], place: usize, batch: &Batch) -> Applied {
-    let context = Context {
+    let context = ApplyInput {
         at: Position {
             term: 1,
             index: u64::try_from(place).unwrap() + 1,
@@ -29,7 +29,7 @@ pub fn run(rows: &mut BTreeMap<Key, Row>, chain: &[Entry], place: usize, batch: 
         members: &[],
         entries: &chain,
     };
-    let mut working = Working::over(rows);
+    let mut working = Overlay::over(rows);
     let applied = apply(&mut working, context, batch).unwrap();
     for change in working.into_changes() {
         match change {

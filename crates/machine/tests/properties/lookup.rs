@@ -3,7 +3,7 @@
 use audit::{Entry, Seal, Signer};
 use decision::params::json::Value;
 use decision::{ApprovalId, Digest, NanoUsd, SessionId};
-use machine::command::{Decide, Params, PreExec, RuleFacts, Ruling, Successor};
+use machine::command::{ApprovalDecision, Decide, Params, PreExec, RuleFacts, Successor};
 use machine::row::Approval;
 use machine::row::{Key, Read as _, Row};
 use machine::{AccountId, Command, Entries as _, GuardPath, Scope};
@@ -19,7 +19,7 @@ pub fn facts(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<Rul
     let text = arguments(digest);
     let value = Value::parse(&text, 8).unwrap();
     let params = (call.params != Params::HashOnly).then_some(&value);
-    let facts = machine::guard::evaluate::judge(
+    let facts = machine::guard::evaluate::evaluate_arguments(
         &leash,
         &session,
         call,
@@ -85,11 +85,11 @@ pub fn person_about(rows: &Rows, step: &Step) -> Option<Command> {
         } => {
             let (id, approval) = approval_at(rows, *approval)?;
             let ruling = match *ruling {
-                Said::Approve => Ruling::Approve,
-                Said::Reject => Ruling::Reject,
-                Said::Defer => Ruling::Defer,
-                Said::Escalate => Ruling::Escalate,
-                Said::Modify(number, nonce) => Ruling::Modify(Successor {
+                Said::Approve => ApprovalDecision::Approve,
+                Said::Reject => ApprovalDecision::Reject,
+                Said::Defer => ApprovalDecision::Defer,
+                Said::Escalate => ApprovalDecision::Escalate,
+                Said::Modify(number, nonce) => ApprovalDecision::Modify(Successor {
                     call_number: 0,
                     nonce,
                     digest: digest(number),

@@ -6,12 +6,14 @@ use decision::breaker::limits::Rate;
 use decision::breaker::patterns::{Cycle, ErrorRate, Storm};
 use decision::catalogue::{Catalogue, ToolFact};
 use decision::facts::Mode;
-use decision::policy::{self, Decimal, Effect, Expr, Given, LabelTest, Predicate, Scalar, Test};
+use decision::policy::{self, Decimal, Effect, Expr, LabelTest, Predicate, Scalar, StateCondition, Test};
 use decision::{
     AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, OrganizationId, PerBillion, Period,
     RequestId, Rule, RuleId, ToolPattern,
 };
-use machine::command::{AgentPattern, Carve, MeterChange, Principal, Request, ReturnSlice, SetMeter};
+use machine::command::{
+    AgentPattern, AllocateBudget, MeterChange, Principal, Request, ReturnSlice, SetMeter,
+};
 use machine::row::meter::{Meter, Unit};
 use machine::{
     AccountId, BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy,
@@ -319,7 +321,7 @@ pub fn slice(kind: usize, amount: Option<i64>, id: u16) -> Command {
     let (by, justification) = (root(), String::new());
     let request = operators(id, &format!("slice {kind} {amount:?}"));
     match amount {
-        Some(amount) => Command::Carve(Carve {
+        Some(amount) => Command::AllocateBudget(AllocateBudget {
             by,
             account: ACCOUNTS[source].parse().unwrap(),
             guard: decision::GuardId::parse(guard).unwrap(),
@@ -350,9 +352,9 @@ fn with_labels(guard: Guard) -> Guard {
     };
     let tainted = policy::Rule {
         expr: Expr::parse("args.a == 2 || 'tool.unlisted' in signals").ok(),
-        given: Some(Given {
+        given: Some(StateCondition {
             labels: vec![test],
-            ..Given::default()
+            ..StateCondition::default()
         }),
         labels: Some(vec![word("blocked")]),
         points: Some(7),

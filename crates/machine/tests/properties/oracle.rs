@@ -301,7 +301,7 @@ impl Promises {
         for (command, reply) in batch.commands.iter().zip(&applied.replies) {
             match (command, reply) {
                 // A remembered answer books nothing again; within a batch, one answer counts once.
-                (Command::Correct(correct), Reply::Account(_, place)) if place.sequence > head => {
+                (Command::AdjustSpend(correct), Reply::Account(_, place)) if place.sequence > head => {
                     let entry = applied
                         .entries
                         .iter()

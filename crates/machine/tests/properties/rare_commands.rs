@@ -3,8 +3,8 @@
 use decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId};
 use machine::Command;
 use machine::command::{
-    ChannelTold, ConsoleUsed, EndConsole, Identities, IssueCredential, OpenConsole, Principal, PutBundle,
-    RetireKey, RevokeCredential,
+    AdvanceChannelCursor, ConsoleUsed, EndConsole, IssueCredential, OpenConsole, Principal, PutBundle,
+    RetireKey, RevokeCredential, SetRevocation,
 };
 
 use super::names::{GUARDS, guards, person, request, root};
@@ -34,7 +34,7 @@ pub fn seldom(number: u32) -> Command {
             reason: why,
             request,
         }),
-        2 => Command::Identities(Identities {
+        2 => Command::SetRevocation(SetRevocation {
             by,
             mark: person(1).name,
             revoke: dice(3, 2) == 0,
@@ -62,7 +62,7 @@ pub fn seldom(number: u32) -> Command {
             only: None,
             reason: why,
         }),
-        6 => Command::ChannelTold(ChannelTold {
+        6 => Command::AdvanceChannelCursor(AdvanceChannelCursor {
             channel: why,
             to: u64::from(number % 100),
         }),

@@ -1,6 +1,6 @@
 //! One random step: few names, small amounts, edges of time and of call numbers.
 
-use machine::command::Act;
+use machine::command::SessionAction;
 use machine::row::HaltMode;
 use proptest::prelude::*;
 
@@ -85,7 +85,7 @@ pub enum Step {
     ClearLabels(usize, u16),
     Act {
         session: usize,
-        act: Act,
+        act: SessionAction,
         request: u16,
     },
     Decide {
@@ -225,12 +225,12 @@ fn registers() -> impl Strategy<Value = Step> {
     })
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn act() -> impl Strategy<Value = SessionAction> {
     prop_oneof![
-        6 => Just(Act::ResetCircuit),
-        1 => Just(Act::Pause),
-        2 => Just(Act::Resume),
-        1 => Just(Act::Terminate),
+        6 => Just(SessionAction::ResetCircuit),
+        1 => Just(SessionAction::Pause),
+        2 => Just(SessionAction::Resume),
+        1 => Just(SessionAction::Terminate),
     ]
 }
 

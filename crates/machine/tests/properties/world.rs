@@ -2,7 +2,7 @@
 
 use audit::Entry;
 use decision::{NanoUsd, SessionId};
-use machine::command::{Act, Release, ResetLatch, SessionAct};
+use machine::command::{Release, ResetLatch, SessionAct, SessionAction};
 use machine::reply::{Refusal, Reply};
 use machine::row::{Key, Row, Session};
 use machine::{AccountId, Applied, Batch, Command, Scope, invariants};
@@ -55,7 +55,7 @@ impl World {
             self.commit(vec![Command::Session(SessionAct {
                 by: root(),
                 session,
-                act: Act::Terminate,
+                act: SessionAction::Terminate,
                 justification: String::new(),
                 request,
             })])?;
@@ -80,7 +80,7 @@ impl World {
         }
         // So is what a tripped session latched, until somebody resets it.
         let latched = |(key, row): (&Key, &Row)| match (key, row) {
-            (Key::Tally(scope), Row::Tally(_)) => Some(scope.clone()),
+            (Key::Tally(scope), Row::ScopeState(_)) => Some(scope.clone()),
             _ => None,
         };
         let latches: Vec<_> = self.rows.iter().filter_map(latched).collect();

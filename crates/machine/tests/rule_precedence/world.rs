@@ -6,8 +6,8 @@ use decision::breaker::limits::Rate;
 use decision::{AgentId, ApprovalId, Breakers, Digest, DurationNs, NanoUsd, OrganizationId, SessionId};
 use decision::{GuardId, ToolName};
 use machine::command::{
-    Act, AgentPattern, Correct, Decide, Engage, Init, Limit, Params, PostExec, PreExec, Principal, PutGuard,
-    Register, Request, RuleFacts, Ruling, SessionAct, SetBudget,
+    AdjustSpend, AgentPattern, ApprovalDecision, Decide, Engage, Init, Limit, Params, PostExec, PreExec,
+    Principal, PutGuard, Register, Request, RuleFacts, SessionAct, SessionAction, SetBudget,
 };
 use machine::reply::{Reply, VerdictReply};
 use machine::row::{HaltMode, Key, Row, Session};
@@ -157,7 +157,7 @@ impl World {
     /// Books on the session's account, so that less is left of it.
     pub fn correct(&mut self, amount: i64) {
         let request = self.request();
-        self.apply(Command::Correct(Correct {
+        self.apply(Command::AdjustSpend(AdjustSpend {
             by: root(),
             account: self.own().parse().unwrap(),
             amount: NanoUsd::new(amount),
@@ -185,7 +185,7 @@ impl World {
         self.apply(Command::Session(SessionAct {
             by: root(),
             session: self.session.clone(),
-            act: Act::Terminate,
+            act: SessionAction::Terminate,
             justification: "so".into(),
             request,
         }));
@@ -233,7 +233,7 @@ impl World {
                 signature: None,
             },
             approval: id.clone(),
-            ruling: Ruling::Approve,
+            ruling: ApprovalDecision::Approve,
             info_digest,
             note: String::new(),
             request,

@@ -5,7 +5,7 @@ use decision::{ApprovalId, CredentialId, Digest, OrganizationId, RuleId, Session
 use goldenscript::ArgumentConsumer;
 use machine::Command;
 use machine::command::{
-    ConsoleUsed, Decide, EndConsole, OpenConsole, Principal, RuleFacts, Ruling, Successor,
+    ApprovalDecision, ConsoleUsed, Decide, EndConsole, OpenConsole, Principal, RuleFacts, Successor,
 };
 use machine::row::{Key, Row};
 
@@ -72,13 +72,13 @@ impl Script {
             },
         };
         let ruling = match name {
-            "approve" => Ruling::Approve,
-            "reject" => Ruling::Reject,
-            "defer" => Ruling::Defer,
-            "escalate" => Ruling::Escalate,
+            "approve" => ApprovalDecision::Approve,
+            "reject" => ApprovalDecision::Reject,
+            "defer" => ApprovalDecision::Defer,
+            "escalate" => ApprovalDecision::Escalate,
             _ => {
                 let params = args.take_key("params").unwrap_or("{}").as_bytes().to_vec();
-                Ruling::Modify(Successor {
+                ApprovalDecision::Modify(Successor {
                     call_number: number(args, "n", 0)?,
                     nonce: number(args, "nonce", 0)?,
                     digest: decision::params::inspect(&params)

@@ -31,7 +31,7 @@ impl Script {
                     &BTreeMap::new(),
                     (call.params == Params::Clear).then_some(&params),
                 );
-                call.rules = evaluate::judge(
+                call.rules = evaluate::evaluate_arguments(
                     &GuardPath::of(&self.rows, &session)?,
                     &session,
                     &call,

@@ -88,7 +88,7 @@ pub fn verdict(answer: &VerdictReply) -> String {
         told.push_str(" ticket");
     }
     for warning in &answer.warnings {
-        told.push_str(&format!(" near {}", warning.word()));
+        told.push_str(&format!(" near {}", warning.as_str()));
     }
     if let Some(because) = &answer.because {
         told.push_str(&format!(" | {because}"));

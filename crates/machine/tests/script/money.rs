@@ -2,7 +2,9 @@
 
 use decision::{GuardId, MeterName, NanoUsd, Pattern, Period};
 use goldenscript::ArgumentConsumer;
-use machine::command::{Carve, Correct, GrantBudget, Limit, MeterChange, ReturnSlice, SetBudget, SetMeter};
+use machine::command::{
+    AdjustSpend, AllocateBudget, GrantBudget, Limit, MeterChange, ReturnSlice, SetBudget, SetMeter,
+};
 use machine::row::meter::{Meter, Unit};
 use machine::{AccountId, Command};
 
@@ -28,8 +30,12 @@ impl Script {
         Ok(match name {
             "budget" => order!(SetBudget, limit = limit(word()?)?),
             "grant" => order!(GrantBudget, amount = word()?.parse()?),
-            "correct" => order!(Correct, amount = word()?.parse()?),
-            "carve" => order!(Carve, guard = GuardId::parse(word()?)?, amount = word()?.parse()?),
+            "correct" => order!(AdjustSpend, amount = word()?.parse()?),
+            "carve" => order!(
+                AllocateBudget,
+                guard = GuardId::parse(word()?)?,
+                amount = word()?.parse()?
+            ),
             "meter" => order!(SetMeter, change = meter(args)?),
             _ => order!(ReturnSlice),
         })

@@ -7,7 +7,7 @@ use decision::{Digest, Timestamp};
 use machine::command::{Principal, RegisterKey};
 use machine::restore::Restore;
 use machine::row::{Key, Row};
-use machine::{Change, Position, Refusal, Working};
+use machine::{Change, Overlay, Position, Refusal};
 
 /// Gives the new chain. Its founder's key is that of this seed.
 pub fn restore(rows: &mut BTreeMap<Key, Row>, now: Timestamp, seed: u8) -> Result<Vec<Entry>, Refusal> {
@@ -26,7 +26,7 @@ pub fn restore(rows: &mut BTreeMap<Key, Row>, now: Timestamp, seed: u8) -> Resul
     };
     let (mut chain, mut next) = (Vec::new(), Some(Restore::FIRST));
     while let Some(from) = next {
-        let mut working = Working::over(rows);
+        let mut working = Overlay::over(rows);
         let step = order.step(&mut working, Position { term: 1, index: 1 }, &from);
         let step = step.map_err(|fault| Refusal::Invalid(fault.to_string()))??;
         for change in working.into_changes() {

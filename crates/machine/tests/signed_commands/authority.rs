@@ -1,6 +1,6 @@
 //! A certificate authority, and people who sign with what it gave them.
 
-use audit::signed_command::{Authorities, Signature, Statement};
+use audit::signed_command::{Signature, Statement, TrustStore};
 use decision::Timestamp;
 use machine::Command;
 use rcgen::{
@@ -35,8 +35,8 @@ impl Authority {
         Person { key, certificate }
     }
 
-    pub fn alone(&self) -> Authorities {
-        Authorities {
+    pub fn alone(&self) -> TrustStore {
+        TrustStore {
             trust_domain: "test".into(),
             certificates: vec![self.certificate.clone().into()],
             required: true,

@@ -10,14 +10,14 @@ use audit::{Entry, Seal, chain};
 use machine::row::{Fault, Key, Read as _, Row, Rows as _};
 
 use crate::audit::reader::{ChainView, first};
-use crate::data_dir::Home;
+use crate::data_dir::DataDir;
 use crate::error::StoreError;
-use crate::executor::Work;
+use crate::executor::Executor;
 use crate::guarded::Guarded;
 use crate::keys;
-use crate::kv::{Disk, Durability, Op, Read, Space};
+use crate::kv::{Durability, Keyspace, KvStore, Op, Read};
 use crate::raft::codec;
-use crate::state::current::Live;
+use crate::state::current::CurrentState;
 use crate::state::rows::DiskRows;
 use crate::testing::failpoint::Point;
 
@@ -25,10 +25,10 @@ use crate::testing::failpoint::Point;
 #[derive(Clone)]
 pub struct Archive {
     // Dropped in this order: the databases close, the directory is unlocked.
-    live: Arc<Live>,
-    disk: Arc<dyn Disk>,
-    home: Arc<dyn Home>,
-    work: Work,
+    live: Arc<CurrentState>,
+    disk: Arc<dyn KvStore>,
+    home: Arc<dyn DataDir>,
+    work: Executor,
     /// So many of the newest entries stay with the state.
     recent: u64,
     /// One change at a time: each reads what is missing, and writes it anew.
@@ -62,10 +62,10 @@ const STEP_BYTES: usize = 64 << 20;
 
 impl Archive {
     pub(crate) fn open(
-        live: Arc<Live>,
-        disk: Arc<dyn Disk>,
-        home: Arc<dyn Home>,
-        work: Work,
+        live: Arc<CurrentState>,
+        disk: Arc<dyn KvStore>,
+        home: Arc<dyn DataDir>,
+        work: Executor,
         recent: u64,
     ) -> Result<Self, StoreError> {
         let archive = Self {
@@ -180,15 +180,18 @@ impl Archive {
         Point::EntriesArchived.reached();
         // INVARIANT: an entry leaves the state only once the archive has it durably.
         let (from, until) = (keys::number(0), keys::number(copied.next));
-        let seals = copied.seals.into_iter().map(|seal| Op::Delete(Space::Rows, seal));
-        let entries = Op::DeleteRange(Space::Audit, from.to_vec(), until.to_vec());
+        let seals = copied
+            .seals
+            .into_iter()
+            .map(|seal| Op::Delete(Keyspace::Rows, seal));
+        let entries = Op::DeleteRange(Keyspace::Audit, from.to_vec(), until.to_vec());
         let ops: Vec<Op> = seals.chain([entries]).collect();
         state.disk.write(&ops, Durability::Unsynced)?;
         Point::EntriesLeftState.reached();
         let has_more = copied.bytes >= STEP_BYTES;
         if has_more {
             // What was written long ago meets no new table that would take it out.
-            state.disk.compact(Space::Audit, &until)?;
+            state.disk.compact(Keyspace::Audit, &until)?;
         }
         Ok(has_more)
     }
@@ -205,15 +208,15 @@ impl Archive {
             };
             let (from, until) = (keys::number(next), keys::number(to.saturating_add(1)));
             next = to.saturating_add(1);
-            recent.visit(Space::Audit, &from, Some(&until), &mut |key, value| {
+            recent.visit(Keyspace::Audit, &from, Some(&until), &mut |key, value| {
                 bytes = value.len().saturating_add(bytes);
-                ops.push(Op::Put(Space::Audit, key.to_vec(), value.to_vec()));
+                ops.push(Op::Put(Keyspace::Audit, key.to_vec(), value.to_vec()));
                 true
             })?;
             for (key, row) in found {
                 let (key, row) = (keys::encode(&key), machine::row::bytes(&row));
                 bytes = row.len().saturating_add(bytes);
-                ops.push(Op::Put(Space::Rows, key.clone(), row));
+                ops.push(Op::Put(Keyspace::Rows, key.clone(), row));
                 seals.push(key);
             }
             self.write(&std::mem::take(&mut ops))?;
@@ -265,16 +268,16 @@ impl Archive {
         }
         let puts = entries.iter().map(|entry| {
             let key = keys::number(entry.sequence).to_vec();
-            Op::Put(Space::Audit, key, machine::row::bytes(entry))
+            Op::Put(Keyspace::Audit, key, machine::row::bytes(entry))
         });
         let key = keys::encode(&Key::Seal(seal.to));
-        let seal = Op::Put(Space::Rows, key, machine::row::bytes(&Row::Seal(seal.clone())));
+        let seal = Op::Put(Keyspace::Rows, key, machine::row::bytes(&Row::Seal(seal.clone())));
         self.write(&puts.chain([seal, missing(&gaps)]).collect::<Vec<_>>())
     }
 
     /// What is missing, the oldest first. Between the archive and the state nobody has noted it yet: a snapshot was installed.
     fn gaps(&self, recent: &dyn Read) -> Result<Vec<Gap>, StoreError> {
-        let noted = self.disk.get(Space::StateMeta, keys::MISSING)?;
+        let noted = self.disk.get(Keyspace::StateMeta, keys::MISSING)?;
         let noted: Option<Vec<(u64, u64)>> = noted
             .map(|bytes| codec::exact(&bytes))
             .transpose()
@@ -283,7 +286,7 @@ impl Archive {
         let mut gaps: Vec<Gap> = noted.map(|(from, to)| Gap { from, to }).collect();
         let newest = self
             .disk
-            .last(Space::Audit)?
+            .last(Keyspace::Audit)?
             .map(|(key, _)| keys::read_number(&key));
         let newest = newest
             .transpose()
@@ -334,7 +337,7 @@ impl fmt::Debug for Archive {
 fn missing(gaps: &[Gap]) -> Op {
     let gaps: Vec<(u64, u64)> = gaps.iter().map(|gap| (gap.from, gap.to)).collect();
     Op::Put(
-        Space::StateMeta,
+        Keyspace::StateMeta,
         keys::MISSING.to_vec(),
         machine::row::bytes(&gaps),
     )

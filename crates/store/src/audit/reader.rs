@@ -5,7 +5,7 @@ use machine::row::{Fault, Key, Row, Rows as _};
 
 use crate::error::StoreError;
 use crate::keys;
-use crate::kv::{Read, Space};
+use crate::kv::{Keyspace, Read};
 use crate::raft::codec;
 use crate::state::rows::DiskRows;
 
@@ -18,8 +18,8 @@ pub(crate) struct ChainView<'v> {
 impl ChainView<'_> {
     pub fn entry(&self, sequence: u64) -> Result<Option<Entry>, StoreError> {
         let key = keys::number(sequence);
-        let found = match self.recent.get(Space::Audit, &key)? {
-            None => self.archive.get(Space::Audit, &key)?,
+        let found = match self.recent.get(Keyspace::Audit, &key)? {
+            None => self.archive.get(Keyspace::Audit, &key)?,
             found => found,
         };
         match found {
@@ -88,7 +88,7 @@ impl ChainView<'_> {
 /// The sequence of the first entry on a disk.
 pub(crate) fn first(disk: &dyn Read) -> Result<Option<u64>, StoreError> {
     let mut first = None;
-    disk.visit(Space::Audit, &[], None, &mut |key, _| {
+    disk.visit(Keyspace::Audit, &[], None, &mut |key, _| {
         first = Some(keys::read_number(key));
         false
     })?;
@@ -105,7 +105,7 @@ fn entries(disk: &dyn Read, from: u64, until: Option<u64>, max: usize) -> Result
     }
     let until = until.map(keys::number);
     let until = until.as_ref().map(<[u8; 8]>::as_slice);
-    disk.visit(Space::Audit, &keys::number(from), until, &mut |key, bytes| {
+    disk.visit(Keyspace::Audit, &keys::number(from), until, &mut |key, bytes| {
         let entry = keys::read_number(key)
             .map_err(|error| StoreError::Damaged(error.to_string()))
             .and_then(|sequence| decode(sequence, bytes));

@@ -16,7 +16,7 @@ use crate::guarded::Guarded;
 
 /// What there is still room for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RoomFor {
+pub enum DiskPressure {
     #[default]
     Everything,
     /// People's orders, and what the cluster must write to go on; no calls.
@@ -28,7 +28,7 @@ pub enum RoomFor {
 /// The disk as it was looked at last.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskSpace {
-    pub room_for: RoomFor,
+    pub room_for: DiskPressure,
     pub free_bytes: u64,
     pub total_bytes: u64,
     /// Calls are refused below this.
@@ -37,7 +37,7 @@ pub struct DiskSpace {
 
 /// Watches the disk of a data directory. Clones are handles of the same one.
 #[derive(Debug, Clone)]
-pub struct Room(Arc<Inner>);
+pub struct DiskMonitor(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -61,7 +61,7 @@ pub(crate) const RESERVE: &str = "reserve";
 /// The pause before a write that found no room is tried again.
 const AGAIN: Duration = Duration::from_millis(250);
 
-impl Room {
+impl DiskMonitor {
     /// Looks at the disk, and gives back what was kept where a start needs it.
     pub(crate) fn of(dir: &Path, wanted: Option<u64>) -> Self {
         let room = Self(Arc::new(Inner {
@@ -128,13 +128,13 @@ impl Room {
     }
 
     /// Keeps room back again where there is enough; may take as long as writing so much.
-    pub fn keep_back(&self) {
+    pub fn create_reserve(&self) {
         let space = self.space();
         let Some(dir) = &self.0.dir else { return };
         let (path, bytes) = (dir.join(RESERVE), kept(space.wanted_bytes));
         let with_it = grown(space.wanted_bytes).saturating_add(bytes);
         let there = fs::metadata(&path).is_ok_and(|file| file.len() >= bytes);
-        if there || space.room_for != RoomFor::Everything || space.free_bytes < with_it {
+        if there || space.room_for != DiskPressure::Everything || space.free_bytes < with_it {
             return;
         }
         if let Err(error) = reserve(&path, bytes) {
@@ -184,7 +184,7 @@ impl Room {
     }
 }
 
-impl RoomFor {
+impl DiskPressure {
     /// What there is room for now. A quarter more must be free before more is allowed again.
     fn next(self, free: u64, wanted: u64) -> Self {
         let is_below = |line: u64, was: bool| free < if was { grown(line) } else { line };
@@ -240,11 +240,11 @@ fn give_back(path: &Path) {
 
 #[cfg(test)]
 mod tests {
-    use super::{RoomFor, kept, wanted};
+    use super::{DiskPressure, kept, wanted};
 
     #[test]
     fn calls_stop_first_and_come_back_last() {
-        use RoomFor::{Everything, NoCalls, OrdersOnly};
+        use DiskPressure::{Everything, NoCalls, OrdersOnly};
         // before, free of 100 that are wanted, after
         let rows = [
             (Everything, 100, Everything),

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::data_dir::disk_space::Room;
+use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::{self, Identity, Lock};
-use crate::data_dir::{Home, Sink};
+use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
 use crate::guarded::Guarded;
 use crate::kv::rocks::{Kind, Missing, RocksDisk};
-use crate::kv::{Disk, Read, Space};
-use crate::pending_params::HeldArguments;
+use crate::kv::{Keyspace, KvStore, Read};
+use crate::pending_params::PendingParams;
 use crate::snapshot::{Chunk, Part, SnapshotData, SnapshotInfo};
 use crate::testing::failpoint::Point;
 
@@ -23,8 +23,8 @@ pub(crate) struct DirectoryHome {
     identity: Guarded<Identity>,
     state: Guarded<u64>,
     snapshot: Guarded<Option<SnapshotData>>,
-    held: HeldArguments,
-    room: Room,
+    held: PendingParams,
+    room: DiskMonitor,
     parts: AtomicU64,
     _lock: Lock,
 }
@@ -89,7 +89,7 @@ impl DirectoryHome {
         room_wanted: Option<u64>,
     ) -> Result<Self, StoreError> {
         // Before the databases: each writes a table when it is opened.
-        let room = Room::of(dir, room_wanted);
+        let room = DiskMonitor::of(dir, room_wanted);
         let identity = match Identity::read(dir)? {
             Some(identity) => identity,
             None => make(dir, cache_bytes, &room)?,
@@ -102,7 +102,7 @@ impl DirectoryHome {
             identity: Guarded::new(identity),
             state: Guarded::new(state),
             snapshot: Guarded::new(None),
-            held: HeldArguments::in_directory(dir.join(HELD))?,
+            held: PendingParams::in_directory(dir.join(HELD))?,
             room,
             parts: AtomicU64::new(0),
             _lock: lock,
@@ -112,7 +112,7 @@ impl DirectoryHome {
         Ok(home)
     }
 
-    pub fn open_log(&self) -> Result<Arc<dyn Disk>, StoreError> {
+    pub fn open_log(&self) -> Result<Arc<dyn KvStore>, StoreError> {
         Ok(Arc::new(RocksDisk::open(
             &self.dir.join(LOG),
             Kind::Log,
@@ -122,7 +122,7 @@ impl DirectoryHome {
         )?))
     }
 
-    pub fn open_state(&self) -> Result<Arc<dyn Disk>, StoreError> {
+    pub fn open_state(&self) -> Result<Arc<dyn KvStore>, StoreError> {
         let path = self.state_path(*self.state.lock());
         Ok(Arc::new(RocksDisk::open(
             &path,
@@ -181,7 +181,7 @@ impl DirectoryHome {
     }
 }
 
-impl Home for DirectoryHome {
+impl DataDir for DirectoryHome {
     fn identity(&self) -> Identity {
         self.identity.lock().clone()
     }
@@ -197,7 +197,7 @@ impl Home for DirectoryHome {
         Ok(())
     }
 
-    fn new_state(&self) -> Result<Arc<dyn Disk>, StoreError> {
+    fn new_state(&self) -> Result<Arc<dyn KvStore>, StoreError> {
         let path = self.state_path(self.state.lock().saturating_add(1));
         if path.exists() {
             remove_dir(&path)?;
@@ -220,7 +220,7 @@ impl Home for DirectoryHome {
         Ok(())
     }
 
-    fn archive(&self) -> Result<Arc<dyn Disk>, StoreError> {
+    fn archive(&self) -> Result<Arc<dyn KvStore>, StoreError> {
         let archive = RocksDisk::open(
             &self.dir.join(ARCHIVE),
             Kind::Archive,
@@ -232,7 +232,7 @@ impl Home for DirectoryHome {
         Ok(Arc::new(archive))
     }
 
-    fn new_snapshot(&self) -> Result<Box<dyn Sink>, StoreError> {
+    fn new_snapshot(&self) -> Result<Box<dyn SnapshotWriter>, StoreError> {
         let number = self.parts.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(SNAPSHOTS).join(format!("{number}.part"));
         let file = File::create(&path).map_err(StoreError::file("making a snapshot file"))?;
@@ -277,11 +277,11 @@ impl Home for DirectoryHome {
         self.snapshot.lock().clone()
     }
 
-    fn held(&self) -> HeldArguments {
+    fn held(&self) -> PendingParams {
         self.held.clone()
     }
 
-    fn room(&self) -> Room {
+    fn room(&self) -> DiskMonitor {
         self.room.clone()
     }
 }
@@ -290,12 +290,12 @@ impl Home for DirectoryHome {
 const CHUNKS_A_SYNC: u64 = 4;
 
 struct FileSink {
-    room: Room,
+    room: DiskMonitor,
     file: BufWriter<File>,
     part: Part,
 }
 
-impl Sink for FileSink {
+impl SnapshotWriter for FileSink {
     fn append(&mut self, chunk: Chunk) -> io::Result<()> {
         // Others write to the disk meanwhile, and must go on doing so.
         self.room.fits(0)?;
@@ -321,7 +321,7 @@ fn lock(dir: &Path) -> Result<Lock, StoreError> {
 }
 
 /// Makes the directory's content. IDENTITY comes last: without it, the directory was not finished.
-fn make(dir: &Path, cache_bytes: usize, room: &Room) -> Result<Identity, StoreError> {
+fn make(dir: &Path, cache_bytes: usize, room: &DiskMonitor) -> Result<Identity, StoreError> {
     let known = [
         "LOCK",
         "IDENTITY.part",
@@ -351,9 +351,9 @@ fn make(dir: &Path, cache_bytes: usize, room: &Room) -> Result<Identity, StoreEr
         room,
     )?;
     // A node that forgot its vote would vote twice.
-    if log.last(Space::LogMeta)?.is_some()
-        || log.last(Space::LogEntries)?.is_some()
-        || state.last(Space::StateMeta)?.is_some()
+    if log.last(Keyspace::LogMeta)?.is_some()
+        || log.last(Keyspace::LogEntries)?.is_some()
+        || state.last(Keyspace::StateMeta)?.is_some()
     {
         return Err(StoreError::Damaged(
             "there is data in the data directory, but no IDENTITY".to_owned(),

@@ -1,11 +1,11 @@
 use openraft::impls::leader_id_adv::LeaderId;
 
-use super::{DirectoryHome, Home};
+use super::{DataDir, DirectoryHome};
 use crate::kv::memory::MemoryNode;
 use crate::raft::type_config::{LogId, StoredMembership};
 use crate::snapshot::{SnapshotData, SnapshotInfo};
 
-fn finished(home: &dyn Home, index: u64) -> SnapshotData {
+fn finished(home: &dyn DataDir, index: u64) -> SnapshotData {
     let applied = Some(LogId {
         leader_id: LeaderId { term: 1, node_id: 1 },
         index,
@@ -29,7 +29,7 @@ fn the_newest_snapshot_is_kept_whichever_comes_last() {
     let dir = std::env::temp_dir().join(format!("haltgate-home-{}", std::process::id()));
     let directory = DirectoryHome::open(&dir, 1 << 20, None).unwrap();
     let node = MemoryNode::new(1);
-    let homes: [&dyn Home; 2] = [&directory, &node];
+    let homes: [&dyn DataDir; 2] = [&directory, &node];
     for home in homes {
         let ended = [5, 3, 7, 6].map(|index| finished(home, index));
         for (data, expected) in ended.into_iter().zip([5, 5, 7, 7]) {

@@ -1,5 +1,5 @@
 use decision::{AgentId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey, Timestamp};
-use machine::row::{DueWork, Key, Requester};
+use machine::row::{Key, Requester, Timer};
 use machine::{AccountId, GuardScope, Scope};
 use proptest::prelude::*;
 
@@ -42,17 +42,17 @@ fn requester() -> impl Strategy<Value = Requester> {
     ]
 }
 
-fn due_work() -> impl Strategy<Value = DueWork> {
+fn due_work() -> impl Strategy<Value = Timer> {
     prop_oneof![
-        (session(), number()).prop_map(|(id, number)| DueWork::HoldExpiry(id, number)),
-        session().prop_map(DueWork::SessionIdle),
-        session().prop_map(DueWork::SessionEnd),
-        session().prop_map(DueWork::SessionRemoval),
-        (requester(), request()).prop_map(|(by, id)| DueWork::RequestExpiry(by, id)),
-        credential().prop_map(DueWork::CredentialExpiry),
-        (organization(), agent()).prop_map(|(of, agent)| DueWork::LabelsExpiry(of, agent)),
-        Just(DueWork::OlderGuards),
-        session().prop_map(|id| DueWork::PeriodEnd(AccountId::Session(id))),
+        (session(), number()).prop_map(|(id, number)| Timer::HoldExpiry(id, number)),
+        session().prop_map(Timer::SessionIdle),
+        session().prop_map(Timer::SessionEnd),
+        session().prop_map(Timer::SessionRemoval),
+        (requester(), request()).prop_map(|(by, id)| Timer::RequestExpiry(by, id)),
+        credential().prop_map(Timer::CredentialExpiry),
+        (organization(), agent()).prop_map(|(of, agent)| Timer::LabelsExpiry(of, agent)),
+        Just(Timer::OlderGuards),
+        session().prop_map(|id| Timer::PeriodEnd(AccountId::Session(id))),
     ]
 }
 
@@ -132,7 +132,7 @@ fn bytes_are_as_they_were_given() {
             "0b0100ff0000720000",
         ),
         (
-            Key::Due(Timestamp::from_nanos(5), DueWork::SessionIdle(session)),
+            Key::Due(Timestamp::from_nanos(5), Timer::SessionIdle(session)),
             "0c000000000000000501730000",
         ),
         (Key::Keys, "0d"),

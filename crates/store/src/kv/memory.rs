@@ -8,17 +8,17 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::guarded::Guarded;
-use crate::kv::{Disk, DiskError, Durability, Op, Read, Record, Space, Visitor};
+use crate::kv::{DiskError, Durability, Keyspace, KvStore, Op, Read, Record, Visitor};
 
 pub use node::MemoryNode;
 
 /// A simulated disk: a cheap handle that survives the node that uses it.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryDisk(Arc<Guarded<Platter>>);
+pub struct MemoryDisk(Arc<Guarded<DiskImage>>);
 
 /// What of the unsynced writes a crash keeps; always a prefix, batches whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kept {
+pub enum CrashSurvival {
     Nothing,
     /// As many as the seed says, none and all included.
     Prefix(u64),
@@ -26,10 +26,10 @@ pub enum Kept {
     Everything,
 }
 
-type Spaces = BTreeMap<Space, BTreeMap<Vec<u8>, Arc<[u8]>>>;
+type Spaces = BTreeMap<Keyspace, BTreeMap<Vec<u8>, Arc<[u8]>>>;
 
 #[derive(Default)]
-struct Platter {
+struct DiskImage {
     /// What is read: the synced writes and the unsynced ones.
     live: Arc<Spaces>,
     durable: Spaces,
@@ -49,12 +49,12 @@ pub(crate) type Deferred = Box<dyn FnOnce() + Send>;
 
 impl MemoryDisk {
     /// Loses power: what was not synced goes, but for what is kept, and whoever used the disk is cut off.
-    pub fn crash(&self, kept: Kept) {
+    pub fn crash(&self, kept: CrashSurvival) {
         let mut platter = self.0.lock();
         let kept = match kept {
-            Kept::Nothing => 0,
-            Kept::Everything => platter.unsynced.len(),
-            Kept::Prefix(seed) => {
+            CrashSurvival::Nothing => 0,
+            CrashSurvival::Everything => platter.unsynced.len(),
+            CrashSurvival::Prefix(seed) => {
                 let choices = u64::try_from(platter.unsynced.len())
                     .unwrap_or(u64::MAX)
                     .saturating_add(1);
@@ -64,19 +64,19 @@ impl MemoryDisk {
         for batch in std::mem::take(&mut platter.unsynced).into_iter().take(kept) {
             carry_out(&mut platter.durable, batch);
         }
-        *platter = Platter {
+        *platter = DiskImage {
             live: Arc::new(platter.durable.clone()),
             durable: std::mem::take(&mut platter.durable),
             generation: platter.generation.saturating_add(1),
             syncs: platter.syncs,
-            ..Platter::default()
+            ..DiskImage::default()
         };
     }
 
     /// The bytes of the largest log entry that it has.
     pub fn largest_entry(&self) -> usize {
         let platter = self.0.lock();
-        let entries = Spaces::get(&platter.live, &Space::LogEntries)
+        let entries = Spaces::get(&platter.live, &Keyspace::LogEntries)
             .into_iter()
             .flatten();
         entries.map(|(_, entry)| entry.len()).max().unwrap_or(0)
@@ -85,10 +85,10 @@ impl MemoryDisk {
     /// What is on the disk now, as a backup copies it.
     fn copy(&self) -> Self {
         let live = Arc::clone(&self.0.lock().live);
-        Self(Arc::new(Guarded::new(Platter {
+        Self(Arc::new(Guarded::new(DiskImage {
             durable: Spaces::clone(&live),
             live,
-            ..Platter::default()
+            ..DiskImage::default()
         })))
     }
 
@@ -166,7 +166,7 @@ impl MemorySession {
         Ok(Arc::clone(&platter.live))
     }
 
-    fn alive(&self, platter: &Platter) -> Result<(), DiskError> {
+    fn alive(&self, platter: &DiskImage) -> Result<(), DiskError> {
         if platter.generation != self.generation {
             return Err(DiskError("used after the crash".to_owned()));
         }
@@ -178,13 +178,13 @@ impl MemorySession {
 }
 
 impl Read for MemorySession {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         self.spaces()?.get(space, key)
     }
 
     fn visit(
         &self,
-        space: Space,
+        space: Keyspace,
         from: &[u8],
         until: Option<&[u8]>,
         visit: Visitor<'_>,
@@ -192,12 +192,12 @@ impl Read for MemorySession {
         self.spaces()?.visit(space, from, until, visit)
     }
 
-    fn last(&self, space: Space) -> Result<Option<Record>, DiskError> {
+    fn last(&self, space: Keyspace) -> Result<Option<Record>, DiskError> {
         self.spaces()?.last(space)
     }
 }
 
-impl Disk for MemorySession {
+impl KvStore for MemorySession {
     fn write(&self, batch: &[Op], durability: Durability) -> Result<(), DiskError> {
         let mut platter = self.disk.0.lock();
         self.alive(&platter)?;
@@ -219,7 +219,7 @@ impl Disk for MemorySession {
         0
     }
 
-    fn compact(&self, _space: Space, _until: &[u8]) -> Result<(), DiskError> {
+    fn compact(&self, _space: Keyspace, _until: &[u8]) -> Result<(), DiskError> {
         Ok(())
     }
 
@@ -233,7 +233,7 @@ impl Disk for MemorySession {
     fn retire(&self) {}
 }
 
-impl Platter {
+impl DiskImage {
     fn sync(&mut self) -> Result<(), DiskError> {
         match self.fail_after {
             Some(0) => {
@@ -271,7 +271,7 @@ fn carry_out(spaces: &mut Spaces, batch: Vec<Op>) {
 }
 
 impl Read for Arc<Spaces> {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         Ok(self
             .as_ref()
             .get(&space)
@@ -281,7 +281,7 @@ impl Read for Arc<Spaces> {
 
     fn visit(
         &self,
-        space: Space,
+        space: Keyspace,
         from: &[u8],
         until: Option<&[u8]>,
         visit: Visitor<'_>,
@@ -301,7 +301,7 @@ impl Read for Arc<Spaces> {
         Ok(())
     }
 
-    fn last(&self, space: Space) -> Result<Option<Record>, DiskError> {
+    fn last(&self, space: Keyspace) -> Result<Option<Record>, DiskError> {
         let last = self.as_ref().get(&space).and_then(BTreeMap::last_key_value);
         Ok(last.map(|(key, value)| (key.clone(), value.to_vec())))
     }
@@ -311,20 +311,20 @@ impl Read for Arc<Spaces> {
 struct Broken(DiskError);
 
 impl Read for Broken {
-    fn get(&self, _: Space, _: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
+    fn get(&self, _: Keyspace, _: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         Err(self.0.clone())
     }
 
-    fn visit(&self, _: Space, _: &[u8], _: Option<&[u8]>, _: Visitor<'_>) -> Result<(), DiskError> {
+    fn visit(&self, _: Keyspace, _: &[u8], _: Option<&[u8]>, _: Visitor<'_>) -> Result<(), DiskError> {
         Err(self.0.clone())
     }
 
-    fn last(&self, _: Space) -> Result<Option<Record>, DiskError> {
+    fn last(&self, _: Keyspace) -> Result<Option<Record>, DiskError> {
         Err(self.0.clone())
     }
 }
 
-impl fmt::Debug for Platter {
+impl fmt::Debug for DiskImage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Platter")
             .field("generation", &self.generation)

@@ -11,9 +11,9 @@ use rocksdb::{
     ReadOptions, SnapshotWithThreadMode, WriteBatch, WriteOptions,
 };
 
-use crate::data_dir::disk_space::Room;
+use crate::data_dir::disk_space::DiskMonitor;
 use crate::error::StoreError;
-use crate::kv::{Backlog, Disk, DiskError, Durability, Op, Read, Record, Space, Visitor, size};
+use crate::kv::{Backlog, DiskError, Durability, Keyspace, KvStore, Op, Read, Record, Visitor, size};
 use crate::testing::injected_bugs::Bug;
 
 /// A disk in RocksDB, one database a disk: the log's syncs do not wait for the state's writes.
@@ -21,7 +21,7 @@ pub(crate) struct RocksDisk {
     // Dropped in this order: a directory is removed only after its database is closed.
     db: DB,
     directory: Directory,
-    room: Room,
+    room: DiskMonitor,
 }
 
 /// Which of a node's databases; they differ in what recovery may forgive.
@@ -86,7 +86,7 @@ impl RocksDisk {
         kind: Kind,
         missing: Missing,
         cache_bytes: usize,
-        room: &Room,
+        room: &DiskMonitor,
     ) -> Result<Self, StoreError> {
         wal_check::check(path, kind.writes())?;
         let (blocks_part, buffer_part) = kind.parts();
@@ -110,7 +110,7 @@ impl RocksDisk {
                 // a damaged one is refused. Forgiving more would forget votes and entries silently.
                 options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
                 options.set_track_and_verify_wals_in_manifest(true);
-                Space::LOG
+                Keyspace::LOG
             }
             Kind::State | Kind::Archive => {
                 // Unsynced: power loss may leave any prefix. The log brings a state forward again, the state or other
@@ -123,7 +123,7 @@ impl RocksDisk {
                     options.set_table_cache_num_shard_bits(CACHE_SHARD_BITS);
                     options.set_db_write_buffer_size(buffer_bytes);
                 }
-                Space::STATE
+                Keyspace::STATE
             }
         };
         let mut cache = LruCacheOptions::default();
@@ -180,7 +180,7 @@ impl RocksDisk {
         Ok(written)
     }
 
-    fn family(&self, space: Space) -> Result<&ColumnFamily, DiskError> {
+    fn family(&self, space: Keyspace) -> Result<&ColumnFamily, DiskError> {
         self.db
             .cf_handle(name(space))
             .ok_or_else(|| DiskError(format!("{space:?} is not on this disk")))
@@ -188,13 +188,13 @@ impl RocksDisk {
 }
 
 impl Read for RocksDisk {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         self.db.get_cf(self.family(space)?, key).map_err(failed)
     }
 
     fn visit(
         &self,
-        space: Space,
+        space: Keyspace,
         from: &[u8],
         until: Option<&[u8]>,
         visit: Visitor<'_>,
@@ -206,12 +206,12 @@ impl Read for RocksDisk {
         )
     }
 
-    fn last(&self, space: Space) -> Result<Option<Record>, DiskError> {
+    fn last(&self, space: Keyspace) -> Result<Option<Record>, DiskError> {
         end(self.db.raw_iterator_cf(self.family(space)?))
     }
 }
 
-impl Disk for RocksDisk {
+impl KvStore for RocksDisk {
     fn write(&self, batch: &[Op], durability: Durability) -> Result<(), DiskError> {
         let mut options = WriteOptions::default();
         // RocksDB does not sync unless it is told to.
@@ -225,9 +225,9 @@ impl Disk for RocksDisk {
 
     fn size(&self) -> u64 {
         let of = |property: &str| {
-            let families = Space::LOG
+            let families = Keyspace::LOG
                 .iter()
-                .chain(Space::STATE)
+                .chain(Keyspace::STATE)
                 .filter_map(|space| self.db.cf_handle(name(*space)));
             let sizes = families.filter_map(|family| self.db.property_int_value_cf(family, property).ok()?);
             sizes.fold(0, u64::saturating_add)
@@ -239,7 +239,7 @@ impl Disk for RocksDisk {
     }
 
     fn backlog(&self) -> Backlog {
-        let pending = Space::LOG.iter().chain(Space::STATE).filter_map(|space| {
+        let pending = Keyspace::LOG.iter().chain(Keyspace::STATE).filter_map(|space| {
             let family = self.db.cf_handle(name(*space))?;
             self.db
                 .property_int_value_cf(family, "rocksdb.estimate-pending-compaction-bytes")
@@ -254,11 +254,11 @@ impl Disk for RocksDisk {
 
     /// Tables that lie below all that is written never meet a new one: nothing but this takes their deleted records out.
     /// Nor does a file of RocksDB's own log go before all that is in it is in tables.
-    fn compact(&self, space: Space, until: &[u8]) -> Result<(), DiskError> {
+    fn compact(&self, space: Keyspace, until: &[u8]) -> Result<(), DiskError> {
         let family = self.family(space)?;
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
-        let all = Space::LOG.iter().chain(Space::STATE);
+        let all = Keyspace::LOG.iter().chain(Keyspace::STATE);
         let all: Vec<_> = all.filter_map(|space| self.db.cf_handle(name(*space))).collect();
         self.with_room(|| Ok(self.db.flush_cfs_opt(&all, &FlushOptions::default())))?;
         self.db
@@ -300,7 +300,7 @@ struct RocksView<'a> {
 }
 
 impl Read for RocksView<'_> {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
+    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         self.snapshot
             .get_cf(self.disk.family(space)?, key)
             .map_err(failed)
@@ -308,7 +308,7 @@ impl Read for RocksView<'_> {
 
     fn visit(
         &self,
-        space: Space,
+        space: Keyspace,
         from: &[u8],
         until: Option<&[u8]>,
         visit: Visitor<'_>,
@@ -323,7 +323,7 @@ impl Read for RocksView<'_> {
         )
     }
 
-    fn last(&self, space: Space) -> Result<Option<Record>, DiskError> {
+    fn last(&self, space: Keyspace) -> Result<Option<Record>, DiskError> {
         end(self.snapshot.raw_iterator_cf(self.disk.family(space)?))
     }
 }
@@ -355,17 +355,17 @@ fn end(mut iterator: DBRawIterator<'_>) -> Result<Option<Record>, DiskError> {
 }
 
 /// Column families' names; one once given is never reused for something else.
-fn name(space: Space) -> &'static str {
+fn name(space: Keyspace) -> &'static str {
     match space {
-        Space::LogMeta => "log_meta",
-        Space::LogEntries => "log_entries",
-        Space::StateMeta => "state_meta",
-        Space::Rows => "rows",
-        Space::Audit => "audit",
+        Keyspace::LogMeta => "log_meta",
+        Keyspace::LogEntries => "log_entries",
+        Keyspace::StateMeta => "state_meta",
+        Keyspace::Rows => "rows",
+        Keyspace::Audit => "audit",
     }
 }
 
-fn tables(space: Space, cache: &Cache, buffer_bytes: usize) -> Options {
+fn tables(space: Keyspace, cache: &Cache, buffer_bytes: usize) -> Options {
     let mut blocks = BlockBasedOptions::default();
     // Index and filter come in pieces: a state larger than the cache reads one for a row, not megabytes.
     blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
@@ -377,7 +377,7 @@ fn tables(space: Space, cache: &Cache, buffer_bytes: usize) -> Options {
     let mut options = Options::default();
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(buffer_bytes);
-    if space == Space::Rows {
+    if space == Keyspace::Rows {
         // Most reads of rows are of rows that are not there: new nonces, new request ids.
         blocks.set_bloom_filter(10.0, false);
         options.set_memtable_whole_key_filtering(true);

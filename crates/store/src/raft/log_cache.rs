@@ -8,7 +8,7 @@ use crate::raft::type_config::{Entry, LogId};
 /// The newest entries, in memory: an entry can be read as soon as it is appended, before it is written, and
 /// entries are applied and replicated without a read from disk.
 #[derive(Debug)]
-pub(crate) struct Tail {
+pub(crate) struct LogCache {
     entries: VecDeque<Entry>,
     /// The index of the first of `entries`, or of the next one where there are none.
     first: u64,
@@ -32,7 +32,7 @@ pub(crate) struct Plan {
     pub memory: Vec<Entry>,
 }
 
-impl Tail {
+impl LogCache {
     /// Knows a log on disk: what was purged, the first index that is there, and the last entry.
     pub fn new(purged: Option<LogId>, begin: u64, last: Option<LogId>, bytes_max: usize) -> Self {
         let next = last.or(purged).map_or(0, |id| id.index.saturating_add(1));

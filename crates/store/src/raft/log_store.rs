@@ -12,17 +12,17 @@ use openraft::base::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
 
-use crate::data_dir::Home;
+use crate::data_dir::DataDir;
 use crate::error::StoreError;
-use crate::executor::Work;
+use crate::executor::Executor;
 use crate::guarded::Guarded;
 use crate::keys;
-use crate::kv::{self, Disk, DiskError, Durability, Op, Read, Space};
+use crate::kv::{self, DiskError, Durability, Keyspace, KvStore, Op, Read};
 use crate::raft::codec;
-use crate::raft::log_cache::{self, Plan, Tail};
+use crate::raft::log_cache::{self, LogCache, Plan};
 use crate::raft::log_writer::Writer;
 use crate::raft::type_config::{Entry, LogId, Raft, Vote};
-use crate::state::current::Live;
+use crate::state::current::CurrentState;
 use crate::testing::failpoint::Point;
 use crate::testing::injected_bugs::Bug;
 
@@ -43,14 +43,14 @@ const READ_BYTES_MAX: usize = 1 << 20;
 /// What the log has taken in since the last snapshot, and what of it can go.
 #[derive(Debug, Clone)]
 pub(crate) struct Growth {
-    disk: Arc<dyn Disk>,
+    disk: Arc<dyn KvStore>,
     bytes: Arc<AtomicU64>,
     opened: SystemTime,
 }
 
 impl Growth {
     /// Of a log that was there: all that it has counts, so that the next snapshot comes rather early than late.
-    fn of(disk: Arc<dyn Disk>) -> Self {
+    fn of(disk: Arc<dyn KvStore>) -> Self {
         Self {
             bytes: Arc::new(AtomicU64::new(disk.size())),
             disk,
@@ -79,41 +79,41 @@ impl Growth {
 
     /// Gives back the room of purged entries.
     pub fn give_back_purged(&self) -> Result<(), StoreError> {
-        let Some(purged) = self.disk.get(Space::LogMeta, keys::PURGED)? else {
+        let Some(purged) = self.disk.get(Keyspace::LogMeta, keys::PURGED)? else {
             return Ok(());
         };
         let purged = codec::decode_log_id(&purged).map_err(StoreError::Damaged)?;
         let until = keys::number(purged.index.saturating_add(1));
-        Ok(self.disk.compact(Space::LogEntries, &until)?)
+        Ok(self.disk.compact(Keyspace::LogEntries, &until)?)
     }
 }
 
 struct Log {
     // Dropped in this order: the writer ends, the database closes, the directory is unlocked.
     writer: Writer,
-    disk: Arc<dyn Disk>,
-    tail: Arc<Guarded<Tail>>,
+    disk: Arc<dyn KvStore>,
+    tail: Arc<Guarded<LogCache>>,
     vote: Guarded<Option<Vote>>,
     committed: Guarded<Option<LogId>>,
     /// The index that the disk has of it.
     committed_saved: AtomicU64,
     growth: Growth,
-    live: Arc<Live>,
-    work: Work,
-    _home: Arc<dyn Home>,
+    live: Arc<CurrentState>,
+    work: Executor,
+    _home: Arc<dyn DataDir>,
 }
 
 impl LogStore {
     /// Opens the log that is on the disk.
     pub(crate) fn open(
-        disk: Arc<dyn Disk>,
+        disk: Arc<dyn KvStore>,
         writer: Writer,
-        live: Arc<Live>,
-        home: Arc<dyn Home>,
-        work: Work,
+        live: Arc<CurrentState>,
+        home: Arc<dyn DataDir>,
+        work: Executor,
         tail_bytes: usize,
     ) -> Result<Self, StoreError> {
-        let meta = |key: &[u8]| disk.get(Space::LogMeta, key);
+        let meta = |key: &[u8]| disk.get(Keyspace::LogMeta, key);
         let vote = meta(keys::VOTE)?.map(|bytes| codec::decode_vote(&bytes));
         let vote = vote
             .transpose()
@@ -126,7 +126,7 @@ impl LogStore {
         };
         let purged = log_id("purged", meta(keys::PURGED)?)?;
         let committed = log_id("committed", meta(keys::COMMITTED)?)?;
-        let last = match disk.last(Space::LogEntries)? {
+        let last = match disk.last(Keyspace::LogEntries)? {
             Some((key, value)) => Some(entry(&key, &value).map_err(StoreError::Damaged)?.log_id),
             None => None,
         };
@@ -154,7 +154,7 @@ impl LogStore {
                 ));
             }
         }
-        let tail = Tail::new(purged, begin, last, tail_bytes);
+        let tail = LogCache::new(purged, begin, last, tail_bytes);
         live.log_is_written(tail.unwritten());
         Ok(Self(Arc::new(Log {
             writer,
@@ -186,9 +186,9 @@ impl LogStore {
 }
 
 /// Where the log begins: right after what was purged.
-fn first(disk: &dyn Disk, purged: Option<u64>) -> Result<u64, StoreError> {
+fn first(disk: &dyn KvStore, purged: Option<u64>) -> Result<u64, StoreError> {
     let mut found = None;
-    disk.visit(Space::LogEntries, &[], None, &mut |key, _| {
+    disk.visit(Keyspace::LogEntries, &[], None, &mut |key, _| {
         found = Some(keys::read_number(key));
         false
     })?;
@@ -221,7 +221,7 @@ impl RaftLogStorage<Raft> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let put = Op::Put(Space::LogMeta, keys::VOTE.to_vec(), codec::encode_vote(vote));
+        let put = Op::Put(Keyspace::LogMeta, keys::VOTE.to_vec(), codec::encode_vote(vote));
         Point::VoteComes.reached();
         if Bug::VoteNotSynced.is_planted() {
             self.0
@@ -245,8 +245,12 @@ impl RaftLogStorage<Raft> for LogStore {
         }
         self.0.committed_saved.store(index, Ordering::Relaxed);
         let op = match &committed {
-            Some(id) => Op::Put(Space::LogMeta, keys::COMMITTED.to_vec(), codec::encode_log_id(id)),
-            None => Op::Delete(Space::LogMeta, keys::COMMITTED.to_vec()),
+            Some(id) => Op::Put(
+                Keyspace::LogMeta,
+                keys::COMMITTED.to_vec(),
+                codec::encode_log_id(id),
+            ),
+            None => Op::Delete(Keyspace::LogMeta, keys::COMMITTED.to_vec()),
         };
         // A failure shows at the next write, which the writer fails too.
         self.0
@@ -269,7 +273,7 @@ impl RaftLogStorage<Raft> for LogStore {
             .iter()
             .map(|entry| {
                 let key = keys::number(entry.log_id.index).to_vec();
-                Op::Put(Space::LogEntries, key, codec::encode_entry(entry))
+                Op::Put(Keyspace::LogEntries, key, codec::encode_entry(entry))
             })
             .collect();
         self.0.growth.by(&ops);
@@ -322,7 +326,11 @@ impl RaftLogStorage<Raft> for LogStore {
         self.0.change(|tail| tail.purge(upto));
         self.0
             .written(vec![
-                Op::Put(Space::LogMeta, keys::PURGED.to_vec(), codec::encode_log_id(&upto)),
+                Op::Put(
+                    Keyspace::LogMeta,
+                    keys::PURGED.to_vec(),
+                    codec::encode_log_id(&upto),
+                ),
                 delete_entries(0, upto.index.saturating_add(1)),
             ])
             .await?;
@@ -357,7 +365,7 @@ impl RaftLogReader<Raft> for LogReader {
         RB: RangeBounds<u64> + Clone + fmt::Debug + OptionalSend,
     {
         let (from, until) = bounds(&range);
-        let pieces = Pieces {
+        let pieces = ChunkedRange {
             log: Arc::clone(&self.0),
             next: from,
             until,
@@ -370,14 +378,14 @@ impl RaftLogReader<Raft> for LogReader {
 }
 
 /// A range of the log, read a piece at a time.
-struct Pieces {
+struct ChunkedRange {
     log: Arc<Log>,
     next: u64,
     until: u64,
     read: std::vec::IntoIter<Entry>,
 }
 
-impl Pieces {
+impl ChunkedRange {
     fn next(&mut self) -> Option<Result<Entry, io::Error>> {
         if let Some(entry) = self.read.next() {
             return Some(Ok(entry));
@@ -403,7 +411,7 @@ impl Pieces {
 
 impl Log {
     /// Changes what is known of the log, for readers and for whoever applies.
-    fn change(&self, change: impl FnOnce(&mut Tail)) {
+    fn change(&self, change: impl FnOnce(&mut LogCache)) {
         let mut tail = self.tail.lock();
         change(&mut tail);
         self.live.log_is_written(tail.unwritten());
@@ -458,7 +466,7 @@ fn read_entries(
     let mut bytes = 0_usize;
     let (from, until) = (keys::number(range.start), keys::number(range.end));
     view.visit(
-        Space::LogEntries,
+        Keyspace::LogEntries,
         &from,
         Some(&until),
         &mut |key, value| match entry(key, value) {
@@ -509,7 +517,7 @@ fn entry(key: &[u8], value: &[u8]) -> Result<Entry, String> {
 
 fn delete_entries(from: u64, until: u64) -> Op {
     Op::DeleteRange(
-        Space::LogEntries,
+        Keyspace::LogEntries,
         keys::number(from).to_vec(),
         keys::number(until).to_vec(),
     )

@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle};
 
 use crate::kv::memory::MemorySession;
-use crate::kv::{Disk, DiskError, Durability, Op, size};
+use crate::kv::{DiskError, Durability, KvStore, Op, size};
 
 /// Called once the write is on disk as durably as asked, or has failed.
 pub(crate) type Done = Box<dyn FnOnce(Result<(), DiskError>) + Send>;
@@ -39,7 +39,7 @@ const GROUP_REQUESTS_MAX: usize = 1024;
 const GROUP_BYTES_MAX: usize = 8 << 20;
 
 impl Writer {
-    pub fn on_thread(disk: Arc<dyn Disk>) -> std::io::Result<Self> {
+    pub fn on_thread(disk: Arc<dyn KvStore>) -> std::io::Result<Self> {
         let (queue, requests) = channel();
         let thread = thread::Builder::new()
             .name("log-writer".to_owned())
@@ -84,7 +84,7 @@ impl Writer {
     }
 }
 
-fn write_groups(disk: &dyn Disk, requests: &Receiver<Request>) {
+fn write_groups(disk: &dyn KvStore, requests: &Receiver<Request>) {
     let mut failed = None;
     while let Ok(first) = requests.recv() {
         let mut bytes = size(&first.ops);

@@ -8,24 +8,24 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use machine::row::{Fault, Read as _};
-use machine::{Context, Entries, Event, Position, Reply, Working};
+use machine::{ApplyInput, Entries, Event, Overlay, Position, Reply};
 use openraft::EntryPayload;
 use openraft::base::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 
 use crate::audit::archive::Archive;
-use crate::data_dir::Home;
+use crate::data_dir::DataDir;
 use crate::error::StoreError;
-use crate::executor::Work;
+use crate::executor::Executor;
 use crate::keys;
-use crate::kv::{Durability, Op, Space};
+use crate::kv::{Durability, Keyspace, Op};
 use crate::raft::codec;
 use crate::raft::log_cache;
 use crate::raft::type_config::{
-    Answers, Entry, LogId, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership,
+    ApplyResponse, Entry, LogId, Payload, Raft, Snapshot, SnapshotMeta, StoredMembership,
 };
 use crate::snapshot::{self, SnapshotBuilder, SnapshotData, Stage};
-use crate::state::current::{Live, Progress, read_meta};
+use crate::state::current::{CurrentState, Progress, read_meta};
 use crate::state::row_cache::StateDisk;
 use crate::testing::failpoint::Point;
 use crate::testing::injected_bugs::{self, Bug};
@@ -34,8 +34,8 @@ use crate::testing::injected_bugs::{self, Bug};
 pub struct StateMachine {
     // Dropped in this order: the database closes, the directory is unlocked.
     rows: Arc<StateDisk>,
-    live: Arc<Live>,
-    home: Arc<dyn Home>,
+    live: Arc<CurrentState>,
+    home: Arc<dyn DataDir>,
     rows_max: usize,
     applied: Option<LogId>,
     membership: StoredMembership,
@@ -45,7 +45,7 @@ pub struct StateMachine {
     missing: Option<SnapshotData>,
     /// The state on disk says that it went beyond the log's disk.
     went_ahead: bool,
-    work: Work,
+    work: Executor,
     archive: Archive,
     stop_install_at: Option<Stage>,
 }
@@ -61,9 +61,9 @@ impl StateMachine {
     /// # Errors
     /// The data cannot be read, or is of a version of the rules that this binary lacks.
     pub(crate) fn open(
-        live: Arc<Live>,
-        home: Arc<dyn Home>,
-        work: Work,
+        live: Arc<CurrentState>,
+        home: Arc<dyn DataDir>,
+        work: Executor,
         archive: Archive,
         log_begins_after: Option<LogId>,
         rows_max: usize,
@@ -96,14 +96,14 @@ impl StateMachine {
     /// Applies entries from the front of the run until its time is over: plain verdicts, one write, the news, other answers.
     fn apply_run(&mut self, run: &mut VecDeque<EntryResponder<Raft>>) -> Result<(), io::Error> {
         let took = self.work.stopwatch();
-        let mut working = Working::over(&*self.rows);
+        let mut working = Overlay::over(&*self.rows);
         let mut chain = RunEntries::over(self.live.state());
         let mut members = members_of(&self.membership);
         let mut applied = self.applied;
         let mut membership = None;
         let mut audited = Vec::new();
         let mut events: Vec<Event> = Vec::new();
-        let mut answers: Vec<(ApplyResponder<Raft>, Answers)> = Vec::new();
+        let mut answers: Vec<(ApplyResponder<Raft>, ApplyResponse)> = Vec::new();
         let mut passed = Vec::new();
         while took() < RUN_TIME_MAX
             && let Some((entry, responder)) = run.pop_front()
@@ -112,11 +112,11 @@ impl StateMachine {
             if applied.is_some_and(|applied| applied.index >= log_id.index) {
                 return Err(io::Error::other(format!("log entry {log_id} was applied before")));
             }
-            let mut answer = Answers::default();
+            let mut answer = ApplyResponse::default();
             match payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(payload) => {
-                    let context = Context {
+                    let context = ApplyInput {
                         at: position(&log_id),
                         members: &members,
                         entries: &chain,
@@ -126,7 +126,7 @@ impl StateMachine {
                     events.extend(done.events);
                     audited.extend(done.entries.iter().map(|entry| {
                         let key = keys::number(entry.sequence).to_vec();
-                        Op::Put(Space::Audit, key, machine::row::bytes(entry))
+                        Op::Put(Keyspace::Audit, key, machine::row::bytes(entry))
                     }));
                     chain.made.extend(done.entries);
                 }
@@ -141,9 +141,9 @@ impl StateMachine {
             passed.push((log_id.index, chain.map_or([0; 32], |chain| chain.fingerprint())));
             answers.extend(responder.map(|responder| (responder, answer)));
         }
-        let send = |(responder, answer): (ApplyResponder<Raft>, Answers)| {
+        let send = |(responder, answer): (ApplyResponder<Raft>, ApplyResponse)| {
             let applied_in = took();
-            responder.send(Answers { applied_in, ..answer });
+            responder.send(ApplyResponse { applied_in, ..answer });
         };
         // The log has them durably, and their callers expect no more of this state than of a follower's. But an order, a trip or
         // an approval of the same run is known here first.
@@ -160,7 +160,7 @@ impl StateMachine {
         ops.extend(applied.iter().flat_map(|applied| self.place(applied)));
         if let Some(membership) = &membership {
             let bytes = codec::encode_membership(membership);
-            ops.push(Op::Put(Space::StateMeta, keys::MEMBERSHIP.to_vec(), bytes));
+            ops.push(Op::Put(Keyspace::StateMeta, keys::MEMBERSHIP.to_vec(), bytes));
             Point::MembershipComes.reached();
         }
         Point::BatchComes.reached();
@@ -185,13 +185,13 @@ impl StateMachine {
 
     /// Where the state is, and whether it is there ahead of the log's own disk.
     fn place(&mut self, applied: &LogId) -> impl Iterator<Item = Op> + use<> {
-        let put = |key: &[u8], value| Op::Put(Space::StateMeta, key.to_vec(), value);
+        let put = |key: &[u8], value| Op::Put(Keyspace::StateMeta, key.to_vec(), value);
         let missing = self.live.unwritten();
         let went_ahead = std::mem::replace(&mut self.went_ahead, applied.index >= missing);
         let ahead = if self.went_ahead {
             Some(put(keys::AHEAD_OF, keys::number(missing).to_vec()))
         } else {
-            went_ahead.then(|| Op::Delete(Space::StateMeta, keys::AHEAD_OF.to_vec()))
+            went_ahead.then(|| Op::Delete(Keyspace::StateMeta, keys::AHEAD_OF.to_vec()))
         };
         [put(keys::APPLIED, codec::encode_log_id(applied))]
             .into_iter()
@@ -302,8 +302,8 @@ fn position(log_id: &LogId) -> Position {
 }
 
 fn apply_payload(
-    rows: &mut Working<'_, StateDisk>,
-    context: Context<'_>,
+    rows: &mut Overlay<'_, StateDisk>,
+    context: ApplyInput<'_>,
     payload: &Payload,
 ) -> Result<machine::Applied, io::Error> {
     let place = format!("log entry {}: ", context.at.index);
@@ -353,7 +353,7 @@ impl Entries for RunEntries {
         let (first, until) = (keys::number(from), keys::number(to.saturating_add(1)));
         let (mut found, mut broken) = (Vec::new(), None);
         let view = self.state.disk.view();
-        let visit = view.visit(Space::Audit, &first, Some(&until), &mut |_, value| {
+        let visit = view.visit(Keyspace::Audit, &first, Some(&until), &mut |_, value| {
             match codec::exact(value) {
                 Ok(entry) => found.push(entry),
                 Err(error) => broken = Some(fault(&error)),

@@ -16,7 +16,7 @@ openraft::declare_raft_types!(
     /// The type configuration of every Raft node here.
     pub Raft:
         D = Payload,
-        R = Answers,
+        R = ApplyResponse,
         NodeId = u64,
         Node = Member,
         // Elections draw from a seed given at the start: a simulation repeats them.
@@ -79,7 +79,7 @@ impl fmt::Display for Payload {
 
 /// What an applied entry answered, one reply a command; none for blank and membership entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Answers {
+pub struct ApplyResponse {
     #[n(0)]
     pub replies: Vec<Reply>,
     /// How long its run of entries took on this node, for traces.
@@ -87,7 +87,7 @@ pub struct Answers {
     pub applied_in: Duration,
 }
 
-impl fmt::Display for Answers {
+impl fmt::Display for ApplyResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} replies", self.replies.len())
     }
@@ -127,13 +127,13 @@ impl<'de> Deserialize<'de> for Payload {
     }
 }
 
-impl Serialize for Answers {
+impl Serialize for ApplyResponse {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&machine::row::bytes(self))
     }
 }
 
-impl<'de> Deserialize<'de> for Answers {
+impl<'de> Deserialize<'de> for ApplyResponse {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let bytes = deserializer.deserialize_byte_buf(Bytes)?;
         minicbor::decode(&bytes).map_err(D::Error::custom)

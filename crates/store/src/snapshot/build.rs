@@ -3,12 +3,12 @@ use std::io;
 use openraft::storage::RaftSnapshotBuilder;
 use sha2::{Digest as _, Sha256};
 
-use crate::data_dir::{Home, Sink};
+use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
-use crate::kv::{Read, Space};
+use crate::kv::{Keyspace, Read};
 use crate::raft::type_config::{Raft, Snapshot};
 use crate::snapshot::{CHUNK_BYTES, Chunk, SnapshotData, SnapshotInfo};
-use crate::state::current::{Live, read_meta};
+use crate::state::current::{CurrentState, read_meta};
 use crate::testing::failpoint::Point;
 
 /// Gives openraft a snapshot that was built before it asked. A build that fails (a full disk) would be the end of the
@@ -36,7 +36,7 @@ impl RaftSnapshotBuilder<Raft> for SnapshotBuilder {
 }
 
 /// Builds a snapshot of the state as it is now, and keeps it.
-pub(crate) fn build(live: &Live, home: &dyn Home) -> Result<SnapshotData, StoreError> {
+pub(crate) fn build(live: &CurrentState, home: &dyn DataDir) -> Result<SnapshotData, StoreError> {
     let state = live.state();
     let view = state.disk.view_once();
     // INVARIANT: what is said of the snapshot is read from the same view as its rows.
@@ -65,10 +65,10 @@ pub(crate) fn build(live: &Live, home: &dyn Home) -> Result<SnapshotData, StoreE
 }
 
 /// What is in a snapshot, and the byte that says so in its records. Never reuse a byte.
-const RECORDED: &[(Space, u8)] = &[(Space::Rows, 1), (Space::Audit, 2)];
+const RECORDED: &[(Keyspace, u8)] = &[(Keyspace::Rows, 1), (Keyspace::Audit, 2)];
 
 /// The space of a record's first byte.
-pub(crate) fn recorded(byte: u8) -> Option<Space> {
+pub(crate) fn recorded(byte: u8) -> Option<Keyspace> {
     RECORDED
         .iter()
         .find(|(_, tag)| *tag == byte)
@@ -79,7 +79,7 @@ const WRITING: &str = "writing a snapshot";
 
 /// Cuts a stream of records into chunks.
 struct Chunks {
-    sink: Box<dyn Sink>,
+    sink: Box<dyn SnapshotWriter>,
     chunk: Vec<u8>,
     number: u64,
     bytes: u64,
@@ -87,7 +87,7 @@ struct Chunks {
 }
 
 impl Chunks {
-    fn into_sink(sink: Box<dyn Sink>) -> Self {
+    fn into_sink(sink: Box<dyn SnapshotWriter>) -> Self {
         Self {
             sink,
             chunk: Vec::with_capacity(CHUNK_BYTES),
@@ -97,7 +97,7 @@ impl Chunks {
         }
     }
 
-    fn record_all(&mut self, view: &dyn Read, (space, tag): (Space, u8)) -> Result<(), StoreError> {
+    fn record_all(&mut self, view: &dyn Read, (space, tag): (Keyspace, u8)) -> Result<(), StoreError> {
         let mut failed = None;
         view.visit(space, &[], None, &mut |key, value| {
             let written = self

@@ -3,10 +3,10 @@ use std::sync::Arc;
 use sha2::{Digest as _, Sha256};
 
 use crate::audit::archive::Archive;
-use crate::data_dir::Home;
+use crate::data_dir::DataDir;
 use crate::error::StoreError;
 use crate::keys;
-use crate::kv::{Disk, Durability, Op, Space};
+use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::raft::codec;
 use crate::snapshot::build::recorded;
 use crate::snapshot::{Chunk, SnapshotData};
@@ -32,11 +32,11 @@ pub enum Stage {
 /// # Errors
 /// The snapshot is damaged or another cluster's: the live state stays.
 pub(crate) fn install(
-    home: &dyn Home,
+    home: &dyn DataDir,
     archive: &Archive,
     data: &SnapshotData,
     stop_at: Option<Stage>,
-) -> Result<Arc<dyn Disk>, StoreError> {
+) -> Result<Arc<dyn KvStore>, StoreError> {
     let joined = home.identity().joined(&data.info().cluster_id)?;
     let reached = |stage| {
         if stop_at == Some(stage) {
@@ -68,7 +68,7 @@ pub(crate) fn install(
 
 /// Writes the records of all chunks, each checked against its hash and the whole against the description.
 pub(crate) fn load(
-    disk: &dyn Disk,
+    disk: &dyn KvStore,
     data: &SnapshotData,
     reached: &impl Fn(Stage) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
@@ -94,13 +94,13 @@ pub(crate) fn load(
         ));
     }
     let mut meta = vec![Op::Put(
-        Space::StateMeta,
+        Keyspace::StateMeta,
         keys::MEMBERSHIP.to_vec(),
         codec::encode_membership(&info.membership),
     )];
     if let Some(applied) = &info.applied {
         meta.push(Op::Put(
-            Space::StateMeta,
+            Keyspace::StateMeta,
             keys::APPLIED.to_vec(),
             codec::encode_log_id(applied),
         ));

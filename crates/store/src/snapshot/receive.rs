@@ -5,31 +5,31 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::data_dir::{Home, Sink};
+use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
-use crate::executor::Work;
+use crate::executor::Executor;
 use crate::guarded::Guarded;
 use crate::raft::log_store::Growth;
 use crate::snapshot::{self, Chunk, SnapshotData, SnapshotInfo};
-use crate::state::current::Live;
+use crate::state::current::CurrentState;
 use crate::testing::failpoint::Point;
 
 /// The snapshots of a node: the current one, to be sent, and one that is being received.
 #[derive(Debug, Clone)]
 pub struct Snapshots {
     // Dropped in this order: the databases close, the directory is unlocked.
-    live: Arc<Live>,
+    live: Arc<CurrentState>,
     log: Growth,
-    home: Arc<dyn Home>,
+    home: Arc<dyn DataDir>,
     receiving: Arc<Semaphore>,
     /// What came of one whose transfer was cut off.
     cut_off: Arc<Guarded<Option<Transfer>>>,
     building: Arc<Semaphore>,
-    work: Work,
+    work: Executor,
 }
 
 impl Snapshots {
-    pub(crate) fn new(home: Arc<dyn Home>, live: Arc<Live>, log: Growth, work: Work) -> Self {
+    pub(crate) fn new(home: Arc<dyn DataDir>, live: Arc<CurrentState>, log: Growth, work: Executor) -> Self {
         Self {
             home,
             live,
@@ -49,8 +49,8 @@ impl Snapshots {
     /// How old the current snapshot is; before the first, how long this process runs.
     pub fn age(&self) -> Duration {
         match self.work {
-            Work::Threads => self.log.age(self.current().and_then(|current| current.made())),
-            Work::Inline => Duration::ZERO,
+            Executor::Threads => self.log.age(self.current().and_then(|current| current.made())),
+            Executor::Inline => Duration::ZERO,
         }
     }
 
@@ -79,7 +79,7 @@ impl Snapshots {
             drop(permit);
             built
         };
-        let built = self.work.aside(building).await;
+        let built = self.work.spawn_low_priority(building).await;
         let built = built.map_err(StoreError::file("building a snapshot"))??;
         self.log.begin_after(before);
         Ok(built)
@@ -135,13 +135,13 @@ pub struct Receiving {
     /// None once it is whole.
     transfer: Option<Transfer>,
     cut_off: Arc<Guarded<Option<Transfer>>>,
-    work: Work,
+    work: Executor,
 }
 
 /// What has come of a snapshot.
 struct Transfer {
     info: SnapshotInfo,
-    sink: Box<dyn Sink>,
+    sink: Box<dyn SnapshotWriter>,
     next: u64,
     whole: Sha256,
     permit: OwnedSemaphorePermit,
@@ -223,7 +223,7 @@ impl Transfer {
         Ok(())
     }
 
-    async fn finish(self, work: Work) -> Result<SnapshotData, StoreError> {
+    async fn finish(self, work: Executor) -> Result<SnapshotData, StoreError> {
         let Self {
             info,
             sink,

@@ -10,14 +10,14 @@ use tokio::sync::{broadcast, watch};
 use crate::error::StoreError;
 use crate::guarded::Guarded;
 use crate::keys;
-use crate::kv::{DiskError, Read, Space};
+use crate::kv::{DiskError, Keyspace, Read};
 use crate::raft::codec;
 use crate::raft::type_config::{LogId, StoredMembership};
 use crate::state::row_cache::StateDisk;
 
 /// The state in use: which disk it is on, how far it is applied, and who is told.
 #[derive(Debug)]
-pub(crate) struct Live {
+pub(crate) struct CurrentState {
     /// Replaced as a whole when a snapshot is installed.
     state: RwLock<Arc<StateDisk>>,
     applied: Guarded<Applied>,
@@ -63,7 +63,7 @@ pub struct Progress {
 /// Event lists a slow watcher may lag behind before it misses some and must read the state again.
 const EVENTS_WAITING_MAX: usize = 1024;
 
-impl Live {
+impl CurrentState {
     pub fn over(state: Arc<StateDisk>, applied: Option<LogId>, progress: Progress) -> Self {
         Self {
             state: RwLock::new(state),
@@ -89,7 +89,7 @@ impl Live {
 
     /// The first log entry that was missing when the state on disk went beyond the log's.
     pub fn went_ahead_of(&self) -> Result<Option<u64>, StoreError> {
-        let missing = self.state().disk.get(Space::StateMeta, keys::AHEAD_OF)?;
+        let missing = self.state().disk.get(Keyspace::StateMeta, keys::AHEAD_OF)?;
         let missing = missing.map(|bytes| keys::read_number(&bytes));
         missing
             .transpose()
@@ -213,11 +213,11 @@ pub(crate) fn read_meta(view: &dyn Read) -> Result<(Option<LogId>, StoredMembers
         let what = what.to_owned();
         move |error: String| StoreError::Damaged(format!("{what}: {error}"))
     };
-    let applied = match view.get(Space::StateMeta, keys::APPLIED)? {
+    let applied = match view.get(Keyspace::StateMeta, keys::APPLIED)? {
         Some(bytes) => Some(codec::decode_log_id(&bytes).map_err(damaged("the applied log id"))?),
         None => None,
     };
-    let membership = match view.get(Space::StateMeta, keys::MEMBERSHIP)? {
+    let membership = match view.get(Keyspace::StateMeta, keys::MEMBERSHIP)? {
         Some(bytes) => codec::decode_membership(&bytes).map_err(damaged("the membership"))?,
         None => StoredMembership::default(),
     };

@@ -5,21 +5,21 @@ use std::collections::BTreeSet;
 use machine::row::{Fault, Key};
 
 use crate::keys;
-use crate::kv::{Read, Space};
+use crate::kv::{Keyspace, Read};
 
 /// Beyond so many, they are looked for like any other row.
 const KEYS_MAX: usize = 16_384;
 
 /// INVARIANT: where keys are known, every guard and halt of the disk is among them.
 #[derive(Debug, Default)]
-pub(crate) enum Few {
+pub(crate) enum KeyFilter {
     #[default]
     Unread,
     Known(BTreeSet<Key>),
     Many,
 }
 
-impl Few {
+impl KeyFilter {
     pub fn counts(key: &Key) -> bool {
         matches!(key, Key::Guard(_) | Key::Halt(_))
     }
@@ -50,7 +50,7 @@ impl Few {
     fn read(disk: &dyn Read) -> Result<Self, Fault> {
         let mut few = Self::Known(BTreeSet::new());
         for table in [keys::table::GUARD, keys::table::HALT] {
-            let visited = disk.visit(Space::Rows, &[table], Some(&[table + 1]), &mut |key, _| {
+            let visited = disk.visit(Keyspace::Rows, &[table], Some(&[table + 1]), &mut |key, _| {
                 match keys::decode(key) {
                     Ok(key) => few.put(key),
                     Err(_) => few = Self::Many,

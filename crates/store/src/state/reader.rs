@@ -5,30 +5,30 @@ use std::sync::Arc;
 use audit::{Entry, KeyRing, Seal};
 use decision::{Digest, Timestamp};
 use machine::Event;
-use machine::row::{Chain, Cluster, Fault, Key, Led, Read as _, Row, Rows, Table};
+use machine::row::{Chain, Cluster, Fault, Key, LeaderTerm, Read as _, Row, Rows, Table};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{broadcast, watch};
 
 use crate::audit::reader::ChainView;
-use crate::data_dir::Home;
+use crate::data_dir::DataDir;
 use crate::error::StoreError;
-use crate::executor::Work;
+use crate::executor::Executor;
 use crate::keys;
-use crate::kv::{Backlog, Disk, Read, Space};
+use crate::kv::{Backlog, Keyspace, KvStore, Read};
 use crate::raft::type_config::{LogId, StoredMembership};
-use crate::state::current::{Live, Progress, read_meta};
-use crate::state::row_cache::Glance;
+use crate::state::current::{CurrentState, Progress, read_meta};
+use crate::state::row_cache::CachedReader;
 use crate::state::rows::DiskRows;
 
 /// Reads the state, beside the one that applies to it.
 #[derive(Debug, Clone)]
 pub struct StateReader {
     // Dropped in this order: the database closes, the directory is unlocked.
-    live: Arc<Live>,
-    archive: Arc<dyn Disk>,
-    log: Arc<dyn Disk>,
-    _home: Arc<dyn Home>,
-    work: Work,
+    live: Arc<CurrentState>,
+    archive: Arc<dyn KvStore>,
+    log: Arc<dyn KvStore>,
+    _home: Arc<dyn DataDir>,
+    work: Executor,
 }
 
 /// The state at one applied index; it is the machine's `Rows`.
@@ -53,11 +53,11 @@ pub struct StateHash {
 
 impl StateReader {
     pub(crate) fn new(
-        live: Arc<Live>,
-        archive: Arc<dyn Disk>,
-        log: Arc<dyn Disk>,
-        home: Arc<dyn Home>,
-        work: Work,
+        live: Arc<CurrentState>,
+        archive: Arc<dyn KvStore>,
+        log: Arc<dyn KvStore>,
+        home: Arc<dyn DataDir>,
+        work: Executor,
     ) -> Self {
         Self {
             live,
@@ -109,8 +109,8 @@ impl StateReader {
     }
 
     /// Reads what every call reads, for what never changes or is checked again in the log.
-    pub fn glance(&self) -> Glance {
-        Glance(self.live.state())
+    pub fn glance(&self) -> CachedReader {
+        CachedReader(self.live.state())
     }
 
     /// How far the state is applied; changes are seen by waiting on it.
@@ -248,7 +248,7 @@ impl StateView<'_> {
             hash.update(u64::try_from(bytes.len()).unwrap_or(u64::MAX).to_be_bytes());
             hash.update(bytes);
         };
-        self.view.visit(Space::Rows, &[], None, &mut |key, value| {
+        self.view.visit(Keyspace::Rows, &[], None, &mut |key, value| {
             if key.first() != Some(&keys::table::SEAL) {
                 update(key);
                 update(value);
@@ -277,7 +277,7 @@ impl Rows for StateView<'_> {
                     let term = applied.leader_id.term;
                     cluster.led.is_some_and(|led| led.term < term)
                 });
-                let led = led_anew.map(|applied| Led {
+                let led = led_anew.map(|applied| LeaderTerm {
                     term: applied.leader_id.term,
                     since: now,
                 });

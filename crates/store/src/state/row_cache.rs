@@ -8,10 +8,10 @@ use machine::row::{Fault, Key, Row, Rows};
 
 use crate::guarded::Guarded;
 use crate::keys;
-use crate::kv::{Disk, Op, Space};
-use crate::state::key_filter::Few;
+use crate::kv::{Keyspace, KvStore, Op};
+use crate::state::key_filter::KeyFilter;
 use crate::state::rows::{DiskRows, decode, fault, read_row, scan_rows};
-use crate::state::timer_cache::NextDue;
+use crate::state::timer_cache::TimerCache;
 use crate::testing::injected_bugs::{Bug, without_latch};
 
 /// Rows as apply reads them: decoded ones are kept, also that there is none. Due work is kept apart.
@@ -20,9 +20,9 @@ use crate::testing::injected_bugs::{Bug, without_latch};
 /// So a scan may read the disk alone.
 #[derive(Debug)]
 pub(crate) struct StateDisk {
-    pub disk: Arc<dyn Disk>,
-    pub due: Guarded<NextDue>,
-    few: Guarded<Few>,
+    pub disk: Arc<dyn KvStore>,
+    pub due: Guarded<TimerCache>,
+    few: Guarded<KeyFilter>,
     lasting: Guarded<Generations>,
     /// Rows of single calls come by the thousand and are read once more at most: they push out no session.
     passing: Guarded<Generations>,
@@ -39,7 +39,7 @@ fn is_passing(key: &Key) -> bool {
 }
 
 impl StateDisk {
-    pub fn over(disk: Arc<dyn Disk>, rows_max: usize) -> Arc<Self> {
+    pub fn over(disk: Arc<dyn KvStore>, rows_max: usize) -> Arc<Self> {
         let of = |rows_max| {
             Guarded::new(Generations {
                 rows_max,
@@ -69,8 +69,10 @@ impl StateDisk {
         changes
             .iter_mut()
             .map(|change| match change {
-                Change::Put(key, _, bytes) => Op::Put(Space::Rows, keys::encode(key), std::mem::take(bytes)),
-                Change::Delete(key) => Op::Delete(Space::Rows, keys::encode(key)),
+                Change::Put(key, _, bytes) => {
+                    Op::Put(Keyspace::Rows, keys::encode(key), std::mem::take(bytes))
+                }
+                Change::Delete(key) => Op::Delete(Keyspace::Rows, keys::encode(key)),
             })
             .collect()
     }
@@ -84,7 +86,7 @@ impl StateDisk {
                 Op::Delete(_, key) | Op::DeleteRange(_, key, _) => (key, 0),
             };
             if let Change::Put(of, ..) = &change
-                && Few::counts(of)
+                && KeyFilter::counts(of)
             {
                 self.few.lock().put(of.clone());
             }
@@ -107,7 +109,7 @@ impl Rows for StateDisk {
         if matches!(key, Key::Tally(_)) && Bug::LatchDropped.is_planted() {
             return Ok(read_row(disk, &keys::encode(key))?.map(without_latch));
         }
-        if Few::counts(key) && self.few.lock().lacks(disk, key)? {
+        if KeyFilter::counts(key) && self.few.lock().lacks(disk, key)? {
             return Ok(None);
         }
         // Nobody else changes them; who glances does not wait for the disk.
@@ -116,7 +118,7 @@ impl Rows for StateDisk {
         if let Some(row) = rows.lock().get(&key) {
             return Ok(row);
         }
-        let found = disk.get(Space::Rows, &key).map_err(fault)?;
+        let found = disk.get(Keyspace::Rows, &key).map_err(fault)?;
         let bytes = found.as_ref().map_or(0, Vec::len);
         let row = found.map(|found| decode(&key, &found)).transpose()?;
         // What a new call brings is looked for once, and there a moment later.
@@ -143,11 +145,11 @@ impl Rows for StateDisk {
 ///
 /// INVARIANT: it puts nothing into memory, and holds no lock over the disk: whatever is asked for, apply pays nothing for it.
 #[derive(Debug)]
-pub struct Glance(pub(crate) Arc<StateDisk>);
+pub struct CachedReader(pub(crate) Arc<StateDisk>);
 
-impl Rows for Glance {
+impl Rows for CachedReader {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
-        if Few::counts(key) && self.0.few.lock().is_known_to_lack(key) {
+        if KeyFilter::counts(key) && self.0.few.lock().is_known_to_lack(key) {
             return Ok(None);
         }
         let (part, key) = (self.0.part(key), keys::encode(key));

@@ -3,7 +3,7 @@
 use machine::row::{Fault, Key, Row, Rows};
 
 use crate::keys;
-use crate::kv::{DiskError, Read, Space};
+use crate::kv::{DiskError, Keyspace, Read};
 use crate::raft::codec;
 
 /// Rows read straight from a disk, or from a view of one.
@@ -20,7 +20,7 @@ impl Rows for DiskRows<'_> {
 }
 
 pub(crate) fn read_row(disk: &dyn Read, key: &[u8]) -> Result<Option<Row>, Fault> {
-    disk.get(Space::Rows, key)
+    disk.get(Keyspace::Rows, key)
         .map_err(fault)?
         .map(|bytes| decode(key, &bytes))
         .transpose()
@@ -37,7 +37,7 @@ pub(crate) fn scan_rows(
     if limit == 0 || from >= until {
         return Ok(rows);
     }
-    disk.visit(Space::Rows, from, Some(until), &mut |bytes, value| {
+    disk.visit(Keyspace::Rows, from, Some(until), &mut |bytes, value| {
         let row = keys::decode(bytes)
             .map_err(|error| Fault::Storage(error.to_string()))
             .and_then(|key| Ok((key, decode(bytes, value)?)));

@@ -14,7 +14,7 @@ use crate::state::rows::scan_rows;
 /// its time. A disk keeps what was deleted for a while, and a scan steps over it each time; here it is stepped
 /// over once, when the horizon passes it.
 #[derive(Debug)]
-pub(crate) struct NextDue {
+pub(crate) struct TimerCache {
     rows: BTreeMap<Vec<u8>, Row>,
     /// INVARIANT: a row of the table with a key below this is in `rows`, and no other is.
     horizon: Vec<u8>,
@@ -25,7 +25,7 @@ const AHEAD: DurationNs = DurationNs::from_secs(10);
 /// Rows read at once when it is moved; after a long standstill much is due at once.
 const ROWS_READ_MAX: usize = 4096;
 
-impl Default for NextDue {
+impl Default for TimerCache {
     fn default() -> Self {
         Self {
             rows: BTreeMap::new(),
@@ -34,7 +34,7 @@ impl Default for NextDue {
     }
 }
 
-impl NextDue {
+impl TimerCache {
     /// Takes in a row that was written to the disk, or that there is none any more.
     pub fn put(&mut self, key: Vec<u8>, row: Option<Row>) {
         if key < self.horizon {

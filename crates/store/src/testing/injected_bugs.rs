@@ -4,7 +4,7 @@
 use machine::row::Row;
 
 use crate::keys::table;
-use crate::kv::{Disk, DiskError, Durability, Op, Space};
+use crate::kv::{DiskError, Durability, Keyspace, KvStore, Op};
 
 /// `HALTGATE_BUG` names one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,14 +35,14 @@ impl Bug {
 }
 
 /// Of a state that was just installed, where such a bug is planted.
-pub(crate) fn lose_a_table(disk: &dyn Disk) -> Result<(), DiskError> {
+pub(crate) fn lose_a_table(disk: &dyn KvStore) -> Result<(), DiskError> {
     for (bug, table) in [
         (Bug::InstallLosesNonces, table::NONCES),
         (Bug::InstallLosesLatches, table::TALLY),
         (Bug::InstallLosesHalts, table::HALT),
     ] {
         if bug.is_planted() {
-            let lost = Op::DeleteRange(Space::Rows, vec![table], vec![table + 1]);
+            let lost = Op::DeleteRange(Keyspace::Rows, vec![table], vec![table + 1]);
             disk.write(&[lost], Durability::Synced)?;
         }
     }
@@ -51,7 +51,7 @@ pub(crate) fn lose_a_table(disk: &dyn Disk) -> Result<(), DiskError> {
 
 /// A count of sessions that has forgotten what those latched that are gone.
 pub(crate) fn without_latch(mut row: Row) -> Row {
-    if let Row::Tally(tally) = &mut row {
+    if let Row::ScopeState(tally) = &mut row {
         tally.latch = None;
     }
     row

@@ -3,7 +3,7 @@
 use audit::{Signer, seal};
 use machine::Command;
 use machine::command::RegisterKey;
-use store::{Gap, Kept, Options, Store, StoreError};
+use store::{CrashSurvival, Gap, Options, Store, StoreError};
 
 use crate::fixture::{Disks, apply, entries, reference, with};
 use crate::snapshots::{build, carry, install};
@@ -93,7 +93,7 @@ async fn old_entries_leave_the_state_and_read_as_before() {
         // What left the state is not lost with the power.
         drop(store);
         if let Disks::Memory(node) = &disks {
-            node.crash(Kept::Nothing);
+            node.crash(CrashSurvival::Nothing);
             continue;
         }
         let store = disks.open_with(options());

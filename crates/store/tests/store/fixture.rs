@@ -12,7 +12,7 @@ use machine::command::{
     SetBudget,
 };
 use machine::row::HaltMode;
-use machine::{AccountId, Batch, Command, Guard, Position, Reply, Scope, Working};
+use machine::{AccountId, Batch, Command, Guard, Overlay, Position, Reply, Scope};
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine, StorageHelper};
 use openraft::{EntryPayload, RaftLogReader};
@@ -342,7 +342,7 @@ fn agent_identity() -> Principal {
 /// The sessions that the first batch opens, in their order.
 static OPENED: LazyLock<Vec<SessionId>> = LazyLock::new(|| {
     let rows = BTreeMap::new();
-    let mut working = Working::over(&rows);
+    let mut working = Overlay::over(&rows);
     let applied = machine::apply(&mut working, Position { term: 1, index: 2 }, &batch(2)).unwrap();
     let opened = applied.replies.into_iter().filter_map(|reply| match reply {
         Reply::Registered(registered) => Some(registered.session),

@@ -3,7 +3,7 @@
 use openraft::RaftLogReader;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::type_config::TypeConfigExt;
-use store::{Kept, MemoryNode, Options, Raft, Store, Vote};
+use store::{CrashSurvival, MemoryNode, Options, Raft, Store, Vote};
 
 use crate::fixture::{Dice, append, apply, entries, log_id, read, recover, reference};
 
@@ -35,7 +35,7 @@ async fn unsynced_writes_vanish_and_synced_ones_stay() {
         .await
         .unwrap();
 
-    node.crash(Kept::Nothing);
+    node.crash(CrashSurvival::Nothing);
     let mut store = open(&node);
     assert_eq!(read(&mut store, 0..99).await, entries(0..5));
     assert_eq!(
@@ -53,13 +53,13 @@ async fn a_dead_process_on_a_living_machine_loses_nothing() {
     append(&mut store, 0..5).await;
     store.log.save_committed(Some(log_id(4))).await.unwrap();
     apply(&mut store, entries(0..5)).await;
-    node.crash(Kept::Everything);
+    node.crash(CrashSurvival::Everything);
     let mut store = open(&node);
     assert_eq!(read(&mut store, 0..99).await, entries(0..5));
     assert_eq!(store.state.applied_state().await.unwrap().0, Some(log_id(4)));
     // What is committed is written down now and then; its leader says the rest.
     store.log.save_committed(Some(log_id(64))).await.unwrap();
-    node.crash(Kept::Everything);
+    node.crash(CrashSurvival::Everything);
     let mut store = open(&node);
     assert_eq!(store.log.read_committed().await.unwrap(), Some(log_id(64)));
 }
@@ -69,7 +69,7 @@ async fn a_node_from_before_the_crash_can_write_no_more() {
     let node = MemoryNode::new(1);
     let mut before = open(&node);
     append(&mut before, 0..2).await;
-    node.crash(Kept::Nothing);
+    node.crash(CrashSurvival::Nothing);
     let mut after = open(&node);
     append(&mut after, 2..3).await;
     assert!(before.log.save_vote(&Vote::new(9, 9)).await.is_err());
@@ -140,7 +140,7 @@ async fn crash_often(seed: u64, expected: &[store::StateHash]) {
             }
             _ => {
                 crashes += 1;
-                node.crash(Kept::Prefix(dice.roll(u64::MAX)));
+                node.crash(CrashSurvival::Prefix(dice.roll(u64::MAX)));
                 store = open(&node);
                 // Whatever is there is one state: rows, chain and applied index of the same moment.
                 let found = store.reader.state_hash().await.unwrap();
@@ -207,7 +207,7 @@ async fn a_state_that_went_ahead_of_the_log_survives_a_dead_process_and_a_lost_l
     apply(&mut store, entries(10..25)).await;
     let expected = store.reader.state_hash().await.unwrap();
     drop(store);
-    node.crash(Kept::Everything);
+    node.crash(CrashSurvival::Everything);
 
     let mut store = open(&node);
     recover(&mut store).await;

@@ -11,7 +11,7 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use proptest::collection::vec;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
-use store::{Entry, Kept, MemoryNode, Options, Payload, StateHash, Store};
+use store::{CrashSurvival, Entry, MemoryNode, Options, Payload, StateHash, Store};
 
 use crate::fixture::{Dice, Disks, TempDir, apply, entry, log_id, recover};
 use crate::generator::{Cast, Rows};
@@ -137,7 +137,7 @@ async fn in_short_runs_with_crashes(log: &[Entry]) -> StateHash {
         }
         if life < 8 {
             drop(store);
-            node.crash(Kept::Prefix(dice.roll(1_000)));
+            node.crash(CrashSurvival::Prefix(dice.roll(1_000)));
             store = Store::in_memory(&node, options).unwrap();
         }
     }
@@ -246,7 +246,7 @@ fn kind(command: &Command) -> &'static str {
         Command::Register(_) => "Register",
         Command::PreExec(_) => "PreExec",
         Command::PostExec(_) => "PostExec",
-        Command::Seen(_) => "Seen",
+        Command::RecordHeartbeats(_) => "Seen",
         Command::EndSession(_) => "EndSession",
         Command::Due => "Due",
         Command::SetBudget(_) => "SetBudget",
@@ -263,20 +263,20 @@ fn kind(command: &Command) -> &'static str {
         Command::Refused(_) => "Refused",
         Command::Decide(_) => "Decide",
         Command::SetMeter(_) => "SetMeter",
-        Command::Carve(_) => "Carve",
+        Command::AllocateBudget(_) => "Carve",
         Command::ReturnSlice(_) => "ReturnSlice",
-        Command::Correct(_) => "Correct",
+        Command::AdjustSpend(_) => "Correct",
         Command::Redeem(_) => "Redeem",
         Command::ActivateVersion(_) => "ActivateVersion",
         Command::ResetLatch(_) => "ResetLatch",
         Command::RetireKey(_) => "RetireKey",
-        Command::Identities(_) => "Identities",
+        Command::SetRevocation(_) => "Identities",
         Command::IssueCredential(_) => "IssueCredential",
         Command::RevokeCredential(_) => "RevokeCredential",
         Command::OpenConsole(_) => "OpenConsole",
         Command::ConsoleUsed(_) => "ConsoleUsed",
         Command::EndConsole(_) => "EndConsole",
-        Command::ChannelTold(_) => "ChannelTold",
+        Command::AdvanceChannelCursor(_) => "ChannelTold",
         Command::SetAuthorities(_) => "SetAuthorities",
     }
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{RaftLogReader, RaftSnapshotBuilder};
 use store::{
-    CHUNK_BYTES, Kept, Options, Snapshot, SnapshotData, SnapshotInfo, Stage, Store, StoreError, Vote,
+    CHUNK_BYTES, CrashSurvival, Options, Snapshot, SnapshotData, SnapshotInfo, Stage, Store, StoreError, Vote,
 };
 
 use crate::fixture::{Disks, TempDir, append, apply, bulk, entries, entry, log_id, recover, reference};
@@ -372,7 +372,7 @@ async fn a_crash_at_any_stage_of_an_install_leaves_the_old_state_or_the_new_one(
             assert_eq!(to.reader.state_hash().await.unwrap(), old, "{stage:?}");
             drop(to);
             if let Disks::Memory(node) = &others {
-                node.crash(Kept::Nothing);
+                node.crash(CrashSurvival::Nothing);
             }
             let mut to = others.open();
             assert_eq!(to.reader.state_hash().await.unwrap(), opened, "{stage:?}");

@@ -1,8 +1,8 @@
 //! Approvals: what people are shown and decide, and what agents are told of it.
 
 use decision::{ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, params};
-use machine::command::{Decide, Principal, Ruling, Successor};
-use machine::query::ApprovalPlace;
+use machine::command::{ApprovalDecision, Decide, Principal, Successor};
+use machine::query::ApprovalCursor;
 use machine::reply::ApprovalReply;
 use machine::row::approval::Metering;
 use machine::row::{Approval, ApprovalStatus};
@@ -13,15 +13,17 @@ use crate::agent::{PARAMS_BYTES_MAX, nanoseconds};
 use crate::pagination::{self, Page};
 use crate::proto::haltgate::admin::v1 as admin;
 use crate::proto::shackle::v1 as proto;
-use crate::request_fingerprint::{Payload, required_request};
-use crate::validate::{Invalid, bounded, id, known, optional};
+use crate::request_fingerprint::{Fingerprint, required_request};
+use crate::validate::{ValidationError, bounded, id, known, optional};
 
-pub fn approval_id(text: &str) -> Result<ApprovalId, Invalid> {
+pub fn approval_id(text: &str) -> Result<ApprovalId, ValidationError> {
     id("approval_id", ApprovalId::parse(text))
 }
 
 /// Reads which part of the approvals is wanted.
-pub fn approvals_page(message: &admin::ApprovalsListRequest) -> Result<Page<ApprovalPlace>, Invalid> {
+pub fn approvals_page(
+    message: &admin::ApprovalsListRequest,
+) -> Result<Page<ApprovalCursor>, ValidationError> {
     pagination::parse(message.page_size, &message.page_token, |token| {
         let (organization, id) = token.split_once('/')?;
         Some((
@@ -38,41 +40,47 @@ pub struct Arguments {
     pub successor: Vec<u8>,
 }
 
-pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<Decide, Invalid> {
+pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<Decide, ValidationError> {
     let approval = approval_id(&message.approval_id)?;
     let ruling = match (known("ruling", message.ruling)?, &message.successor) {
         (admin::Ruling::Unspecified, _) => {
-            return Err(Invalid::new("ruling", "is needed: nothing is decided by default"));
+            return Err(ValidationError::new(
+                "ruling",
+                "is needed: nothing is decided by default",
+            ));
         }
-        (admin::Ruling::Approve, None) => Ruling::Approve,
-        (admin::Ruling::Reject, None) => Ruling::Reject,
-        (admin::Ruling::Defer, None) => Ruling::Defer,
-        (admin::Ruling::Escalate, None) => Ruling::Escalate,
+        (admin::Ruling::Approve, None) => ApprovalDecision::Approve,
+        (admin::Ruling::Reject, None) => ApprovalDecision::Reject,
+        (admin::Ruling::Defer, None) => ApprovalDecision::Defer,
+        (admin::Ruling::Escalate, None) => ApprovalDecision::Escalate,
         (admin::Ruling::Modify, Some(said)) => {
-            Ruling::Modify(successor(said).map_err(|invalid| invalid.within("successor"))?)
+            ApprovalDecision::Modify(successor(said).map_err(|invalid| invalid.within("successor"))?)
         }
-        (admin::Ruling::Modify, None) => return Err(Invalid::new("successor", "is needed")),
-        (_, Some(_)) => return Err(Invalid::new("successor", "goes with RULING_MODIFY only")),
+        (admin::Ruling::Modify, None) => return Err(ValidationError::new("successor", "is needed")),
+        (_, Some(_)) => return Err(ValidationError::new("successor", "goes with RULING_MODIFY only")),
     };
     let info_digest = Digest::from_slice(&message.info_digest).ok_or_else(|| {
-        Invalid::new(
+        ValidationError::new(
             "info_digest",
             "must be the 32 bytes that the approval was shown with",
         )
     })?;
     bounded("note", &message.note, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        let payload = Payload::of("decide")
+        let payload = Fingerprint::of("decide")
             .text(approval.as_str())
             .text(ruling.word())
             .bytes(info_digest.as_bytes())
             .text(&message.note);
         match &ruling {
-            Ruling::Modify(successor) => payload
+            ApprovalDecision::Modify(successor) => payload
                 .number(successor.call_number)
                 .number(successor.nonce)
                 .bytes(successor.digest.as_bytes()),
-            Ruling::Approve | Ruling::Reject | Ruling::Defer | Ruling::Escalate => payload,
+            ApprovalDecision::Approve
+            | ApprovalDecision::Reject
+            | ApprovalDecision::Defer
+            | ApprovalDecision::Escalate => payload,
         }
     })?;
     Ok(Decide {
@@ -86,18 +94,18 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<
 }
 
 /// Reads the call that shall run in the place of the held one.
-fn successor(said: &proto::Successor) -> Result<Successor, Invalid> {
+fn successor(said: &proto::Successor) -> Result<Successor, ValidationError> {
     if said.params_json.is_empty() || said.params_json.len() > PARAMS_BYTES_MAX {
-        return Err(Invalid::new(
+        return Err(ValidationError::new(
             "params_json",
             format!("must be 1 to {PARAMS_BYTES_MAX} bytes"),
         ));
     }
     let digest = params::inspect(&said.params_json)
         .digest
-        .ok_or_else(|| Invalid::new("params_json", "must be a canonicalizable JSON object"))?;
+        .ok_or_else(|| ValidationError::new("params_json", "must be a canonicalizable JSON object"))?;
     if !said.params_hash.is_empty() && said.params_hash != digest.as_bytes() {
-        return Err(Invalid::new("params_hash", "is not of params_json"));
+        return Err(ValidationError::new("params_hash", "is not of params_json"));
     }
     let request = optional("request_id", &said.request_id, RequestId::parse)?;
     Ok(Successor {
@@ -153,10 +161,13 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Argume
 ///
 /// # Errors
 /// A field that no approval has, or arguments that are not those of its digest.
-pub fn info_digest(shown: &admin::Approval) -> Result<Digest, Invalid> {
+pub fn info_digest(shown: &admin::Approval) -> Result<Digest, ValidationError> {
     let digest = Digest::from_slice(&shown.params_hash);
     if !shown.params_json.is_empty() && params::inspect(&shown.params_json).digest != digest {
-        return Err(Invalid::new("params_json", "is not what params_hash is of"));
+        return Err(ValidationError::new(
+            "params_json",
+            "is not what params_hash is of",
+        ));
     }
     let approval = Approval {
         session: id("session_id", decision::SessionId::parse(&shown.session_id))?,
@@ -172,9 +183,9 @@ pub fn info_digest(shown: &admin::Approval) -> Result<Digest, Invalid> {
         nonce: shown.nonce,
         estimate: NanoUsd::new(shown.estimate_nanos),
         why: decision::Reason::parse(&shown.reason)
-            .ok_or_else(|| Invalid::new("reason", "is not a reason that this version knows"))?,
+            .ok_or_else(|| ValidationError::new("reason", "is not a reason that this version knows"))?,
         policy_digest: Digest::from_slice(&shown.policy_digest)
-            .ok_or_else(|| Invalid::new("policy_digest", "must be 32 bytes"))?,
+            .ok_or_else(|| ValidationError::new("policy_digest", "must be 32 bytes"))?,
         opened_at: Timestamp::ZERO,
         expires_at: Timestamp::from_nanos(u64::try_from(shown.expires_at_ns).unwrap_or(0)),
         info_digest: Digest::of(&[]),

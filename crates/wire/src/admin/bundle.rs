@@ -5,17 +5,20 @@ use machine::{Guard, GuardScope};
 
 use crate::admin::{REASON_BYTES_MAX, scoped_guard};
 use crate::proto::haltgate::admin::v1 as proto;
-use crate::request_fingerprint::{Payload, required_request};
-use crate::validate::{Invalid, bounded};
+use crate::request_fingerprint::{Fingerprint, required_request};
+use crate::validate::{ValidationError, bounded};
 
-pub fn put_bundle(message: &proto::GuardsPutBundleRequest, by: Principal) -> Result<PutBundle, Invalid> {
+pub fn put_bundle(
+    message: &proto::GuardsPutBundleRequest,
+    by: Principal,
+) -> Result<PutBundle, ValidationError> {
     let guards = guards(&message.guards)?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     if !matches!(message.signature.len(), 0 | 64) {
-        return Err(Invalid::new("signature", "must be 64 bytes, or empty"));
+        return Err(ValidationError::new("signature", "must be 64 bytes, or empty"));
     }
     let request = required_request(&message.request_id, || {
-        Payload::of("put_bundle")
+        Fingerprint::of("put_bundle")
             .text(PutBundle::signed(&guards).text())
             .text(&message.justification)
             .bytes(&message.signature)
@@ -29,19 +32,19 @@ pub fn put_bundle(message: &proto::GuardsPutBundleRequest, by: Principal) -> Res
     })
 }
 
-pub fn guards(said: &[proto::Guard]) -> Result<Vec<(GuardScope, Guard)>, Invalid> {
+pub fn guards(said: &[proto::Guard]) -> Result<Vec<(GuardScope, Guard)>, ValidationError> {
     if !(1..=BUNDLE_GUARDS_MAX).contains(&said.len()) {
-        return Err(Invalid::new(
+        return Err(ValidationError::new(
             "guards",
             format!("must be 1 to {BUNDLE_GUARDS_MAX}"),
         ));
     }
     let mut guards: Vec<(GuardScope, Guard)> = Vec::new();
     for (place, said) in said.iter().enumerate() {
-        let within = |invalid: Invalid| invalid.within(&format!("guards[{place}]"));
+        let within = |invalid: ValidationError| invalid.within(&format!("guards[{place}]"));
         let (scope, guard) = scoped_guard(&said.scope, said.config.as_ref()).map_err(within)?;
         if guards.iter().any(|(earlier, _)| *earlier == scope) {
-            return Err(within(Invalid::new("scope", "is in the bundle already")));
+            return Err(within(ValidationError::new("scope", "is in the bundle already")));
         }
         guards.push((scope, guard));
     }

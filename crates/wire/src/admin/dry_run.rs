@@ -1,7 +1,7 @@
 //! `Guards.Check`: a call that is only thought of.
 
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, SessionId};
-use machine::guard::evaluate::Weighed;
+use machine::guard::evaluate::RuleEvaluation;
 use machine::reply::VerdictReply;
 use machine::{GuardPath, Scope};
 
@@ -9,7 +9,7 @@ use crate::agent::verdict;
 use crate::guard_config::guard_config;
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::proto::shackle::v1 as shackle;
-use crate::validate::{Invalid, id, optional};
+use crate::validate::{ValidationError, id, optional};
 
 /// Whose call it would be.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,13 +27,15 @@ pub enum Subject {
 ///
 /// # Errors
 /// A subject that is none; what is wrong with the call itself shows when it is read as one.
-pub fn check(message: proto::GuardsCheckRequest) -> Result<(Subject, shackle::PreExecRequest), Invalid> {
+pub fn check(
+    message: proto::GuardsCheckRequest,
+) -> Result<(Subject, shackle::PreExecRequest), ValidationError> {
     use proto::guards_check_request::Subject as Said;
     let guard = optional("guard_id", &message.guard_id, GuardId::parse)?;
     let subject = match message.subject {
         Some(Said::SessionId(session)) => {
             if guard.is_some() {
-                return Err(Invalid::new(
+                return Err(ValidationError::new(
                     "guard_id",
                     "is for an agent: a session has its guard",
                 ));
@@ -47,10 +49,10 @@ pub fn check(message: proto::GuardsCheckRequest) -> Result<(Subject, shackle::Pr
                 guard,
             },
             Ok(Scope::Global | Scope::Organization(_) | Scope::Guard(..) | Scope::Session(_)) | Err(_) => {
-                return Err(Invalid::new("agent", "must be org/ORG/agent/AGENT"));
+                return Err(ValidationError::new("agent", "must be org/ORG/agent/AGENT"));
             }
         },
-        None => return Err(Invalid::new("subject", "must be session_id or agent")),
+        None => return Err(ValidationError::new("subject", "must be session_id or agent")),
     };
     // Of no call that ever was: whether it would be a repetition, nobody can say.
     let tool_params_hash = match message.params_json.as_slice() {
@@ -80,7 +82,7 @@ pub struct Checked {
     /// Of an ALLOW and of a question; a denied call holds nothing.
     pub hold: NanoUsd,
     pub leash: GuardPath,
-    pub weighed: Weighed,
+    pub weighed: RuleEvaluation,
     pub log_index: u64,
 }
 

@@ -6,15 +6,15 @@ use machine::row::meter::{Meter, MeterState, Unit};
 use crate::agent::nanoseconds;
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::proto::haltgate::admin::v1::{MeterPeriod, MeterUnit};
-use crate::validate::{Invalid, id, known};
+use crate::validate::{ValidationError, id, known};
 
 /// # Errors
 /// Whatever is out of its range, by the name of its field.
-pub fn read(message: &proto::Meter) -> Result<Meter, Invalid> {
+pub fn read(message: &proto::Meter) -> Result<Meter, ValidationError> {
     let patterns = |field, texts: &[String]| {
         let read = texts.iter().map(|text| Pattern::parse(text));
         read.collect::<Result<_, _>>()
-            .map_err(|why| Invalid::new(field, why.to_string()))
+            .map_err(|why| ValidationError::new(field, why.to_string()))
     };
     let said = (known("unit", message.unit)?, known("period", message.period)?);
     let unit = Unit::ALL.iter().find(|it| unit(**it) == said.0);
@@ -22,8 +22,8 @@ pub fn read(message: &proto::Meter) -> Result<Meter, Invalid> {
     // What does not fit is out of range either way.
     let mut meter = Meter {
         name: id("name", MeterName::parse(&message.name))?,
-        unit: *unit.ok_or_else(|| Invalid::new("unit", "is needed"))?,
-        period: *period.ok_or_else(|| Invalid::new("period", "is needed"))?,
+        unit: *unit.ok_or_else(|| ValidationError::new("unit", "is needed"))?,
+        period: *period.ok_or_else(|| ValidationError::new("period", "is needed"))?,
         offset_minutes: message.offset_minutes.try_into().unwrap_or(i16::MAX),
         tools: patterns("tools", &message.tools)?,
         models: patterns("models", &message.models)?,
@@ -35,7 +35,9 @@ pub fn read(message: &proto::Meter) -> Result<Meter, Invalid> {
             .collect(),
     };
     meter.alerts.sort_unstable();
-    meter.check().map_err(|(field, why)| Invalid::new(field, why))?;
+    meter
+        .check()
+        .map_err(|(field, why)| ValidationError::new(field, why))?;
     Ok(meter)
 }
 

@@ -2,17 +2,17 @@
 
 use std::any::Any;
 
-use audit::signed_command::{Authorities, Order, browser_key};
+use audit::signed_command::{AdminCommand, TrustStore, browser_key};
 use decision::{DurationNs, Timestamp};
-use machine::command::{Act, Command, Members, Principal, SetAuthorities};
+use machine::command::{Command, Members, Principal, SessionAction, SetAuthorities};
 use machine::signed_command;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::admin::{self, SessionOrder};
 use crate::admin::{approval, bundle};
 use crate::proto::haltgate::admin::v1 as proto;
-use crate::request_fingerprint::{Payload, required_request};
-use crate::validate::Invalid;
+use crate::request_fingerprint::{Fingerprint, required_request};
+use crate::validate::ValidationError;
 
 /// The time in 8 bytes, big-endian, then the signature.
 const METADATA: &str = "haltgate-order-bin";
@@ -20,7 +20,7 @@ const METADATA: &str = "haltgate-order-bin";
 const SIGNATURE_BYTES_MAX: usize = 1_024;
 
 /// What has to be signed of a message; none where it orders nothing of that kind, or would be refused as it is.
-pub fn of(message: &dyn Any) -> Option<Order> {
+pub fn of(message: &dyn Any) -> Option<AdminCommand> {
     /// A row reads: the message, and its order.
     macro_rules! first {
         ($($message:ident: |$it:ident| $order:expr;)*) => {
@@ -31,7 +31,7 @@ pub fn of(message: &dyn Any) -> Option<Order> {
     }
     // Who gives an order is no part of it.
     let by = || Principal::of_cluster(String::new());
-    let read = |command: Result<Command, Invalid>| signed_command::of(&command.ok()?);
+    let read = |command: Result<Command, ValidationError>| signed_command::of(&command.ok()?);
     let act = |act, request_id, session_id, justification| {
         let order = SessionOrder {
             act,
@@ -48,19 +48,19 @@ pub fn of(message: &dyn Any) -> Option<Order> {
             None => admin::set_budget(it, by()).map(Command::SetBudget),
         });
         BudgetsGrantRequest: |it| read(admin::grant_budget(it, by()).map(Command::GrantBudget));
-        BudgetsCorrectRequest: |it| read(admin::correct_budget(it, by()).map(Command::Correct));
-        BudgetsCarveRequest: |it| read(admin::carve(it, by()).map(Command::Carve));
+        BudgetsCorrectRequest: |it| read(admin::correct_budget(it, by()).map(Command::AdjustSpend));
+        BudgetsCarveRequest: |it| read(admin::carve(it, by()).map(Command::AllocateBudget));
         BudgetsReturnRequest: |it| read(admin::return_slice(it, by()).map(Command::ReturnSlice));
         GuardsPutRequest: |it| of(&bundle::of_one(it.clone()));
         GuardsPutBundleRequest: |it| read(bundle::put_bundle(it, by()).map(Command::PutBundle));
         ApprovalsDecideRequest: |it| read(approval::decide(it, by()).map(Command::Decide));
         SessionsResetCircuitRequest: |it| match it.scope.is_empty() {
-            true => act(Act::ResetCircuit, &it.request_id, &it.session_id, &it.justification),
+            true => act(SessionAction::ResetCircuit, &it.request_id, &it.session_id, &it.justification),
             false => read(admin::reset_latch(it, by()).map(Command::ResetLatch)),
         };
-        SessionsResumeRequest: |it| act(Act::Resume, &it.request_id, &it.session_id, &it.justification);
+        SessionsResumeRequest: |it| act(SessionAction::Resume, &it.request_id, &it.session_id, &it.justification);
         SessionsClearLabelsRequest: |it| read(admin::clear_labels(it, by()).map(Command::ClearLabels));
-        IdentitiesRestoreRequest: |it| read(admin::restore(it, by()).map(Command::Identities));
+        IdentitiesRestoreRequest: |it| read(admin::restore(it, by()).map(Command::SetRevocation));
         IdentitiesSetAuthoritiesRequest: |it| read(set_authorities(it, by()).map(Command::SetAuthorities));
         CredentialsIssueRequest: |it| {
             let valid_for = DurationNs::from_secs(it.ttl_seconds.into());
@@ -90,14 +90,14 @@ pub fn attach(metadata: &mut MetadataMap, at: Timestamp, signature: &[u8]) {
 ///
 /// # Errors
 /// Something came that is none.
-pub fn attached(metadata: &MetadataMap) -> Result<Option<(Timestamp, Vec<u8>)>, Invalid> {
+pub fn attached(metadata: &MetadataMap) -> Result<Option<(Timestamp, Vec<u8>)>, ValidationError> {
     let read = |value: &MetadataValue<_>| {
         let both = value.to_bytes().unwrap_or_default();
         match both.split_first_chunk() {
             Some((at, signature)) if signature.len() <= SIGNATURE_BYTES_MAX => {
                 Ok((Timestamp::from_nanos(u64::from_be_bytes(*at)), signature.to_vec()))
             }
-            _ => Err(Invalid::new(
+            _ => Err(ValidationError::new(
                 METADATA,
                 "must be a time in 8 bytes, and a signature",
             )),
@@ -109,9 +109,9 @@ pub fn attached(metadata: &MetadataMap) -> Result<Option<(Timestamp, Vec<u8>)>, 
 pub fn set_authorities(
     message: &proto::IdentitiesSetAuthoritiesRequest,
     by: Principal,
-) -> Result<SetAuthorities, Invalid> {
+) -> Result<SetAuthorities, ValidationError> {
     let said = message.authorities.clone().unwrap_or_default();
-    let authorities = Authorities {
+    let authorities = TrustStore {
         trust_domain: said.trust_domain,
         certificates: said.certificates.into_iter().map(Into::into).collect(),
         required: said.require_signed_orders,
@@ -119,10 +119,10 @@ pub fn set_authorities(
     };
     authorities
         .check_form()
-        .map_err(|why| Invalid::new("authorities", why))?;
+        .map_err(|why| ValidationError::new("authorities", why))?;
     admin::justification(&message.justification)?;
     let request = required_request(&message.request_id, || {
-        Payload::of("set_authorities")
+        Fingerprint::of("set_authorities")
             .text(&authorities.order().to_string())
             .text(&message.justification)
     })?;
@@ -134,7 +134,7 @@ pub fn set_authorities(
     })
 }
 
-pub fn authorities(authorities: Authorities) -> proto::Authorities {
+pub fn authorities(authorities: TrustStore) -> proto::Authorities {
     proto::Authorities {
         trust_domain: authorities.trust_domain,
         certificates: authorities.certificates.into_iter().map(Into::into).collect(),

@@ -2,15 +2,18 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use decision::labels::{LABELS_MAX, Noticed};
+use decision::labels::{Findings, LABELS_MAX};
 use decision::{Labels, Signal, Word};
 
-use crate::validate::{Invalid, id};
+use crate::validate::{ValidationError, id};
 
 /// Reads the labels that a request names.
-pub(crate) fn named(labels: &[String]) -> Result<BTreeSet<Word>, Invalid> {
+pub(crate) fn named(labels: &[String]) -> Result<BTreeSet<Word>, ValidationError> {
     if labels.len() > LABELS_MAX {
-        return Err(Invalid::new("labels", format!("must be at most {LABELS_MAX}")));
+        return Err(ValidationError::new(
+            "labels",
+            format!("must be at most {LABELS_MAX}"),
+        ));
     }
     labels
         .iter()
@@ -30,12 +33,18 @@ pub(crate) fn counts(labels: &Labels) -> HashMap<String, u32> {
 ///
 /// # Errors
 /// A word that this version does not know.
-pub fn noticed(signals: &[String], labels: &HashMap<String, u32>) -> Result<Noticed, Invalid> {
+pub fn noticed(signals: &[String], labels: &HashMap<String, u32>) -> Result<Findings, ValidationError> {
     let signals: Option<_> = signals.iter().map(|word| Signal::from_word(word)).collect();
     let counted = |(label, count): (&String, &u32)| Ok((id("labels", Word::parse(label))?, *count));
-    Ok(Noticed {
-        signals: signals.ok_or_else(|| Invalid::new("signals", "has one that this version does not know"))?,
-        labels: Labels(labels.iter().map(counted).collect::<Result<_, Invalid>>()?),
+    Ok(Findings {
+        signals: signals
+            .ok_or_else(|| ValidationError::new("signals", "has one that this version does not know"))?,
+        labels: Labels(
+            labels
+                .iter()
+                .map(counted)
+                .collect::<Result<_, ValidationError>>()?,
+        ),
     })
 }
 

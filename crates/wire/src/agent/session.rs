@@ -13,14 +13,14 @@ use crate::proto::shackle::v1 as proto;
 
 /// How much of a session is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shown {
+pub enum DetailLevel {
     /// All of it.
     Whole,
     /// Without counters and metadata: one of many.
     Listed,
 }
 
-pub fn state(view: &SessionView, shown: Shown) -> proto::SessionState {
+pub fn state(view: &SessionView, shown: DetailLevel) -> proto::SessionState {
     let SessionView {
         id,
         session,
@@ -35,7 +35,7 @@ pub fn state(view: &SessionView, shown: Shown) -> proto::SessionState {
     let account = account.as_ref();
     let last = session.last_call.as_ref();
     let windows = open_windows(session, guard, *now);
-    let whole = shown == Shown::Whole;
+    let whole = shown == DetailLevel::Whole;
     proto::SessionState {
         session_id: id.as_str().to_owned(),
         agent_id: session.agent.as_str().to_owned(),

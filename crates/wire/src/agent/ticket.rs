@@ -8,8 +8,8 @@ use machine::reply::Redeemed;
 use machine::row::Authorization;
 
 use crate::proto::shackle::v1 as proto;
-use crate::request_fingerprint::{Payload, required_request};
-use crate::validate::Invalid;
+use crate::request_fingerprint::{Fingerprint, required_request};
+use crate::validate::ValidationError;
 
 /// Writes and signs the ticket of an ALLOW.
 pub fn authorization(allowed: &Authorization, chain_id: &str, signer: &Signer) -> Vec<u8> {
@@ -35,11 +35,14 @@ pub fn authorization(allowed: &Authorization, chain_id: &str, signer: &Signer) -
 }
 
 /// Reads a ticket that this cluster signed.
-pub fn ticket(bytes: &[u8], chain_id: &str, keys: &KeyRing) -> Result<Ticket, Invalid> {
-    let ticket =
-        Ticket::verify(bytes, keys).map_err(|error| Invalid::new("authorization", error.to_string()))?;
+pub fn ticket(bytes: &[u8], chain_id: &str, keys: &KeyRing) -> Result<Ticket, ValidationError> {
+    let ticket = Ticket::verify(bytes, keys)
+        .map_err(|error| ValidationError::new("authorization", error.to_string()))?;
     if ticket.chain_id != chain_id {
-        return Err(Invalid::new("authorization", "is a ticket of another cluster"));
+        return Err(ValidationError::new(
+            "authorization",
+            "is a ticket of another cluster",
+        ));
     }
     Ok(ticket)
 }
@@ -49,20 +52,24 @@ pub fn ticket(bytes: &[u8], chain_id: &str, keys: &KeyRing) -> Result<Ticket, In
 ///
 /// # Errors
 /// It is no ticket, or none of the keys signed it.
-pub fn origin(bytes: &[u8], public_keys: &[[u8; 32]]) -> Result<Ticket, Invalid> {
+pub fn origin(bytes: &[u8], public_keys: &[[u8; 32]]) -> Result<Ticket, ValidationError> {
     let mut keys = KeyRing::default();
     for (place, key) in public_keys.iter().enumerate() {
         keys.trust(*key, place.to_string())
-            .map_err(|error| Invalid::new("public_keys", error.to_string()))?;
+            .map_err(|error| ValidationError::new("public_keys", error.to_string()))?;
     }
-    Ticket::verify(bytes, &keys).map_err(|error| Invalid::new("authorization", error.to_string()))
+    Ticket::verify(bytes, &keys).map_err(|error| ValidationError::new("authorization", error.to_string()))
 }
 
 /// Reads the wish to use a ticket up.
-pub fn redeem(message: &proto::RedeemRequest, ticket: &Ticket, by: Principal) -> Result<Redeem, Invalid> {
+pub fn redeem(
+    message: &proto::RedeemRequest,
+    ticket: &Ticket,
+    by: Principal,
+) -> Result<Redeem, ValidationError> {
     let digest = Digest::of(&message.authorization);
     let request = required_request(&message.request_id, || {
-        Payload::of("redeem").bytes(digest.as_bytes())
+        Fingerprint::of("redeem").bytes(digest.as_bytes())
     })?;
     Ok(Redeem {
         by,

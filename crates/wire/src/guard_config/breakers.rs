@@ -6,9 +6,9 @@ use decision::{Breakers, Loops};
 use super::{above_zero, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::Invalid;
+use crate::validate::ValidationError;
 
-pub(super) fn read(breakers: &proto::Breakers) -> Result<Breakers, Invalid> {
+pub(super) fn read(breakers: &proto::Breakers) -> Result<Breakers, ValidationError> {
     let ratio = money::ratio("error_ratio", breakers.error_ratio)?;
     let read = Breakers {
         name_streak: above_zero(breakers.name_streak),
@@ -45,7 +45,7 @@ pub(super) fn read(breakers: &proto::Breakers) -> Result<Breakers, Invalid> {
 }
 
 /// Names the wire's field, and its range.
-fn refused(field: &str) -> Invalid {
+fn refused(field: &str) -> ValidationError {
     let (field, must) = match field {
         "name_streak" => ("name_streak", "must be at most 64"),
         "storm.window" => ("storm_window", "must be 2 to 64 when storm_calls is set"),
@@ -66,7 +66,7 @@ fn refused(field: &str) -> Invalid {
         "failures_ahead" => ("failures_ahead", "must be at least 2, or 0"),
         _ => ("breakers", "are out of their range"),
     };
-    Invalid::new(field, must)
+    ValidationError::new(field, must)
 }
 
 pub(super) fn write(breakers: &Breakers) -> proto::Breakers {

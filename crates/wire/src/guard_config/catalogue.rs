@@ -1,20 +1,23 @@
 //! What a guard says of tools and their types ⇄ its catalogue; and the `given` of rules, which has the same words.
 
 use decision::catalogue::{
-    Catalogue, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Radius, Sink, TOOL_ROWS_MAX, ToolFact,
+    BlastRadius, Catalogue, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Sink, TOOL_ROWS_MAX, ToolFact,
 };
-use decision::policy::{Given, LabelTest, PATH_MAX, TEXT_MAX};
+use decision::policy::{LabelTest, PATH_MAX, StateCondition, TEXT_MAX};
 use decision::{Pattern, Word};
 
 use super::setting::Setting;
 use super::{any, at, at_most, patterns, texts, tool};
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{Invalid, id, optional};
+use crate::validate::{ValidationError, id, optional};
 
 impl Setting<Vec<proto::ToolFact>> for Option<Catalogue> {
-    fn read(field: &'static str, wire: Vec<proto::ToolFact>, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: Vec<proto::ToolFact>, _: Self) -> Result<Self, ValidationError> {
         if wire.len() > TOOL_ROWS_MAX {
-            return Err(Invalid::new(field, format!("must be at most {TOOL_ROWS_MAX}")));
+            return Err(ValidationError::new(
+                field,
+                format!("must be at most {TOOL_ROWS_MAX}"),
+            ));
         }
         Ok(any(at(field, &wire, row)?).map(|rows| Catalogue(rows.into())))
     }
@@ -24,10 +27,13 @@ impl Setting<Vec<proto::ToolFact>> for Option<Catalogue> {
     }
 }
 
-fn row(row: &proto::ToolFact) -> Result<ToolFact, Invalid> {
+fn row(row: &proto::ToolFact) -> Result<ToolFact, ValidationError> {
     at_most("inspect", row.inspect.len())?;
     if row.level > LEVEL_MAX {
-        return Err(Invalid::new("level", format!("must be at most {LEVEL_MAX}")));
+        return Err(ValidationError::new(
+            "level",
+            format!("must be at most {LEVEL_MAX}"),
+        ));
     }
     Ok(ToolFact {
         tool: tool("tool", &row.tool)?,
@@ -36,7 +42,7 @@ fn row(row: &proto::ToolFact) -> Result<ToolFact, Invalid> {
         target: keys("target", &row.target, 0)?,
         reads: words("reads", &row.reads)?,
         sinks: sinks(&row.sinks)?,
-        radius: one_or_none("radius", &row.radius, Radius::ALL)?,
+        radius: one_or_none("radius", &row.radius, BlastRadius::ALL)?,
         irreversible: row.irreversible,
         level: row.level,
         inspect: at("inspect", &row.inspect, inspect)?,
@@ -44,7 +50,7 @@ fn row(row: &proto::ToolFact) -> Result<ToolFact, Invalid> {
     })
 }
 
-fn inspect(inspect: &proto::Inspect) -> Result<Inspect, Invalid> {
+fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
     let kind = one_of("as", &inspect.r#as, Kind::ALL)?;
     let dialects: &[Dialect] = match kind {
         Kind::Shell => &[Dialect::Generic, Dialect::Argv],
@@ -71,7 +77,7 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, Invalid> {
         _ => None,
     };
     if let Some(why) = known.iter().find_map(never_fits) {
-        return Err(Invalid::new("known", why));
+        return Err(ValidationError::new("known", why));
     }
     Ok(Inspect {
         path: keys("path", &inspect.path, 1)?,
@@ -107,7 +113,7 @@ fn written(row: &ToolFact) -> proto::ToolFact {
 
 /// Empty is no matrix.
 impl Setting<Vec<proto::DecisionType>> for Option<Vec<DecisionType>> {
-    fn read(field: &'static str, wire: Vec<proto::DecisionType>, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: Vec<proto::DecisionType>, _: Self) -> Result<Self, ValidationError> {
         at_most(field, wire.len())?;
         let row = |row: &proto::DecisionType| {
             Ok(DecisionType {
@@ -129,7 +135,7 @@ impl Setting<Vec<proto::DecisionType>> for Option<Vec<DecisionType>> {
 
 /// Empty is no list.
 impl Setting<Vec<String>> for Option<Vec<Word>> {
-    fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
         words(field, &wire).map(any)
     }
 
@@ -138,10 +144,13 @@ impl Setting<Vec<String>> for Option<Vec<Word>> {
     }
 }
 
-pub(super) fn given(given: &proto::Given) -> Result<Given, Invalid> {
+pub(super) fn given(given: &proto::Given) -> Result<StateCondition, ValidationError> {
     at_most("labels", given.labels.len())?;
     if given.evidence_below > 0 {
-        return Err(Invalid::new("evidence_below", "is not known to this version"));
+        return Err(ValidationError::new(
+            "evidence_below",
+            "is not known to this version",
+        ));
     }
     let test = |test: &proto::LabelTest| {
         Ok(LabelTest {
@@ -149,16 +158,16 @@ pub(super) fn given(given: &proto::Given) -> Result<Given, Invalid> {
             at_least: test.at_least.max(1),
         })
     };
-    Ok(Given {
+    Ok(StateCondition {
         labels: at("labels", &given.labels, test)?,
         sinks: sinks(&given.sinks)?,
         types: words("types", &given.types)?,
-        radius_at_least: one_or_none("radius_at_least", &given.radius_at_least, Radius::ALL)?,
+        radius_at_least: one_or_none("radius_at_least", &given.radius_at_least, BlastRadius::ALL)?,
         irreversible: given.irreversible,
     })
 }
 
-pub(super) fn written_given(given: &Given) -> proto::Given {
+pub(super) fn written_given(given: &StateCondition) -> proto::Given {
     let test = |test: &LabelTest| proto::LabelTest {
         label: test.label.to_string(),
         at_least: test.at_least,
@@ -173,14 +182,14 @@ pub(super) fn written_given(given: &Given) -> proto::Given {
     }
 }
 
-pub(super) fn words(field: &'static str, words: &[String]) -> Result<Vec<Word>, Invalid> {
+pub(super) fn words(field: &'static str, words: &[String]) -> Result<Vec<Word>, ValidationError> {
     at_most(field, words.len())?;
     words.iter().map(|text| word(field, text)).collect()
 }
 
-fn word(field: &'static str, text: &str) -> Result<Word, Invalid> {
+fn word(field: &'static str, text: &str) -> Result<Word, ValidationError> {
     if text == Word::OVERFLOW {
-        return Err(Invalid::new(
+        return Err(ValidationError::new(
             field,
             "must not be `overflow`, which stands for every label",
         ));
@@ -188,7 +197,7 @@ fn word(field: &'static str, text: &str) -> Result<Word, Invalid> {
     id(field, Word::parse(text))
 }
 
-fn sinks(words: &[String]) -> Result<Vec<Sink>, Invalid> {
+fn sinks(words: &[String]) -> Result<Vec<Sink>, ValidationError> {
     at_most("sinks", words.len())?;
     words
         .iter()
@@ -196,9 +205,9 @@ fn sinks(words: &[String]) -> Result<Vec<Sink>, Invalid> {
         .collect()
 }
 
-fn keys(field: &'static str, keys: &[String], least: usize) -> Result<Vec<String>, Invalid> {
+fn keys(field: &'static str, keys: &[String], least: usize) -> Result<Vec<String>, ValidationError> {
     if !(least..=PATH_MAX).contains(&keys.len()) || keys.iter().any(|key| key.len() > TEXT_MAX) {
-        return Err(Invalid::new(
+        return Err(ValidationError::new(
             field,
             format!("must be {least} to {PATH_MAX} keys of at most {TEXT_MAX} bytes"),
         ));
@@ -206,12 +215,16 @@ fn keys(field: &'static str, keys: &[String], least: usize) -> Result<Vec<String
     Ok(keys.to_vec())
 }
 
-fn one_of<T: Copy + ToString>(field: &'static str, word: &str, all: &[T]) -> Result<T, Invalid> {
+fn one_of<T: Copy + ToString>(field: &'static str, word: &str, all: &[T]) -> Result<T, ValidationError> {
     let found = all.iter().copied().find(|known| known.to_string() == word);
-    found.ok_or_else(|| Invalid::new(field, format!("must be one of {}", texts(all).join(", "))))
+    found.ok_or_else(|| ValidationError::new(field, format!("must be one of {}", texts(all).join(", "))))
 }
 
-fn one_or_none<T: Copy + ToString>(field: &'static str, word: &str, all: &[T]) -> Result<Option<T>, Invalid> {
+fn one_or_none<T: Copy + ToString>(
+    field: &'static str,
+    word: &str,
+    all: &[T],
+) -> Result<Option<T>, ValidationError> {
     (!word.is_empty()).then(|| one_of(field, word, all)).transpose()
 }
 

@@ -8,7 +8,7 @@ use crate::proto::shackle::v1 as proto;
 const NUMBERS: std::ops::Range<i32> = 0..32;
 
 /// Declares how one enum is read and written, for `#[serde(with = …)]`.
-macro_rules! words {
+macro_rules! string_enum {
     ($($module:ident $enum:ident $prefix:literal)*) => {$(
         pub(crate) mod $module {
             use super::*;
@@ -31,7 +31,7 @@ macro_rules! words {
     )*};
 }
 
-words! {
+string_enum! {
     budget_scope BudgetScope ""
     hitl_mode HitlMode "HITL_"
     unsettled_policy UnsettledPolicy "UNSETTLED_POLICY_"

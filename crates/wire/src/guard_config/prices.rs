@@ -8,7 +8,7 @@ use super::setting::Setting;
 use super::{above_zero, at, at_most, tool};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::Invalid;
+use crate::validate::ValidationError;
 
 type Tables = (
     Vec<proto::ToolPrice>,
@@ -17,7 +17,11 @@ type Tables = (
 );
 
 impl Setting<Tables> for Prices {
-    fn read(_: &'static str, (tools, models, others): Tables, shipped: Self) -> Result<Self, Invalid> {
+    fn read(
+        _: &'static str,
+        (tools, models, others): Tables,
+        shipped: Self,
+    ) -> Result<Self, ValidationError> {
         at_most("tool_prices", tools.len())?;
         at_most("model_prices", models.len())?;
         Ok(Self {
@@ -28,10 +32,12 @@ impl Setting<Tables> for Prices {
                 })
             })?,
             models: at("model_prices", &models, |row| {
-                let price = row.price.ok_or_else(|| Invalid::new("price", "is needed"))?;
+                let price = row
+                    .price
+                    .ok_or_else(|| ValidationError::new("price", "is needed"))?;
                 Ok(ModelPrice {
                     model: Pattern::parse(&row.model)
-                        .map_err(|invalid| Invalid::new("model", invalid.to_string()))?,
+                        .map_err(|invalid| ValidationError::new("model", invalid.to_string()))?,
                     price: token_price(price).map_err(|invalid| invalid.within("price"))?,
                 })
             })?,
@@ -59,7 +65,7 @@ impl Setting<Tables> for Prices {
     }
 }
 
-fn token_price(price: proto::TokenPrice) -> Result<TokenPrice, Invalid> {
+fn token_price(price: proto::TokenPrice) -> Result<TokenPrice, ValidationError> {
     Ok(TokenPrice {
         input: money::dollars("input_usd", price.input_usd)?,
         output: money::dollars("output_usd", price.output_usd)?,
@@ -79,7 +85,7 @@ fn to_token_price(price: TokenPrice) -> proto::TokenPrice {
 }
 
 impl Setting<Vec<proto::ToolOverride>> for Vec<ToolLimit> {
-    fn read(field: &'static str, wire: Vec<proto::ToolOverride>, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: Vec<proto::ToolOverride>, _: Self) -> Result<Self, ValidationError> {
         at_most(field, wire.len())?;
         at(field, &wire, |row| {
             let window = (row.window_duration_s, row.window_max_calls);

@@ -11,10 +11,10 @@ use super::setting::Setting;
 use super::{above_zero, any, at, pattern, patterns, texts, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{Invalid, id, known};
+use crate::validate::{ValidationError, id, known};
 
 impl Setting<Vec<proto::Rule>> for Vec<Rule> {
-    fn read(_: &'static str, wire: Vec<proto::Rule>, _: Self) -> Result<Self, Invalid> {
+    fn read(_: &'static str, wire: Vec<proto::Rule>, _: Self) -> Result<Self, ValidationError> {
         read(&wire)
     }
 
@@ -23,19 +23,22 @@ impl Setting<Vec<proto::Rule>> for Vec<Rule> {
     }
 }
 
-fn read(rules: &[proto::Rule]) -> Result<Vec<Rule>, Invalid> {
+fn read(rules: &[proto::Rule]) -> Result<Vec<Rule>, ValidationError> {
     if rules.len() > RULES_MAX {
-        return Err(Invalid::new("rules", format!("must be at most {RULES_MAX}")));
+        return Err(ValidationError::new(
+            "rules",
+            format!("must be at most {RULES_MAX}"),
+        ));
     }
     let rules = at("rules", rules, rule)?;
     match check_rules(&rules) {
-        Err(InvalidRules::SameId(id)) => Err(Invalid::new("rules", format!("two have the id {id}"))),
-        Err(other) => Err(Invalid::new("rules", other.to_string())),
+        Err(InvalidRules::SameId(id)) => Err(ValidationError::new("rules", format!("two have the id {id}"))),
+        Err(other) => Err(ValidationError::new("rules", other.to_string())),
         Ok(()) => Ok(rules),
     }
 }
 
-fn rule(rule: &proto::Rule) -> Result<Rule, Invalid> {
+fn rule(rule: &proto::Rule) -> Result<Rule, ValidationError> {
     let read = Rule {
         id: id("id", RuleId::parse(&rule.id))?,
         tools: tools("tools", &rule.tools)?,
@@ -65,7 +68,7 @@ fn rule(rule: &proto::Rule) -> Result<Rule, Invalid> {
     };
     match read.check() {
         Ok(()) => Ok(read),
-        Err(refused) => Err(Invalid {
+        Err(refused) => Err(ValidationError {
             field: match refused.field.as_str() {
                 "effect" => "cost_usd".into(),
                 field => field.replace(".test", ".values").into(),
@@ -75,7 +78,7 @@ fn rule(rule: &proto::Rule) -> Result<Rule, Invalid> {
     }
 }
 
-fn effect(rule: &proto::Rule) -> Result<Effect, Invalid> {
+fn effect(rule: &proto::Rule) -> Result<Effect, ValidationError> {
     let effect = match known("effect", rule.effect)? {
         proto::RuleEffect::Deny => Effect::Deny { trips: rule.trips },
         proto::RuleEffect::Ask => Effect::Ask,
@@ -83,23 +86,28 @@ fn effect(rule: &proto::Rule) -> Result<Effect, Invalid> {
         proto::RuleEffect::Cost => Effect::Cost(money::dollars("cost_usd", rule.cost_usd)?),
     };
     if rule.trips && !matches!(effect, Effect::Deny { .. }) {
-        return Err(Invalid::new("trips", "is for rules that deny"));
+        return Err(ValidationError::new("trips", "is for rules that deny"));
     }
     if rule.cost_usd != 0.0 && !matches!(effect, Effect::Cost(_)) {
-        return Err(Invalid::new("cost_usd", "is for rules with the effect cost"));
+        return Err(ValidationError::new(
+            "cost_usd",
+            "is for rules with the effect cost",
+        ));
     }
     Ok(effect)
 }
 
-fn predicate(predicate: &proto::Predicate) -> Result<Predicate, Invalid> {
+fn predicate(predicate: &proto::Predicate) -> Result<Predicate, ValidationError> {
     use proto::PredicateOp as Op;
     let op: Op = known("op", predicate.op)?;
     let values = predicate.values.as_slice();
     let test = match (op, values) {
-        (Op::Unspecified, _) => return Err(Invalid::new("op", "is needed")),
+        (Op::Unspecified, _) => return Err(ValidationError::new("op", "is needed")),
         (Op::Exists, []) => Test::Exists,
         (Op::Absent, []) => Test::Absent,
-        (Op::Exists | Op::Absent, _) => return Err(Invalid::new("values", "must be empty for this op")),
+        (Op::Exists | Op::Absent, _) => {
+            return Err(ValidationError::new("values", "must be empty for this op"));
+        }
         (Op::OneOf, values) => Test::OneOf(scalars(values)?),
         (Op::NoneOf, values) => Test::NoneOf(scalars(values)?),
         (Op::Equals, [value]) => Test::Equals(scalar(value)?),
@@ -113,7 +121,7 @@ fn predicate(predicate: &proto::Predicate) -> Result<Predicate, Invalid> {
         (Op::LongerThan, [value]) => Test::LongerThan(
             value
                 .parse()
-                .map_err(|_| Invalid::new("values", "must be a length, such as `100`"))?,
+                .map_err(|_| ValidationError::new("values", "must be a length, such as `100`"))?,
         ),
         (
             Op::Equals
@@ -126,7 +134,7 @@ fn predicate(predicate: &proto::Predicate) -> Result<Predicate, Invalid> {
             | Op::NotMatches
             | Op::LongerThan,
             _,
-        ) => return Err(Invalid::new("values", "must be one for this op")),
+        ) => return Err(ValidationError::new("values", "must be one for this op")),
     };
     Ok(Predicate {
         path: predicate.path.clone(),
@@ -134,26 +142,26 @@ fn predicate(predicate: &proto::Predicate) -> Result<Predicate, Invalid> {
     })
 }
 
-fn scalars(values: &[String]) -> Result<Vec<Scalar>, Invalid> {
+fn scalars(values: &[String]) -> Result<Vec<Scalar>, ValidationError> {
     values.iter().map(|value| scalar(value)).collect()
 }
 
-fn scalar(text: &str) -> Result<Scalar, Invalid> {
+fn scalar(text: &str) -> Result<Scalar, ValidationError> {
     match Value::parse(text.as_bytes(), 0) {
         Ok(Value::Null) => Ok(Scalar::Null),
         Ok(Value::Bool(truth)) => Ok(Scalar::Bool(truth)),
         Ok(Value::Number(_)) => decimal(text.trim()).map(Scalar::Number),
         Ok(Value::String(text)) => Ok(Scalar::Text(text.into_owned())),
-        Ok(Value::Array(_) | Value::Object(_)) | Err(_) => Err(Invalid::new(
+        Ok(Value::Array(_) | Value::Object(_)) | Err(_) => Err(ValidationError::new(
             "values",
             "must be JSON scalars such as `100`, `\"eu\"`, `true`, `null`",
         )),
     }
 }
 
-fn decimal(text: &str) -> Result<Decimal, Invalid> {
+fn decimal(text: &str) -> Result<Decimal, ValidationError> {
     Decimal::parse(text).ok_or_else(|| {
-        Invalid::new(
+        ValidationError::new(
             "values",
             format!("must be a JSON number of at most {} characters", Decimal::LEN_MAX),
         )
@@ -229,9 +237,9 @@ fn to_text(scalar: &Scalar) -> String {
     }
 }
 
-fn expr(text: &str) -> Result<Expr, Invalid> {
-    let expr = Expr::parse(text).map_err(|invalid| Invalid::new("expr", invalid.to_string()))?;
+fn expr(text: &str) -> Result<Expr, ValidationError> {
+    let expr = Expr::parse(text).map_err(|invalid| ValidationError::new("expr", invalid.to_string()))?;
     expr.may_hold()
         .then_some(expr)
-        .ok_or_else(|| Invalid::new("expr", "holds of no call"))
+        .ok_or_else(|| ValidationError::new("expr", "holds of no call"))
 }

@@ -12,20 +12,20 @@ use machine::row::guard::POLICY_KEYS_MAX;
 use super::{above_zero, any, at_most, breakers, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{Invalid, id, known, optional};
+use crate::validate::{ValidationError, id, known, optional};
 
 /// A setting as one field of the wire, or as several that belong together.
 pub(crate) trait Setting<Wire>: Sized {
     /// Reads it; what is refused has the name of the field. `shipped` stands for what the wire does not say, where
     /// saying nothing does not mean "off".
-    fn read(field: &'static str, wire: Wire, shipped: Self) -> Result<Self, Invalid>;
+    fn read(field: &'static str, wire: Wire, shipped: Self) -> Result<Self, ValidationError>;
 
     fn write(&self) -> Wire;
 }
 
 /// The same here and there.
 impl<T: Clone> Setting<T> for T {
-    fn read(_: &'static str, wire: T, _: T) -> Result<T, Invalid> {
+    fn read(_: &'static str, wire: T, _: T) -> Result<T, ValidationError> {
         Ok(wire)
     }
 
@@ -36,7 +36,7 @@ impl<T: Clone> Setting<T> for T {
 
 /// A number; 0 is off.
 impl Setting<u32> for Option<u32> {
-    fn read(_: &'static str, wire: u32, _: Self) -> Result<Self, Invalid> {
+    fn read(_: &'static str, wire: u32, _: Self) -> Result<Self, ValidationError> {
         Ok(above_zero(wire))
     }
 
@@ -47,11 +47,11 @@ impl Setting<u32> for Option<u32> {
 
 /// A large number; 0 is off. Files have 63 bits for it.
 impl Setting<u64> for Option<u64> {
-    fn read(field: &'static str, wire: u64, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: u64, _: Self) -> Result<Self, ValidationError> {
         match i64::try_from(wire) {
             Ok(0) => Ok(None),
             Ok(_) => Ok(Some(wire)),
-            Err(_) => Err(Invalid::new(field, "must be below 2^63")),
+            Err(_) => Err(ValidationError::new(field, "must be below 2^63")),
         }
     }
 
@@ -62,7 +62,7 @@ impl Setting<u64> for Option<u64> {
 
 /// Seconds; 0 is off.
 impl Setting<u32> for Option<DurationNs> {
-    fn read(_: &'static str, wire: u32, _: Self) -> Result<Self, Invalid> {
+    fn read(_: &'static str, wire: u32, _: Self) -> Result<Self, ValidationError> {
         Ok(span(wire))
     }
 
@@ -73,7 +73,7 @@ impl Setting<u32> for Option<DurationNs> {
 
 /// Seconds that cannot be off; 0 is what is shipped.
 impl Setting<u32> for DurationNs {
-    fn read(_: &'static str, wire: u32, shipped: Self) -> Result<Self, Invalid> {
+    fn read(_: &'static str, wire: u32, shipped: Self) -> Result<Self, ValidationError> {
         Ok(span(wire).unwrap_or(shipped))
     }
 
@@ -84,7 +84,7 @@ impl Setting<u32> for DurationNs {
 
 /// Dollars; 0 is off.
 impl Setting<f64> for Option<NanoUsd> {
-    fn read(field: &'static str, wire: f64, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: f64, _: Self) -> Result<Self, ValidationError> {
         money::amount(field, wire, "", None)
     }
 
@@ -95,7 +95,7 @@ impl Setting<f64> for Option<NanoUsd> {
 
 /// Dollars, of which 0 is an amount too; absent is off.
 impl Setting<Option<f64>> for Option<NanoUsd> {
-    fn read(field: &'static str, wire: Option<f64>, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: Option<f64>, _: Self) -> Result<Self, ValidationError> {
         wire.map(|usd| money::dollars(field, usd)).transpose()
     }
 
@@ -106,7 +106,7 @@ impl Setting<Option<f64>> for Option<NanoUsd> {
 
 /// Dollars that cannot be off; absent is what is shipped.
 impl Setting<Option<f64>> for NanoUsd {
-    fn read(field: &'static str, wire: Option<f64>, shipped: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: Option<f64>, shipped: Self) -> Result<Self, ValidationError> {
         wire.map_or(Ok(shipped), |usd| money::dollars(field, usd))
     }
 
@@ -117,7 +117,7 @@ impl Setting<Option<f64>> for NanoUsd {
 
 /// A ratio; 0 is off.
 impl Setting<f64> for Option<PerBillion> {
-    fn read(field: &'static str, wire: f64, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: f64, _: Self) -> Result<Self, ValidationError> {
         Ok(Some(money::ratio(field, wire)?).filter(|ratio| *ratio > PerBillion::ZERO))
     }
 
@@ -128,7 +128,7 @@ impl Setting<f64> for Option<PerBillion> {
 
 /// A ratio, and whether it holds.
 impl Setting<(f64, bool)> for Option<PerBillion> {
-    fn read(field: &'static str, (ratio, holds): (f64, bool), _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, (ratio, holds): (f64, bool), _: Self) -> Result<Self, ValidationError> {
         let ratio = money::ratio(field, ratio)?;
         Ok(holds.then_some(ratio))
     }
@@ -140,7 +140,7 @@ impl Setting<(f64, bool)> for Option<PerBillion> {
 
 /// The threshold, and the mode that may need it.
 impl Setting<(f64, i32)> for HitlRule {
-    fn read(field: &'static str, (threshold, mode): (f64, i32), _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, (threshold, mode): (f64, i32), _: Self) -> Result<Self, ValidationError> {
         let threshold = money::ratio(field, threshold)?;
         Ok(match known("hitl_mode", mode)? {
             proto::HitlMode::HitlNever => Self::Never,
@@ -165,7 +165,7 @@ impl Setting<(f64, i32)> for HitlRule {
 
 /// The length in seconds, and the calls; no calls is off.
 impl Setting<(u32, u32)> for Option<Window> {
-    fn read(field: &'static str, (seconds, calls): (u32, u32), _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, (seconds, calls): (u32, u32), _: Self) -> Result<Self, ValidationError> {
         let calls = calls_within(field, seconds, calls, "window_max_calls")?;
         Ok(calls.map(|(max_calls, duration)| Window { duration, max_calls }))
     }
@@ -179,7 +179,7 @@ impl Setting<(u32, u32)> for Option<Window> {
 
 /// The same.
 impl Setting<(u32, u32)> for Option<Rate> {
-    fn read(field: &'static str, (seconds, calls): (u32, u32), _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, (seconds, calls): (u32, u32), _: Self) -> Result<Self, ValidationError> {
         let calls = calls_within(field, seconds, calls, "rate_max_calls")?;
         Ok(calls.map(|(calls, span)| Rate { calls, span }))
     }
@@ -194,10 +194,10 @@ fn calls_within(
     seconds: u32,
     calls: u32,
     of_calls: &str,
-) -> Result<Option<(u32, DurationNs)>, Invalid> {
+) -> Result<Option<(u32, DurationNs)>, ValidationError> {
     match (above_zero(calls), span(seconds)) {
         (Some(calls), Some(span)) => Ok(Some((calls, span))),
-        (Some(_), None) => Err(Invalid::new(
+        (Some(_), None) => Err(ValidationError::new(
             field,
             format!("must be at least 1 when {of_calls} is set"),
         )),
@@ -207,7 +207,7 @@ fn calls_within(
 
 /// A guard's id; empty is none.
 impl Setting<String> for Option<GuardId> {
-    fn read(field: &'static str, wire: String, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: String, _: Self) -> Result<Self, ValidationError> {
         optional(field, &wire, GuardId::parse)
     }
 
@@ -218,7 +218,7 @@ impl Setting<String> for Option<GuardId> {
 
 /// Ids of agents, or prefixes of them with a `*` behind.
 impl Setting<Vec<String>> for Vec<AgentPattern> {
-    fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
         at_most(field, wire.len())?;
         let pattern = |text: &String| match text.strip_suffix('*') {
             Some("") => Ok(AgentPattern::Prefix(String::new())),
@@ -240,7 +240,7 @@ impl Setting<Vec<String>> for Vec<AgentPattern> {
 
 /// Names or patterns of tools; absent is every tool, an empty list is none.
 impl Setting<Option<proto::ToolList>> for Option<Vec<ToolPattern>> {
-    fn read(field: &'static str, wire: Option<proto::ToolList>, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: Option<proto::ToolList>, _: Self) -> Result<Self, ValidationError> {
         let read = |list: proto::ToolList| {
             at_most(field, list.tools.len())?;
             tools(field, &list.tools)
@@ -271,13 +271,13 @@ const ON_DENY: [(&str, Rule); 11] = [
 ];
 
 impl Setting<Vec<String>> for RuleSet {
-    fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
         wire.iter().try_fold(Self::EMPTY, |set, word| {
             match ON_DENY.iter().find(|(known, _)| known == word) {
                 Some((_, rule)) => Ok(set.with(*rule)),
                 None => {
                     let known = ON_DENY.map(|(known, _)| known).join(", ");
-                    Err(Invalid::new(field, format!("must be of {known}")))
+                    Err(ValidationError::new(field, format!("must be of {known}")))
                 }
             }
         })
@@ -291,7 +291,11 @@ impl Setting<Vec<String>> for RuleSet {
 
 /// Absent is what is shipped.
 impl Setting<Option<proto::Breakers>> for Breakers {
-    fn read(field: &'static str, wire: Option<proto::Breakers>, shipped: Self) -> Result<Self, Invalid> {
+    fn read(
+        field: &'static str,
+        wire: Option<proto::Breakers>,
+        shipped: Self,
+    ) -> Result<Self, ValidationError> {
         wire.map_or(Ok(shipped), |wire| {
             breakers::read(&wire).map_err(|invalid| invalid.within(field))
         })
@@ -304,9 +308,12 @@ impl Setting<Option<proto::Breakers>> for Breakers {
 
 /// Public keys in hexadecimal.
 impl Setting<Vec<String>> for Option<Vec<[u8; 32]>> {
-    fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, Invalid> {
+    fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
         if wire.len() > POLICY_KEYS_MAX {
-            return Err(Invalid::new(field, format!("must be at most {POLICY_KEYS_MAX}")));
+            return Err(ValidationError::new(
+                field,
+                format!("must be at most {POLICY_KEYS_MAX}"),
+            ));
         }
         let key = |text: &String| {
             <[u8; 32]>::try_from(unhex(text)?)
@@ -314,8 +321,9 @@ impl Setting<Vec<String>> for Option<Vec<[u8; 32]>> {
                 .filter(audit::bundle::is_key)
         };
         let keys: Option<_> = wire.iter().map(key).collect();
-        keys.map(any)
-            .ok_or_else(|| Invalid::new(field, "must be Ed25519 public keys, 64 hexadecimal digits each"))
+        keys.map(any).ok_or_else(|| {
+            ValidationError::new(field, "must be Ed25519 public keys, 64 hexadecimal digits each")
+        })
     }
 
     fn write(&self) -> Vec<String> {

@@ -8,10 +8,10 @@ use crate::chain::{ChainHead, link};
 use crate::crypto::keyring::{KeyChange, KeyRing};
 use crate::crypto::signer::{Signer, chain_id};
 use crate::entry::{Entry, Kind};
-use crate::error::{Broken, Error};
+use crate::error::{ChainError, Error};
 use crate::seal::{Seal, seal};
 use crate::transparency::checkpoint::Checkpoint;
-use crate::verify::{Start, Unsealed, Verified, Verifier, Voucher};
+use crate::verify::{Start, TrustAnchor, Unsealed, Verified, Verifier};
 use decision::value::time::Timestamp;
 
 const CHAIN: &str = "chain-1";
@@ -55,7 +55,7 @@ struct Known {
     checkpoint: Option<Checkpoint>,
 }
 
-fn verify((entries, seals): &(Vec<Entry>, Vec<Seal>), known: Known) -> Result<Verified, Broken> {
+fn verify((entries, seals): &(Vec<Entry>, Vec<Seal>), known: Known) -> Result<Verified, ChainError> {
     let mut ring = KeyRing::default();
     for key in known.keys {
         ring.trust(key.public(), "given").unwrap();
@@ -106,14 +106,14 @@ fn the_first_key_may_seal_before_it_is_registered_and_no_other_may() {
     };
     assert_eq!(
         verify(&second, Known::default()),
-        Err(Broken { sequence: 3, what })
+        Err(ChainError { sequence: 3, what })
     );
 }
 
 #[test]
 fn what_is_given_vouches_for_all_that_its_keys_seal() {
     let whole = chain([&a(), &b()], &[(4, &a()), (8, &b()), (12, &a())]);
-    let key = |signer: Signer| Voucher::Key(signer.key_id().to_owned());
+    let key = |signer: Signer| TrustAnchor::Key(signer.key_id().to_owned());
     let genesis = Some(canonical::hash(&whole.0[0]));
     let of = |size: usize| Some(checkpoint_of(&whole.0[..size], &a()));
     let rows = [
@@ -136,14 +136,21 @@ fn what_is_given_vouches_for_all_that_its_keys_seal() {
             vec![],
         ),
         // A chain of an earlier release, which is named after no key: whoever knows its first entry can go on from it.
-        ("genesis", vec![], genesis, None, 1, vec![(Voucher::Genesis, 1)]),
+        (
+            "genesis",
+            vec![],
+            genesis,
+            None,
+            1,
+            vec![(TrustAnchor::Genesis, 1)],
+        ),
         (
             "a checkpoint",
             vec![],
             None,
             of(4),
             12,
-            vec![(Voucher::Checkpoint(4), 4)],
+            vec![(TrustAnchor::Checkpoint(4), 4)],
         ),
         (
             "one before any key",
@@ -151,7 +158,7 @@ fn what_is_given_vouches_for_all_that_its_keys_seal() {
             None,
             of(1),
             1,
-            vec![(Voucher::Checkpoint(1), 1)],
+            vec![(TrustAnchor::Checkpoint(1), 1)],
         ),
     ];
     for (name, keys, genesis, checkpoint, to, by) in rows {
@@ -186,7 +193,7 @@ fn a_forgery_with_own_keys_is_broken_or_not_vouched_for() {
         genesis: Some([7; 32]),
         ..Known::default()
     };
-    let refused = Err(Broken {
+    let refused = Err(ChainError {
         sequence: 1,
         what: Error::OtherGenesis,
     });
@@ -218,7 +225,7 @@ fn a_forgery_with_own_keys_is_broken_or_not_vouched_for() {
     let what = Error::UnknownKey {
         key_id: c.key_id().to_owned(),
     };
-    let refused = Err(Broken { sequence: 9, what });
+    let refused = Err(ChainError { sequence: 9, what });
     assert_eq!(verify(&(entries.clone(), seals), checkpoint()), refused);
     // Or all of it sealed anew: then the checkpoint speaks for its own entries, and nothing for the rest.
     let anew = vec![seal(&c, &entries).unwrap()];

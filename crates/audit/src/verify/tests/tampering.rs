@@ -2,7 +2,7 @@ use super::{CHAIN, Chain, a, c, chain, chain_signature, checkpoint_of, relink, u
 use crate::crypto::keyring::KeyChange;
 use crate::crypto::signer::Signer;
 use crate::entry::{Entry, Kind};
-use crate::error::{Broken, Error};
+use crate::error::{ChainError, Error};
 use crate::seal::seal;
 use crate::transparency::checkpoint::Checkpoint;
 use crate::verify::tests::mutations::FIELDS;
@@ -224,7 +224,7 @@ fn tampering_is_found_where_it_was_done() {
         tamper(&mut chain);
         assert_eq!(
             verify(&chain),
-            Err(Broken {
+            Err(ChainError {
                 sequence: *sequence,
                 what: what.clone()
             }),
@@ -241,7 +241,7 @@ fn relinking_without_the_key_is_caught_by_the_chain_signature_alone() {
     relink(&mut changed.entries);
     assert_eq!(
         verify(&changed),
-        Err(Broken {
+        Err(ChainError {
             sequence: 8,
             what: chain_signature(6, 8)
         })
@@ -257,7 +257,7 @@ fn relinking_without_the_key_is_caught_by_the_chain_signature_alone() {
     cut.seals[3].to = 9;
     assert_eq!(
         verify(&cut),
-        Err(Broken {
+        Err(ChainError {
             sequence: 7,
             what: chain_signature(6, 7)
         })
@@ -272,7 +272,7 @@ fn relinking_without_the_key_is_caught_by_the_chain_signature_alone() {
     range.seals[2].to = 7;
     assert_eq!(
         verify(&range),
-        Err(Broken {
+        Err(ChainError {
             sequence: 7,
             what: chain_signature(6, 7)
         })
@@ -372,7 +372,7 @@ fn truncation_and_rollback_show_against_a_checkpoint_kept_elsewhere() {
         chain.checkpoint = Some(checkpoint.clone());
         assert_eq!(
             verify(&chain),
-            Err(Broken {
+            Err(ChainError {
                 sequence: *sequence,
                 what: what.clone()
             }),

@@ -15,14 +15,14 @@ use crate::atomic_file::NewFile;
 use crate::command::audit::{key, next_entry};
 use crate::command::witness as witness_server;
 use crate::connection::Remote;
-use crate::error::{End, Failed, file};
+use crate::error::{CliError, ExitStatus, file};
 use crate::export::hex;
 use crate::output;
 
 /// How often nodes or a witness are asked where the chain has moved on meanwhile.
 const ROUNDS: usize = 4;
 
-pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), Failed> {
+pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> {
     let witnesses = args
         .witness
         .as_chunks()
@@ -30,7 +30,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), Failed> {
         .iter()
         .map(|[url, key]| Ok((url, key.parse()?)));
     let witnesses: Result<Vec<(_, WitnessKey)>, audit::Error> = witnesses.collect();
-    let witnesses = witnesses.map_err(|error| Failed::usage(error.to_string()))?;
+    let witnesses = witnesses.map_err(|error| CliError::usage(error.to_string()))?;
     let (remote, mut checkpoint) = if args.cosigned || !witnesses.is_empty() {
         of_each(&args.remote).await?
     } else {
@@ -63,7 +63,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), Failed> {
                     .retain(|it| (&it.name, it.key_hash) != (&line.name, line.key_hash));
                 checkpoint.signatures.push(line);
             }
-            Err(failed) => failures.push(Failed::new(
+            Err(failed) => failures.push(CliError::new(
                 failed.end(),
                 format!("witness {}: {failed}", key.name()),
             )),
@@ -83,7 +83,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), Failed> {
         ),
     }
     // A witness that is away does not hide one that refuses.
-    failures.sort_by_key(|failed| failed.end() == End::Refused);
+    failures.sort_by_key(|failed| failed.end() == ExitStatus::Refused);
     if let Some(worst) = failures.pop() {
         failures
             .iter()
@@ -95,17 +95,17 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), Failed> {
 }
 
 /// Of so many entries; 0 for all.
-pub async fn of_one(remote: &Remote, size: u64) -> Result<Checkpoint, Failed> {
+pub async fn of_one(remote: &Remote, size: u64) -> Result<Checkpoint, CliError> {
     let answer = remote.call(proto::AuditGetCheckpointRequest { size }).await?;
     let checkpoint = Checkpoint::parse(&answer.checkpoint.unwrap_or_default().note)?;
     if ![0, checkpoint.size].contains(&size) {
-        return Err(Failed::refused("its release signs the newest entry only"));
+        return Err(CliError::refused("its release signs the newest entry only"));
     }
     Ok(checkpoint)
 }
 
 /// One checkpoint with the signature of every node that answers, and one of these nodes.
-async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), Failed> {
+async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), CliError> {
     let reach = async |endpoint: &String| {
         let remote = Remote::open(&args::Remote {
             endpoints: vec![endpoint.clone()],
@@ -115,7 +115,7 @@ async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), Failed> {
             .await
             .map(|checkpoint| (remote, checkpoint.size))
     };
-    let lacks = |endpoint: &str, why: &Failed| output::note(&format!("{endpoint} has not signed: {why}"));
+    let lacks = |endpoint: &str, why: &CliError| output::note(&format!("{endpoint} has not signed: {why}"));
     // Those that are away are waited for first: the size must be fresh when the others hear of it.
     let mut others = Vec::new();
     for (endpoint, reached) in all
@@ -131,7 +131,7 @@ async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), Failed> {
     // The shortest chain is one that all can be compared with.
     others.sort_by_key(|(.., size)| std::cmp::Reverse(*size));
     let longest = others.first().map(|(endpoint, _, size)| (*endpoint, *size));
-    let too_few = || Failed::new(End::Unavailable, "no majority of --endpoints has signed");
+    let too_few = || CliError::new(ExitStatus::Unavailable, "no majority of --endpoints has signed");
     let (first, remote, _) = others.pop().ok_or_else(too_few)?;
     let mut rounds = 1..ROUNDS;
     loop {
@@ -146,7 +146,7 @@ async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), Failed> {
                 }
                 Ok(other) => {
                     output::outln!("{}\n{}", checkpoint.to_note(), other.to_note().trim_end());
-                    return Err(Failed::refused(format!(
+                    return Err(CliError::refused(format!(
                         "{first} and {endpoint} have signed different chains of {size} entries"
                     )));
                 }
@@ -155,7 +155,7 @@ async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), Failed> {
         }
         // Reads are linearizable: no node is merely behind.
         if let Some((other, before)) = longest.filter(|(_, before)| *before > size) {
-            return Err(Failed::refused(format!(
+            return Err(CliError::refused(format!(
                 "{first} has {size} entries, after {other} had {before}"
             )));
         }
@@ -173,7 +173,7 @@ async fn submit(
     checkpoint: &Checkpoint,
     (url, key): (&str, &WitnessKey),
     tree: &mut Frontier,
-) -> Result<NoteSignature, Failed> {
+) -> Result<NoteSignature, CliError> {
     let (mut old, mut proof) = (0, Vec::new());
     for _ in 0..ROUNDS {
         let (status, text) = witness_server::ask(
@@ -192,7 +192,7 @@ async fn submit(
                 if seen <= now {
                     break;
                 }
-                return Err(Failed::refused(format!(
+                return Err(CliError::refused(format!(
                     "the chain was rolled back: {seen} entries were seen, and it has {now}"
                 )));
             }
@@ -200,25 +200,25 @@ async fn submit(
                 (old, proof) = (seen, prove(remote, seen, checkpoint, tree).await?)
             }
             (StatusCode::CONFLICT, Ok(_)) | (StatusCode::UNPROCESSABLE_ENTITY, _) => {
-                return Err(Failed::refused(format!(
+                return Err(CliError::refused(format!(
                     "the chain has forked: its first {old} entries are not those that were seen"
                 )));
             }
             _ => {
                 let end = if matches!(status.as_u16(), 408 | 429 | 500..) {
-                    End::Unavailable
+                    ExitStatus::Unavailable
                 } else {
-                    End::Refused
+                    ExitStatus::Refused
                 };
-                return Err(Failed::new(
+                return Err(CliError::new(
                     end,
                     format!("{status}: {:.200}", output::one_line(text.trim_end())),
                 ));
             }
         }
     }
-    Err(Failed::new(
-        End::Unavailable,
+    Err(CliError::new(
+        ExitStatus::Unavailable,
         "somebody else has shown it a newer checkpoint meanwhile: try again",
     ))
 }
@@ -229,8 +229,8 @@ async fn prove(
     old: u64,
     to: &Checkpoint,
     tree: &mut Frontier,
-) -> Result<Vec<[u8; 32]>, Failed> {
-    let ended = || Failed::new(End::Unavailable, "the node did not send all entries");
+) -> Result<Vec<[u8; 32]>, CliError> {
+    let ended = || CliError::new(ExitStatus::Unavailable, "the node did not send all entries");
     loop {
         let mut prover = Prover::consistency(old, to.size, std::mem::take(tree));
         let known = prover.tree().size();
@@ -257,7 +257,7 @@ async fn prove(
                 return Ok(proof);
             }
             None if known == 0 => {
-                return Err(Failed::refused(
+                return Err(CliError::refused(
                     "the node's entries are not those of its checkpoint",
                 ));
             }

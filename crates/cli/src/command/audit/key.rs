@@ -12,14 +12,14 @@ use wire::proto::haltgate::audit::v1 as proto;
 use crate::args::{AuditKey, Output};
 use crate::command::audit::{malformed, to_json};
 use crate::connection::Remote;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::export::KeyLine;
 use crate::output;
 
 /// How long a node may take to make a new key: it looks each second whether it must.
 const NEW_KEY: Duration = Duration::from_secs(10);
 
-pub async fn run(command: AuditKey, output: Output) -> Result<(), Failed> {
+pub async fn run(command: AuditKey, output: Output) -> Result<(), CliError> {
     match command {
         AuditKey::List { remote } => {
             let keys = keys(&Remote::open(&remote)?).await?;
@@ -48,7 +48,7 @@ pub async fn run(command: AuditKey, output: Output) -> Result<(), Failed> {
     }
 }
 
-async fn retire(remote: &Remote, key_id: &str, justification: String) -> Result<u64, Failed> {
+async fn retire(remote: &Remote, key_id: &str, justification: String) -> Result<u64, CliError> {
     let request = admin::ClusterRetireKeyRequest {
         request_id: request_id(),
         key_id: key_id.to_owned(),
@@ -58,11 +58,11 @@ async fn retire(remote: &Remote, key_id: &str, justification: String) -> Result<
 }
 
 /// Retires every key that a node may sign with, that of a lost disk too, and waits for the one that it makes in their place.
-async fn rotate(remote: &Remote, node: &str, justification: String, output: Output) -> Result<(), Failed> {
+async fn rotate(remote: &Remote, node: &str, justification: String, output: Output) -> Result<(), CliError> {
     let known = keys(remote).await?;
     let of_node = |key: &&PublicKey| key.node == node && key.retired_at.is_none();
     if !known.iter().any(|key| key.node == node) {
-        return Err(Failed::refused(format!("no node {node} has ever had a key")));
+        return Err(CliError::refused(format!("no node {node} has ever had a key")));
     }
     let mut retired = Vec::new();
     // Without one it is about to make another: its key was retired a moment ago.
@@ -94,7 +94,7 @@ async fn rotate(remote: &Remote, node: &str, justification: String, output: Outp
 }
 
 /// The public keys that have signed the chain or may do so.
-pub async fn keys(remote: &Remote) -> Result<Vec<PublicKey>, Failed> {
+pub async fn keys(remote: &Remote) -> Result<Vec<PublicKey>, CliError> {
     let answer = remote.call(proto::AuditListKeysRequest {}).await?;
     let keys = answer.keys.iter().map(wire::audit::key);
     keys.collect::<Result<_, _>>().map_err(malformed)

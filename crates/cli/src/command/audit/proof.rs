@@ -11,16 +11,16 @@ use serde_json::json;
 
 use crate::args::Output;
 use crate::command::audit::{HEADER, columns, row, to_json};
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 use crate::export::{EntryLine, Line};
 use crate::{output, trust_anchors};
 
-pub fn prove(sequence: u64, export: &Path, checkpoint: &Path, output: Output) -> Result<(), Failed> {
+pub fn prove(sequence: u64, export: &Path, checkpoint: &Path, output: Output) -> Result<(), CliError> {
     let checkpoint = trust_anchors::checkpoint(checkpoint)?;
     let size = checkpoint.size;
     let index = sequence.checked_sub(1).filter(|index| *index < size);
-    let index = index.ok_or_else(|| Failed::usage(format!("the checkpoint has entries 1 to {size}")))?;
-    let wrong = |why: &dyn std::fmt::Display| Failed::refused(format!("{}: {why}", export.display()));
+    let index = index.ok_or_else(|| CliError::usage(format!("the checkpoint has entries 1 to {size}")))?;
+    let wrong = |why: &dyn std::fmt::Display| CliError::refused(format!("{}: {why}", export.display()));
     let reader = BufReader::new(File::open(export).map_err(file(export))?);
     let mut lines = serde_json::Deserializer::from_reader(reader).into_iter();
     let (mut prover, mut extra) = (Prover::inclusion(index, size), Vec::new());
@@ -53,8 +53,8 @@ pub fn prove(sequence: u64, export: &Path, checkpoint: &Path, output: Output) ->
     Ok(())
 }
 
-pub fn verify(path: &Path, keys: &Path, witnesses: &[WitnessKey], output: Output) -> Result<(), Failed> {
-    let wrong = |why| Failed::refused(format!("{}: {why}", path.display()));
+pub fn verify(path: &Path, keys: &Path, witnesses: &[WitnessKey], output: Output) -> Result<(), CliError> {
+    let wrong = |why| CliError::refused(format!("{}: {why}", path.display()));
     let text = fs::read_to_string(path).map_err(file(path))?;
     let proof = Inclusion::parse(&text).ok_or_else(|| wrong("this is no proof"))?;
     let line = serde_json::from_slice::<EntryLine>(&proof.extra).ok();

@@ -4,12 +4,12 @@ use std::io::{BufRead, BufReader, Read as _};
 use std::path::Path;
 
 use audit::replay::{Replayed, Replayer};
-use audit::{Checkpoint, KeyRing, Start, Unsealed, Verified, Verifier, Voucher};
-use machine::signed_command::Orders;
+use audit::{Checkpoint, KeyRing, Start, TrustAnchor, Unsealed, Verified, Verifier};
+use machine::signed_command::SignedCommandVerifier;
 use serde_json::{Value, json};
 
 use crate::args::{Output, VerifyAudit};
-use crate::error::{End, Failed, file};
+use crate::error::{CliError, ExitStatus, file};
 use crate::export::{KeyLine, Line, fixed, hex};
 use crate::output;
 use crate::trust_anchors::{self, Witnessed};
@@ -34,7 +34,7 @@ pub struct Known {
     sources: [String; 2],
 }
 
-pub fn run(args: &VerifyAudit, output: Output) -> Result<(), Failed> {
+pub fn run(args: &VerifyAudit, output: Output) -> Result<(), CliError> {
     let known = Known::read(args)?;
     let unsealed = if args.allow_unsealed {
         Unsealed::Allow
@@ -68,7 +68,7 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), Failed> {
     for doubt in doubts {
         match doubt {
             (Some(words), true) => output::note(&words),
-            (Some(words), false) => return Err(Failed::new(End::NotVouchedFor, words)),
+            (Some(words), false) => return Err(CliError::new(ExitStatus::NotVouchedFor, words)),
             (None, _) => {}
         }
     }
@@ -76,16 +76,16 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), Failed> {
 }
 
 impl Known {
-    fn read(args: &VerifyAudit) -> Result<Self, Failed> {
+    fn read(args: &VerifyAudit) -> Result<Self, CliError> {
         let hash = |text: &String, flag: &'static str| {
             fixed(text, flag)
-                .map_err(|_| Failed::usage(format!("{flag} is not 64 hexadecimal digits in lower case")))
+                .map_err(|_| CliError::usage(format!("{flag} is not 64 hexadecimal digits in lower case")))
         };
         let mut keys = args
             .key
             .iter()
             .map(|key| Ok((hash(key, "--key")?, None)))
-            .collect::<Result<Vec<_>, Failed>>()?;
+            .collect::<Result<Vec<_>, CliError>>()?;
         if let Some(path) = &args.keys {
             keys.extend(
                 trust_anchors::keys(path)?
@@ -126,9 +126,9 @@ impl Known {
         }
     }
 
-    fn verifier(&self) -> Result<Verifier, Failed> {
+    fn verifier(&self) -> Result<Verifier, CliError> {
         let mut ring = KeyRing::default();
-        let wrong = |error: audit::Error| Failed::usage(error.to_string());
+        let wrong = |error: audit::Error| CliError::usage(error.to_string());
         for (key, retired) in &self.keys {
             ring.trust(*key, "").map_err(wrong)?;
             // Whoever has a retired key signs no later entry with it, whatever the file leaves out.
@@ -152,16 +152,16 @@ impl Known {
 }
 
 /// Checks an export.
-pub fn verify(path: &Path, known: &Known, unsealed: Unsealed) -> Result<Verified, Failed> {
+pub fn verify(path: &Path, known: &Known, unsealed: Unsealed) -> Result<Verified, CliError> {
     Ok(verify_file(path, Reading::new(known)?, unsealed)?.0)
 }
 
-type Checked = Result<(Verified, Orders, Option<Replayed>), Failed>;
+type Checked = Result<(Verified, SignedCommandVerifier, Option<Replayed>), CliError>;
 
 fn verify_file(path: &Path, reading: Reading, unsealed: Unsealed) -> Checked {
     let lines = BufReader::new(std::fs::File::open(path).map_err(file(path))?);
     verify_lines(lines, reading, unsealed)
-        .map_err(|broken| Failed::refused(format!("{}: {broken}", path.display())))
+        .map_err(|broken| CliError::refused(format!("{}: {broken}", path.display())))
 }
 
 /// Checks the lines of an export.
@@ -176,13 +176,13 @@ fn verify_lines(mut lines: impl BufRead, mut reading: Reading, unsealed: Unseale
         match read {
             Ok(0) => {
                 let replayed = reading.replayer.take().map(Replayer::finish);
-                let orders =
-                    std::mem::replace(&mut reading.orders, Ok(Orders::default())).map_err(Failed::refused);
+                let orders = std::mem::replace(&mut reading.orders, Ok(SignedCommandVerifier::default()))
+                    .map_err(CliError::refused);
                 let verified = reading.finish(unsealed)?;
                 return Ok((verified, orders?, replayed.transpose().map_err(broken)?));
             }
             Ok(_) => reading.line(&line)?,
-            Err(error) => return Err(Failed::refused(error.to_string())),
+            Err(error) => return Err(CliError::refused(error.to_string())),
         }
     }
 }
@@ -193,7 +193,7 @@ struct Reading {
     verifier: Verifier,
     replayer: Option<Replayer>,
     /// Or the first that is wrong. It is told last: an entry that was altered has more wrong with it.
-    orders: Result<Orders, String>,
+    orders: Result<SignedCommandVerifier, String>,
     /// Lines so far, and the entry that came last.
     number: u64,
     last: u64,
@@ -206,11 +206,11 @@ struct Reading {
 }
 
 impl Reading {
-    fn new(known: &Known) -> Result<Self, Failed> {
+    fn new(known: &Known) -> Result<Self, CliError> {
         Ok(Self {
             verifier: known.verifier()?,
             replayer: None,
-            orders: Ok(Orders::default()),
+            orders: Ok(SignedCommandVerifier::default()),
             number: 0,
             last: 0,
             apart: None,
@@ -224,10 +224,10 @@ impl Reading {
         Self { replayer, ..self }
     }
 
-    fn line(&mut self, line: &str) -> Result<(), Failed> {
+    fn line(&mut self, line: &str) -> Result<(), CliError> {
         self.number = self.number.saturating_add(1);
         let number = self.number;
-        let at = |error: &dyn std::fmt::Display| Failed::refused(format!("line {number}: {error}"));
+        let at = |error: &dyn std::fmt::Display| CliError::refused(format!("line {number}: {error}"));
         let parsed: Line = serde_json::from_str(line).map_err(|error| at(&error))?;
         if !matches!(parsed, Line::Key(_)) && self.keys_from.is_some_and(|from| from > 1) {
             return Err(at(&"it stands behind the keys, which end a file"));
@@ -246,7 +246,7 @@ impl Reading {
                 let of = format!("entry {}", entry.sequence);
                 let entry: audit::Entry = (*entry)
                     .try_into()
-                    .map_err(|error| Failed::refused(format!("{of}: {error}")))?;
+                    .map_err(|error| CliError::refused(format!("{of}: {error}")))?;
                 self.verifier.push_entry(&entry).map_err(broken)?;
                 if let Ok(Err(why)) = self.orders.as_mut().map(|orders| orders.push(&entry)) {
                     self.orders = Err(format!("{of}: {why}"));
@@ -266,10 +266,10 @@ impl Reading {
         Ok(())
     }
 
-    fn finish(self, unsealed: Unsealed) -> Result<Verified, Failed> {
+    fn finish(self, unsealed: Unsealed) -> Result<Verified, CliError> {
         let verified = self.verifier.finish(unsealed).map_err(broken)?;
         if let (Some(2..), Some(seal)) = (self.keys_from, self.apart) {
-            return Err(Failed::refused(format!(
+            return Err(CliError::refused(format!(
                 "line {seal}: a seal does not follow the last entry that it covers"
             )));
         }
@@ -280,7 +280,7 @@ impl Reading {
         }
         let missing = registered.iter().find(|key| !self.keys.contains(key));
         let added = self.keys.iter().find(|key| !registered.contains(key));
-        Err(Failed::refused(match (missing, added) {
+        Err(CliError::refused(match (missing, added) {
             (Some(key), _) => format!(
                 "the chain registers key {}, and no line says the same of it",
                 key.key_id
@@ -294,8 +294,8 @@ impl Reading {
     }
 }
 
-fn broken(broken: impl std::fmt::Display) -> Failed {
-    Failed::refused(broken.to_string())
+fn broken(broken: impl std::fmt::Display) -> CliError {
+    CliError::refused(broken.to_string())
 }
 
 /// What stands on the file's own word alone.
@@ -343,14 +343,14 @@ fn in_words(verified: &Verified, known: &Known) -> Vec<String> {
     }
     for (voucher, to) in &verified.vouched.by {
         lines.push(match voucher {
-            Voucher::Checkpoint(size) => {
+            TrustAnchor::Checkpoint(size) => {
                 format!("vouched for by the checkpoint of {checkpoint}: entries 1 to {size} of {last}")
             }
-            Voucher::Key(id) => format!("vouched for by key {id} of {keys}: entries 1 to {to}"),
-            Voucher::Genesis => {
+            TrustAnchor::Key(id) => format!("vouched for by key {id} of {keys}: entries 1 to {to}"),
+            TrustAnchor::Genesis => {
                 format!("vouched for by the given name or first entry of the chain: entries 1 to {to}")
             }
-            Voucher::Head => format!("goes on from entry {to}"),
+            TrustAnchor::Head => format!("goes on from entry {to}"),
         });
     }
     let by = &verified.vouched.by;
@@ -368,7 +368,7 @@ fn in_words(verified: &Verified, known: &Known) -> Vec<String> {
     lines
 }
 
-fn orders_in_words(Orders { signed, vouched, .. }: &Orders) -> String {
+fn orders_in_words(SignedCommandVerifier { signed, vouched, .. }: &SignedCommandVerifier) -> String {
     format!("orders that do more than stop: {signed} signed by who gave them, {vouched} on a node's word")
 }
 
@@ -387,17 +387,17 @@ fn replay_in_words(
 
 fn statement(
     verified: &Verified,
-    orders: &Orders,
+    orders: &SignedCommandVerifier,
     replayed: Option<Replayed>,
     known: &Known,
     alone: Option<&str>,
 ) -> Value {
     let [keys, checkpoint] = &known.sources;
     let by = verified.vouched.by.iter().map(|(voucher, to)| match voucher {
-        Voucher::Checkpoint(_) => json!({ "what": "checkpoint", "from": checkpoint, "to": to }),
-        Voucher::Key(id) => json!({ "what": "key", "key_id": id, "from": keys, "to": to }),
-        Voucher::Genesis => json!({ "what": "genesis", "to": to }),
-        Voucher::Head => json!({ "what": "head", "to": to }),
+        TrustAnchor::Checkpoint(_) => json!({ "what": "checkpoint", "from": checkpoint, "to": to }),
+        TrustAnchor::Key(id) => json!({ "what": "key", "key_id": id, "from": keys, "to": to }),
+        TrustAnchor::Genesis => json!({ "what": "genesis", "to": to }),
+        TrustAnchor::Head => json!({ "what": "head", "to": to }),
     });
     json!({
         "verified": true,

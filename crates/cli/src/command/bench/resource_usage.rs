@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::process_cluster::Running;
 
 /// Processor time in microseconds, threads of all kinds and the kernel's part included, and what causes much of it.
@@ -27,7 +27,7 @@ const TICK_US: u64 = 10_000;
 
 impl Spent {
     /// Since the processes began.
-    pub async fn so_far(cluster: &Running) -> Result<Self, Failed> {
+    pub async fn so_far(cluster: &Running) -> Result<Self, CliError> {
         let leading = cluster.leader().await?;
         let status = cluster.status(leading).await?;
         let head = status.chain_head.map_or(0, |head| head.sequence);

@@ -13,7 +13,7 @@ use workload::Pool;
 use crate::args::{Bench, Preset};
 use crate::command::guard::files;
 use crate::connection::Remote;
-use crate::error::Failed;
+use crate::error::CliError;
 use crate::process_cluster::{PATIENCE, Running};
 
 const ORGANIZATION: &str = "org-0001";
@@ -50,14 +50,14 @@ impl Sessions {
 }
 
 /// Opens all pools, after so many sessions that never call.
-pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, Failed> {
+pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, CliError> {
     const TOOLS: &str = r#"tools = [{ tool = "*", reads = ["private"], inspect = [{ path = ["command"], as = "shell", known = ["grep *"] }] }]"#;
     let guard = match args.presets {
         true => files::parse(&format!(
             "{TOOLS}\n{}",
             files::presets(&[Preset::Content, Preset::Flow])
         ))
-        .map_err(Failed::usage)?,
+        .map_err(CliError::usage)?,
         false => shipped(),
     };
     let admin = cluster.remote("admin")?;
@@ -90,7 +90,7 @@ pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, Fail
     Ok(Arc::new(sessions))
 }
 
-async fn open_pool(cluster: &Running, pool: Pool, count: u64) -> Result<Vec<String>, Failed> {
+async fn open_pool(cluster: &Running, pool: Pool, count: u64) -> Result<Vec<String>, CliError> {
     let mut opening = JoinSet::new();
     for first in 0..AT_ONCE.min(count) {
         let (admin, endpoints) = (cluster.remote("admin")?, cluster.layout.endpoints());
@@ -102,19 +102,19 @@ async fn open_pool(cluster: &Running, pool: Pool, count: u64) -> Result<Vec<Stri
                 opened.push((number, open_one(&client, &admin, pool, number).await?));
                 number = number.saturating_add(AT_ONCE);
             }
-            Ok::<_, Failed>(opened)
+            Ok::<_, CliError>(opened)
         });
     }
     let mut all = Vec::new();
     while let Some(opened) = opening.join_next().await {
-        all.extend(opened.map_err(|error| Failed::refused(error.to_string()))??);
+        all.extend(opened.map_err(|error| CliError::refused(error.to_string()))??);
     }
     all.sort_unstable();
     Ok(all.into_iter().map(|(_, id)| id).collect())
 }
 
 /// Opens one session and brings it into its pool's state.
-async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> Result<String, Failed> {
+async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> Result<String, CliError> {
     let registration = Registration {
         organization: ORGANIZATION.to_owned(),
         agent: format!("agt-{:06}", number / 10),
@@ -158,7 +158,7 @@ async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> R
     Ok(session)
 }
 
-async fn limit(admin: &Remote, scope: &str, dollars: i64) -> Result<(), Failed> {
+async fn limit(admin: &Remote, scope: &str, dollars: i64) -> Result<(), CliError> {
     let nanos = dollars.saturating_mul(NANOS);
     let set = admin::BudgetsSetRequest {
         request_id: request_id(),

@@ -12,10 +12,10 @@ use wire::proto::haltgate::admin::v1 as admin;
 use super::files;
 use crate::args::{Bundle, Output};
 use crate::connection::Remote;
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 use crate::output;
 
-pub async fn run(command: Bundle, output: Output) -> Result<(), Failed> {
+pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
     match command {
         Bundle::Put {
             remote,
@@ -42,7 +42,7 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), Failed> {
             // A name that is mistyped makes no new key.
             std::fs::metadata(&with).map_err(file(&with))?;
             let guards = wire::admin::bundle::guards(&read(guards)?)
-                .map_err(|error| Failed::usage(error.to_string()))?;
+                .map_err(|error| CliError::usage(error.to_string()))?;
             let bundle = PutBundle::signed(&guards);
             let signature = hex(&bundle.sign(&signer(&with)?));
             output::done(
@@ -59,7 +59,7 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), Failed> {
     Ok(())
 }
 
-fn read(guards: Vec<(String, String)>) -> Result<Vec<admin::Guard>, Failed> {
+fn read(guards: Vec<(String, String)>) -> Result<Vec<admin::Guard>, CliError> {
     let one = |(scope, path): (String, String)| {
         Ok(admin::Guard {
             scope,
@@ -70,13 +70,13 @@ fn read(guards: Vec<(String, String)>) -> Result<Vec<admin::Guard>, Failed> {
     guards.into_iter().map(one).collect()
 }
 
-fn signer(path: &Path) -> Result<Signer, Failed> {
-    let seed = daemon::signing_seed(path).map_err(|error| Failed::usage(error.to_string()))?;
+fn signer(path: &Path) -> Result<Signer, CliError> {
+    let seed = daemon::signing_seed(path).map_err(|error| CliError::usage(error.to_string()))?;
     Ok(Signer::from_seed(&seed))
 }
 
-pub fn signature(digits: &str) -> Result<Vec<u8>, Failed> {
-    unhex(digits).ok_or_else(|| Failed::usage("--signature is 128 hexadecimal digits"))
+pub fn signature(digits: &str) -> Result<Vec<u8>, CliError> {
+    unhex(digits).ok_or_else(|| CliError::usage("--signature is 128 hexadecimal digits"))
 }
 
 pub fn note_ineffective(said: &[String]) {

@@ -6,12 +6,12 @@ use std::path::Path;
 use wire::proto::shackle::v1::GuardConfig;
 
 use crate::args::Preset;
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 
 /// What a node would refuse is refused here with the file's name, before anything is sent.
-pub fn read(path: &Path) -> Result<GuardConfig, Failed> {
+pub fn read(path: &Path) -> Result<GuardConfig, CliError> {
     let text = std::fs::read_to_string(path).map_err(file(path))?;
-    parse(&text).map_err(|error| Failed::usage(format!("{}: {error}", path.display())))
+    parse(&text).map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
 }
 
 pub fn parse(text: &str) -> Result<GuardConfig, String> {
@@ -59,10 +59,10 @@ mod tests {
     fn content_has_one_rule_for_each_bad_sign() {
         let rules = parse(&presets(&[Preset::Content])).unwrap().rules;
         for signal in Signal::ALL {
-            let is_bad = !Signals::PROOFS.has(*signal) && !signal.word().contains(".un");
+            let is_bad = !Signals::PROOFS.has(*signal) && !signal.as_str().contains(".un");
             let own = rules
                 .iter()
-                .filter(|rule| rule.id == signal.word() && rule.signals == [signal.word()]);
+                .filter(|rule| rule.id == signal.as_str() && rule.signals == [signal.as_str()]);
             assert_eq!(own.count(), usize::from(is_bad), "{signal}");
         }
     }

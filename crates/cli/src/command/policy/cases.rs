@@ -11,7 +11,7 @@ use wire::proto::shackle::v1::{GuardConfig, PreExecRequest};
 use crate::args::Output;
 use crate::command::guard::files;
 use crate::connection::dollars;
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 use crate::output;
 
 #[derive(Deserialize)]
@@ -41,8 +41,8 @@ struct Case {
     reason: Option<String>,
 }
 
-pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), Failed> {
-    let wrong = |error: &dyn std::fmt::Display| Failed::usage(format!("{}: {error}", path.display()));
+pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), CliError> {
+    let wrong = |error: &dyn std::fmt::Display| CliError::usage(format!("{}: {error}", path.display()));
     let text = std::fs::read_to_string(path).map_err(file(path))?;
     let cases: Cases = toml::from_str(&text).map_err(|error| wrong(&error))?;
     let guard = guard.or_else(|| Some(path.parent()?.join(cases.guard.as_ref()?)));
@@ -56,12 +56,12 @@ pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), Fa
     output::done(output, &json!({ "calls": count, "failed": failed }), &words);
     match failed.is_empty() && count > 0 {
         true => Ok(()),
-        false => Err(Failed::refused(format!("{} does not pass", path.display()))),
+        false => Err(CliError::refused(format!("{} does not pass", path.display()))),
     }
 }
 
 /// Says of each call that gets another answer which one that is.
-fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, Failed> {
+fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> {
     let (mut sessions, mut failed) = (BTreeMap::new(), Vec::new());
     let open = || {
         Offline::under(
@@ -72,7 +72,7 @@ fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, Failed> {
     };
     for (number, case) in (1..).zip(cases.calls) {
         let row = format!("call {number} ({})", case.tool);
-        let wrong = |failure: wire::Failure| Failed::usage(format!("{row}: {failure}"));
+        let wrong = |failure: wire::RpcError| CliError::usage(format!("{row}: {failure}"));
         let known = case.session.as_ref().and_then(|name| sessions.remove(name));
         let mut session = known.map_or_else(open, Ok).map_err(wrong)?;
         let call = PreExecRequest {

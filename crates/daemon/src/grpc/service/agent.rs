@@ -9,12 +9,12 @@ use machine::query;
 use machine::reply::Registered;
 use machine::row::{HaltMode, Read as _};
 use store::StateView;
-use wire::Failure;
-use wire::agent::session::Shown;
+use wire::RpcError;
+use wire::agent::session::DetailLevel;
 use wire::proto::shackle::v1 as proto;
 
-use crate::auth::admission::Ask;
-use crate::state::{Door, log_index};
+use crate::auth::admission::RequestContext;
+use crate::state::{ServerState, log_index};
 
 pub use crate::grpc::service::agent_watch::{wait_approval, watch_control};
 pub use crate::grpc::service::pre_exec_stream::pre_exec_stream;
@@ -25,10 +25,10 @@ pub use crate::pipeline::pre_exec::pre_exec;
 const CATCH_UP: Duration = Duration::from_millis(50);
 
 pub async fn register(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::RegisterRequest,
-) -> Result<proto::RegisterResponse, Failure> {
+) -> Result<proto::RegisterResponse, RpcError> {
     door.emergency.check()?;
     let (register, spoken) = wire::agent::register(&message, ask.principal())?;
     if !register.by.speaks_for(&register.organization, &register.agent) {
@@ -55,7 +55,11 @@ pub async fn register(
 }
 
 /// Whoever names a run again, with each call perhaps, costs the log nothing.
-async fn found_again(door: &Door, ask: &Ask, register: &Register) -> Result<Option<Registered>, Failure> {
+async fn found_again(
+    door: &ServerState,
+    ask: &RequestContext,
+    register: &Register,
+) -> Result<Option<Registered>, RpcError> {
     if register.session_key.is_none() {
         return Ok(None);
     }
@@ -65,21 +69,21 @@ async fn found_again(door: &Door, ask: &Ask, register: &Register) -> Result<Opti
 }
 
 pub async fn post_exec(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::PostExecNotification,
-) -> Result<(), Failure> {
+) -> Result<(), RpcError> {
     let report = wire::agent::post_exec(&message, ask.principal())?;
-    door.own_session(ask, &report.session).await?;
+    door.check_session_owner(ask, &report.session).await?;
     door.propose(ask, report).await.map(drop)
 }
 
 /// Costs no log entry: what is compared is what this node knows, and the leader is told some seconds later.
 pub async fn heartbeat(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::Heartbeat,
-) -> Result<proto::HeartbeatAck, Failure> {
+) -> Result<proto::HeartbeatAck, RpcError> {
     let pulse = wire::agent::heartbeat(&message)?;
     let read = |view: &StateView<'_>| {
         let Some(session) = view.session(&pulse.session)? else {
@@ -94,7 +98,7 @@ pub async fn heartbeat(
         Ok(Some((session, left, halt, now.unwrap_or_default())))
     };
     // A session that was opened elsewhere a moment ago may not be here yet.
-    let heard = match door.local(read)? {
+    let heard = match door.read_local(read)? {
         Some(heard) => Some(heard),
         None => door.read(ask, read).await?,
     };
@@ -104,7 +108,8 @@ pub async fn heartbeat(
     let ack = wire::agent::heartbeat_ack(&pulse, left, halt, now);
     // The agent hears of its last call before this node's rows do.
     if ack.drift_detected
-        && let Ok(Ok(Some((_, left, halt, now)))) = door.node.read(CATCH_UP.min(ask.within() / 2), read).await
+        && let Ok(Ok(Some((_, left, halt, now)))) =
+            door.node.read(CATCH_UP.min(ask.time_left() / 2), read).await
     {
         return Ok(wire::agent::heartbeat_ack(&pulse, left, halt, now));
     }
@@ -112,29 +117,29 @@ pub async fn heartbeat(
 }
 
 pub async fn get_session_state(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::GetSessionStateRequest,
-) -> Result<proto::SessionState, Failure> {
+) -> Result<proto::SessionState, RpcError> {
     let id = wire::agent::session_id(&message.session_id)?;
     let read = |view: &StateView<'_>| query::session_view(view, &id, log_index(view));
     let found = if message.allow_stale {
-        door.local(read)?
+        door.read_local(read)?
     } else {
         door.read(ask, read).await?
     };
     let found = found.ok_or(Refusal::SessionNotFound)?;
     door.admission.speaks_for(ask, &id, &found.session)?;
-    Ok(wire::agent::session::state(&found, Shown::Whole))
+    Ok(wire::agent::session::state(&found, DetailLevel::Whole))
 }
 
 pub async fn end_session(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::EndSessionRequest,
-) -> Result<proto::EndSessionResponse, Failure> {
+) -> Result<proto::EndSessionResponse, RpcError> {
     let end = wire::agent::end_session(&message, ask.principal())?;
-    door.own_session(ask, &end.session).await?;
+    door.check_session_owner(ask, &end.session).await?;
     let session_id = end.session.as_str().to_owned();
     let status = door.propose(ask, end).await?;
     Ok(proto::EndSessionResponse {

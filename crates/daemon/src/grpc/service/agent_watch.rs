@@ -14,13 +14,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use wire::admin::approval;
 use wire::proto::shackle::v1 as proto;
-use wire::{Code, Failure, Invalid};
+use wire::{Code, RpcError, ValidationError};
 
-use crate::auth::admission::Ask;
+use crate::auth::admission::RequestContext;
 use crate::grpc::service::{Streamed, approvals};
-use crate::grpc::subscription::{Follow, LOOK_AGAIN, WAITING};
+use crate::grpc::subscription::{LOOK_AGAIN, Subscription, WAITING};
 use crate::limits::fair_scheduler;
-use crate::state::{Door, log_index};
+use crate::state::{ServerState, log_index};
 
 /// Sessions that one stream follows.
 const SESSIONS_MAX: usize = 100;
@@ -31,18 +31,18 @@ type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
 /// Follows one approval until the agent can act on it.
 pub async fn wait_approval(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::WaitApprovalRequest,
-) -> Result<Streamed<proto::WaitApprovalResponse>, Failure> {
+) -> Result<Streamed<proto::WaitApprovalResponse>, RpcError> {
     let id = approval::approval_id(&message.approval_id)?;
     let session = match message.session_id.as_str() {
         "" => None,
         named => Some(wire::agent::session_id(named)?),
     };
-    let follow = Follow::new(door, ask);
+    let follow = Subscription::new(door, ask);
     if let Some(session) = &session {
-        door.own_session(ask, session).await?;
+        door.check_session_owner(ask, session).await?;
     }
     let found = door.read(ask, |view| view.approval(&id)).await?;
     // Of what is another's nobody learns whether it is there.
@@ -51,7 +51,7 @@ pub async fn wait_approval(
         None => ask.principal().speaks_for(&found.organization, &found.agent),
     });
     let found =
-        found.ok_or_else(|| Failure::new(Code::NotFound, format!("no approval {id} of this caller")))?;
+        found.ok_or_else(|| RpcError::new(Code::NotFound, format!("no approval {id} of this caller")))?;
     let session = found.session.clone();
     let agent = (found.organization, found.agent);
     let (sender, receiver) = mpsc::channel(WAITING);
@@ -67,26 +67,26 @@ pub async fn wait_approval(
 }
 
 async fn tell_approval(
-    door: Arc<Door>,
+    door: Arc<ServerState>,
     session: SessionId,
     agent: (OrganizationId, AgentId),
     id: ApprovalId,
-    mut follow: Follow,
+    mut follow: Subscription,
     sender: Sender<proto::WaitApprovalResponse>,
 ) {
     let agents = BTreeSet::from([agent]);
     let mut told = None;
-    let mut alive = Alive::default();
+    let mut alive = KeepAliveGuard::default();
     loop {
         alive.tell(&door, [&session]);
-        let found = door.local(|view| Ok((query::awaited(view, &id)?, log_index(view))));
+        let found = door.read_local(|view| Ok((query::awaited(view, &id)?, log_index(view))));
         let now = match found {
             Ok((Some(row), index)) => {
                 let arguments = approvals::arguments(&door, &id, &row).await;
                 Ok(approval::waited(&id, &row, arguments, index))
             }
             // Kept for an hour after it is over: an agent that comes later asks PreExec.
-            Ok((None, _)) => Err(Failure::new(Code::NotFound, format!("no approval {id}")).to_status()),
+            Ok((None, _)) => Err(RpcError::new(Code::NotFound, format!("no approval {id}")).to_status()),
             Err(failure) => Err(failure.to_status()),
         };
         let ends = match &now {
@@ -119,12 +119,12 @@ async fn tell_approval(
 
 /// Follows what stops some sessions.
 pub async fn watch_control(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::WatchControlRequest,
-) -> Result<Streamed<proto::WatchControlResponse>, Failure> {
+) -> Result<Streamed<proto::WatchControlResponse>, RpcError> {
     if message.session_ids.is_empty() || message.session_ids.len() > SESSIONS_MAX {
-        return Err(Invalid::new("session_ids", format!("must be 1 to {SESSIONS_MAX}")).into());
+        return Err(ValidationError::new("session_ids", format!("must be 1 to {SESSIONS_MAX}")).into());
     }
     let ids = message
         .session_ids
@@ -132,7 +132,7 @@ pub async fn watch_control(
         .map(|id| wire::agent::session_id(id))
         .collect::<Result<BTreeSet<_>, _>>()?;
     let ids = Vec::from_iter(ids);
-    let follow = Follow::new(door, ask);
+    let follow = Subscription::new(door, ask);
     let sessions = door
         .read(ask, |view| {
             ids.iter()
@@ -152,18 +152,18 @@ pub async fn watch_control(
 }
 
 async fn tell_control(
-    door: Arc<Door>,
+    door: Arc<ServerState>,
     ids: Vec<SessionId>,
     agents: BTreeSet<(OrganizationId, AgentId)>,
-    mut follow: Follow,
+    mut follow: Subscription,
     sender: Sender<proto::WatchControlResponse>,
 ) {
-    let mut told: Vec<Standing> = ids.iter().map(|_| Standing::default()).collect();
-    let mut alive = Alive::default();
+    let mut told: Vec<LastSentState> = ids.iter().map(|_| LastSentState::default()).collect();
+    let mut alive = KeepAliveGuard::default();
     let mut is_open = false;
     loop {
         alive.tell(&door, &ids);
-        let looked = door.local(|view| {
+        let looked = door.read_local(|view| {
             let at = (
                 view.cluster()?.map_or(0, |cluster| cluster.halt_epoch),
                 log_index(view),
@@ -171,7 +171,7 @@ async fn tell_control(
             let now = ids
                 .iter()
                 .zip(&told)
-                .map(|(id, told)| Standing::of(view, id, told))
+                .map(|(id, told)| LastSentState::of(view, id, told))
                 .collect::<Result<Vec<_>, Fault>>()?;
             Ok((now, at))
         });
@@ -228,7 +228,11 @@ fn touches(scope: &Scope, ids: &[SessionId], agents: &BTreeSet<(OrganizationId, 
 }
 
 /// What changed of each session.
-fn news(ids: &[SessionId], told: &[Standing], now: &[Standing]) -> Vec<proto::WatchControlResponse> {
+fn news(
+    ids: &[SessionId],
+    told: &[LastSentState],
+    now: &[LastSentState],
+) -> Vec<proto::WatchControlResponse> {
     let standings = ids.iter().zip(told).zip(now);
     let changes = standings.flat_map(|((id, before), after)| {
         let of = move |change| proto::WatchControlResponse {
@@ -242,7 +246,7 @@ fn news(ids: &[SessionId], told: &[Standing], now: &[Standing]) -> Vec<proto::Wa
 
 /// Waits for an event that concerns the stream, or until it has to look for itself.
 async fn wait<T>(
-    follow: &mut Follow,
+    follow: &mut Subscription,
     sender: &Sender<T>,
     concerns: impl Fn(&Event) -> bool,
 ) -> Result<(), Status> {
@@ -257,10 +261,10 @@ async fn wait<T>(
 
 /// An open stream is a sign of life.
 #[derive(Default)]
-struct Alive(Option<Instant>);
+struct KeepAliveGuard(Option<Instant>);
 
-impl Alive {
-    fn tell<'s>(&mut self, door: &Door, sessions: impl IntoIterator<Item = &'s SessionId>) {
+impl KeepAliveGuard {
+    fn tell<'s>(&mut self, door: &ServerState, sessions: impl IntoIterator<Item = &'s SessionId>) {
         if self.0.is_some_and(|last| last.elapsed() < ALIVE) {
             return;
         }
@@ -273,7 +277,7 @@ impl Alive {
 
 /// What was told of a session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Standing {
+struct LastSentState {
     /// The scope that stops it, whether it halts or pauses, and what the operator wrote.
     stop: Option<(HaltScope, bool, String)>,
     /// It is over for good, or until its circuit is reset.
@@ -282,7 +286,7 @@ struct Standing {
     approvals: BTreeMap<ApprovalId, ApprovalStatus>,
 }
 
-impl Standing {
+impl LastSentState {
     fn of<R: Rows>(rows: &R, id: &SessionId, told: &Self) -> Result<Self, Fault> {
         let Some(session) = rows.session(id)? else {
             return Ok(Self {
@@ -351,7 +355,7 @@ impl Standing {
 fn approvals<R: Rows>(
     rows: &R,
     session: &Session,
-    told: &Standing,
+    told: &LastSentState,
 ) -> Result<BTreeMap<ApprovalId, ApprovalStatus>, Fault> {
     let open = session.waiting.iter().map(|waiting| waiting.approval_id.clone());
     let known = told
@@ -374,7 +378,7 @@ mod tests {
     use machine::row::ApprovalStatus;
     use wire::proto::shackle::v1::ControlKind;
 
-    use super::{Standing, touches};
+    use super::{LastSentState, touches};
 
     #[test]
     fn a_halt_wakes_whom_it_may_stop() {
@@ -403,25 +407,25 @@ mod tests {
         }
     }
 
-    fn kinds(before: &Standing, after: &Standing) -> Vec<ControlKind> {
+    fn kinds(before: &LastSentState, after: &LastSentState) -> Vec<ControlKind> {
         before.changes(after).iter().map(|change| change.kind()).collect()
     }
 
     #[test]
     fn what_changed_is_told_and_nothing_else() {
-        let stopped = |halts| Standing {
+        let stopped = |halts| LastSentState {
             stop: Some((HaltScope::Organization, halts, "why".to_owned())),
-            ..Standing::default()
+            ..LastSentState::default()
         };
-        let aborted = |reason| Standing {
+        let aborted = |reason| LastSentState {
             abort: Some(reason),
-            ..Standing::default()
+            ..LastSentState::default()
         };
-        let asked = |status| Standing {
+        let asked = |status| LastSentState {
             approvals: [(ApprovalId::parse("apr_1").unwrap(), status)].into(),
-            ..Standing::default()
+            ..LastSentState::default()
         };
-        let free = Standing::default;
+        let free = LastSentState::default;
         let rows = [
             (free(), free(), vec![]),
             (free(), stopped(true), vec![ControlKind::Halt]),

@@ -5,31 +5,31 @@ use std::time::Duration;
 
 use decision::{ApprovalId, Digest};
 use machine::Event;
-use machine::command::{Decide, Principal, Ruling};
+use machine::command::{ApprovalDecision, Decide, Principal};
 use machine::query;
 use machine::row::{Approval, ApprovalStatus, Read as _};
-use store::HeldPart;
+use store::ParamsKind;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use wire::admin::approval::{self, Arguments};
 use wire::proto::haltgate::admin::v1 as proto;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::auth::admission::Ask;
+use crate::auth::admission::RequestContext;
 use crate::grpc::service::Streamed;
-use crate::grpc::subscription::{Follow, WAITING};
+use crate::grpc::subscription::{Subscription, WAITING};
 use crate::limits::fair_scheduler;
-use crate::state::Door;
+use crate::state::ServerState;
 
 /// Open approvals that a watcher is told at once; the rest it lists.
 const OPEN_MAX: usize = 1_000;
 
 pub async fn list(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::ApprovalsListRequest,
-) -> Result<proto::ApprovalsListResponse, Failure> {
+) -> Result<proto::ApprovalsListResponse, RpcError> {
     let page = approval::approvals_page(&message)?;
     let by = ask.principal();
     let (listed, log_index) = door
@@ -50,17 +50,19 @@ pub async fn list(
 }
 
 pub async fn get(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::ApprovalsGetRequest,
-) -> Result<proto::ApprovalsGetResponse, Failure> {
+) -> Result<proto::ApprovalsGetResponse, RpcError> {
     let id = approval::approval_id(&message.approval_id)?;
     let (found, log_index) = door.read_at(ask, |view, _| view.approval(&id)).await?;
     let by = ask.principal();
-    let absent = || Failure::new(Code::NotFound, format!("no approval {id}"));
+    let absent = || RpcError::new(Code::NotFound, format!("no approval {id}"));
     let found = found.ok_or_else(absent)?;
     if !by.reaches(&found.organization) {
-        return Err(door.admission.hide(ask, &format!("approval/{id}"), absent()));
+        return Err(door
+            .admission
+            .deny_as_not_found(ask, &format!("approval/{id}"), absent()));
     }
     let arguments = arguments(door, &id, &found).await;
     Ok(proto::ApprovalsGetResponse {
@@ -70,18 +72,18 @@ pub async fn get(
 }
 
 pub async fn decide(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::ApprovalsDecideRequest,
-) -> Result<proto::ApprovalsDecideResponse, Failure> {
+) -> Result<proto::ApprovalsDecideResponse, RpcError> {
     let decide = approval::decide(&message, ask.principal())?;
     bring_arguments(door, ask, &decide, &message).await?;
     let ruling = decide.ruling.word();
     let reply = door.propose(ask, decide).await?;
     let decided = &door.metrics.approvals_decided_total;
     decided.with_label_values(&[ruling]).inc();
-    door.applied_here(ask, reply.place.log_index).await;
-    if let Ok(Some(row)) = door.local(|view| view.approval(&reply.id))
+    door.wait_applied(ask, reply.place.log_index).await;
+    if let Ok(Some(row)) = door.read_local(|view| view.approval(&reply.id))
         && let Some(said) = &row.decided
     {
         let waited = Duration::from_nanos(said.at.since(row.opened_at).nanos());
@@ -94,11 +96,11 @@ pub async fn decide(
 
 /// An approver has seen what runs, or says that nobody could; what runs in its place is kept before it is decided.
 async fn bring_arguments(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     decide: &Decide,
     message: &proto::ApprovalsDecideRequest,
-) -> Result<(), Failure> {
+) -> Result<(), RpcError> {
     let id = &decide.approval;
     let found = door.read(ask, |view| view.approval(id)).await?;
     // What is not there, or not theirs, or decided already, is the machine's to answer.
@@ -107,31 +109,34 @@ async fn bring_arguments(
         return Ok(());
     };
     match &decide.ruling {
-        Ruling::Approve if !message.unseen && arguments(door, id, &row).await.call.is_empty() => {
+        ApprovalDecision::Approve if !message.unseen && arguments(door, id, &row).await.call.is_empty() => {
             let why =
                 "no node that answers has the call's arguments: send the call again, or approve it unseen";
-            Err(Failure::new(Code::FailedPrecondition, why))
+            Err(RpcError::new(Code::FailedPrecondition, why))
         }
-        Ruling::Modify(successor) => {
+        ApprovalDecision::Modify(successor) => {
             let params = message.successor.clone().unwrap_or_default().params_json;
             let organization = row.organization.clone();
-            let part = HeldPart::Successor(successor.digest);
+            let part = ParamsKind::Successor(successor.digest);
             let kept = door.node.hold_arguments(organization, id.clone(), part, params);
             match kept.await {
                 true => Ok(()),
-                false => Err(Failure::new(
+                false => Err(RpcError::new(
                     Code::DaemonUnavailable,
                     "there is no room for more arguments of held calls: decide some of those that wait",
                 )),
             }
         }
-        Ruling::Approve | Ruling::Reject | Ruling::Defer | Ruling::Escalate => Ok(()),
+        ApprovalDecision::Approve
+        | ApprovalDecision::Reject
+        | ApprovalDecision::Defer
+        | ApprovalDecision::Escalate => Ok(()),
     }
 }
 
 /// The arguments that belong to an approval as it stands, from whichever node has them; checked against their digests.
-pub async fn arguments(door: &Door, id: &ApprovalId, row: &Approval) -> Arguments {
-    let held = async |part: fn(Digest) -> HeldPart, digest: Option<Digest>, wanted: bool| {
+pub async fn arguments(door: &ServerState, id: &ApprovalId, row: &Approval) -> Arguments {
+    let held = async |part: fn(Digest) -> ParamsKind, digest: Option<Digest>, wanted: bool| {
         let digest = digest.filter(|_| wanted)?;
         let params = door
             .node
@@ -143,22 +148,22 @@ pub async fn arguments(door: &Door, id: &ApprovalId, row: &Approval) -> Argument
     let successor = row.successor.as_ref().map(|successor| successor.digest);
     let modified = row.status == ApprovalStatus::Modified;
     Arguments {
-        call: held(|_| HeldPart::Call, row.digest, row.status.is_open())
+        call: held(|_| ParamsKind::Call, row.digest, row.status.is_open())
             .await
             .unwrap_or_default(),
-        successor: held(HeldPart::Successor, successor, modified)
+        successor: held(ParamsKind::Successor, successor, modified)
             .await
             .unwrap_or_default(),
     }
 }
 
 pub async fn watch(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     _: proto::ApprovalsWatchRequest,
-) -> Result<Streamed<proto::ApprovalsWatchResponse>, Failure> {
+) -> Result<Streamed<proto::ApprovalsWatchResponse>, RpcError> {
     // From before the first look, so that nothing falls in between.
-    let follow = Follow::new(door, ask);
+    let follow = Subscription::new(door, ask);
     let by = ask.principal();
     let page = wire::pagination::Page {
         limit: OPEN_MAX,
@@ -174,9 +179,9 @@ pub async fn watch(
 
 /// Tells what is open, then every change of what the caller may see.
 async fn tell(
-    door: Arc<Door>,
+    door: Arc<ServerState>,
     by: Principal,
-    mut follow: Follow,
+    mut follow: Subscription,
     open: Vec<(ApprovalId, Approval)>,
     sender: mpsc::Sender<Result<proto::ApprovalsWatchResponse, Status>>,
 ) {
@@ -213,7 +218,7 @@ async fn tell(
             }
         };
         for id in changed {
-            let found = door.local(|view| view.approval(&id));
+            let found = door.read_local(|view| view.approval(&id));
             let Ok(Some(row)) = found else { continue };
             if by.reaches(&row.organization)
                 && sender

@@ -13,15 +13,15 @@ use tonic::Status;
 use wire::audit::Range;
 use wire::proto::haltgate::audit::v1 as proto;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::auth::admission::Ask;
+use crate::auth::admission::RequestContext;
 use crate::auth::rbac::Target;
 use crate::grpc::service::Streamed;
-use crate::grpc::subscription::Leave;
+use crate::grpc::subscription::StreamLiveness;
 use crate::identity::caller::Caller;
 use crate::limits::fair_scheduler;
-use crate::state::Door;
+use crate::state::ServerState;
 
 /// Entries that are read at once: some hundred kilobytes.
 const CHUNK: u64 = 256;
@@ -41,10 +41,10 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const LOOK_LATER: Duration = Duration::from_secs(1);
 
 pub async fn stream(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::AuditStreamRequest,
-) -> Result<Streamed<proto::AuditStreamResponse>, Failure> {
+) -> Result<Streamed<proto::AuditStreamResponse>, RpcError> {
     let range = wire::audit::range(&message)?;
     // Where a quorum answers, the stream holds all that was ever acknowledged; otherwise what is here.
     let head = match door.read(ask, |view| view.chain()).await {
@@ -54,12 +54,12 @@ pub async fn stream(
     // A node that joined fetches them from the others: they answer meanwhile.
     let first = door.node.reader().at(|view| view.entry(range.from.max(1)));
     let first = first.and_then(|entry| entry);
-    first.map_err(|error| Failure::new(Code::DaemonUnavailable, error.to_string()))?;
+    first.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
     let (sender, receiver) = mpsc::channel(WAITING);
     let reading = Reading {
         door: Arc::clone(door),
         caller: Arc::clone(&ask.caller),
-        leave: Leave::new(door, &ask.caller),
+        leave: StreamLiveness::new(door, &ask.caller),
         only: ask.identity.organization().cloned(),
         next: range.from,
         end: match range {
@@ -75,23 +75,23 @@ pub async fn stream(
 }
 
 pub async fn get_entry(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::AuditGetEntryRequest,
-) -> Result<proto::AuditGetEntryResponse, Failure> {
+) -> Result<proto::AuditGetEntryResponse, RpcError> {
     let sequence = message.sequence;
     let read = door.read(ask, |view| {
         let read = || Ok((view.entry(sequence)?, view.seals_from(sequence, 1)?));
         Ok(read())
     });
     let found: Result<(Option<Entry>, Vec<Seal>), store::StoreError> = read.await?;
-    let (entry, seals) = found.map_err(|error| Failure::new(Code::DaemonUnavailable, error.to_string()))?;
-    let absent = || Failure::new(Code::NotFound, format!("there is no audit entry {sequence}"));
+    let (entry, seals) = found.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
+    let absent = || RpcError::new(Code::NotFound, format!("there is no audit entry {sequence}"));
     let entry = entry.ok_or_else(absent)?;
     if !is_theirs(&entry, ask.identity.organization()) {
         return Err(door
             .admission
-            .hide(ask, &format!("audit entry {sequence}"), absent()));
+            .deny_as_not_found(ask, &format!("audit entry {sequence}"), absent()));
     }
     let seal = seals.first().filter(|seal| seal.signature(sequence).is_some());
     Ok(proto::AuditGetEntryResponse {
@@ -103,10 +103,10 @@ pub async fn get_entry(
 
 /// States how long the chain is and what is in it, signed with this node's key.
 pub async fn get_checkpoint(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::AuditGetCheckpointRequest,
-) -> Result<proto::AuditGetCheckpointResponse, Failure> {
+) -> Result<proto::AuditGetCheckpointResponse, RpcError> {
     let (chain, keys) = door.read(ask, |view| Ok((view.chain()?, view.keys()?))).await?;
     let chain = chain.ok_or(machine::Refusal::NotInitialized)?;
     let (tree, head) = match message.size {
@@ -120,12 +120,12 @@ pub async fn get_checkpoint(
     let known = keys.unwrap_or_default();
     let signer = door.node.signer();
     known.signing(signer.key_id(), size).map_err(|error| {
-        Failure::new(
+        RpcError::new(
             Code::DaemonUnavailable,
             format!("this node cannot sign for the chain yet: {error}"),
         )
     })?;
-    let internal = |error: audit::Error| Failure::new(Code::Internal, error.to_string());
+    let internal = |error: audit::Error| RpcError::new(Code::Internal, error.to_string());
     let mut checkpoint = Checkpoint::new(&chain.head.chain_id, size, tree.root(), head).map_err(internal)?;
     checkpoint.sign(&signer);
     let key_ids = checkpoint.verify(&known).map_err(internal)?;
@@ -135,10 +135,10 @@ pub async fn get_checkpoint(
 }
 
 /// The tree at an earlier size, and the hash of its last entry, from this node's own entries.
-async fn earlier(door: &Door, now: Frontier, size: u64) -> Result<(Frontier, [u8; 32]), Failure> {
+async fn earlier(door: &ServerState, now: Frontier, size: u64) -> Result<(Frontier, [u8; 32]), RpcError> {
     let has = now.size();
     let absent = || {
-        Failure::new(
+        RpcError::new(
             Code::NotFound,
             format!("{size} is no recent size of this chain of {has} entries"),
         )
@@ -162,14 +162,14 @@ async fn earlier(door: &Door, now: Frontier, size: u64) -> Result<(Frontier, [u8
     read.await
         .ok()
         .flatten()
-        .ok_or_else(|| Failure::new(Code::DaemonUnavailable, "this node cannot read those entries now"))
+        .ok_or_else(|| RpcError::new(Code::DaemonUnavailable, "this node cannot read those entries now"))
 }
 
 pub async fn list_keys(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     _: proto::AuditListKeysRequest,
-) -> Result<proto::AuditListKeysResponse, Failure> {
+) -> Result<proto::AuditListKeysResponse, RpcError> {
     let (keys, cluster) = door.read(ask, |view| Ok((view.keys()?, view.cluster()?))).await?;
     Ok(proto::AuditListKeysResponse {
         keys: keys
@@ -188,9 +188,9 @@ fn is_theirs(entry: &Entry, only: Option<&OrganizationId>) -> bool {
 
 /// One reader's way along the chain.
 struct Reading {
-    door: Arc<Door>,
+    door: Arc<ServerState>,
     caller: Arc<Caller>,
-    leave: Leave,
+    leave: StreamLiveness,
     only: Option<OrganizationId>,
     /// The next entry to send.
     next: u64,
@@ -232,7 +232,7 @@ impl Reading {
                 End::Never => self.leave.holds(),
                 // What is here is read also where the cluster has no leader.
                 End::At(_) | End::Head(_) => {
-                    let counts = self.door.admission.named(&self.caller);
+                    let counts = self.door.admission.authenticate(&self.caller);
                     counts.map(drop).map_err(|failure| self.door.status(failure))
                 }
             };
@@ -328,7 +328,7 @@ impl Reading {
     }
 
     async fn fail(&self, why: String) -> Result<bool, Gone> {
-        let status = self.door.status(Failure::new(Code::DaemonUnavailable, why));
+        let status = self.door.status(RpcError::new(Code::DaemonUnavailable, why));
         // Whoever has gone needs no reason.
         let _gone = self.sender.send(Err(status)).await;
         Err(Gone)

@@ -3,23 +3,23 @@
 use std::sync::Arc;
 
 use decision::Timestamp;
-use machine::reply::Place;
+use machine::reply::CommitPosition;
 use machine::row::{Account, Fault, Read as _};
 use machine::{AccountId, query};
 use store::StateView;
 use wire::proto::haltgate::admin::v1 as proto;
-use wire::{Code, Failure, admin};
+use wire::{Code, RpcError, admin};
 
-use crate::auth::admission::Ask;
+use crate::auth::admission::RequestContext;
 use crate::auth::rbac;
-use crate::state::Door;
-use crate::state::proposal::Order;
+use crate::state::ServerState;
+use crate::state::proposal::Proposal;
 
 pub async fn set(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::BudgetsSetRequest,
-) -> Result<proto::BudgetsSetResponse, Failure> {
+) -> Result<proto::BudgetsSetResponse, RpcError> {
     let (account, log_index) = if let Some(set) = admin::set_meter(&message, ask.principal())? {
         change(door, ask, set.account.clone(), set).await?
     } else {
@@ -30,30 +30,30 @@ pub async fn set(
 }
 
 pub async fn grant(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::BudgetsGrantRequest,
-) -> Result<proto::BudgetsGrantResponse, Failure> {
+) -> Result<proto::BudgetsGrantResponse, RpcError> {
     let grant = admin::grant_budget(&message, ask.principal())?;
     let (account, log_index) = change(door, ask, grant.account.clone(), grant).await?;
     Ok(proto::BudgetsGrantResponse { account, log_index })
 }
 
 pub async fn correct(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::BudgetsCorrectRequest,
-) -> Result<proto::BudgetsCorrectResponse, Failure> {
+) -> Result<proto::BudgetsCorrectResponse, RpcError> {
     let correct = admin::correct_budget(&message, ask.principal())?;
     let (account, log_index) = change(door, ask, correct.account.clone(), correct).await?;
     Ok(proto::BudgetsCorrectResponse { account, log_index })
 }
 
 pub async fn carve(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::BudgetsCarveRequest,
-) -> Result<proto::BudgetsCarveResponse, Failure> {
+) -> Result<proto::BudgetsCarveResponse, RpcError> {
     let carve = admin::carve(&message, ask.principal())?;
     let (id, guard) = (carve.account.clone(), carve.guard.clone());
     let (source, slice, place) = door.propose(ask, carve).await?;
@@ -68,10 +68,10 @@ pub async fn carve(
 }
 
 pub async fn r#return(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::BudgetsReturnRequest,
-) -> Result<proto::BudgetsReturnResponse, Failure> {
+) -> Result<proto::BudgetsReturnResponse, RpcError> {
     let order = admin::return_slice(&message, ask.principal())?;
     let (id, source, place) = door.propose(ask, order).await?;
     let (account, log_index) = changed(door, ask, &id, &source, place).await?;
@@ -79,24 +79,24 @@ pub async fn r#return(
 }
 
 async fn change(
-    door: &Door,
-    ask: &Ask,
+    door: &ServerState,
+    ask: &RequestContext,
     id: AccountId,
-    order: impl Order<Answer = (Account, Place)>,
-) -> Result<(Option<proto::Account>, u64), Failure> {
+    order: impl Proposal<Answer = (Account, CommitPosition)>,
+) -> Result<(Option<proto::Account>, u64), RpcError> {
     let (account, place) = door.propose(ask, order).await?;
     changed(door, ask, &id, &account, place).await
 }
 
 async fn changed(
-    door: &Door,
-    ask: &Ask,
+    door: &ServerState,
+    ask: &RequestContext,
     id: &AccountId,
     account: &Account,
-    place: Place,
-) -> Result<(Option<proto::Account>, u64), Failure> {
-    door.applied_here(ask, place.log_index).await;
-    let open_holds = door.local(|view| query::open_holds(view, id, account))?;
+    place: CommitPosition,
+) -> Result<(Option<proto::Account>, u64), RpcError> {
+    door.wait_applied(ask, place.log_index).await;
+    let open_holds = door.read_local(|view| query::open_holds(view, id, account))?;
     Ok((
         Some(admin::account(id, account, open_holds, place.time)),
         place.log_index,
@@ -104,10 +104,10 @@ async fn changed(
 }
 
 pub async fn get(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::BudgetsGetRequest,
-) -> Result<proto::BudgetsGetResponse, Failure> {
+) -> Result<proto::BudgetsGetResponse, RpcError> {
     let id = admin::account_id("scope", &message.scope)?;
     door.admission.permit(ask, rbac::of_account(&id))?;
     let by = ask.principal();
@@ -128,7 +128,7 @@ pub async fn get(
             .admission
             .refuse(ask, "organization", format!("this identity may not see {id}")));
     }
-    let account = found.ok_or_else(|| Failure::new(Code::NotFound, format!("{id} has no account")))?;
+    let account = found.ok_or_else(|| RpcError::new(Code::NotFound, format!("{id} has no account")))?;
     Ok(proto::BudgetsGetResponse {
         account: Some(account),
         log_index,
@@ -136,10 +136,10 @@ pub async fn get(
 }
 
 pub async fn list(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::BudgetsListRequest,
-) -> Result<proto::BudgetsListResponse, Failure> {
+) -> Result<proto::BudgetsListResponse, RpcError> {
     let wanted = admin::accounts_wanted(&message)?;
     if let Some(below) = &wanted.below {
         door.admission.permit(ask, rbac::of_account(below))?;

@@ -4,31 +4,31 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::{Force, Founding, MemberStatus, Role, Unavailable};
+use cluster::{BootstrapConfig, Force, MemberStatus, Role, Unavailable};
 use machine::command::Principal;
 use store::Member;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use wire::proto::haltgate::admin::v1 as proto;
-use wire::{Code, Failure, Invalid, admin};
+use wire::{Code, RpcError, ValidationError, admin};
 
-use crate::auth::admission::Ask;
+use crate::auth::admission::RequestContext;
 use crate::auth::signing_cas;
 use crate::grpc::service::Streamed;
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
-use crate::state::{Door, node_id};
+use crate::state::{ServerState, node_id};
 use crate::tasks::readiness::warnings;
 
 /// How long the members may take to say that they are there.
 const ASK_NODE: Duration = Duration::from_millis(500);
 
 pub async fn init(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::ClusterInitRequest,
-) -> Result<proto::ClusterInitResponse, Failure> {
+) -> Result<proto::ClusterInitResponse, RpcError> {
     if let Identity::Node(id) = ask.identity
         && id != door.config.node.id
     {
@@ -37,14 +37,14 @@ pub async fn init(
     }
     let members = wanted_members(door, &message)?;
     wire::request_id(&message.request_id)?;
-    let is_formed = door.local(|view| machine::row::Read::chain(view))?.is_some();
+    let is_formed = door.read_local(|view| machine::row::Read::chain(view))?.is_some();
     if is_formed {
         same_members(door, &members)?;
     } else {
         let founding = founding(door, ask.principal(), members)?;
         door.node
             // Who does not answer is told before the caller's time is up.
-            .found(founding, ask.within() * 9 / 10)
+            .bootstrap(founding, ask.time_left() * 9 / 10)
             .await
             .map_err(|error| door.member_failure(&error))?;
     }
@@ -56,7 +56,7 @@ pub async fn init(
 }
 
 /// Those that the message names, else those of the configuration: all different, this node among them.
-fn wanted_members(door: &Door, message: &proto::ClusterInitRequest) -> Result<Vec<Member>, Failure> {
+fn wanted_members(door: &ServerState, message: &proto::ClusterInitRequest) -> Result<Vec<Member>, RpcError> {
     let members = if message.members.is_empty() {
         door.config.members()
     } else {
@@ -70,13 +70,13 @@ fn wanted_members(door: &Door, message: &proto::ClusterInitRequest) -> Result<Ve
     let names = names(&members);
     if names.len() != members.len() || !names.contains(own.as_str()) {
         let why = format!("must be different nodes, this one ({own}) among them");
-        return Err(Invalid::new("members", why).into());
+        return Err(ValidationError::new("members", why).into());
     }
     Ok(members)
 }
 
 /// Forming a cluster again is no error where it is the same one.
-fn same_members(door: &Door, members: &[Member]) -> Result<(), Failure> {
+fn same_members(door: &ServerState, members: &[Member]) -> Result<(), RpcError> {
     let known: Vec<Member> = door
         .node
         .status()
@@ -88,7 +88,7 @@ fn same_members(door: &Door, members: &[Member]) -> Result<(), Failure> {
         return Ok(());
     }
     let what = "a cluster with other members exists already: nodes are added to it one by one";
-    Err(Failure::new(Code::FailedPrecondition, what))
+    Err(RpcError::new(Code::FailedPrecondition, what))
 }
 
 fn names(members: &[Member]) -> BTreeSet<&str> {
@@ -96,21 +96,21 @@ fn names(members: &[Member]) -> BTreeSet<&str> {
 }
 
 pub async fn status(
-    door: &Arc<Door>,
-    _: &Ask,
+    door: &Arc<ServerState>,
+    _: &RequestContext,
     message: proto::ClusterStatusRequest,
-) -> Result<proto::ClusterStatusResponse, Failure> {
+) -> Result<proto::ClusterStatusResponse, RpcError> {
     let node = &door.node;
     let hash = if message.with_state_hash {
         let hash = node.reader().state_hash().await;
-        Some(hash.map_err(|error| Failure::new(Code::DaemonUnavailable, error.to_string()))?)
+        Some(hash.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?)
     } else {
         None
     };
     let members = listed(door).await;
-    let chain = door.local(|view| machine::row::Read::chain(view))?;
+    let chain = door.read_local(|view| machine::row::Read::chain(view))?;
     let (status, progress) = (node.status(), node.progress());
-    let not_ready = door.obstacles();
+    let not_ready = door.readiness_failures();
     Ok(proto::ClusterStatusResponse {
         node_id: node_id(node.member()),
         raft_id: node.raft_id(),
@@ -147,10 +147,10 @@ pub async fn status(
 }
 
 pub async fn members(
-    door: &Arc<Door>,
-    _: &Ask,
+    door: &Arc<ServerState>,
+    _: &RequestContext,
     _: proto::ClusterMembersRequest,
-) -> Result<proto::ClusterMembersResponse, Failure> {
+) -> Result<proto::ClusterMembersResponse, RpcError> {
     let members = listed(door).await;
     let status = door.node.status();
     Ok(proto::ClusterMembersResponse {
@@ -161,13 +161,13 @@ pub async fn members(
 }
 
 pub async fn add_learner(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::ClusterAddLearnerRequest,
-) -> Result<proto::ClusterAddLearnerResponse, Failure> {
+) -> Result<proto::ClusterAddLearnerResponse, RpcError> {
     let member = message
         .member
-        .ok_or_else(|| Invalid::new("member", "is needed"))?;
+        .ok_or_else(|| ValidationError::new("member", "is needed"))?;
     let raft_id = member.raft_id;
     let member = named(&member).map_err(|error| error.within("member"))?;
     known("raft_id", raft_id).map_err(|error| error.within("member"))?;
@@ -179,10 +179,10 @@ pub async fn add_learner(
 }
 
 pub async fn promote(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::ClusterPromoteRequest,
-) -> Result<proto::ClusterPromoteResponse, Failure> {
+) -> Result<proto::ClusterPromoteResponse, RpcError> {
     let raft_id = message.raft_id;
     known("raft_id", raft_id)?;
     wire::request_id(&message.request_id)?;
@@ -193,10 +193,10 @@ pub async fn promote(
 }
 
 pub async fn remove(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::ClusterRemoveRequest,
-) -> Result<proto::ClusterRemoveResponse, Failure> {
+) -> Result<proto::ClusterRemoveResponse, RpcError> {
     let raft_id = message.raft_id;
     known("raft_id", raft_id)?;
     admin::justification(&message.justification)?;
@@ -211,25 +211,25 @@ pub async fn remove(
 }
 
 pub async fn transfer_leader(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::ClusterTransferLeaderRequest,
-) -> Result<proto::ClusterTransferLeaderResponse, Failure> {
+) -> Result<proto::ClusterTransferLeaderResponse, RpcError> {
     let to = message.to_raft_id;
     wire::request_id(&message.request_id)?;
     leads(door)?;
     let to = (to != 0).then_some(to);
-    let moved = door.node.transfer_leader(to, ask.within()).await;
+    let moved = door.node.transfer_leader(to, ask.time_left()).await;
     let leader_id = moved.map_err(|error| door.member_failure(&error))?;
     let term = door.node.status().term;
     Ok(proto::ClusterTransferLeaderResponse { leader_id, term })
 }
 
 pub async fn activate_version(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::ClusterActivateVersionRequest,
-) -> Result<proto::ClusterActivateVersionResponse, Failure> {
+) -> Result<proto::ClusterActivateVersionResponse, RpcError> {
     let wanted = message.version;
     wire::request_id(&message.request_id)?;
     let wanted = (wanted != 0).then_some(wanted);
@@ -239,10 +239,10 @@ pub async fn activate_version(
 }
 
 pub async fn retire_key(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::ClusterRetireKeyRequest,
-) -> Result<proto::ClusterRetireKeyResponse, Failure> {
+) -> Result<proto::ClusterRetireKeyResponse, RpcError> {
     let place = door
         .propose(ask, admin::retire_key(&message, ask.principal())?)
         .await?;
@@ -252,17 +252,17 @@ pub async fn retire_key(
 }
 
 pub async fn snapshot(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::ClusterSnapshotRequest,
-) -> Result<proto::ClusterSnapshotResponse, Failure> {
+) -> Result<proto::ClusterSnapshotResponse, RpcError> {
     wire::request_id(&message.request_id)?;
     let applied = door.node.progress().applied_index;
     let begun = door.node.snapshot().await;
     begun.map_err(|error| door.unavailable(&error))?;
     let mut changed = door.node.changed();
     let built = changed.wait_for(|status| status.snapshot >= applied || status.stopped.is_some());
-    match tokio::time::timeout(ask.within(), built).await {
+    match tokio::time::timeout(ask.time_left(), built).await {
         Ok(Ok(status)) if status.stopped.is_none() => Ok(proto::ClusterSnapshotResponse {
             snapshot_index: status.snapshot,
         }),
@@ -272,12 +272,12 @@ pub async fn snapshot(
 }
 
 pub async fn backup(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::ClusterBackupRequest,
-) -> Result<Streamed<proto::ClusterBackupResponse>, Failure> {
+) -> Result<Streamed<proto::ClusterBackupResponse>, RpcError> {
     let chain = match message.alone {
-        true => door.local(|view| machine::row::Read::chain(view))?,
+        true => door.read_local(|view| machine::row::Read::chain(view))?,
         false => door.read(ask, |view| machine::row::Read::chain(view)).await?,
     };
     chain.ok_or(machine::Refusal::NotInitialized)?;
@@ -294,15 +294,15 @@ pub async fn backup(
 }
 
 async fn send_backup(
-    door: &Door,
+    door: &ServerState,
     caller: &Arc<Caller>,
     to: &mpsc::Sender<Result<proto::ClusterBackupResponse, Status>>,
-) -> Result<(), Failure> {
+) -> Result<(), RpcError> {
     let began = Instant::now();
     let built = door.node.backup().await;
     for data in built.map_err(|error| door.unavailable(&error))?.file() {
-        door.admission.named(caller)?;
-        let data = data.map_err(|error| Failure::new(Code::DaemonUnavailable, error.to_string()))?;
+        door.admission.authenticate(caller)?;
+        let data = data.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
         if to.send(Ok(proto::ClusterBackupResponse { data })).await.is_err() {
             return Ok(());
         }
@@ -312,7 +312,7 @@ async fn send_backup(
 }
 
 /// The members, and which of them answer.
-pub async fn listed(door: &Door) -> Vec<proto::Member> {
+pub async fn listed(door: &ServerState) -> Vec<proto::Member> {
     let heard = door.node.hear(ASK_NODE).await;
     let status = door.node.status();
     let of = |raft_id| heard.iter().find(|node| node.raft_id == raft_id);
@@ -333,20 +333,20 @@ pub async fn listed(door: &Door) -> Vec<proto::Member> {
 }
 
 /// Members and authorities are the leader's to change: whoever asks another node is sent there.
-pub fn leads(door: &Door) -> Result<(), Failure> {
+pub fn leads(door: &ServerState) -> Result<(), RpcError> {
     if door.node.status().leads() {
         return Ok(());
     }
-    Err(Failure::new(
+    Err(RpcError::new(
         Code::DaemonUnavailable,
         "this node does not lead: ask the leader",
     ))
 }
 
-fn is_member(door: &Door, raft_id: u64) -> Result<(), Failure> {
+fn is_member(door: &ServerState, raft_id: u64) -> Result<(), RpcError> {
     match door.node.status().member(raft_id) {
         Some(_) => Ok(()),
-        None => Err(Failure::new(
+        None => Err(RpcError::new(
             Code::NotFound,
             format!("there is no member with the Raft id {raft_id}"),
         )),
@@ -355,11 +355,11 @@ fn is_member(door: &Door, raft_id: u64) -> Result<(), Failure> {
 
 /// Waits for a change of membership, and gives the log index that this node has then.
 async fn within(
-    door: &Door,
-    ask: &Ask,
+    door: &ServerState,
+    ask: &RequestContext,
     change: impl Future<Output = Result<(), cluster::MemberError>>,
-) -> Result<u64, Failure> {
-    match tokio::time::timeout(ask.within(), change).await {
+) -> Result<u64, RpcError> {
+    match tokio::time::timeout(ask.time_left(), change).await {
         Ok(Ok(())) => Ok(door.node.progress().applied_index),
         Ok(Err(error)) => Err(door.member_failure(&error)),
         Err(_elapsed) => Err(door.unavailable(&Unavailable::Deadline)),
@@ -367,14 +367,18 @@ async fn within(
 }
 
 /// What a cluster of these members begins with, by this node's configuration.
-pub fn founding(door: &Door, by: Principal, members: Vec<Member>) -> Result<Founding, Failure> {
+pub fn founding(
+    door: &ServerState,
+    by: Principal,
+    members: Vec<Member>,
+) -> Result<BootstrapConfig, RpcError> {
     let default_guard = door
         .config
         .default_guard()
-        .map_err(|error| Failure::new(Code::FailedPrecondition, error.to_string()))?;
+        .map_err(|error| RpcError::new(Code::FailedPrecondition, error.to_string()))?;
     let authorities =
-        signing_cas::first(&door.config).map_err(|why| Failure::new(Code::FailedPrecondition, why))?;
-    Ok(Founding {
+        signing_cas::first(&door.config).map_err(|why| RpcError::new(Code::FailedPrecondition, why))?;
+    Ok(BootstrapConfig {
         authorities: Some(authorities),
         by,
         members,
@@ -401,12 +405,12 @@ fn role(status: &cluster::Status) -> proto::NodeRole {
     }
 }
 
-fn named(member: &proto::Member) -> Result<Member, Invalid> {
+fn named(member: &proto::Member) -> Result<Member, ValidationError> {
     let id = u32::try_from(member.node_id).ok().filter(|id| *id > 0);
-    let id = id.ok_or_else(|| Invalid::new("node_id", "must be a configured node id"))?;
+    let id = id.ok_or_else(|| ValidationError::new("node_id", "must be a configured node id"))?;
     for (field, address) in [("peer_addr", &member.peer_addr), ("grpc_addr", &member.grpc_addr)] {
         if address.is_empty() || address.len() > 256 {
-            return Err(Invalid::new(field, "must be host:port"));
+            return Err(ValidationError::new(field, "must be host:port"));
         }
     }
     Ok(Member {
@@ -417,9 +421,9 @@ fn named(member: &proto::Member) -> Result<Member, Invalid> {
     })
 }
 
-fn known(field: &'static str, raft_id: u64) -> Result<(), Invalid> {
+fn known(field: &'static str, raft_id: u64) -> Result<(), ValidationError> {
     if raft_id == 0 {
-        Err(Invalid::new(field, "must be a Raft id"))
+        Err(ValidationError::new(field, "must be a Raft id"))
     } else {
         Ok(())
     }

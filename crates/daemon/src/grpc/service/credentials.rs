@@ -2,28 +2,28 @@
 
 use std::sync::Arc;
 
-use audit::signed_command::{Authorities, Verb, browser_key};
+use audit::signed_command::{CommandKind, TrustStore, browser_key};
 use decision::Timestamp;
 use machine::command::{EndConsole, OpenConsole};
 use machine::query;
 use machine::row::{Credential, Read as _};
 use wire::admin;
 use wire::proto::haltgate::admin::v1 as proto;
-use wire::{Code, Failure, Invalid};
+use wire::{Code, RpcError, ValidationError};
 
-use crate::auth::admission::Ask;
+use crate::auth::admission::RequestContext;
 use crate::identity::Identity;
-use crate::identity::api_key::{ApiKey, Pass};
-use crate::identity::caller::Shown;
-use crate::state::Door;
+use crate::identity::api_key::{ApiKey, ConsoleToken};
+use crate::identity::caller::PresentedCredential;
+use crate::state::ServerState;
 
 pub async fn issue(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::CredentialsIssueRequest,
-) -> Result<proto::CredentialsIssueResponse, Failure> {
+) -> Result<proto::CredentialsIssueResponse, RpcError> {
     let holder = Identity::of_names(&message.identity, &message.agents)
-        .map_err(|error| Invalid::new("identity", error.to_string()))?;
+        .map_err(|error| ValidationError::new("identity", error.to_string()))?;
     let key = ApiKey::draw();
     let named = (key.id.clone(), key.digest());
     let order = admin::issue_credential(&message, ask.principal(), holder.principal(), named)?;
@@ -33,7 +33,7 @@ pub async fn issue(
             "this request made the key {} before, and its secret was shown then: revoke it, and issue another",
             issued.id
         );
-        return Err(Failure::new(Code::FailedPrecondition, why));
+        return Err(RpcError::new(Code::FailedPrecondition, why));
     }
     Ok(proto::CredentialsIssueResponse {
         key_id: key.id.as_str().to_owned(),
@@ -44,10 +44,10 @@ pub async fn issue(
 }
 
 pub async fn list(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::CredentialsListRequest,
-) -> Result<proto::CredentialsListResponse, Failure> {
+) -> Result<proto::CredentialsListResponse, RpcError> {
     let page = admin::credentials_page(&message)?;
     let by = ask.principal();
     let (listed, log_index) = door
@@ -65,10 +65,10 @@ pub async fn list(
 }
 
 pub async fn revoke(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::CredentialsRevokeRequest,
-) -> Result<proto::CredentialsRevokeResponse, Failure> {
+) -> Result<proto::CredentialsRevokeResponse, RpcError> {
     let order = admin::revoke_credential(&message, ask.principal())?;
     let place = door.propose(ask, order).await?;
     Ok(proto::CredentialsRevokeResponse {
@@ -77,38 +77,42 @@ pub async fn revoke(
 }
 
 pub async fn open_console(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::CredentialsOpenConsoleRequest,
-) -> Result<proto::CredentialsOpenConsoleResponse, Failure> {
+) -> Result<proto::CredentialsOpenConsoleResponse, RpcError> {
     let url = door.config.console_url().ok_or_else(|| {
         let why = "this node serves no console: set listen.https and console.enabled, or ask another node";
-        Failure::new(Code::FailedPrecondition, why)
+        RpcError::new(Code::FailedPrecondition, why)
     })?;
     let until = match &ask.caller.shown {
-        Shown::Certificate { not_after, .. } => u64::try_from(*not_after).ok(),
-        Shown::Nothing | Shown::Provider | Shown::Key(_) | Shown::Console(..) => None,
+        PresentedCredential::Certificate { not_after, .. } => u64::try_from(*not_after).ok(),
+        PresentedCredential::Nothing
+        | PresentedCredential::Provider
+        | PresentedCredential::Key(_)
+        | PresentedCredential::Console(..) => None,
     };
     let pass = match message.secret.as_str() {
-        "" => Pass::draw(),
-        drawn => Pass::parse(drawn).ok_or_else(|| Invalid::new("secret", "must be 43 letters and digits"))?,
+        "" => ConsoleToken::draw(),
+        drawn => ConsoleToken::parse(drawn)
+            .ok_or_else(|| ValidationError::new("secret", "must be 43 letters and digits"))?,
     };
     let order = OpenConsole {
         by: ask.principal(),
         id: pass.id().clone(),
         secret: pass.digest(),
         key: Some(browser_key(pass.secret()).public().into()),
-        marks: ask.caller.marks.clone(),
+        marks: ask.caller.revocation_keys.clone(),
         until: until.map(|seconds| Timestamp::from_nanos(seconds.saturating_mul(1_000_000_000))),
     };
     let opened = door.propose(ask, order).await?;
     // The next request finds it here.
-    door.applied_here(ask, opened.place.log_index).await;
-    let cannot_sign = door.local(|view| {
+    door.wait_applied(ask, opened.place.log_index).await;
+    let cannot_sign = door.read_local(|view| {
         let proof = view
             .get::<Credential>(pass.id())?
             .and_then(|opened| opened.console?.proof);
-        let has_to = |known: Authorities| known.demand(Verb::Release, &ask.identity.to_string());
+        let has_to = |known: TrustStore| known.demand(CommandKind::Release, &ask.identity.to_string());
         Ok(proof.is_none() && view.get(&())?.is_some_and(has_to))
     })?;
     Ok(proto::CredentialsOpenConsoleResponse {
@@ -121,10 +125,10 @@ pub async fn open_console(
 }
 
 pub async fn leave_console(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     _: proto::CredentialsLeaveConsoleRequest,
-) -> Result<proto::CredentialsLeaveConsoleResponse, Failure> {
+) -> Result<proto::CredentialsLeaveConsoleResponse, RpcError> {
     let order = EndConsole {
         by: ask.principal(),
         person: ask.identity.principal(),
@@ -132,7 +136,7 @@ pub async fn leave_console(
         reason: "signed out".to_owned(),
     };
     let place = door.propose(ask, order).await?;
-    door.applied_here(ask, place.log_index).await;
+    door.wait_applied(ask, place.log_index).await;
     Ok(proto::CredentialsLeaveConsoleResponse {
         log_index: place.log_index,
         ended: place.sequence > 0,
@@ -140,12 +144,12 @@ pub async fn leave_console(
 }
 
 pub async fn end_console(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::CredentialsEndConsoleRequest,
-) -> Result<proto::CredentialsEndConsoleResponse, Failure> {
+) -> Result<proto::CredentialsEndConsoleResponse, RpcError> {
     let person = Identity::of_person(&message.identity)
-        .map_err(|error| Invalid::new("identity", error.to_string()))?;
+        .map_err(|error| ValidationError::new("identity", error.to_string()))?;
     let order = admin::end_console(&message, ask.principal(), person.principal())?;
     let place = door.propose(ask, order).await?;
     Ok(proto::CredentialsEndConsoleResponse {

@@ -4,30 +4,30 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use decision::{NanoUsd, SessionId};
-use machine::Working;
+use machine::Overlay;
 use machine::command::{PreExec, Principal, Register};
-use machine::guard::evaluate::Weighed;
+use machine::guard::evaluate::RuleEvaluation;
 use machine::query;
 use machine::row::{Fault, Read as _, Rows};
 use machine::{Guard, GuardPath, Refusal, ineffective};
 use store::StateView;
 use wire::admin::dry_run::{self, Checked, Subject};
 use wire::admin::{self, bundle};
-use wire::agent::Question;
+use wire::agent::ParsedPreExec;
 use wire::pagination::page;
 use wire::proto::haltgate::admin::v1 as proto;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::auth::admission::Ask;
+use crate::auth::admission::RequestContext;
 use crate::auth::rbac::{self, Target};
 use crate::pipeline::evaluate;
-use crate::state::{Door, log_index};
+use crate::state::{ServerState, log_index};
 
 pub async fn put(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::GuardsPutRequest,
-) -> Result<proto::GuardsPutResponse, Failure> {
+) -> Result<proto::GuardsPutResponse, RpcError> {
     let put = admin::put_guard(&message, ask.principal())?;
     if !message.signature.is_empty() {
         let mut answer = put_bundle(door, ask, bundle::of_one(message)).await?;
@@ -39,32 +39,32 @@ pub async fn put(
     }
     let scope = put.scope.clone();
     let (guard, place) = door.propose(ask, put).await?;
-    door.applied_here(ask, place.log_index).await;
+    door.wait_applied(ask, place.log_index).await;
     Ok(proto::GuardsPutResponse {
         guard: Some(admin::stored_guard(&scope, &guard)),
         log_index: place.log_index,
-        ineffective: door.local(|view| ineffective(view, &scope, &guard))?,
+        ineffective: door.read_local(|view| ineffective(view, &scope, &guard))?,
     })
 }
 
 pub async fn put_bundle(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::GuardsPutBundleRequest,
-) -> Result<proto::GuardsPutBundleResponse, Failure> {
+) -> Result<proto::GuardsPutBundleResponse, RpcError> {
     let bundle = bundle::put_bundle(&message, ask.principal())?;
     let guards = bundle.guards.clone();
     for (scope, _) in &guards {
         door.admission.permit(ask, rbac::of_guard_change(scope))?;
     }
     let (versions, place) = door.propose(ask, bundle).await?;
-    door.applied_here(ask, place.log_index).await;
+    door.wait_applied(ask, place.log_index).await;
     let mut answer = proto::GuardsPutBundleResponse {
         log_index: place.log_index,
         ..Default::default()
     };
     for ((scope, guard), version) in guards.into_iter().zip(versions) {
-        let said = door.local(|view| ineffective(view, &scope, &guard))?;
+        let said = door.read_local(|view| ineffective(view, &scope, &guard))?;
         answer
             .ineffective
             .extend(said.iter().map(|words| format!("{scope}: {words}")));
@@ -76,17 +76,17 @@ pub async fn put_bundle(
 }
 
 pub async fn get(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::GuardsGetRequest,
-) -> Result<proto::GuardsGetResponse, Failure> {
+) -> Result<proto::GuardsGetResponse, RpcError> {
     let scope = admin::guard_scope("scope", &message.scope)?;
     door.admission.permit(ask, rbac::of_guard(&scope))?;
     let (found, log_index) = door
         .read_at(ask, |view, _| query::guard(view, &scope, message.effective))
         .await?;
     let (of, guard) =
-        found.ok_or_else(|| Failure::new(Code::NotFound, format!("{scope} has no guard of its own")))?;
+        found.ok_or_else(|| RpcError::new(Code::NotFound, format!("{scope} has no guard of its own")))?;
     Ok(proto::GuardsGetResponse {
         guard: Some(admin::stored_guard(&of, &guard)),
         log_index,
@@ -94,10 +94,10 @@ pub async fn get(
 }
 
 pub async fn list(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::GuardsListRequest,
-) -> Result<proto::GuardsListResponse, Failure> {
+) -> Result<proto::GuardsListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
     let by = ask.principal();
     let (listed, log_index) = door
@@ -116,10 +116,10 @@ pub async fn list(
 
 /// Decides a call over what is current and keeps nothing of it.
 pub async fn check(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::GuardsCheckRequest,
-) -> Result<proto::GuardsCheckResponse, Failure> {
+) -> Result<proto::GuardsCheckResponse, RpcError> {
     let (subject, call) = dry_run::check(message)?;
     if let Subject::Agent { organization, .. } = &subject {
         door.admission.permit(ask, Target::Organization(organization))?;
@@ -132,14 +132,14 @@ pub async fn check(
 }
 
 fn checked(
-    door: &Door,
+    door: &ServerState,
     view: &StateView<'_>,
-    ask: &Ask,
+    ask: &RequestContext,
     subject: &Subject,
-    question: &Question<'_>,
-) -> Result<Result<Checked, Failure>, Fault> {
+    question: &ParsedPreExec<'_>,
+) -> Result<Result<Checked, RpcError>, Fault> {
     let log_index = log_index(view);
-    let mut working = Working::over(view);
+    let mut working = Overlay::over(view);
     let id = match session_of(&mut working, subject, log_index.saturating_add(1))? {
         Ok(id) => id,
         Err(failure) => return Ok(Err(failure)),
@@ -149,7 +149,11 @@ fn checked(
     };
     if !ask.principal().reaches(&session.organization) {
         let what = format!("session/{id}");
-        return Ok(Err(door.admission.hide(ask, &what, Refusal::SessionNotFound)));
+        return Ok(Err(door.admission.deny_as_not_found(
+            ask,
+            &what,
+            Refusal::SessionNotFound,
+        )));
     }
     let leash = GuardPath::of(&working, &session)?;
     let call_number = session.highest_call.saturating_add(1);
@@ -157,13 +161,13 @@ fn checked(
         by: Principal::agent(&session.organization, &session.agent),
         session: id.clone(),
         call_number,
-        nonce: evaluate::drawn(),
+        nonce: evaluate::random_nonce(),
         ..question.call.clone()
     };
-    call.rules = evaluate::about(&working, &call, &question.looked_at, &mut Default::default())?;
+    call.rules = evaluate::evaluate_call(&working, &call, &question.looked_at, &mut Default::default())?;
     let now = working.cluster()?.unwrap_or_default().now;
-    let weighed = Weighed::of(&working, &leash, &session, &call, now)?;
-    let judged = evaluate::suppose(&mut working, log_index.saturating_add(2), call)?;
+    let weighed = RuleEvaluation::of(&working, &leash, &session, &call, now)?;
+    let judged = evaluate::apply_speculatively(&mut working, log_index.saturating_add(2), call)?;
     let answer = match judged.and_then(evaluate::verdict) {
         Ok(answer) => answer,
         Err(failure) => return Ok(Err(failure)),
@@ -184,10 +188,10 @@ fn checked(
 
 /// The session that is meant: one there is, or one that the agent would open.
 fn session_of<R: Rows>(
-    working: &mut Working<'_, R>,
+    working: &mut Overlay<'_, R>,
     subject: &Subject,
     index: u64,
-) -> Result<Result<SessionId, Failure>, Fault> {
+) -> Result<Result<SessionId, RpcError>, Fault> {
     let (organization, agent, guard) = match subject {
         Subject::Session(id) => return Ok(Ok(id.clone())),
         Subject::Agent {
@@ -208,6 +212,6 @@ fn session_of<R: Rows>(
         many_runs: None,
         software: None,
     };
-    let registered = evaluate::suppose(working, index, register)?;
+    let registered = evaluate::apply_speculatively(working, index, register)?;
     Ok(registered.map(|registered| registered.session))
 }

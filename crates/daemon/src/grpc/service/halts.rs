@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::Heard;
+use cluster::MemberReport;
 use machine::query;
 use machine::row::Read as _;
 use wire::pagination::page;
 use wire::proto::haltgate::admin::v1 as proto;
-use wire::{Failure, admin};
+use wire::{RpcError, admin};
 
-use crate::auth::admission::Ask;
-use crate::state::{Door, node_id};
+use crate::auth::admission::RequestContext;
+use crate::state::{ServerState, node_id};
 
 pub use crate::tasks::drill::drill;
 
@@ -27,10 +27,10 @@ const ASK_NODE: Duration = Duration::from_millis(300);
 const AGAIN: Duration = Duration::from_millis(20);
 
 pub async fn engage(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::HaltsEngageRequest,
-) -> Result<proto::HaltsEngageResponse, Failure> {
+) -> Result<proto::HaltsEngageResponse, RpcError> {
     let engage = admin::engage(&message, ask.principal())?;
     let scope = engage.scope.clone();
     let reply = door.propose(ask, engage).await?;
@@ -38,13 +38,13 @@ pub async fn engage(
     door.metrics
         .halt_confirm_seconds
         .observe(ask.arrived.elapsed().as_secs_f64());
-    door.applied_here(ask, reply.place.log_index).await;
+    door.wait_applied(ask, reply.place.log_index).await;
     let halt = match reply.halt {
         Some(halt) => Some(*halt),
         // Answered by a leader of the release before.
-        None => door.local(|view| view.halt(&scope))?,
+        None => door.read_local(|view| view.halt(&scope))?,
     };
-    let is_there = door.local(|view| query::is_there(view, &scope))?;
+    let is_there = door.read_local(|view| query::exists(view, &scope))?;
     let epoch = reply.place.halt_epoch;
     Ok(proto::HaltsEngageResponse {
         halt: halt.as_ref().map(|halt| admin::halt(&scope, halt)),
@@ -57,14 +57,14 @@ pub async fn engage(
 }
 
 pub async fn release(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::HaltsReleaseRequest,
-) -> Result<proto::HaltsReleaseResponse, Failure> {
+) -> Result<proto::HaltsReleaseResponse, RpcError> {
     let release = admin::release(&message, ask.principal())?;
     let reply = door.propose(ask, release).await?;
     let nodes = confirm(door, ask, Instant::now(), reply.place.halt_epoch).await;
-    door.applied_here(ask, reply.place.log_index).await;
+    door.wait_applied(ask, reply.place.log_index).await;
     Ok(proto::HaltsReleaseResponse {
         log_index: reply.place.log_index,
         halt_epoch: reply.place.halt_epoch,
@@ -74,10 +74,10 @@ pub async fn release(
 }
 
 pub async fn list(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::HaltsListRequest,
-) -> Result<proto::HaltsListResponse, Failure> {
+) -> Result<proto::HaltsListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
     let by = ask.principal();
     let ((listed, halt_epoch), log_index) = door
@@ -86,7 +86,7 @@ pub async fn list(
             Ok((query::halts(view, &by, page)?, epoch))
         })
         .await?;
-    let nodes = door.node.hear(ASK_NODE.min(ask.within())).await;
+    let nodes = door.node.hear(ASK_NODE.min(ask.time_left())).await;
     Ok(proto::HaltsListResponse {
         nodes: voters_first(nodes, &door.node.status())
             .iter()
@@ -105,8 +105,13 @@ pub async fn list(
 
 /// Asks the nodes until each that answers has applied the epoch, or time is up. What a node has not said is not
 /// said for it.
-pub async fn confirm(door: &Door, ask: &Ask, begun: Instant, epoch: u64) -> Vec<Heard> {
-    let until = (begun + ANSWER).max(Instant::now() + CONFIRM.min(ask.within()));
+pub async fn confirm(
+    door: &ServerState,
+    ask: &RequestContext,
+    begun: Instant,
+    epoch: u64,
+) -> Vec<MemberReport> {
+    let until = (begun + ANSWER).max(Instant::now() + CONFIRM.min(ask.time_left()));
     loop {
         let left = until.saturating_duration_since(Instant::now());
         let nodes = door.node.hear(ASK_NODE.min(left)).await;
@@ -120,8 +125,8 @@ pub async fn confirm(door: &Door, ask: &Ask, begun: Instant, epoch: u64) -> Vec<
     }
 }
 
-fn voters_first(mut nodes: Vec<Heard>, status: &cluster::Status) -> Vec<Heard> {
-    let votes = |node: &Heard| {
+fn voters_first(mut nodes: Vec<MemberReport>, status: &cluster::Status) -> Vec<MemberReport> {
+    let votes = |node: &MemberReport| {
         status
             .members
             .iter()
@@ -131,7 +136,7 @@ fn voters_first(mut nodes: Vec<Heard>, status: &cluster::Status) -> Vec<Heard> {
     nodes
 }
 
-pub fn told(node: &Heard) -> proto::NodeHaltEpoch {
+pub fn told(node: &MemberReport) -> proto::NodeHaltEpoch {
     proto::NodeHaltEpoch {
         node_id: node_id(&node.member),
         applied_epoch: node.halt_epoch.unwrap_or(0),

@@ -2,33 +2,33 @@
 
 use std::sync::Arc;
 
-use audit::signed_command::Authorities;
-use machine::command::Identities;
+use audit::signed_command::TrustStore;
+use machine::command::SetRevocation;
 use machine::query;
-use machine::reply::Place;
+use machine::reply::CommitPosition;
 use machine::row::Read as _;
 use store::StateView;
 use wire::admin::{self, signed_command};
 use wire::pagination::page;
 use wire::proto::haltgate::admin::v1 as proto;
-use wire::{Code, Failure, Invalid};
+use wire::{Code, RpcError, ValidationError};
 
-use crate::auth::admission::Ask;
+use crate::auth::admission::RequestContext;
 use crate::grpc::service::cluster::{leads, listed};
 use crate::grpc::service::halts::{confirm, told};
 use crate::identity::parse_uri;
-use crate::state::Door;
+use crate::state::ServerState;
 
 /// How often the revocation of a node is judged anew because something else was stopped meanwhile.
 const JUDGED_MAX: usize = 4;
 
 pub async fn revoke(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::IdentitiesRevokeRequest,
-) -> Result<proto::IdentitiesRevokeResponse, Failure> {
-    let order = Identities {
-        own: ask.caller.marks.clone(),
+) -> Result<proto::IdentitiesRevokeResponse, RpcError> {
+    let order = SetRevocation {
+        own: ask.caller.revocation_keys.clone(),
         ..admin::revoke(&message, ask.principal())?
     };
     may_be_somebody(&order.mark)?;
@@ -42,7 +42,7 @@ pub async fn revoke(
 }
 
 /// Refuses what no certificate can have: a name that is mistyped so would seem to be cut off.
-fn may_be_somebody(mark: &str) -> Result<(), Invalid> {
+fn may_be_somebody(mark: &str) -> Result<(), ValidationError> {
     let is_hex = |digits: &str, least: usize| {
         digits.len() >= least && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
     };
@@ -53,7 +53,7 @@ fn may_be_somebody(mark: &str) -> Result<(), Invalid> {
     };
     match may_be {
         true => Ok(()),
-        false => Err(Invalid::new(
+        false => Err(ValidationError::new(
             "identity",
             "is none that a certificate can have: org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX",
         )),
@@ -61,12 +61,16 @@ fn may_be_somebody(mark: &str) -> Result<(), Invalid> {
 }
 
 /// Has a revocation recorded. That of a node is judged again where another order came between.
-async fn in_turn(door: &Door, ask: &Ask, order: Identities) -> Result<(Place, bool), Failure> {
+async fn in_turn(
+    door: &ServerState,
+    ask: &RequestContext,
+    order: SetRevocation,
+) -> Result<(CommitPosition, bool), RpcError> {
     let mut tries = JUDGED_MAX;
     loop {
         tries -= 1;
         let judged_at = leaves_a_quorum(door, ask, &order.mark).await?;
-        let judged = Identities {
+        let judged = SetRevocation {
             judged_at,
             ..order.clone()
         };
@@ -79,7 +83,11 @@ async fn in_turn(door: &Door, ask: &Ask, order: Identities) -> Result<(Place, bo
 
 /// Nodes that are cut off reach each other no more, and it takes a quorum of them to undo that. Answers at which halt epoch
 /// enough would be left; nothing where no node is meant.
-async fn leaves_a_quorum(door: &Door, ask: &Ask, mark: &str) -> Result<Option<u64>, Failure> {
+async fn leaves_a_quorum(
+    door: &ServerState,
+    ask: &RequestContext,
+    mark: &str,
+) -> Result<Option<u64>, RpcError> {
     let trust = &door.admission.trust;
     let known = door.node.status().members;
     let names = |name: &str| trust.marks_of(name).iter().any(|own| own == mark);
@@ -107,16 +115,16 @@ async fn leaves_a_quorum(door: &Door, ask: &Ask, mark: &str) -> Result<Option<u6
          remove the node first",
         left.len()
     );
-    Err(Failure::new(Code::FailedPrecondition, why))
+    Err(RpcError::new(Code::FailedPrecondition, why))
 }
 
 pub async fn restore(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::IdentitiesRestoreRequest,
-) -> Result<proto::IdentitiesRestoreResponse, Failure> {
-    let order = Identities {
-        own: ask.caller.marks.clone(),
+) -> Result<proto::IdentitiesRestoreResponse, RpcError> {
+    let order = SetRevocation {
+        own: ask.caller.revocation_keys.clone(),
         ..admin::restore(&message, ask.principal())?
     };
     let (place, needs_second) = door.propose(ask, order).await?;
@@ -130,10 +138,10 @@ pub async fn restore(
 }
 
 pub async fn list(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::IdentitiesListRequest,
-) -> Result<proto::IdentitiesListResponse, Failure> {
+) -> Result<proto::IdentitiesListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
     let by = ask.principal();
     let (listed, log_index) = door
@@ -151,11 +159,11 @@ pub async fn list(
 }
 
 pub async fn get_authorities(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     _: proto::IdentitiesGetAuthoritiesRequest,
-) -> Result<proto::IdentitiesGetAuthoritiesResponse, Failure> {
-    let (found, log_index) = door.read_at(ask, |view, _| view.get::<Authorities>(&())).await?;
+) -> Result<proto::IdentitiesGetAuthoritiesResponse, RpcError> {
+    let (found, log_index) = door.read_at(ask, |view, _| view.get::<TrustStore>(&())).await?;
     // Nobody learns the names of another organization's people.
     let own = ask
         .identity
@@ -173,10 +181,10 @@ pub async fn get_authorities(
 }
 
 pub async fn set_authorities(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::IdentitiesSetAuthoritiesRequest,
-) -> Result<proto::IdentitiesSetAuthoritiesResponse, Failure> {
+) -> Result<proto::IdentitiesSetAuthoritiesResponse, RpcError> {
     let set = signed_command::set_authorities(&message, ask.principal())?;
     leads(door)?;
     let log_index = door.propose(ask, set).await?.log_index;

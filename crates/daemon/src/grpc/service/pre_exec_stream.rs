@@ -4,27 +4,27 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::{Place, Who};
+use cluster::{Permit, QuotaKey};
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
 use wire::proto::shackle::v1 as proto;
-use wire::{Code, Failure};
+use wire::{Code, RpcError};
 
-use crate::auth::admission::Ask;
+use crate::auth::admission::RequestContext;
 use crate::grpc::middleware::with_detail;
 use crate::grpc::service::Streamed;
-use crate::grpc::subscription::{LOOK, Leave};
+use crate::grpc::subscription::{LOOK, StreamLiveness};
 use crate::identity::caller::Caller;
 use crate::limits::fair_scheduler;
 use crate::pipeline::pre_exec;
-use crate::state::Door;
+use crate::state::ServerState;
 
 type Answer = Result<proto::PreExecResponse, Status>;
 
 /// A question or its answer, and whoever asked it.
-type Asked<T> = Result<(T, Ask), Status>;
+type Asked<T> = Result<(T, RequestContext), Status>;
 
 /// An answer, and the place that its question takes in the stream until it is read.
 type Decided = (Asked<proto::PreExecResponse>, Option<OwnedSemaphorePermit>);
@@ -33,7 +33,7 @@ type Decided = (Asked<proto::PreExecResponse>, Option<OwnedSemaphorePermit>);
 /// one.
 type Waiting = (
     Result<proto::PreExecRequest, Status>,
-    Result<Place, oneshot::Sender<()>>,
+    Result<Permit, oneshot::Sender<()>>,
 );
 
 /// What one takes in memory beside its own bytes.
@@ -41,10 +41,10 @@ const QUESTION: usize = 1 << 10;
 
 /// Answers a stream. A question that fails ends it.
 pub async fn pre_exec_stream(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     incoming: Streaming<proto::PreExecRequest>,
-) -> Result<Streamed<proto::PreExecResponse>, Failure> {
+) -> Result<Streamed<proto::PreExecResponse>, RpcError> {
     let (ahead, waiting) = mpsc::unbounded_channel();
     let (decided, in_order) = mpsc::channel(door.config.limits.stream_in_flight);
     let (door, caller) = (Arc::clone(door), Arc::clone(&ask.caller));
@@ -72,8 +72,8 @@ pub async fn pre_exec_stream(
 /// Takes in what was written ahead: HTTP/2 gives a connection up that leaves many small frames unread. Where too much of it
 /// waits on this node, the client's stream does.
 async fn read(
-    door: Arc<Door>,
-    who: Who,
+    door: Arc<ServerState>,
+    who: QuotaKey,
     caller: Arc<Caller>,
     mut incoming: Streaming<proto::PreExecRequest>,
     ahead: mpsc::UnboundedSender<Waiting>,
@@ -102,7 +102,7 @@ async fn read(
 
 /// Has the questions decided side by side, so many at once, all in one task.
 async fn decide(
-    door: Arc<Door>,
+    door: Arc<ServerState>,
     caller: Arc<Caller>,
     waiting: mpsc::UnboundedReceiver<Waiting>,
     decided: mpsc::Sender<Decided>,
@@ -126,7 +126,11 @@ async fn decide(
 }
 
 /// Each question is admitted by itself: the stream may outlive the certificate.
-async fn admit(door: &Door, caller: &Arc<Caller>, (message, ahead): Waiting) -> Asked<proto::PreExecRequest> {
+async fn admit(
+    door: &ServerState,
+    caller: &Arc<Caller>,
+    (message, ahead): Waiting,
+) -> Asked<proto::PreExecRequest> {
     if let Err(begun) = ahead {
         // Whoever read it has gone where this fails.
         let _gone = begun.send(());
@@ -138,8 +142,8 @@ async fn admit(door: &Door, caller: &Arc<Caller>, (message, ahead): Waiting) -> 
 }
 
 /// Ends when the caller's certificate does, or the trust in it, or when nobody leads this node.
-async fn no_longer_holds(door: &Arc<Door>, caller: &Arc<Caller>) -> Status {
-    let mut leave = Leave::new(door, caller);
+async fn no_longer_holds(door: &Arc<ServerState>, caller: &Arc<Caller>) -> Status {
+    let mut leave = StreamLiveness::new(door, caller);
     loop {
         tokio::time::sleep(LOOK).await;
         if let Err(status) = leave.holds() {
@@ -148,17 +152,25 @@ async fn no_longer_holds(door: &Arc<Door>, caller: &Arc<Caller>) -> Status {
     }
 }
 
-async fn answer(door: &Arc<Door>, admitted: Asked<proto::PreExecRequest>) -> Asked<proto::PreExecResponse> {
+async fn answer(
+    door: &Arc<ServerState>,
+    admitted: Asked<proto::PreExecRequest>,
+) -> Asked<proto::PreExecResponse> {
     let (message, ask) = admitted?;
     let answer = AssertUnwindSafe(pre_exec::pre_exec(door, &ask, message)).catch_unwind();
-    let broken = |_panic| Err(Failure::new(Code::Internal, "the question could not be answered"));
+    let broken = |_panic| {
+        Err(RpcError::new(
+            Code::Internal,
+            "the question could not be answered",
+        ))
+    };
     let answer = answer.await.unwrap_or_else(broken);
     Ok((answer.map_err(|failure| door.status(failure))?, ask.answered()))
 }
 
 /// Answers in the order of their questions.
 struct Answers {
-    door: Arc<Door>,
+    door: Arc<ServerState>,
     in_order: mpsc::Receiver<Decided>,
     /// When this node was last told by the leader what stands.
     told: Instant,
@@ -174,9 +186,9 @@ impl Answers {
         };
         let now = Instant::now();
         ask.arrived = ask.arrived.max(self.told);
-        let asks_leader = ask.arrived.elapsed() >= pre_exec::AWAKE;
+        let asks_leader = ask.arrived.elapsed() >= pre_exec::LOCAL_STATE_MAX_AGE;
         let ask = ask.once_more(Duration::from_millis(self.door.config.limits.deadline_ms));
-        if let Err(failure) = pre_exec::still_holds(&self.door, &ask, &answer).await {
+        if let Err(failure) = pre_exec::revalidate(&self.door, &ask, &answer).await {
             return Some(Err(self.door.status(failure)));
         }
         if asks_leader && answer.verdict() == proto::Verdict::Allow {

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use audit::Ticket;
 use machine::Refusal;
 use machine::row::Read as _;
-use wire::Failure;
+use wire::RpcError;
 use wire::proto::shackle::v1 as proto;
 
-use crate::auth::admission::Ask;
+use crate::auth::admission::RequestContext;
 use crate::pipeline::pre_exec;
-use crate::state::Door;
+use crate::state::ServerState;
 
 /// Uses a ticket up; only `redeemed` means that the call may run.
 pub async fn redeem(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::RedeemRequest,
-) -> Result<proto::RedeemResponse, Failure> {
+) -> Result<proto::RedeemResponse, RpcError> {
     door.emergency.check()?;
     let ticket = read(door, ask, &message.authorization).await?;
     let redeem = wire::agent::ticket::redeem(&message, &ticket, ask.principal())?;
@@ -25,7 +25,7 @@ pub async fn redeem(
     if reply.refused.is_none() {
         // The last look before the word leaves: what this node has applied since must not be overtaken.
         door.emergency.check()?;
-        if pre_exec::is_overtaken(door, ask, &ticket.session, reply.place.halt_epoch).await? {
+        if pre_exec::halted_since(door, ask, &ticket.session, reply.place.halt_epoch).await? {
             return Err(pre_exec::overtaken());
         }
     }
@@ -34,10 +34,10 @@ pub async fn redeem(
 
 /// Says what Redeem would say now.
 pub async fn verify_authorization(
-    door: &Arc<Door>,
-    ask: &Ask,
+    door: &Arc<ServerState>,
+    ask: &RequestContext,
     message: proto::VerifyAuthorizationRequest,
-) -> Result<proto::VerifyAuthorizationResponse, Failure> {
+) -> Result<proto::VerifyAuthorizationResponse, RpcError> {
     let ticket = read(door, ask, &message.authorization).await?;
     let by = ask.principal();
     let (found, log_index) = door
@@ -50,7 +50,7 @@ pub async fn verify_authorization(
                 .map(|cluster| (cluster.now, cluster.halt_epoch))
                 .unwrap_or_default();
             let call = view.call(&ticket.session, ticket.call_number)?;
-            let against = machine::ticket_check::stands_against(
+            let against = machine::ticket_check::rejection_reason(
                 view,
                 now,
                 &ticket.session,
@@ -64,7 +64,9 @@ pub async fn verify_authorization(
     let (session, against, halt_epoch) = found.ok_or(Refusal::SessionNotFound)?;
     if by.organization.as_ref() != Some(&session.organization) {
         let what = format!("session/{}", ticket.session);
-        return Err(door.admission.hide(ask, &what, Refusal::SessionNotFound));
+        return Err(door
+            .admission
+            .deny_as_not_found(ask, &what, Refusal::SessionNotFound));
     }
     Ok(proto::VerifyAuthorizationResponse {
         redeemable: against.is_none(),
@@ -75,12 +77,12 @@ pub async fn verify_authorization(
 }
 
 /// Reads a ticket and checks its signature with the keys that this node knows, else with those of the cluster.
-async fn read(door: &Arc<Door>, ask: &Ask, bytes: &[u8]) -> Result<Ticket, Failure> {
+async fn read(door: &Arc<ServerState>, ask: &RequestContext, bytes: &[u8]) -> Result<Ticket, RpcError> {
     let keys = |view: &store::StateView<'_>| {
         let chain_id = view.cluster()?.map(|cluster| cluster.chain_id);
         Ok((view.keys()?.unwrap_or_default(), chain_id.unwrap_or_default()))
     };
-    let (ring, chain_id) = door.local(keys)?;
+    let (ring, chain_id) = door.read_local(keys)?;
     match wire::agent::ticket::ticket(bytes, &chain_id, &ring) {
         Ok(ticket) => Ok(ticket),
         // A node that has just joined may have signed it.

@@ -82,14 +82,14 @@ pub static BY_RING: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-struct ByRing {
+struct RingVerifier {
     algorithm: Algorithm,
-    way: Way,
+    way: SignatureScheme,
     key: DecodingKey,
 }
 
 #[derive(Clone, Copy)]
-enum Way {
+enum SignatureScheme {
     Rsa(&'static RsaParameters),
     Curve(&'static dyn VerificationAlgorithm),
 }
@@ -97,29 +97,29 @@ enum Way {
 /// Public keys alone: who knows a shared secret could sign as well, and `none` is no way at all.
 fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Checked<Box<dyn JwtVerifier>> {
     let way = match algorithm {
-        Algorithm::RS256 => Way::Rsa(&RSA_PKCS1_2048_8192_SHA256),
-        Algorithm::PS256 => Way::Rsa(&RSA_PSS_2048_8192_SHA256),
-        Algorithm::ES256 => Way::Curve(&ECDSA_P256_SHA256_FIXED),
-        Algorithm::EdDSA => Way::Curve(&ED25519),
+        Algorithm::RS256 => SignatureScheme::Rsa(&RSA_PKCS1_2048_8192_SHA256),
+        Algorithm::PS256 => SignatureScheme::Rsa(&RSA_PSS_2048_8192_SHA256),
+        Algorithm::ES256 => SignatureScheme::Curve(&ECDSA_P256_SHA256_FIXED),
+        Algorithm::EdDSA => SignatureScheme::Curve(&ED25519),
         _ => return Err(ErrorKind::UnsupportedAlgorithm.into()),
     };
     if key.family() != algorithm.family() {
         return Err(ErrorKind::InvalidAlgorithm.into());
     }
-    Ok(Box::new(ByRing {
+    Ok(Box::new(RingVerifier {
         algorithm: *algorithm,
         way,
         key: key.clone(),
     }))
 }
 
-impl Verifier<Vec<u8>> for ByRing {
+impl Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), Unsigned> {
         let verified = match (self.way, self.key.kind()) {
-            (Way::Rsa(way), DecodingKeyKind::RsaModulusExponent { n, e }) => {
+            (SignatureScheme::Rsa(way), DecodingKeyKind::RsaModulusExponent { n, e }) => {
                 RsaPublicKeyComponents { n, e }.verify(way, message, signature)
             }
-            (Way::Curve(way), DecodingKeyKind::SecretOrDer(key)) => {
+            (SignatureScheme::Curve(way), DecodingKeyKind::SecretOrDer(key)) => {
                 UnparsedPublicKey::new(way, key).verify(message, signature)
             }
             _ => return Err(Unsigned::new()),
@@ -128,7 +128,7 @@ impl Verifier<Vec<u8>> for ByRing {
     }
 }
 
-impl JwtVerifier for ByRing {
+impl JwtVerifier for RingVerifier {
     fn algorithm(&self) -> Algorithm {
         self.algorithm
     }

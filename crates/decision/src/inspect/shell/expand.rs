@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::lex::{Part, Word};
-use crate::fuel::Steps;
+use crate::fuel::Fuel;
 
 /// The variables of one script, as far as its text says them.
 #[derive(Default)]
@@ -33,7 +33,7 @@ impl Field {
 
 impl Scope {
     /// The arguments that a word comes to; none where the steps run out.
-    pub fn fields(&mut self, word: &Word<'_>, fields: &mut Vec<Field>, steps: &mut Steps) -> Option<()> {
+    pub fn fields(&mut self, word: &Word<'_>, fields: &mut Vec<Field>, steps: &mut Fuel) -> Option<()> {
         let mut open = vec![word.iter().collect::<Vec<_>>()];
         while let Some(parts) = open.pop() {
             let Some((before, inner, after)) = self.braces(&parts) else {
@@ -49,7 +49,7 @@ impl Scope {
     }
 
     /// A word as one text: of an assignment, or a here-document.
-    pub fn text(&mut self, word: &Word<'_>, steps: &mut Steps) -> Option<String> {
+    pub fn text(&mut self, word: &Word<'_>, steps: &mut Fuel) -> Option<String> {
         let mut fields = Vec::new();
         self.split(&word.iter().collect::<Vec<_>>(), false, &mut fields, steps)?;
         Some(fields.pop().unwrap_or_default().text)
@@ -85,7 +85,7 @@ impl Scope {
         parts: Parts<'_, '_>,
         splits: bool,
         fields: &mut Vec<Field>,
-        steps: &mut Steps,
+        steps: &mut Fuel,
     ) -> Option<()> {
         let mut field: Option<Field> = None;
         for part in parts {

@@ -1,7 +1,7 @@
 //! What is known of programs: their bad signs, and which of them run others.
 
 use crate::inspect::lookup::among;
-use crate::inspect::path::Place;
+use crate::inspect::path::NormalizedPath;
 use crate::signal::{Signal, Signals};
 
 /// The arguments of a program.
@@ -42,7 +42,7 @@ impl<'a> Arguments<'a> {
 pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
     use Signal as S;
     let mut found = Signals::NONE;
-    let places = || args.operands().map(|path| Place::of(folder, path));
+    let places = || args.operands().map(|path| NormalizedPath::of(folder, path));
     let verb = |starts: &[&str]| {
         args.operands()
             .any(|word| starts.iter().any(|start| word.starts_with(start)))
@@ -170,7 +170,7 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
             let mut written = args.0.iter().filter_map(|word| word.strip_prefix("of="));
             found.note(
                 S::ShellDiskWrite,
-                written.any(|path| Place::of(folder, path).is_disk()),
+                written.any(|path| NormalizedPath::of(folder, path).is_disk()),
             );
         }
         "tee" | "cp" | "mv" | "ln" | "install" => {

@@ -3,18 +3,18 @@
 use std::cmp::Ordering;
 
 use super::tree::{Node, Op, Variable};
-use crate::fuel::Steps;
+use crate::fuel::Fuel;
 use crate::params::json::is_key;
 use crate::policy::decimal::Exact;
-use crate::policy::input::{Around, Asked};
+use crate::policy::input::{CallContext, CallInput};
 use crate::policy::value::Operand;
 use crate::value::pattern::Pattern;
 
 /// Without a call no variable has a value: what is answered then is so of every call.
 pub(super) fn holds(
     nodes: &[Node],
-    call: Option<(&Asked<'_>, &Around<'_>)>,
-    steps: &mut Steps,
+    call: Option<(&CallInput<'_>, &CallContext<'_>)>,
+    steps: &mut Fuel,
 ) -> Option<bool> {
     let root = u8::try_from(nodes.len().checked_sub(1)?).ok()?;
     Run {
@@ -26,8 +26,8 @@ pub(super) fn holds(
 }
 
 struct Run<'a> {
-    call: Option<(&'a Asked<'a>, &'a Around<'a>)>,
-    steps: &'a mut Steps,
+    call: Option<(&'a CallInput<'a>, &'a CallContext<'a>)>,
+    steps: &'a mut Fuel,
     item: Option<Operand<'a>>,
 }
 
@@ -62,7 +62,7 @@ impl<'a> Run<'a> {
             Variable::Signals if around.is_partial => return None,
             Variable::Signals => asked
                 .params
-                .map(|_| Operand::List(around.signals.iter().map(|it| text(it.word())).collect()))?,
+                .map(|_| Operand::List(around.signals.iter().map(|it| text(it.as_str())).collect()))?,
             Variable::Target => match around.target {
                 Some(keys) => keys
                     .iter()

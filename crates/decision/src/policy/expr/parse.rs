@@ -85,10 +85,10 @@ impl<'t> Parser<'t> {
             return self.unary();
         };
         let mut left = self.binary(tighter)?;
-        while let Some(op) = ops.iter().copied().find(|op| self.take(op.word())) {
+        while let Some(op) = ops.iter().copied().find(|op| self.take(op.as_str())) {
             let mut operands = vec![left, self.binary(tighter)?];
             // A long row of alternatives is not deep.
-            while matches!(op, Op::Or | Op::And) && self.take(op.word()) {
+            while matches!(op, Op::Or | Op::And) && self.take(op.as_str()) {
                 operands.push(self.binary(tighter)?);
             }
             left = self.apply(op, operands)?;
@@ -99,7 +99,7 @@ impl<'t> Parser<'t> {
     fn unary(&mut self) -> Parsed {
         self.open += 1;
         self.within_depth(self.open)?;
-        let node = match [Op::Not, Op::Minus].into_iter().find(|op| self.take(op.word())) {
+        let node = match [Op::Not, Op::Minus].into_iter().find(|op| self.take(op.as_str())) {
             Some(op) => self.unary().and_then(|operand| self.apply(op, vec![operand])),
             None => self.member(),
         };
@@ -146,7 +146,7 @@ impl<'t> Parser<'t> {
                 name if self.item == Some(name) => Node::Item,
                 name => Node::Variable(Variable::from_word(name).ok_or_else(|| {
                     self.rest = from;
-                    let known: Vec<_> = Variable::ALL.iter().map(|known| known.word()).collect();
+                    let known: Vec<_> = Variable::ALL.iter().map(|known| known.as_str()).collect();
                     self.wrong(format!(
                         "unknown variable `{name}`; there are {}",
                         known.join(", ")

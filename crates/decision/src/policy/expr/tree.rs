@@ -18,7 +18,7 @@ crate::stored! {
     }
 }
 
-crate::words! {
+crate::string_enum! {
     pub enum Variable {
         0 Tool "tool",
         1 Args "args",

@@ -1,14 +1,14 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::data_dir::disk_space::Room;
+use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
-use crate::data_dir::{Home, Sink};
+use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
 use crate::guarded::Guarded;
-use crate::kv::Disk;
-use crate::kv::memory::{Kept, MemoryDisk};
-use crate::pending_params::HeldArguments;
+use crate::kv::KvStore;
+use crate::kv::memory::{CrashSurvival, MemoryDisk};
+use crate::pending_params::PendingParams;
 use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
 
 /// All that a simulated node has on disk: a cheap handle that survives the node.
@@ -23,7 +23,7 @@ struct Disks {
     new_state: Option<MemoryDisk>,
     archive: MemoryDisk,
     snapshot: Option<SnapshotData>,
-    held: HeldArguments,
+    held: PendingParams,
 }
 
 impl MemoryNode {
@@ -40,24 +40,24 @@ impl MemoryNode {
             new_state: None,
             archive: MemoryDisk::default(),
             snapshot: None,
-            held: HeldArguments::in_memory(),
+            held: PendingParams::in_memory(),
         })))
     }
 
     /// Loses power: see [`MemoryDisk::crash`]. A state that was being installed goes.
-    pub fn crash(&self, kept: Kept) {
+    pub fn crash(&self, kept: CrashSurvival) {
         let mut disks = self.0.lock();
         disks.log.crash(kept);
         // The disks are written apart: what one keeps says nothing of the others.
         let other = |bits| match kept {
-            Kept::Prefix(seed) => Kept::Prefix(seed.rotate_left(bits)),
-            Kept::Nothing | Kept::Everything => kept,
+            CrashSurvival::Prefix(seed) => CrashSurvival::Prefix(seed.rotate_left(bits)),
+            CrashSurvival::Nothing | CrashSurvival::Everything => kept,
         };
         disks.state.crash(other(32));
         disks.archive.crash(other(16));
         disks.new_state = None;
-        if kept == Kept::Nothing {
-            disks.held = HeldArguments::in_memory();
+        if kept == CrashSurvival::Nothing {
+            disks.held = PendingParams::in_memory();
         }
     }
 
@@ -71,7 +71,7 @@ impl MemoryNode {
             new_state: None,
             archive: disks.archive.copy(),
             snapshot: disks.snapshot.clone(),
-            held: HeldArguments::in_memory(),
+            held: PendingParams::in_memory(),
         })))
     }
 
@@ -85,13 +85,13 @@ impl MemoryNode {
     }
 }
 
-impl Home for MemoryNode {
-    fn held(&self) -> HeldArguments {
+impl DataDir for MemoryNode {
+    fn held(&self) -> PendingParams {
         self.0.lock().held.clone()
     }
 
-    fn room(&self) -> Room {
-        Room::without_end()
+    fn room(&self) -> DiskMonitor {
+        DiskMonitor::without_end()
     }
 
     fn identity(&self) -> Identity {
@@ -104,7 +104,7 @@ impl Home for MemoryNode {
         Ok(())
     }
 
-    fn new_state(&self) -> Result<Arc<dyn Disk>, StoreError> {
+    fn new_state(&self) -> Result<Arc<dyn KvStore>, StoreError> {
         let disk = MemoryDisk::default();
         let session = disk.attach();
         self.0.lock().new_state = Some(disk);
@@ -122,11 +122,11 @@ impl Home for MemoryNode {
         }
     }
 
-    fn archive(&self) -> Result<Arc<dyn Disk>, StoreError> {
+    fn archive(&self) -> Result<Arc<dyn KvStore>, StoreError> {
         Ok(Arc::new(self.0.lock().archive.attach()))
     }
 
-    fn new_snapshot(&self) -> Result<Box<dyn Sink>, StoreError> {
+    fn new_snapshot(&self) -> Result<Box<dyn SnapshotWriter>, StoreError> {
         Ok(Box::new(MemorySink(Vec::new())))
     }
 
@@ -145,7 +145,7 @@ impl Home for MemoryNode {
 
 struct MemorySink(Vec<Chunk>);
 
-impl Sink for MemorySink {
+impl SnapshotWriter for MemorySink {
     fn append(&mut self, chunk: Chunk) -> io::Result<()> {
         self.0.push(chunk);
         Ok(())

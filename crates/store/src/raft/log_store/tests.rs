@@ -4,8 +4,8 @@ use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt};
 use super::READ_BYTES_MAX;
 use crate::error::StoreError;
 use crate::keys;
-use crate::kv::memory::{Kept, MemoryNode};
-use crate::kv::{Disk, Durability, Op, Space};
+use crate::kv::memory::{CrashSurvival, MemoryNode};
+use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::raft::codec;
 use crate::raft::type_config::{Entry, LogId, Payload};
 use crate::store::{Options, Store};
@@ -42,12 +42,12 @@ fn key(index: u64) -> Vec<u8> {
 
 #[tokio::test]
 async fn a_record_that_is_broken_or_missing_is_refused_by_its_index() {
-    let put = |index, value: Vec<u8>| Op::Put(Space::LogEntries, key(index), value);
+    let put = |index, value: Vec<u8>| Op::Put(Keyspace::LogEntries, key(index), value);
     let cases = [
         put(4, vec![0xff]),
         put(4, codec::encode_entry(&entry(5, 0))),
         put(4, [codec::encode_entry(&entry(4, 0)), vec![0]].concat()),
-        Op::Delete(Space::LogEntries, key(4)),
+        Op::Delete(Keyspace::LogEntries, key(4)),
     ];
     for op in cases {
         let mut store = changed(op).await.unwrap();
@@ -70,7 +70,7 @@ async fn a_record_that_is_broken_or_missing_is_refused_by_its_index() {
             .contains("log entry 9")
     );
     let purged = codec::encode_log_id(&entry(3, 0).log_id);
-    let refused = changed(Op::Put(Space::LogMeta, keys::PURGED.to_vec(), purged))
+    let refused = changed(Op::Put(Keyspace::LogMeta, keys::PURGED.to_vec(), purged))
         .await
         .unwrap_err();
     assert!(
@@ -112,7 +112,7 @@ async fn memory_lets_go_of_an_entry_only_when_that_entry_is_on_disk() {
     node.log().resume();
     assert_eq!(reader.try_get_log_entries(2..9).await.unwrap(), read);
 
-    node.crash(Kept::Nothing);
+    node.crash(CrashSurvival::Nothing);
     let mut store = Store::in_memory(&node, options).unwrap();
     let mut reader = store.log.get_log_reader().await;
     assert_eq!(reader.try_get_log_entries(2..9).await.unwrap(), read);

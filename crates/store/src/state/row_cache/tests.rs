@@ -2,13 +2,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use decision::{SessionId, Timestamp};
-use machine::row::{DueWork, Key, Nonces, Row, Rows};
+use machine::row::{Key, Nonces, Row, Rows, Timer};
 use machine::{Change, GuardScope, Scope};
 use proptest::prelude::*;
 
-use super::{Glance, StateDisk};
+use super::{CachedReader, StateDisk};
 use crate::kv::memory::MemoryDisk;
-use crate::kv::{Disk, Durability};
+use crate::kv::{Durability, KvStore};
 use crate::state::rows::DiskRows;
 
 fn session(number: u8) -> SessionId {
@@ -25,7 +25,7 @@ fn key() -> impl Strategy<Value = Key> {
         (0..3_u8).prop_map(|id| Key::Halt(Scope::Session(session(id)))),
         Just(Key::Guard(GuardScope::Ceiling)),
         (0..4_u8, 0..6_u64).prop_map(|(id, block)| Key::Nonces(session(id), block)),
-        (0..20_u64, 0..3_u8).prop_map(|(at, id)| Key::Due(seconds(at), DueWork::SessionIdle(session(id)))),
+        (0..20_u64, 0..3_u8).prop_map(|(at, id)| Key::Due(seconds(at), Timer::SessionIdle(session(id)))),
     ]
 }
 
@@ -52,7 +52,7 @@ proptest! {
     /// However little it keeps, the cache reads as a map does.
     #[test]
     fn a_cache_over_a_disk_reads_as_a_map_does(steps in proptest::collection::vec(step(), 1..60), rows_max in 0..64_usize) {
-        let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
+        let disk: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
         let cache = StateDisk::over(Arc::clone(&disk), rows_max);
         let mut model: BTreeMap<Key, Row> = BTreeMap::new();
         for step in steps {
@@ -78,11 +78,11 @@ proptest! {
                 }
                 Step::Read(key) => {
                     let expected = Ok(model.get(&key).cloned());
-                    prop_assert_eq!(&Glance(Arc::clone(&cache)).read(&key), &expected);
+                    prop_assert_eq!(&CachedReader(Arc::clone(&cache)).read(&key), &expected);
                     prop_assert_eq!(cache.read(&key), expected);
                 }
                 Step::Due { from, until, limit } => {
-                    let at = |at| Key::Due(seconds(at), DueWork::HoldExpiry(session(0), 0));
+                    let at = |at| Key::Due(seconds(at), Timer::HoldExpiry(session(0), 0));
                     scans_alike(&cache, disk.as_ref(), &model, [at(from), at(until)], limit)?;
                 }
                 Step::Nonces { from, until, limit } => {
@@ -101,7 +101,7 @@ fn put(key: Key, row: Row) -> Change {
 
 fn scans_alike(
     cache: &StateDisk,
-    disk: &dyn Disk,
+    disk: &dyn KvStore,
     model: &BTreeMap<Key, Row>,
     [from, until]: [Key; 2],
     limit: usize,
@@ -122,8 +122,8 @@ fn scans_alike(
 
 #[test]
 fn more_may_be_due_at_once_than_is_read_at_once() {
-    let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
-    let at = |number: u64| Key::Due(Timestamp::from_nanos(5), DueWork::HoldExpiry(session(0), number));
+    let disk: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
+    let at = |number: u64| Key::Due(Timestamp::from_nanos(5), Timer::HoldExpiry(session(0), number));
     let mark = Row::Nonces(Nonces::default());
     let mut changes: Vec<Change> = (0..10_000).map(|number| put(at(number), mark.clone())).collect();
     disk.write(&StateDisk::ops(&mut changes), Durability::Unsynced)
@@ -143,7 +143,7 @@ fn more_may_be_due_at_once_than_is_read_at_once() {
 
 #[test]
 fn every_halt_is_found_however_many_there_are() {
-    let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
+    let disk: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
     let open = || StateDisk::over(Arc::clone(&disk), 16);
     let halt = |number| Key::Halt(Scope::Session(SessionId::parse(&format!("s{number}")).unwrap()));
     let running = open();
@@ -159,7 +159,7 @@ fn every_halt_is_found_however_many_there_are() {
 
 #[test]
 fn neither_the_rows_of_many_calls_nor_glances_push_out_a_session() {
-    let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default().attach());
+    let disk: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
     let cache = StateDisk::over(Arc::clone(&disk), 64);
     let of_calls = (0..1_000).map(|number| Key::Hold(session(0), number));
     let keys = [Key::Session(session(0))].into_iter().chain(of_calls);
@@ -167,7 +167,7 @@ fn neither_the_rows_of_many_calls_nor_glances_push_out_a_session() {
     let ops = StateDisk::ops(&mut changes);
     // The disk has none of them: what is read was kept.
     cache.take_in(changes, ops);
-    let glance = Glance(Arc::clone(&cache));
+    let glance = CachedReader(Arc::clone(&cache));
     assert!((1..200).all(|unknown| glance.read(&Key::Session(session(unknown))) == Ok(None)));
     assert_eq!(glance.read(&Key::Session(session(0))), Ok(Some(Row::Mark)));
     assert_eq!(cache.read(&Key::Session(session(0))), Ok(Some(Row::Mark)));

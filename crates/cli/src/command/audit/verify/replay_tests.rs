@@ -11,7 +11,7 @@ mod names;
 #[path = "../../../../../machine/tests/properties/step.rs"]
 mod step;
 
-use audit::facts::Grounds;
+use audit::facts::DecisionInputs;
 use audit::replay::Replayed;
 use audit::{ChainHead, Entry, KeyRing, Kind, Signer, Unsealed, link, seal};
 use machine::command::RegisterKey;
@@ -98,8 +98,8 @@ fn the_verdicts_of_a_hundred_thousand_random_commands_follow_from_their_export()
     assert!(median <= 300 && most <= 2_048);
 }
 
-fn with_facts(entry: &mut Entry, change: fn(&mut Grounds<'_>)) {
-    let mut grounds = Grounds::of(entry).unwrap();
+fn with_facts(entry: &mut Entry, change: fn(&mut DecisionInputs<'_>)) {
+    let mut grounds = DecisionInputs::of(entry).unwrap();
     change(&mut grounds);
     let digest = decision::Digest::from_slice(&entry.tool_params_hash);
     entry.facts = Some(grounds.bytes(entry.nonce, digest));
@@ -108,7 +108,7 @@ fn with_facts(entry: &mut Entry, change: fn(&mut Grounds<'_>)) {
 #[test]
 fn what_was_forged_and_signed_anew_is_named() {
     let chain = chain(300);
-    let has_guards = |entry: &Entry| Grounds::of(entry).is_some_and(|it| !it.about.guards.is_empty());
+    let has_guards = |entry: &Entry| DecisionInputs::of(entry).is_some_and(|it| !it.about.guards.is_empty());
     let verdict = chain.iter().position(has_guards).unwrap();
     let guard = chain
         .iter()

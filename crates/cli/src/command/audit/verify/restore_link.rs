@@ -9,7 +9,7 @@ use audit::{ChainHead, Detail, Entry};
 use serde_json::{Value, json};
 
 use super::{LINE_MAX, broken};
-use crate::error::{Failed, file};
+use crate::error::{CliError, file};
 use crate::export::{Line, hex};
 
 /// What comes before a chain, and what after it.
@@ -28,7 +28,7 @@ struct Successor {
 
 impl Restores {
     /// Of an export that is whole, and the export that is said to go on from it.
-    pub fn of(export: &Path, restored_as: Option<&Path>) -> Result<Self, Failed> {
+    pub fn of(export: &Path, restored_as: Option<&Path>) -> Result<Self, CliError> {
         // What came through a pipe cannot be read again.
         let first = export.is_file().then(|| entries(export)).transpose()?;
         let first = first.and_then(|mut entries| entries.next()).transpose()?;
@@ -75,7 +75,7 @@ impl Restores {
 }
 
 impl Successor {
-    fn of(export: &Path, newer: &Path) -> Result<Self, Failed> {
+    fn of(export: &Path, newer: &Path) -> Result<Self, CliError> {
         let first = entries(newer)?.next().transpose()?;
         let (Some(head), Some(first)) = (first.as_ref().and_then(origin), first) else {
             return Err(broken(format!("{} was restored from nothing", newer.display())));
@@ -86,7 +86,7 @@ impl Successor {
             if entry.sequence == head.sequence {
                 fits = ChainHead::at(&entry) == head;
             } else if entry.sequence > head.sequence {
-                *unknown.entry(entry.kind.word()).or_default() += 1;
+                *unknown.entry(entry.kind.as_str()).or_default() += 1;
             }
         }
         if !fits {
@@ -111,7 +111,7 @@ fn origin(first: &Entry) -> Option<ChainHead> {
     }
 }
 
-fn entries(export: &Path) -> Result<impl Iterator<Item = Result<Entry, Failed>>, Failed> {
+fn entries(export: &Path) -> Result<impl Iterator<Item = Result<Entry, CliError>>, CliError> {
     let mut lines = BufReader::new(File::open(export).map_err(file(export))?);
     let mut next = move || loop {
         let mut line = String::new();
