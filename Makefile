@@ -1,8 +1,5 @@
-# Everything that is built, tested or shown starts here. On a Debian machine with rustup,
-# `make demo` and `make test` need nothing done before them.
-#
-# One profile (dev) and one target folder for demo, tests and tools: RocksDB is compiled once.
-# The variables below are part of cargo's fingerprint. Builds outside make use `eval "$(make -s env)"`.
+# The entry point for building, testing and trying Haltgate. Run `make help` to list the targets.
+# On a Debian machine with rustup, every target installs the tools that it needs.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -10,180 +7,162 @@ SHELL := /bin/bash
 MAKEFLAGS += --no-print-directory --no-builtin-rules
 
 CACHE := $(HOME)/.cache/haltgate
-VENV := $(CACHE)/venv
-
-export CC := ccache gcc
-export CXX := ccache g++
-export CCACHE_DIR ?= $(HOME)/.cache/ccache
 export CARGO_TARGET_DIR ?= $(CACHE)/target
-export PATH := $(VENV)/bin:$(HOME)/.cargo/bin:$(PATH)
+export PATH := $(CACHE)/venv/bin:$(HOME)/.cargo/bin:$(PATH)
 
+# scripts/cargo runs Cargo with ccache, and with the prebuilt RocksDB if that is installed.
+CARGO := scripts/cargo
 STEP := scripts/step
-BASELINE := baseline.binpb
-
-# Cargo resolves features over the packages it is given. All of them every time, or the demo, the
-# tests and the tools would each compile their own tokio.
-BUILD := cargo build --locked --workspace --bins
-# The same with one made-up version of the rules more, for tests of rolling upgrades: `machine` and what is above it are
-# compiled once more, beside the others, and the binary has a folder of its own. `scripts/simulate bugs` uses the same crates.
-NEXT := env CARGO_BUILD_BUILD_DIR=$(CARGO_TARGET_DIR) $(BUILD) --features machine/made-up-version,store/planted-bugs \
-  --target-dir $(CARGO_TARGET_DIR)/next
-CLIPPY := cargo clippy --locked --workspace --all-targets -- -D warnings
-# Every link in a doc comment leads somewhere.
-DOC := env RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --quiet
+PROTO_BASELINE := baseline.binpb
 
 .PHONY: help
-help: ## this list
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
+help:
+	@sed -nE 's/^##@ (.*)/\n\1/p; s/^([a-z-]+):.*## (.*)/  \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
 
-.PHONY: env
-env: ## the variables of a build, for `eval "$(make -s env)"`
-	@printf 'export CC=%q CXX=%q CCACHE_DIR=%q CARGO_TARGET_DIR=%q PATH=%q\n' \
-	  "$$CC" "$$CXX" "$$CCACHE_DIR" "$$CARGO_TARGET_DIR" "$$PATH"
-
-# --- set-up -----------------------------------------------------------------------------------------
-
-.PHONY: setup
-setup: ## install what building and testing need; quick when it is there
-	@scripts/setup build test
-
-.PHONY: setup-build
-setup-build:
-	@scripts/setup build
-
-# --- build and show ---------------------------------------------------------------------------------
-
-.PHONY: build
-build: setup-build ## the binary `haltgate`
-	@$(STEP) build $(BUILD)
-
-.PHONY: build-next
-build-next: setup-build ## the binary of a made-up next release, for tests of two builds in one cluster
-	@$(STEP) build-next $(NEXT)
-
-# RocksDB is the one that `build` has made. The cargo that is asked for it must not see ROCKSDB_STATIC: it would build all anew.
-.PHONY: release
-release: build ## the same optimized as a whole, in a folder of its own; a quarter of an hour
-	@ROCKSDB_LIB_DIR=$$($(BUILD) -q --message-format json | grep -oP '"out_dir":"\K[^"]*/librocksdb-sys-[^"]*') \
-	  ROCKSDB_STATIC=1 $(STEP) release $(BUILD) --release
+##@ Build
 
 .PHONY: demo
-demo: build ## three nodes stop a runaway agent, lose their leader, and prove what they decided
+demo: build ## Run a three-node cluster that stops a runaway agent and survives a leader failure.
 	@$(CARGO_TARGET_DIR)/debug/haltgate demo
 
-.PHONY: bench
-bench: release ## the tables of docs/internals/performance.md, beside Redis and etcd: medians of REPEATS=5, BEFORE=binary compares
-	@scripts/setup bench
-	@scripts/bench $(or $(REPEATS),5)
+.PHONY: build
+build: setup-build ## Build the haltgate binary for development.
+	@$(STEP) build $(CARGO) build --locked --package haltgate
 
-.PHONY: figures
-figures: ## lines, circles, lengths, places per setting and RPC; REF=commit, PLACES=1 to name them
-	@scripts/code-metrics $(if $(PLACES),--places) $(REF)
+.PHONY: release
+release: setup-compiler ## Build fully optimized binaries, with RocksDB compiled from source.
+	@HALTGATE_ROCKSDB=source $(STEP) release \
+	  $(CARGO) build --locked --release --package haltgate --package haltgate-bench
 
 .PHONY: dist
-dist dist-check: export HALTGATE_BIN := $(CARGO_TARGET_DIR)/release/haltgate
-dist: setup release ## what people install, in dist/: tar, .deb, wheels, chart, image where buildah is
+dist: setup-test release ## Build the archive, .deb, wheels, chart and image in dist/.
 	@scripts/dist
 
-.PHONY: dist-check
-dist-check: dist ## each of them installed where no compiler is, and tried; minutes, as root
-	@scripts/dist-check
+.PHONY: docs
+docs: setup-docs ## Build the documentation site in target/book.
+	@mdbook build docs
 
-# --- checks -----------------------------------------------------------------------------------------
+##@ Check (CI runs `make lint test`)
+
+.PHONY: lint
+lint: setup-build setup-test ## Check formatting, lints, doc comments, licenses, alerts and the chart.
+	@$(STEP) rustfmt    cargo fmt --all -- --check
+	@$(STEP) protobuf   $(MAKE) lint-proto
+	@$(STEP) shellcheck shellcheck --external-sources $$(git grep -lE '^(#!.*sh$$|# shellcheck shell)')
+	@$(STEP) ruff       ruff check --quiet . $$(git grep -l '^#!.*python' scripts)
+	@$(STEP) licenses   scripts/deny
+	@$(STEP) monitoring scripts/monitoring
+	@$(STEP) chart      scripts/chart
+	@$(STEP) clippy     $(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+	@RUSTDOCFLAGS="-D warnings" $(STEP) rustdoc $(CARGO) doc --locked --workspace --no-deps --quiet
 
 .PHONY: test
-test: setup ## everything that CI checks, cheapest first
-	@$(STEP) format   cargo fmt --all -- --check
-	@$(STEP) protobuf $(MAKE) proto
-	@$(STEP) deny     scripts/deny
-	@$(STEP) operate  scripts/monitoring
-	@$(STEP) chart    scripts/chart
-	@$(STEP) clippy   $(CLIPPY)
-	@$(STEP) doc      $(DOC)
-	@$(STEP) build    $(BUILD)
-	@$(STEP) build-next $(NEXT)
-	@$(STEP) tests    scripts/tests
-	@$(STEP) simulation scripts/simulate 0..200
-	@$(STEP) planted  scripts/simulate bugs
-	@$(STEP) chaos    scripts/chaos
-	@$(STEP) fuzz     scripts/fuzz --smoke
-	@$(STEP) doctests cargo test --locked --workspace --doc -q
-	@$(STEP) surface  scripts/integration
-
-.PHONY: simulate
-simulate: setup ## SEEDS=1000 seeds of the simulation that tests/simulation-results.log does not have yet; a second each
-	@scripts/simulate more $(or $(SEEDS),1000)
-
-.PHONY: chaos
-chaos: setup build ## real nodes under faults, going on from chaos/results.log; an hour, as root; RUN="--all" or other arguments
-	@scripts/chaos more $(or $(RUN),--seeds 12 --minutes 5)
-
-.PHONY: fuzz
-fuzz: setup ## every parser and inspector under libFuzzer, going on from its ledger; hours; RUNS=n, TARGETS="shell sql"
-	@scripts/fuzz $(if $(RUNS),--runs $(RUNS)) $(TARGETS)
-
-.PHONY: storm
-storm: build ## 400,000 sessions due at once, on three real nodes; some minutes
-	@cargo nextest run --locked --workspace --run-ignored only --no-capture -E 'test(/(^|::)storm_/)'
-
-.PHONY: room
-room: build ## what others feel of a hostile identity at each door; minutes, quiet machine; ATTACK=watches for one
-	@cargo nextest run --locked --workspace --run-ignored only --no-capture -E 'binary(proc) & test(/^room::$(ATTACK)/)'
-
-.PHONY: operate
-operate: setup build ## all that people touch, for real: alerts, runbooks, dashboards, console, chart, packages; an hour, as root
-	@$(STEP) rules    scripts/monitoring
-	@$(MAKE) --jobs=2 --keep-going operate-waits operate-works
-
-# What waits for alerts leaves the processors to the rest.
-.PHONY: operate-waits operate-works
-operate-waits:
-	@$(STEP) alerts   scripts/monitoring all
-
-operate-works: build-next
-	@$(STEP) thresholds scripts/monitoring thresholds
-	@$(STEP) console  scripts/console
-	@$(STEP) chart    scripts/chart all
-	@$(STEP) dist     scripts/dist
-	@$(STEP) packages scripts/dist-check
-
-.PHONY: chart
-chart: setup build ## the image, and the Helm chart's pods through their life, under podman; minutes, as root
-	@scripts/chart all
-
-.PHONY: surface
-surface: setup build ## the Python SDK with every framework, and real clients, in their newest versions; half an hour
-	@scripts/integration all
-
-.PHONY: console-check
-console-check: setup build ## the console in a real browser, on three real nodes; minutes
-	@scripts/console
+test: build-tests ## Run the unit, integration and SDK tests and a short simulation.
+	@$(STEP) tests      scripts/tests
+	@$(STEP) doctests   $(CARGO) test --locked --workspace --doc --quiet
+	@$(STEP) simulation scripts/simulate 0..20
+	@$(STEP) sdk        scripts/integration
 
 .PHONY: fmt
-fmt: ## format the sources
+fmt: setup-test ## Format the Rust and protobuf sources.
 	@cargo fmt --all
 	@cd proto && buf format -w
 
-.PHONY: lint
-lint: setup ## format, protobuf, clippy and doc comments only
-	@$(STEP) format   cargo fmt --all -- --check
-	@$(STEP) protobuf $(MAKE) proto
-	@$(STEP) clippy   $(CLIPPY)
-	@$(STEP) doc      $(DOC)
-
-.PHONY: deny
-deny: setup ## licences, sources and known flaws of what we depend on
-	@scripts/deny
-
-# The image is kept in the repository because a shallow clone has no earlier commit to compare with.
-# The last line makes every new field part of it, so that it is protected from its first commit on.
-.PHONY: proto
-proto:
-	@cd proto && buf lint && buf format -d --exit-code && buf breaking --against $(BASELINE)
-	@cd proto && buf build --exclude-source-info -o - | cmp -s - $(BASELINE) \
-	  || { echo 'proto/$(BASELINE) is behind the .proto files: run `make proto-baseline`' >&2; exit 1; }
-
 .PHONY: proto-baseline
-proto-baseline: setup ## take additions into the image that breaking changes are checked against
-	@cd proto && buf lint && buf breaking --against $(BASELINE)
-	@cd proto && buf build --exclude-source-info -o $(BASELINE)
+proto-baseline: setup-test ## Update the protobuf baseline after a change to proto/.
+	@cd proto && buf lint && buf build --exclude-source-info -o $(PROTO_BASELINE)
+
+##@ Slow test suites (most need root)
+
+.PHONY: test-all
+test-all: ## Run the linters, `make test` and the next six suites.
+	@$(MAKE) lint test test-processes test-simulation test-chaos test-injected-bugs test-fuzz \
+	  test-frameworks
+
+.PHONY: test-processes
+test-processes: build-tests build-next ## Run all tests on real processes, including crashes and upgrades.
+	@$(STEP) processes $(CARGO) nextest run --locked --workspace --profile processes
+
+.PHONY: test-simulation
+test-simulation: build-tests ## Run 200 seeds of the deterministic simulation.
+	@$(STEP) simulation scripts/simulate 0..200
+
+.PHONY: test-chaos
+test-chaos: build-tests ## Run real nodes under network, disk and process faults.
+	@$(STEP) chaos scripts/chaos
+
+.PHONY: test-injected-bugs
+test-injected-bugs: build-tests build-next ## Check that the simulation and chaos tests find injected bugs.
+	@$(STEP) simulation-bugs scripts/simulate bugs
+	@$(STEP) chaos-bugs scripts/chaos bugs
+
+.PHONY: test-fuzz
+test-fuzz: setup-build setup-test ## Fuzz the parsers and inspectors briefly.
+	@$(STEP) fuzz scripts/fuzz --smoke
+
+.PHONY: test-frameworks
+test-frameworks: build-tests ## Test three Python adapters; FRAMEWORKS=all tests every integration.
+	@$(STEP) frameworks scripts/integration $(or $(FRAMEWORKS),pinned)
+
+.PHONY: test-console
+test-console: build-tests ## Test the web console in Chromium.
+	@$(STEP) console scripts/console
+
+.PHONY: test-monitoring
+test-monitoring: build-tests ## Trigger every alert on real nodes and follow its runbook (an hour).
+	@$(STEP) thresholds scripts/monitoring thresholds
+	@$(STEP) alerts scripts/monitoring all
+
+.PHONY: test-chart
+test-chart: dist ## Run the Helm chart's pods under Podman.
+	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate $(STEP) chart scripts/chart all
+
+.PHONY: test-packages
+test-packages: dist ## Install and run each package on a minimal Debian system.
+	@$(STEP) packages scripts/dist-check
+
+.PHONY: test-load
+test-load: build-tests ## Test mass expiry and noisy neighbors. Needs an idle machine.
+	@$(STEP) load $(CARGO) nextest run --locked --workspace --profile load --run-ignored only --no-capture
+
+##@ Long searches and benchmarks
+
+.PHONY: simulate
+simulate: build-tests ## Run SEEDS new simulation seeds (default 1000) and log the results.
+	@scripts/simulate more $(or $(SEEDS),1000)
+
+.PHONY: chaos
+chaos: build-tests ## Run new chaos seeds for an hour and log the results; RUN sets the arguments.
+	@scripts/chaos more $(or $(RUN),--seeds 12 --minutes 5)
+
+.PHONY: fuzz
+fuzz: setup-build setup-test ## Fuzz for hours and log the results; RUNS and TARGETS limit the work.
+	@scripts/fuzz $(if $(RUNS),--runs $(RUNS)) $(TARGETS)
+
+.PHONY: bench
+bench: release setup-bench ## Compare with Redis and etcd, or with the binary that BEFORE names.
+	@scripts/bench $(or $(REPEATS),5)
+
+# The remaining targets are steps of the targets above.
+
+setup-%:
+	@scripts/setup $*
+
+.PHONY: build-tests
+build-tests: setup-build setup-test
+	@$(STEP) build $(CARGO) build --locked --workspace --all-targets
+
+# Builds a second binary that has failpoints, injected bugs and one more state machine version.
+# It shares the compiled dependencies with the normal build.
+.PHONY: build-next
+build-next: setup-build
+	@CARGO_BUILD_BUILD_DIR=$(CARGO_TARGET_DIR) $(STEP) build-next \
+	  $(CARGO) build --locked --workspace --bins --test simulation \
+	  --features machine/next-version,store/fault-injection --target-dir $(CARGO_TARGET_DIR)/next
+
+# The baseline is committed because a shallow clone has no earlier commit to compare with.
+.PHONY: lint-proto
+lint-proto:
+	@cd proto && buf lint && buf format -d --exit-code && buf breaking --against $(PROTO_BASELINE)
+	@cd proto && buf build --exclude-source-info -o - | cmp -s - $(PROTO_BASELINE) \
+	  || { echo 'proto/$(PROTO_BASELINE) is out of date; run `make proto-baseline`' >&2; exit 1; }

@@ -1,9 +1,9 @@
-//! Files of the workspace, and what their text says without being compiled.
+//! Finds the repository's files and extracts facts from their source text.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// Folders that hold our Rust.
+/// The top-level directories that contain Rust code.
 pub(crate) const SOURCES: [&str; 3] = ["crates", "tests", "chaos"];
 
 #[test]
@@ -34,12 +34,12 @@ fn key_bytes_are_read_with_their_group() {
 }
 
 #[test]
-fn a_word_is_named_only_where_it_stands_alone() {
-    assert!(names("use rand::Rng;", "rand::"));
-    assert!(!names("operand::new()", "rand::"));
-    assert!(!names(code_of("let x = 1; // std::time is banned"), "std::time"));
-    assert!(names(
-        code_of("let url = \"http://x\"; std::time::Instant::now()"),
+fn mentions_ignores_comments_and_longer_names() {
+    assert!(mentions("use rand::Rng;", "rand::"));
+    assert!(!mentions("operand::new()", "rand::"));
+    assert!(!mentions(strip_comment("let x = 1; // std::time is banned"), "std::time"));
+    assert!(mentions(
+        strip_comment("let url = \"http://x\"; std::time::Instant::now()"),
         "std::time"
     ));
 }
@@ -47,7 +47,7 @@ fn a_word_is_named_only_where_it_stands_alone() {
 pub(crate) struct KeyByte {
     pub(crate) group: String,
     pub(crate) name: String,
-    /// `None` where the constant is not a literal.
+    /// The byte, or `None` if the constant is not a literal.
     pub(crate) value: Option<u8>,
 }
 
@@ -95,7 +95,7 @@ pub(crate) fn byte(literal: &str) -> Option<u8> {
     }
 }
 
-/// Gives the names in every dependency section of a manifest, in order.
+/// Returns the names in all dependency sections of a Cargo manifest, in order.
 pub(crate) fn dependencies(manifest: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut inside = false;
@@ -119,8 +119,8 @@ pub(crate) fn dependencies(manifest: &str) -> Vec<String> {
     found
 }
 
-/// Gives a line without its comment. A `//` after a colon is part of an address.
-pub(crate) fn code_of(line: &str) -> &str {
+/// Removes a trailing comment from a line. A `//` after a colon is treated as part of a URL.
+pub(crate) fn strip_comment(line: &str) -> &str {
     let comment = line.match_indices("//").map(|(at, _)| at).find(|at| {
         let before = line.get(..*at).unwrap_or_default();
         !before.ends_with(':')
@@ -128,12 +128,12 @@ pub(crate) fn code_of(line: &str) -> &str {
     comment.and_then(|at| line.get(..at)).unwrap_or(line)
 }
 
-pub(crate) fn uncommented(code: &str) -> String {
-    code.lines().map(code_of).collect::<Vec<_>>().join("\n")
+pub(crate) fn strip_comments(code: &str) -> String {
+    code.lines().map(strip_comment).collect::<Vec<_>>().join("\n")
 }
 
-/// Tells whether the word stands in the code and is not the end of a longer name.
-pub(crate) fn names(code: &str, word: &str) -> bool {
+/// Returns whether the code contains the word, other than at the end of a longer identifier.
+pub(crate) fn mentions(code: &str, word: &str) -> bool {
     code.match_indices(word).any(|(at, _)| {
         let before = code.get(..at).unwrap_or_default();
         !before.ends_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
@@ -145,20 +145,20 @@ pub(crate) fn root() -> PathBuf {
     here.parent().unwrap_or(here).to_owned()
 }
 
-pub(crate) fn shown(file: &Path) -> String {
+pub(crate) fn relative_path(file: &Path) -> String {
     file.strip_prefix(root()).unwrap_or(file).display().to_string()
 }
 
 pub(crate) fn rust_files() -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for folder in SOURCES {
-        found.extend(rust_files_under(&root().join(folder))?);
+    for directory in SOURCES {
+        found.extend(rust_files_under(&root().join(directory))?);
     }
     Ok(found)
 }
 
-pub(crate) fn rust_files_under(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found = files_under(folder)?;
+pub(crate) fn rust_files_under(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = files_under(directory)?;
     found.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
     Ok(found)
 }
@@ -172,10 +172,10 @@ pub(crate) fn markdown_files() -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Gives the names of the folders in a folder, sorted.
-pub(crate) fn folders(folder: &Path) -> io::Result<Vec<String>> {
+/// Returns the sorted names of the subdirectories.
+pub(crate) fn directories(directory: &Path) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             found.push(entry.file_name().to_string_lossy().into_owned());
@@ -185,12 +185,12 @@ pub(crate) fn folders(folder: &Path) -> io::Result<Vec<String>> {
     Ok(found)
 }
 
-/// Gives every file below a folder, build output left out, sorted.
-pub(crate) fn files_under(folder: &Path) -> io::Result<Vec<PathBuf>> {
+/// Returns the sorted paths of all files under a directory, except for build output.
+pub(crate) fn files_under(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    let mut open = vec![folder.to_owned()];
-    while let Some(folder) = open.pop() {
-        for entry in fs::read_dir(&folder)? {
+    let mut open = vec![directory.to_owned()];
+    while let Some(directory) = open.pop() {
+        for entry in fs::read_dir(&directory)? {
             let entry = entry?;
             if !entry.file_type()?.is_dir() {
                 found.push(entry.path());

@@ -1,19 +1,17 @@
-//! What documents say, read line by line: the map, tables, names in backquotes, numbers with their units.
+//! Extracts tables, code spans, links and numbers from Markdown, and constants from Rust source.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::path::Path;
+use std::collections::BTreeSet;
 
 #[test]
 fn limits_are_read_with_their_units() {
-    assert_eq!(amounts("32 pairs, 64-byte keys, 1,000/s"), [32, 64, 1_000]);
+    assert_eq!(parse_amounts("32 pairs, 64-byte keys, 1,000/s"), [32, 64, 1_000]);
     assert_eq!(
-        amounts("1 MiB, 64 KiB; 24 h, 90 s, 250 ms"),
+        parse_amounts("1 MiB, 64 KiB; 24 h, 90 s, 250 ms"),
         [1 << 20, 64 << 10, 86_400_000, 90_000, 250]
     );
     let code = "pub const A: usize = 64 << 10;\nstruct B { c: u32 }\nB {\nc: 8 * 1_024,\n}\n\
                 const D: Duration = Duration::from_secs(24 * 3600);\n/// Doc.\nid!(\nToolName, \"tool_name\", 128, \"\")";
-    let of = |name| defined(code, name);
+    let of = |name| defined_values(code, name);
     assert_eq!(of("A"), BTreeSet::from([65_536]));
     assert_eq!(of("c"), BTreeSet::from([8_192]));
     assert_eq!(of("D"), BTreeSet::from([86_400_000]));
@@ -21,21 +19,7 @@ fn limits_are_read_with_their_units() {
     assert_eq!(of("E"), BTreeSet::new());
 }
 
-/// Gives, a crate, what its paragraph of the section "Map" names in backquotes.
-pub(crate) fn map(document: &str) -> BTreeMap<String, BTreeSet<String>> {
-    let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let mut of = String::new();
-    for line in section(document, "## Map") {
-        if let Some((name, _)) = line.strip_prefix("**").and_then(|rest| rest.split_once("**")) {
-            name.clone_into(&mut of);
-        }
-        let entries = quoted(line).filter(|text| text.ends_with(".rs") || text.ends_with('/'));
-        found.entry(of.clone()).or_default().extend(entries);
-    }
-    found
-}
-
-/// Gives the lines of a section, its subsections included, without its heading.
+/// Returns the lines of a section, including its subsections but not its heading.
 pub(crate) fn section<'a>(document: &'a str, heading: &'a str) -> impl Iterator<Item = &'a str> {
     let after = document
         .lines()
@@ -44,8 +28,8 @@ pub(crate) fn section<'a>(document: &'a str, heading: &'a str) -> impl Iterator<
     after.take_while(|line| !line.starts_with("## "))
 }
 
-/// Gives the cells of the rows of a section's tables, without their headings' lines.
-pub(crate) fn rows_of(document: &str, heading: &str) -> Vec<Vec<String>> {
+/// Returns the cells of each table row in a section, including the header rows.
+pub(crate) fn table_rows(document: &str, heading: &str) -> Vec<Vec<String>> {
     let rows = section(document, heading).filter(|line| line.starts_with('|') && !line.starts_with("|---"));
     rows.map(|row| {
         row.trim_matches('|')
@@ -56,8 +40,8 @@ pub(crate) fn rows_of(document: &str, heading: &str) -> Vec<Vec<String>> {
     .collect()
 }
 
-/// Gives what stands in backquotes, but for fenced blocks.
-pub(crate) fn quoted(text: &str) -> impl Iterator<Item = String> {
+/// Returns the contents of all inline code spans. Fenced code blocks are skipped.
+pub(crate) fn code_spans(text: &str) -> impl Iterator<Item = String> {
     let mut fenced = false;
     let plain: Vec<_> = text
         .lines()
@@ -78,24 +62,10 @@ pub(crate) fn is_path(text: &str) -> bool {
             .all(|c| c.is_ascii_alphanumeric() || "/_.-".contains(c))
 }
 
-/// D1, D2 … and I1, I2 …
-pub(crate) fn is_property(text: &str) -> bool {
+/// Returns whether the text is the ID of a property or an invariant, such as D1 or I12.
+pub(crate) fn is_property_id(text: &str) -> bool {
     let digits = text.strip_prefix(['D', 'I']).unwrap_or_default();
     !digits.is_empty() && digits.len() < 3 && digits.bytes().all(|b| b.is_ascii_digit())
-}
-
-/// A crate's root, or what only tests compile.
-pub(crate) fn is_off_the_map(inside: &str) -> bool {
-    let mut parts = inside.split('/');
-    ["lib.rs", "main.rs", "verify/flip.rs"].contains(&inside)
-        || parts.any(|part| ["tests", "tests.rs"].contains(&part))
-}
-
-/// The first words of a file's own comment, for whoever writes its line on the map.
-pub(crate) fn subject(file: &Path) -> String {
-    let text = fs::read_to_string(file).unwrap_or_default();
-    let line = text.lines().next().and_then(|line| line.strip_prefix("//! "));
-    line.unwrap_or("it has no comment at its head").to_owned()
 }
 
 pub(crate) fn words(text: &str) -> Vec<String> {
@@ -104,8 +74,8 @@ pub(crate) fn words(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Gives the numbers of a text with their units: bytes, or milliseconds.
-pub(crate) fn amounts(text: &str) -> Vec<u64> {
+/// Returns the numbers in a text. Sizes are converted to bytes and durations to milliseconds.
+pub(crate) fn parse_amounts(text: &str) -> Vec<u64> {
     let mut found = Vec::new();
     let mut rest = text;
     while let Some(at) = rest.find(|c: char| c.is_ascii_digit()) {
@@ -138,14 +108,15 @@ pub(crate) fn amounts(text: &str) -> Vec<u64> {
     found
 }
 
-/// Gives the values that code gives to a constant or a field of this name, or to the length of a type of names.
-pub(crate) fn defined(code: &str, name: &str) -> BTreeSet<u64> {
+/// Returns the values that the code assigns to a constant, a field or the maximum length of an
+/// identifier type with this name.
+pub(crate) fn defined_values(code: &str, name: &str) -> BTreeSet<u64> {
     let mut found = BTreeSet::new();
     for line in code.lines().map(str::trim) {
         let constant = line
             .split_once("const ")
             .and_then(|(_, rest)| rest.strip_prefix(name)?.split_once(" = "));
-        // Rows of a table may have a number before them, and a type before the value.
+        // Inside a macro, a field may have a number before its name and a type before its value.
         let row = line.trim_start_matches(|c: char| c.is_ascii_digit()).trim_start();
         let field = row.strip_prefix(name).and_then(|rest| rest.strip_prefix(": "));
         let field = field.map(|rest| rest.split_once(" = ").map_or(rest, |(_, value)| value));
@@ -157,13 +128,14 @@ pub(crate) fn defined(code: &str, name: &str) -> BTreeSet<u64> {
             .or(field)
             .or(type_of_names.map(|(_, rest)| rest));
         let value = value.and_then(|text| text.split([';', ',']).next());
-        found.extend(value.and_then(worth));
+        found.extend(value.and_then(evaluate));
     }
     found
 }
 
-/// Works out `8 * 1_024`, `64 << 10` and `Duration::from_secs(90)`; time in milliseconds.
-pub(crate) fn worth(text: &str) -> Option<u64> {
+/// Evaluates expressions such as `8 * 1_024`, `64 << 10` and `Duration::from_secs(90)`. Durations
+/// are returned in milliseconds.
+pub(crate) fn evaluate(text: &str) -> Option<u64> {
     let (text, scale) = match text.split_once("::from_secs(") {
         Some((_, inside)) => (inside.strip_suffix(')')?, 1_000),
         None => text
@@ -180,20 +152,20 @@ pub(crate) fn worth(text: &str) -> Option<u64> {
     value.checked_mul(scale)
 }
 
-/// Gives the relative targets of a document's links, without anchors.
+/// Returns the targets of a document's relative links.
 pub(crate) fn links(document: &str) -> Vec<String> {
     document
         .split("](")
         .skip(1)
         .filter_map(|rest| rest.split(')').next())
         .filter(|target| !target.contains("://") && !target.starts_with("mailto:"))
-        .filter_map(|target| target.split('#').next())
         .filter(|target| !target.is_empty())
         .map(str::to_owned)
         .collect()
 }
 
-/// Gives each word of [a-z0-9_] that begins with `prefix` where the text has `opening`.
+/// Finds each occurrence of `opening`, which ends with `prefix`, and returns the snake-case
+/// identifier that starts with that prefix.
 pub(crate) fn words_after(text: &str, opening: &str, prefix: &str) -> BTreeSet<String> {
     text.split(opening)
         .skip(1)
@@ -204,5 +176,16 @@ pub(crate) fn words_after(text: &str, opening: &str, prefix: &str) -> BTreeSet<S
             prefix.chars().chain(rest).collect::<String>()
         })
         .filter(|word| word != prefix)
+        .collect()
+}
+
+/// Returns the anchors that mdBook and GitHub generate for a document's headings.
+pub(crate) fn anchors(document: &str) -> BTreeSet<String> {
+    let headings = document.lines().filter(|line| line.starts_with('#'));
+    headings
+        .map(|heading| {
+            let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+            title.replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "")
+        })
         .collect()
 }
