@@ -65,7 +65,7 @@ fn cited_tests_exist() {
     let mut rows = table_rows(&read(SPEC), "## 19 ");
     rows.retain(|cells| cells.first().is_some_and(|cell| is_property_id(cell)));
     let numbers: BTreeSet<_> = rows.iter().filter_map(|cells| cells.first().cloned()).collect();
-    for heading in ["## A stolen key", "## Without one"] {
+    for heading in ["## Stolen credentials", "## Attacks without stolen credentials"] {
         rows.extend(table_rows(&read("docs/internals/threat-model.md"), heading).split_off(1));
     }
     let mut problems = Vec::new();
