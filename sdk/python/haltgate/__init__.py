@@ -1,24 +1,29 @@
-"""Asks Haltgate whether a tool call may run, before it runs."""
+"""The Python client for Haltgate, which authorizes an AI agent's tool calls before they run.
+
+Create a `Haltgate` client (or `AsyncHaltgate` for asyncio), open a session for each agent run, and
+wrap each tool in `Session.call` or `Session.guard`. The client fails closed: a tool runs only after
+a valid ALLOW verdict, and every other result raises `Denied` or one of its subclasses.
+"""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 from haltgate.client import Call, Haltgate, Session
-from haltgate.verdict import Approval, Denied, Held, Successor, Unavailable, Verdict
+from haltgate.verdict import Approval, ApprovalPending, Denied, Successor, Unavailable, Verdict
 
 if TYPE_CHECKING:
     from haltgate.aio import AsyncCall, AsyncHaltgate, AsyncSession
 
 __all__ = [
     "Approval",
+    "ApprovalPending",
     "AsyncCall",
     "AsyncHaltgate",
     "AsyncSession",
     "Call",
     "Denied",
     "Haltgate",
-    "Held",
     "Session",
     "Successor",
     "Unavailable",
@@ -27,9 +32,10 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    # Most agents that block never need asyncio, which takes as long to import as all of this.
+    # The async classes are imported lazily, because importing asyncio takes as long as importing
+    # the rest of this package and most synchronous agents never need it.
     if name.startswith("Async") and name in __all__:
-        from haltgate import aio
+        import haltgate.aio
 
-        return getattr(aio, name)
+        return getattr(haltgate.aio, name)
     raise AttributeError(f"module 'haltgate' has no attribute {name!r}")

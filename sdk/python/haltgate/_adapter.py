@@ -1,4 +1,4 @@
-"""What the adapters of frameworks share."""
+"""The authorization logic that all framework adapters share."""
 
 from __future__ import annotations
 
@@ -14,125 +14,144 @@ from haltgate.client import Call, Session
 from haltgate.verdict import Denied
 
 AnySession = Session | AsyncSession
+"""A session of either client. An agent that is run synchronously needs a `Session`."""
+
 AnyCall = Call | AsyncCall
+
 Estimate = Money | Callable[[str, Mapping[str, Any]], Money | None]
-"""Dollars, for every call or by its tool and arguments."""
-# How soon a tool that runs is stopped, in seconds.
-_LOOK = 0.25
+"""The expected cost of every call, or a function that computes it from the tool and arguments."""
+
+# How often a running async tool checks for a halt, in seconds.
+_HALT_POLL_INTERVAL = 0.25
 
 
-class Guard:
-    """Asks about each run of a tool, under an id of its own.
+class Authorizer:
+    """Authorizes each execution of a tool under a new call ID.
 
-    A framework's id would not do: tools run again after a retry, a pause or a crash, and some models name all their calls alike.
-    Each run needs its own ALLOW. What people approved meanwhile is found by tool and arguments.
+    Every execution needs its own ALLOW, so the framework's tool call ID is unsuitable: frameworks
+    reuse it after a retry, a pause or a crash, and some models give all their calls the same ID.
+    Approvals are matched by tool and arguments instead (`follow_approval`).
+
+    Denials are returned and not raised, because adapters pass them to the model as tool results.
     """
 
     def __init__(self, session: AnySession, estimate: Estimate | None, wait: Wait | None) -> None:
         self._session, self._estimate, self._wait = session, estimate, wait
 
     def begin(self, tool: str, params: Mapping[str, Any]) -> Call | Denied:
-        """The call, which is over with `end`; or why the tool must not run."""
+        """Returns an allowed call, which the caller must pass to `finish`, or the denial."""
         try:
-            call = self._prepared(tool, params)
+            call = self._new_call(tool, params)
             if isinstance(call, AsyncCall):
-                raise TypeError(f"{tool} did not run: a blocking agent needs a session of Haltgate, not of AsyncHaltgate")
+                raise TypeError(
+                    f"{tool} did not run: a synchronous agent needs a session from Haltgate, "
+                    "not from AsyncHaltgate"
+                )
             return call._begin()
         except Denied as denied:
             return denied
 
-    async def begin_awaited(self, tool: str, params: Mapping[str, Any]) -> AnyCall | Denied:
-        """The same, with either session. A blocking one waits in a thread."""
+    async def begin_async(self, tool: str, params: Mapping[str, Any]) -> AnyCall | Denied:
+        """Works like `begin` with either kind of session. A `Session` waits on a worker thread."""
         try:
-            call = self._prepared(tool, params)
-            return await (call._begin() if isinstance(call, AsyncCall) else _entered(call))
+            call = self._new_call(tool, params)
+            return await (call._begin() if isinstance(call, AsyncCall) else _begin_in_thread(call))
         except Denied as denied:
             return denied
 
     @contextmanager
     def call(self, tool: str, params: Mapping[str, Any]) -> Iterator[Call | Denied]:
-        """For a tool that runs in its block."""
+        """Yields an allowed call or the denial, and reports an allowed call on exit."""
         call = self.begin(tool, params)
-        with nullcontext() if isinstance(call, Denied) else ended(call):
+        with nullcontext() if isinstance(call, Denied) else _finishing(call):
             yield call
 
     @asynccontextmanager
-    async def awaited(self, tool: str, params: Mapping[str, Any]) -> AsyncIterator[AnyCall | Denied]:
-        """The same, awaited, and cancelled once the kill switch stops the session."""
-        call = await self.begin_awaited(tool, params)
+    async def call_async(
+        self, tool: str, params: Mapping[str, Any]
+    ) -> AsyncIterator[AnyCall | Denied]:
+        """Works like `call`, and also cancels the block if the session is halted."""
+        call = await self.begin_async(tool, params)
         if isinstance(call, Denied):
             yield call
             return
-        with ended(call):
-            async with _until_halted(self._session):
+        with _finishing(call):
+            async with _cancel_on_halt(self._session):
                 yield call
 
-    def _prepared(self, tool: str, params: Mapping[str, Any]) -> AnyCall:
+    def _new_call(self, tool: str, params: Mapping[str, Any]) -> AnyCall:
         price = self._estimate(tool, params) if callable(self._estimate) else self._estimate
-        return self._session.call(tool, params, estimate=price, wait=self._wait, follow_approval=True)
+        return self._session.call(
+            tool, params, estimate=price, wait=self._wait, follow_approval=True
+        )
+
+
+def finish(call: AnyCall, error: BaseException | None = None) -> None:
+    """Reports the outcome that `call.done` set, or a failure if `error` is given."""
+    call._exit(error)
 
 
 @contextmanager
-def ended(call: AnyCall) -> Iterator[None]:
-    """Reports the call once the block is left."""
+def _finishing(call: AnyCall) -> Iterator[None]:
+    """Runs the block in the call's span, and reports the outcome on exit."""
     try:
         with call._span.current():
             yield
     except BaseException as error:
-        end(call, error)
+        finish(call, error)
         raise
-    end(call)
-
-
-def end(call: AnyCall, error: BaseException | None = None) -> None:
-    """Reports the call, with what `call.done` noted."""
-    call._leave(error)
+    finish(call)
 
 
 @asynccontextmanager
-async def _until_halted(session: AnySession) -> AsyncIterator[None]:
+async def _cancel_on_halt(session: AnySession) -> AsyncIterator[None]:
+    """Cancels the block and raises `Denied` if the session is halted. Requires Python 3.11."""
     if sys.version_info < (3, 11):
         yield
         return
-    limit = asyncio.timeout(None)
+    timeout = asyncio.timeout(None)
     reason = ""
 
     async def watch() -> None:
         nonlocal reason
-        # Not at once: a halt that is just over may still stand there.
-        await asyncio.sleep(_LOOK)
+        # Sleep first, because `halted` may still show a halt that was just released.
+        await asyncio.sleep(_HALT_POLL_INTERVAL)
         while not (halted := session.halted):
-            await asyncio.sleep(_LOOK)
+            await asyncio.sleep(_HALT_POLL_INTERVAL)
         reason = halted
-        limit.reschedule(0)
+        timeout.reschedule(0)
 
     try:
-        async with limit:
-            watching = asyncio.ensure_future(watch())
+        async with timeout:
+            watcher = asyncio.ensure_future(watch())
             try:
                 yield
             finally:
-                watching.cancel()
+                watcher.cancel()
     except TimeoutError as error:
-        if not limit.expired():
+        if not timeout.expired():
             raise
-        # A halt ends with its release, the end of a session does not.
-        lasting = " while that lasts" if reason.startswith("run_halted") else ""
-        why = f"Haltgate stopped this call as it ran ({reason}). Part of it may have happened. Do not repeat it{lasting}; tell the user."
-        raise Denied(why, reason=reason, model_message=why, verdict=None) from error
+        # A halt can be released, but an aborted session does not resume.
+        qualifier = " until the halt is released" if reason.startswith("run_halted") else ""
+        message = (
+            f"Haltgate stopped this call while it was running ({reason}). It may have partly "
+            f"completed. Do not repeat it{qualifier}; tell the user."
+        )
+        raise Denied(message, reason=reason, model_message=message, verdict=None) from error
 
 
-async def _entered(call: Call) -> Call:
-    entering = asyncio.ensure_future(asyncio.to_thread(call._begin))
+async def _begin_in_thread(call: Call) -> Call:
+    future = asyncio.ensure_future(asyncio.to_thread(call._begin))
     try:
-        return await asyncio.shield(entering)
-    except asyncio.CancelledError as cancelled:
-        why = cancelled
+        return await asyncio.shield(future)
+    except asyncio.CancelledError as error:
+        # Python unbinds `error` at the end of this block, before the callback runs.
+        cancellation = error
 
-        def give_back(entered: asyncio.Future[Call]) -> None:
-            if not entered.exception():
-                end(call, why)
+        def report_canceled(completed: asyncio.Future[Call]) -> None:
+            if not completed.exception():
+                finish(call, cancellation)
 
-        # The thread goes on, and what it is allowed has to be given back.
-        entering.add_done_callback(give_back)
+        # The thread cannot be canceled. If it obtains an ALLOW, that call must still be reported.
+        future.add_done_callback(report_canceled)
         raise

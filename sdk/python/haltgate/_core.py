@@ -1,4 +1,9 @@
-"""What is asked and what an answer means. Nothing here waits or connects: generators say what to do next, and a client does it."""
+"""Retries, failover and response validation, written without I/O.
+
+The synchronous and asyncio clients share this logic. Each operation is a generator of type `Steps`
+that yields either an `Attempt` to send or a number of seconds to sleep. The client performs the
+step and resumes the generator with the response, or throws the resulting exception into it.
+"""
 
 from __future__ import annotations
 
@@ -14,257 +19,307 @@ from time import monotonic
 from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 from urllib.parse import quote
 
-from haltgate._http import Endpoint, Lost, Reply, Request
+from haltgate._http import Endpoint, Request, Response, RetryableError
 from haltgate.verdict import Approval, Denied, Successor, Unavailable, Verdict
 
 T = TypeVar("T")
-Money = str | Decimal
-Wait = str | float
 
-# One look at what people decided. A node that dies meanwhile is noticed at its end.
-_LOOK = 20
-# Of hundreds that begin at once, each would wait for the handshakes of all.
-_TOGETHER = 32
-_UNDECIDED = ("pending", "deferred", "escalated")
-# The digits of the largest amount, whatever the program has set for itself.
-_EXACT = Context(prec=30)
+Money = str | Decimal
+"""An amount in US dollars, such as `"0.01"`.
+
+Amounts are rounded up to nine decimal places. `float` and `int` are rejected with `TypeError`, and
+negative or non-numeric amounts with `ValueError`.
+"""
+
+Wait = str | float
+"""A duration: a number of seconds, or a string in seconds or minutes, such as `"30s"` or `"5m"`."""
+
+# The length of one long poll for an approval, in seconds. If the node fails during a poll, the
+# client may not notice until the poll times out.
+_APPROVAL_POLL_SECONDS = 20
+# Without this limit, hundreds of simultaneous calls would each open a connection, and each call
+# would be delayed by the TLS handshakes of all the others.
+_MAX_CONCURRENT_REQUESTS = 32
+_UNDECIDED_STATUSES = ("pending", "deferred", "escalated")
+# This precision fits the largest amount, and does not depend on the application's decimal context.
+_DECIMAL_CONTEXT = Context(prec=30)
 
 
 class Attempt(NamedTuple):
-    """One request to one endpoint."""
+    """One transmission of a request to one endpoint. All times are in seconds."""
 
     request: Request
     endpoint: Endpoint
-    connecting: float
-    answering: float
-    until: float
+    connect_timeout: float
+    response_timeout: float
+    deadline: float
+    """The `time.monotonic` deadline for all attempts of the request."""
 
-    def to_connect(self) -> float:
-        return max(0.001, min(self.connecting, self.until - monotonic()))
+    def time_to_connect(self) -> float:
+        """Returns the connect timeout, shortened to meet the deadline."""
+        return max(0.001, min(self.connect_timeout, self.deadline - monotonic()))
 
-    def to_answer(self) -> float:
-        return max(0.001, min(self.answering, self.until - monotonic()))
+    def time_to_respond(self) -> float:
+        """Returns the response timeout, shortened to meet the deadline."""
+        return max(0.001, min(self.response_timeout, self.deadline - monotonic()))
 
 
-# An attempt brings a reply or raises whatever went wrong; a number is a pause in seconds.
 Steps = Generator[Attempt | float, Any, T]
 
 
 class Cluster:
-    """Whom to ask, and how long to try."""
+    """The cluster's endpoints, and the retry policy for requests to them."""
 
     def __init__(self, endpoints: str | Sequence[str], timeout: float) -> None:
         urls = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         self.endpoints = [Endpoint.parse(url) for url in urls]
         if not self.endpoints:
-            raise ValueError("an endpoint is needed, such as https://haltgate.example:8443")
+            raise ValueError(
+                "no endpoints: pass at least one, such as https://haltgate.example:8443"
+            )
         self.timeout = timeout
-        self._at = random.randrange(len(self.endpoints))
-        self.start()
+        self._current = random.randrange(len(self.endpoints))
+        self.reset_process_state()
 
-    def start(self) -> None:
-        """What a process has for itself."""
-        self._places = threading.Semaphore(_TOGETHER)
+    def reset_process_state(self) -> None:
+        """Creates the state that a forked child must not share with its parent."""
+        self._permits = threading.Semaphore(_MAX_CONCURRENT_REQUESTS)
 
-    def ask(self, request: Request, read: Callable[[Any], T], hold: float = 0.0) -> Steps[T]:
-        """The first valid answer. The request keeps its id on its way round the endpoints, so it is decided once."""
-        until = monotonic() + self.timeout + hold
-        # A handshake that is given up is work for nothing, which makes whatever is slow slower.
-        connecting = self.timeout / min(2, len(self.endpoints))
-        # A halt is complete once nothing that was allowed before it can still arrive.
-        answering = self.timeout / 4 + hold
-        pause = 0.005
+    def send(self, request: Request, parse: Callable[[Any], T], long_poll: float = 0.0) -> Steps[T]:
+        """Tries the endpoints in rotation and returns the first valid response, parsed by `parse`.
+
+        Every attempt has the same idempotency key, so the cluster decides the request only once.
+        `long_poll` is the number of seconds for which the node may delay its response on purpose.
+        Raises `Unavailable` if the request is rejected or the timeout expires.
+        """
+        deadline = monotonic() + self.timeout + long_poll
+        # The connect timeout is generous, because abandoned handshakes add load to a slow node.
+        connect_timeout = self.timeout / min(2, len(self.endpoints))
+        # The response timeout is short, because a halt has fully taken effect only when no earlier
+        # ALLOW can still be accepted.
+        response_timeout = self.timeout / 4 + long_poll
+        backoff = 0.005
         while True:
-            at = self._at
+            index = self._current
             try:
-                attempt = Attempt(request, self.endpoints[at], connecting, answering, until)
-                # What waits for people keeps nobody else waiting.
-                reply = (yield attempt) if hold else (yield from self._in_turn(attempt))
-                # This process may have slept.
-                if reply.took > answering:
-                    raise Lost("the answer came too late")
-                return read(body(reply))
+                attempt = Attempt(
+                    request, self.endpoints[index], connect_timeout, response_timeout, deadline
+                )
+                # Long polls take no permit, so that they do not block other requests.
+                response = (yield attempt) if long_poll else (yield from self._with_permit(attempt))
+                # The response may be stale if this process was suspended while it waited.
+                if response.elapsed > response_timeout:
+                    raise RetryableError("the response arrived too late")
+                return parse(parse_response(response))
             except Denied:
                 raise
-            except Lost as lost:
-                why = lost
+            except RetryableError as error:
+                failure = error
             except OSError as error:
-                why = Lost(str(error) or "no answer in time")
-            except Exception as error:
-                why = Lost(f"the answer is not one to this request ({type(error).__name__})")
-            if self._at == at:
-                self._at = (at + 1) % len(self.endpoints)
-            pause = max(why.retry_after, pause * random.uniform(1, 3))
-            if monotonic() + pause >= until:
-                raise unavailable("daemon_unavailable", str(why)) from why
-            yield pause
+                failure = RetryableError(str(error) or "the request timed out")
+            except Exception as error:  # noqa: BLE001 (a malformed response can raise anything)
+                failure = RetryableError(f"malformed response ({type(error).__name__})")
+            if self._current == index:
+                self._current = (index + 1) % len(self.endpoints)
+            backoff = max(failure.retry_after, backoff * random.uniform(1, 3))
+            if monotonic() + backoff >= deadline:
+                raise unavailable("daemon_unavailable", str(failure)) from failure
+            yield backoff
 
-    def _in_turn(self, attempt: Attempt) -> Steps[Reply]:
-        while not self._places.acquire(blocking=False):
-            if monotonic() > attempt.until:
-                raise Lost("too many calls at once")
+    def _with_permit(self, attempt: Attempt) -> Steps[Response]:
+        while not self._permits.acquire(blocking=False):
+            if monotonic() > attempt.deadline:
+                raise RetryableError("too many concurrent requests from this client")
             yield 0.005
         try:
-            return cast(Reply, (yield attempt))
+            return cast(Response, (yield attempt))
         finally:
-            self._places.release()
+            self._permits.release()
 
     def decide(self, request: Request, wait: float) -> Steps[Verdict]:
-        """The verdict. Where people are asked, the one that they lead to within `wait` seconds."""
-        until = monotonic() + wait
-        waited: set[str] = set()
+        """Returns the verdict for a call, waiting up to `wait` seconds if it needs approval."""
+        deadline = monotonic() + wait
+        awaited_approvals: set[str] = set()
 
-        def read(answer: Any) -> Verdict:
-            # Where it was sent again, the answer of before was lost on its way here.
-            return verdict(answer, request.id, was_heard=request.sent <= sent + 1)
+        def parse(body: Any) -> Verdict:
+            # If the request was retried, the cluster reports a replay of a response that this
+            # client never received.
+            return parse_verdict(
+                body, request.id, was_retried=request.send_count > earlier_sends + 1
+            )
 
         while True:
-            sent = request.sent
-            found = yield from self.ask(request, read)
-            approval = found.approval.id if found.approval and found.verdict == "HITL" else None
-            # A guard may hold back what a person released, for as long as it likes: each approval is waited for once.
-            if not approval or approval in waited or not (yield from self._decided(approval, until)):
-                return found
-            waited.add(approval)
+            earlier_sends = request.send_count
+            verdict = yield from self.send(request, parse)
+            approval = (
+                verdict.approval.id if verdict.approval and verdict.verdict == "HITL" else None
+            )
+            # A guard can keep returning HITL for an approved call indefinitely. Waiting only once
+            # for each approval prevents a busy loop.
+            if not approval or approval in awaited_approvals:
+                return verdict
+            if not (yield from self._wait_for_approval(approval, deadline)):
+                return verdict
+            awaited_approvals.add(approval)
 
-    def _decided(self, approval: str, until: float) -> Steps[bool]:
-        while (left := int(until - monotonic())) > 0:
-            hold = min(left, _LOOK)
-            look = Request("GET", f"/v1/approvals/{quote(approval, safe='')}?wait={hold}s")
+    def _wait_for_approval(self, approval: str, deadline: float) -> Steps[bool]:
+        """Polls an approval, and returns `False` if it is still undecided at the deadline."""
+        while (seconds_left := int(deadline - monotonic())) > 0:
+            long_poll = min(seconds_left, _APPROVAL_POLL_SECONDS)
+            poll = Request("GET", f"/v1/approvals/{quote(approval, safe='')}?wait={long_poll}s")
             try:
-                if (yield from self.ask(look, lambda answer: str(answer["status"]), hold)) not in _UNDECIDED:
+                status = yield from self.send(poll, lambda body: str(body["status"]), long_poll)
+                if status not in _UNDECIDED_STATUSES:
                     return True
-            except Unavailable as why:
-                # People go on deciding while nodes restart.
-                if why.reason != "daemon_unavailable":
+            except Unavailable as error:
+                # Approvals survive node restarts, so polling continues during an outage.
+                if error.reason != "daemon_unavailable":
                     return True
                 yield 0.5
         return False
 
 
 @contextmanager
-def closed(steps: Steps[T]) -> Iterator[None]:
-    """For whoever does the steps: however they end, they are over, and what fails in them is a denial."""
+def fail_closed(steps: Steps[T]) -> Iterator[None]:
+    """Converts unexpected exceptions to `Unavailable`, and closes `steps` on exit."""
     try:
         yield
     except Denied:
         raise
     except Exception as error:
-        raise unavailable("client_failed", f"the client failed with {type(error).__name__}") from error
+        raise unavailable(
+            "client_failed", f"the client failed with {type(error).__name__}"
+        ) from error
     finally:
         steps.close()
 
 
-def body(reply: Reply) -> Any:
-    """What a good answer says."""
-    if reply.status == 200 and reply.content_type == "application/json":
-        return strict(reply.body)
-    if reply.status == 200:
-        raise Lost(f"the answer is {reply.content_type or 'of no type'}, not JSON")
+def parse_response(response: Response) -> Any:
+    """Returns the JSON body of a successful response.
+
+    Raises `Unavailable` for a permanent client error, and `RetryableError` for other failures.
+    """
+    if response.status == 200 and response.content_type == "application/json":
+        return parse_strict_json(response.body)
+    if response.status == 200:
+        raise RetryableError(
+            f"expected a JSON response, got content type {response.content_type!r}"
+        )
     try:
-        problem = strict(reply.body)
-        code, detail, after = str(problem["code"]), str(problem["detail"]), int(problem.get("retry_after_ms", 0))
-    except Exception:
-        code, detail, after = "daemon_unavailable", f"HTTP status {reply.status}", 0
-    # Too slow, or too often: it may be sent again.
-    if 400 <= reply.status < 500 and reply.status not in (408, 429):
+        problem = parse_strict_json(response.body)
+        code, detail = str(problem["code"]), str(problem["detail"])
+        retry_after_ms = int(problem.get("retry_after_ms", 0))
+    except Exception:  # noqa: BLE001 (a proxy's error page can contain anything)
+        code, detail, retry_after_ms = "daemon_unavailable", f"HTTP status {response.status}", 0
+    # Request Timeout (408) and Too Many Requests (429) are the only retryable client errors.
+    if 400 <= response.status < 500 and response.status not in (408, 429):
         raise unavailable(code, detail)
-    raise Lost(detail, after / 1000)
+    raise RetryableError(detail, retry_after_ms / 1000)
 
 
-def strict(text: bytes) -> Any:
-    """JSON, whole and without ambiguity."""
+def parse_strict_json(data: bytes) -> Any:
+    """Parses UTF-8 JSON, rejecting duplicate keys, `NaN` and `Infinity`."""
 
-    def pairs(members: list[tuple[str, Any]]) -> dict[str, Any]:
-        found = dict(members)
-        if len(found) < len(members):
-            raise ValueError("a member comes twice")
-        return found
+    def reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        members = dict(pairs)
+        if len(members) < len(pairs):
+            raise ValueError("duplicate key in a JSON object")
+        return members
 
-    def constant(name: str) -> NoReturn:
-        raise ValueError(f"{name} is not JSON")
+    def reject_constant(name: str) -> NoReturn:
+        raise ValueError(f"{name} is not valid JSON")
 
-    return json.loads(text.decode("utf-8"), object_pairs_hook=pairs, parse_constant=constant)
-
-
-def verdict(answer: Any, request_id: str, was_heard: bool) -> Verdict:
-    if answer["request_id"] != request_id:
-        raise Lost("the answer is one to another request")
-    if answer["verdict"] not in ("ALLOW", "DENY", "HITL"):
-        raise Lost("the answer has no verdict that is known")
-    approval, successor = answer.get("approval"), answer.get("successor")
-    return Verdict(
-        verdict=answer["verdict"],
-        reason=answer["reason"],
-        message=answer["message"],
-        model_message=answer.get("model_message") or "",
-        request_id=request_id,
-        session=answer["session"],
-        approval=approval and Approval(approval["id"], approval["expires_at"]),
-        successor=successor and Successor(**{name: successor[name] for name in Successor.__slots__}),
-        budget_remaining=answer["budget"] and answer["budget"]["remaining"],
-        retry_after_ms=answer["retry_after_ms"],
-        warnings=tuple(answer["warnings"]),
-        blocked_by=answer["blocked_by"],
-        ticket=answer["ticket"],
-        audit_sequence=answer["audit_sequence"],
-        replayed=was_heard and bool(answer.get("replayed")),
+    return json.loads(
+        data.decode("utf-8"), object_pairs_hook=reject_duplicates, parse_constant=reject_constant
     )
 
 
-def unavailable(reason: str, why: str) -> Unavailable:
+def parse_verdict(body: Any, request_id: str, was_retried: bool) -> Verdict:
+    """Checks that a response body is a verdict for `request_id`, and converts it."""
+    if body["request_id"] != request_id:
+        raise RetryableError("the response belongs to a different request")
+    if body["verdict"] not in ("ALLOW", "DENY", "HITL"):
+        raise RetryableError("the response contains an unknown verdict")
+    approval, successor = body.get("approval"), body.get("successor")
+    return Verdict(
+        verdict=body["verdict"],
+        reason=body["reason"],
+        message=body["message"],
+        model_message=body.get("model_message") or "",
+        request_id=request_id,
+        session=body["session"],
+        approval=approval and Approval(approval["id"], approval["expires_at"]),
+        successor=successor
+        and Successor(**{name: successor[name] for name in Successor.__slots__}),
+        budget_remaining=body["budget"] and body["budget"]["remaining"],
+        retry_after_ms=body["retry_after_ms"],
+        warnings=tuple(body["warnings"]),
+        blocked_by=body["blocked_by"],
+        ticket=body["ticket"],
+        audit_sequence=body["audit_sequence"],
+        replayed=not was_retried and bool(body.get("replayed")),
+    )
+
+
+def unavailable(reason: str, detail: str) -> Unavailable:
+    """Builds an `Unavailable` exception with the standard message for the model."""
     return Unavailable(
-        f"{why} ({reason})",
+        f"{detail} ({reason})",
         reason=reason,
-        model_message=f"Haltgate could not decide about this call ({reason}), so it did not run. "
-        "Do not try another way to the same effect; tell the user.",
+        model_message=f"Haltgate could not authorize this call ({reason}), so it did not run. "
+        "Do not try to achieve the same effect in another way; tell the user.",
         verdict=None,
     )
 
 
 def new_id() -> str:
+    """Returns a random call ID."""
     return f"call_{os.urandom(16).hex()}"
 
 
-def checked_id(id: str) -> str:
+def validate_id(id: str) -> str:
+    """Returns `id`, or raises `ValueError` if it is not a valid idempotency key."""
     if not re.fullmatch(r"[!-~]{1,64}", id):
         raise ValueError("id must be 1 to 64 visible ASCII characters")
     return id
 
 
-def dollars(amount: Money) -> str:
-    """An amount as the cluster reads it; what is finer than a billionth is rounded up."""
+def format_dollars(amount: Money) -> str:
+    """Formats an amount for the API, rounding it up to nine decimal places."""
     if not isinstance(amount, (str, Decimal)):
-        raise TypeError(f"an amount is a str or a Decimal of dollars, not a {type(amount).__name__}")
+        raise TypeError(f"a dollar amount must be a str or a Decimal, not {type(amount).__name__}")
     try:
-        exact = Decimal(amount).quantize(Decimal("1e-9"), ROUND_CEILING, _EXACT)
+        rounded = Decimal(amount).quantize(Decimal("1e-9"), ROUND_CEILING, _DECIMAL_CONTEXT)
     except InvalidOperation:
-        exact = Decimal("NaN")
-    if exact.is_nan() or exact.is_signed():
-        raise ValueError(f"{amount} is no amount of dollars")
-    return format(exact, "f")
+        rounded = Decimal("NaN")
+    if rounded.is_nan() or rounded.is_signed():
+        raise ValueError(f"invalid dollar amount {amount!r}: expected a non-negative number")
+    return format(rounded, "f")
 
 
-def seconds(wait: Wait | None) -> float:
-    """`30`, `"30s"`, `"5m"`."""
+def parse_wait(wait: Wait | None) -> float:
+    """Converts a duration such as `30`, `"30s"` or `"5m"` to seconds. `None` means zero."""
     if not isinstance(wait, str):
         return wait or 0.0
     if not re.fullmatch(r"[0-9]+[sm]", wait):
-        raise ValueError(f'{wait}: must be seconds, or a time such as "30s" or "5m"')
+        raise ValueError(f'invalid wait {wait!r}: expected a number of seconds, "30s" or "5m"')
     return int(wait[:-1]) * (60.0 if wait[-1] == "m" else 1.0)
 
 
-def copied(params: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments as the cluster will read them: what is changed later, here or there, is not what was judged."""
-    copy: dict[str, Any] = strict(written({"params": dict(params)}))["params"]
+def copy_params(params: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a deep copy of `params` as the cluster will parse them.
+
+    The copy ensures that later changes to the original cannot alter an authorized call.
+    """
+    copy: dict[str, Any] = parse_strict_json(encode_json({"params": dict(params)}))["params"]
     return copy
 
 
-def written(members: Mapping[str, Any]) -> bytes:
-    """A JSON object without the members that are None."""
-    kept = {name: value for name, value in members.items() if value is not None}
+def encode_json(fields: Mapping[str, Any]) -> bytes:
+    """Encodes a JSON object, omitting top-level fields that are `None`."""
+    present = {name: value for name, value in fields.items() if value is not None}
     try:
-        return json.dumps(kept, separators=(",", ":"), allow_nan=False).encode()
+        return json.dumps(present, separators=(",", ":"), allow_nan=False).encode()
     except (TypeError, ValueError, RecursionError) as error:
-        # Models write arguments, and not all that they write is JSON.
+        # Arguments come from a model, so invalid ones are a denial and not a programming error.
         raise unavailable("INVALID_REQUEST", str(error)) from None

@@ -1,4 +1,8 @@
-"""What the cluster is told behind the agent's back: how calls ended, and that a session did."""
+"""Background delivery of call outcomes and session end requests.
+
+Reporting must not delay the agent, so reports are queued in an `Outbox` and retried by worker
+threads. An optional `Journal` stores unsent reports on disk, so that they survive a crash.
+"""
 
 from __future__ import annotations
 
@@ -12,125 +16,141 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import BinaryIO
 
-from haltgate._http import Request
+from haltgate._http import Request, StrPath
 from haltgate.verdict import Unavailable
 
 log = logging.getLogger("haltgate")
 
-# Later the hold of a call has ended, and the call is charged at it.
-_LEASE = 600.0
-# Each report waits for an entry of the log, which many share.
-_WORKERS = 8
+# A report is retried for this many seconds. By then the call's budget hold has expired, and the
+# call has been charged the held amount.
+_RETRY_TIMEOUT = 600.0
+# Each report waits for a Raft commit, and concurrent reports can share one log entry.
+_MAX_WORKERS = 8
 
 
 class Outbox:
-    """Sends requests, again and again where it has to, by threads that live as long as there is something to send."""
+    """A queue of reports. Worker threads start on demand and exit when the queue is empty."""
 
-    def __init__(self, send: Callable[[Request], object], journal: str | os.PathLike[str] | None) -> None:
+    def __init__(self, send: Callable[[Request], object], journal: StrPath | None) -> None:
         self._send = send
-        # Without a bound: each report follows an ALLOW, so an outage brings no more of them.
-        self._waiting: deque[tuple[Request, float]] = deque()
+        # The queue holds requests with their deadlines. It needs no limit, because every report
+        # follows an ALLOW, and no calls are allowed during an outage.
+        self._queue: deque[tuple[Request, float]] = deque()
         self._workers = 0
-        self._changing = threading.Condition()
+        self._condition = threading.Condition()
         self._journal = Journal(Path(journal)) if journal else None
         if self._journal:
-            for request in self._journal.left_behind():
+            for request in self._journal.recover():
                 self.put(request)
 
-    def prepare(self, request: Request) -> None:
-        """Has this sent by whoever finds the journal, should this process end before it says more."""
+    def write_ahead(self, request: Request) -> None:
+        """Journals a request without queuing it.
+
+        The next process sends it, unless this process first queues a request for the same path.
+        """
         if self._journal:
-            self._journal.note(request.path, request.body.decode())
+            self._journal.record(request.path, request.body.decode())
 
     def put(self, request: Request) -> None:
-        self.prepare(request)
-        with self._changing:
-            self._waiting.append((request, monotonic() + _LEASE))
-            if self._workers < _WORKERS:
+        """Queues a request for delivery."""
+        self.write_ahead(request)
+        with self._condition:
+            self._queue.append((request, monotonic() + _RETRY_TIMEOUT))
+            if self._workers < _MAX_WORKERS:
                 try:
                     threading.Thread(target=self._work, name="haltgate-outbox", daemon=True).start()
                     self._workers += 1
                 except RuntimeError as error:
-                    # The tool has run: whoever called it gets its result all the same.
-                    log.warning("%s waits for the next report: %s", request.path, error)
+                    # The tool has already run, so its caller must still receive the result.
+                    log.warning(
+                        "cannot start a thread to send %s; it stays queued: %s", request.path, error
+                    )
 
-    def flush(self, within: float) -> None:
-        """Waits until all is sent, or no longer. The rest is sent for as long as this process lives."""
-        with self._changing:
-            if not self._changing.wait_for(lambda: not self._workers, within):
-                log.warning("%d reports are not sent yet", len(self._waiting) + self._workers)
+    def flush(self, timeout: float) -> None:
+        """Waits up to `timeout` seconds for the queue to drain. Delivery continues afterward."""
+        with self._condition:
+            if not self._condition.wait_for(lambda: not self._workers, timeout):
+                log.warning("%d report(s) have not been sent yet", len(self._queue) + self._workers)
 
     def _work(self) -> None:
         while True:
-            with self._changing:
-                if not self._waiting:
+            with self._condition:
+                if not self._queue:
                     self._workers -= 1
-                    self._changing.notify_all()
+                    self._condition.notify_all()
                     return
-                request, until = self._waiting.popleft()
+                request, deadline = self._queue.popleft()
             try:
                 self._send(request)
-            except Unavailable as why:
-                if why.reason == "daemon_unavailable" and monotonic() < until:
-                    # Behind the others: a node may have trouble with this one alone.
+            except Unavailable as error:
+                if error.reason == "daemon_unavailable" and monotonic() < deadline:
+                    # Requeue at the back, so that one failing report does not block the others.
                     sleep(0.5)
-                    with self._changing:
-                        self._waiting.append((request, until))
+                    with self._condition:
+                        self._queue.append((request, deadline))
                     continue
-                log.warning("%s was not taken: %s", request.path, why)
+                log.warning("dropping the report %s: %s", request.path, error)
             if self._journal:
-                self._journal.note(request.path, None)
+                self._journal.record(request.path, None)
 
 
 class Journal:
-    """The requests of one process on disk, so that the next one can send what a crash left."""
+    """An append-only file of one process's unsent reports.
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._folder = folder
-        self._kept: set[str] = set()
-        self._writing = threading.RLock()
+    Each line is a JSON array `[path, body]`. The last line for a path wins, and a `null` body means
+    that the report no longer needs to be sent. The process locks its file for as long as it runs,
+    so an unlocked file in the directory belongs to a process that has exited.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._directory = directory
+        self._unsent: set[str] = set()
+        self._write_lock = threading.RLock()
         name = os.urandom(8).hex()
-        self._file = open(folder / f"{name}.new", "ab", buffering=0)
+        temporary = directory / f"{name}.new"
+        self._file = open(temporary, "ab", buffering=0)  # noqa: SIM115 (open until exit)
         _lock(self._file)
-        # Under this name others look for what is left, and find it locked.
-        self._path = (folder / f"{name}.new").rename(folder / f"{name}.jsonl")
+        # Other processes recover only *.jsonl files, so the file must be locked before the rename.
+        self._path = temporary.rename(directory / f"{name}.jsonl")
 
-    def note(self, path: str, body: str | None) -> None:
-        """Keeps a request, or forgets it once it was sent."""
-        with self._writing:
-            (self._kept.discard if body is None else self._kept.add)(path)
+    def record(self, path: str, body: str | None) -> None:
+        """Stores the request for `path`, or removes it if `body` is `None`."""
+        with self._write_lock:
+            (self._unsent.discard if body is None else self._unsent.add)(path)
             try:
-                if self._kept:
-                    # The line before may have been cut short by a full disk.
+                if self._unsent:
+                    # The newline comes first in case a full disk truncated the previous line.
                     self._file.write(b"\n" + json.dumps([path, body]).encode())
                 else:
                     self._file.truncate(0)
             except OSError as error:
-                log.warning("a crash would lose reports: %s", error)
+                log.warning("cannot write the journal, so a crash would lose reports: %s", error)
 
-    def left_behind(self) -> Iterator[Request]:
-        """What processes that are gone did not get rid of."""
-        for path in self._folder.glob("*.jsonl"):
+    def recover(self) -> Iterator[Request]:
+        """Yields the unsent reports of processes that have exited, and deletes their files."""
+        for path in self._directory.glob("*.jsonl"):
             if path == self._path:
                 continue
             try:
                 with open(path, "rb") as file:
                     _lock(file)
-                    kept: dict[str, str | None] = {}
+                    bodies: dict[str, str | None] = {}
                     for line in file:
                         try:
-                            kept.update([json.loads(line)])
+                            bodies.update([json.loads(line)])
                         except ValueError:
-                            pass  # An empty line, or half of one.
-                    yield from (Request("POST", name, body=body.encode()) for name, body in kept.items() if body is not None)
+                            pass  # The line is empty or truncated.
+                    for request_path, body in bodies.items():
+                        if body is not None:
+                            yield Request("POST", request_path, body=body.encode())
                     path.unlink()
             except (BlockingIOError, FileNotFoundError):
-                pass  # Its process lives, or another one was faster.
+                pass  # The owner is still running, or another process recovered the file first.
 
 
 def _lock(file: BinaryIO) -> None:
-    # Not on Windows, which has no journal then.
+    # Windows has no fcntl. Importing it here keeps everything but the journal usable there.
     import fcntl
 
     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

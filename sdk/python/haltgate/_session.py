@@ -1,4 +1,10 @@
-"""A session and its calls, as far as the blocking and the awaited ones are the same."""
+"""The session and call logic that the synchronous and asyncio clients share.
+
+`BaseSession` opens a session and requests verdicts. `EventWatcher` reads the session's event
+stream on a background thread. `BaseCall` takes one call from authorization to its outcome report.
+Methods that need a response from the cluster return `Steps`, which each client executes with its
+own kind of I/O (see `haltgate._core`).
+"""
 
 from __future__ import annotations
 
@@ -13,72 +19,76 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from random import uniform
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
 from haltgate._core import (
     Money,
     Steps,
     Wait,
-    checked_id,
-    copied,
-    dollars,
+    copy_params,
+    encode_json,
+    format_dollars,
     new_id,
-    seconds,
+    parse_wait,
     unavailable,
-    written,
+    validate_id,
 )
-from haltgate._http import Http, Lost, Request
-from haltgate._outbox import log
+from haltgate._http import HttpProtocol, Request, RetryableError
 from haltgate._trace import Span
-from haltgate.verdict import Denied, Held, Unavailable, Verdict
+from haltgate._transport import Transport
+from haltgate.verdict import ApprovalPending, Denied, Unavailable, Verdict
 
-if TYPE_CHECKING:
-    from haltgate.client import Haltgate
-
-_REMEMBERED = 10_000
-# The stream has a comment every 15 s.
-_SILENCE = 40.0
-# The sessions that this process ended last, by whichever of its clients: the cluster may not have heard of it yet.
-_ended: deque[str] = deque(maxlen=_REMEMBERED)
+# The maximum size of each collection of call or session IDs that is kept in memory.
+_MAX_REMEMBERED_IDS = 10_000
+# A node sends a keep-alive comment every 15 seconds, so a stream that is idle for this many seconds
+# is broken.
+_EVENT_STREAM_TIMEOUT = 40.0
+# The IDs of the sessions that any client in this process ended recently. End requests are sent in
+# the background, so the cluster may still consider these sessions open.
+_recently_ended: deque[str] = deque(maxlen=_MAX_REMEMBERED_IDS)
 
 
 class BaseSession:
-    """One run of an agent. Its first call opens it, or `with`; a thread keeps it alive and follows what stops it."""
+    """The state and methods that `Session` and `AsyncSession` share."""
 
-    def __init__(self, hub: Haltgate, run: Mapping[str, Any]) -> None:
+    def __init__(self, transport: Transport, options: Mapping[str, Any]) -> None:
         self.id = ""
-        """Empty until it is open."""
-        self._hub = hub
-        self._listeners: list[Callable[[str], object]] = []
-        self._follower = Follower(self, "")
-        # By its key the same session is found again, however often it is opened.
-        self._register = Request("POST", "/v1/sessions", body=written({**run, "session_key": run["session_key"] or new_id()}))
-        self._is_named = bool(run["session_key"])
-        self._opening = threading.Lock()
-        self._opener = 0
-        # What ran under ids of the caller's own, the newest of them, and to which no answer was heard.
-        self._ran: dict[str, object] = {}
-        self._unheard: set[str] = set()
-        # What people have not decided about.
-        self._held: set[str] = set()
-        # Reports with labels, by session and call, until they are known to have been taken.
-        self._labelling: dict[tuple[str, str], Request] = {}
+        """The session ID that the cluster assigned. Empty until the session is open."""
+        self._transport = transport
+        self._halt_listeners: list[Callable[[str], object]] = []
+        self._watcher = EventWatcher(self, "")
+        # The request always has a session key, so that repeating it finds the same session.
+        session_key = options["session_key"] or new_id()
+        self._register_request = Request(
+            "POST", "/v1/sessions", body=encode_json({**options, "session_key": session_key})
+        )
+        self._has_caller_key = bool(options["session_key"])
+        self._open_lock = threading.Lock()
+        self._owner_pid = 0
+        # The most recent caller-supplied call IDs whose tools have started.
+        self._started_ids: dict[str, object] = {}
+        # The caller-supplied call IDs for which no verdict was received.
+        self._unanswered_ids: set[str] = set()
+        # The IDs of the calls that are waiting for approval.
+        self._pending_ids: set[str] = set()
+        # Reports with labels that the cluster may not have accepted yet, by session and call ID.
+        self._label_reports: dict[tuple[str, str], Request] = {}
 
     def __del__(self) -> None:
-        self._follower.is_over = True
+        self._watcher.stopped = True
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id or 'not open'}>"
 
     @property
     def halted(self) -> str | None:
-        """Why whatever runs should stop; None while it may go on. The next call is denied all the same."""
-        return self._follower.halted
+        """The reason why running tools should stop, or `None` if they may continue.
 
-    def _listen(self, tell: Callable[[str], object]) -> None:
-        self._listeners.append(tell)
-        self._follower.tell(tell)
+        Check this property periodically in long-running tools. It is not needed for new calls,
+        because the cluster denies them during a halt.
+        """
+        return self._watcher.halted
 
     def report(
         self,
@@ -94,179 +104,232 @@ class BaseSession:
         result: object = None,
         labels: Collection[str] = (),
     ) -> None:
-        """How the allowed call `id` ended. Sent in the background; without a cost the call is charged at its estimate.
+        """Reports the outcome of a call that `ask` allowed.
 
-        Of `result` only a hash is sent: by it a call that brings something new is told from a loop.
-        `labels` say what was in it. No further call of this session is asked for until the cluster has taken them:
-        never, where no guard names one of them.
+        This method does not block. The report is sent in the background, and is retried for up to
+        ten minutes if the cluster is unreachable.
+
+        Args:
+            id: The `request_id` of the verdict.
+            ok: Whether the tool succeeded.
+            error: The error message if the tool failed. It is truncated to 4,096 bytes.
+            cost: The actual cost in US dollars. If it is omitted and the guard has no price for the
+                reported model, the call is charged its estimate.
+            tokens_in: The number of input tokens that the call used.
+            tokens_out: The number of output tokens that the call used.
+            tokens_cached: How many of the input tokens came from a cache.
+            model: The name of the model that the call used.
+            result: The tool's result, as bytes or a JSON-serializable value. Only its SHA-256 hash
+                is sent. Loop detection uses the hash to recognize repeats that make no progress.
+            labels: Labels that describe the result, such as `untrusted`. They are added to the
+                session before its next call is evaluated. Every label must be named by a guard of
+                the session; otherwise the report is rejected and all later calls raise
+                `Unavailable`.
+
+        Raises:
+            TypeError: `cost` is not a `str` or `Decimal`.
+            ValueError: `cost` is not a valid amount.
         """
-        self._report(self.id, id, outcome(ok, error, cost, tokens_in, tokens_out, tokens_cached, model, result, labels))
-
-    def _report(self, session: str, id: str, outcome: Mapping[str, Any]) -> None:
-        request = ended(session, id, outcome)
-        if outcome.get("labels"):
-            self._labelling[session, id] = request
-        self._hub._outbox.put(request)
+        outcome = build_outcome(
+            ok, error, cost, tokens_in, tokens_out, tokens_cached, model, result, labels
+        )
+        self._report(self.id, id, outcome)
 
     def end(self) -> None:
-        """Ends the session, once its reports are sent. A forked process leaves that to its parent."""
-        is_ours = self._is_open and self._opener == os.getpid()
-        # First, since the cluster tells of this end, too.
-        self._follower.is_over = True
-        if is_ours:
-            _ended.append(self.id)
-            self._hub._outbox.put(ending(self.id))
+        """Ends the session.
 
-    def _leave(self) -> None:
-        """A question to people is open as long as its session: whoever names the run again goes on."""
-        if self._held and self._is_named:
-            self._follower.is_over = True
+        This method does not block. The request is queued after the session's reports and sent in
+        the background. In a forked child it only stops watching the session, and leaves the parent
+        to end it.
+        """
+        is_owner = self._is_open and self._owner_pid == os.getpid()
+        # Stop the watcher first. Otherwise it would treat the resulting event as a halt.
+        self._watcher.stopped = True
+        if is_owner:
+            _recently_ended.append(self.id)
+            self._transport._outbox.put(end_request(self.id))
+
+    def _add_halt_listener(self, listener: Callable[[str], object]) -> None:
+        self._halt_listeners.append(listener)
+        self._watcher.notify(listener)
+
+    def _report(self, session_id: str, call_id: str, outcome: Mapping[str, Any]) -> None:
+        request = outcome_request(session_id, call_id, outcome)
+        if outcome.get("labels"):
+            self._label_reports[session_id, call_id] = request
+        self._transport._outbox.put(request)
+
+    def _exit(self) -> None:
+        """Ends the session at the end of its `with` block, unless it may be resumed.
+
+        Ending a session cancels its approval requests. A session with a pending call therefore
+        stays open if the caller can reopen it by its key.
+        """
+        if self._pending_ids and self._has_caller_key:
+            self._watcher.stopped = True
         else:
             self.end()
 
-    def _was_unheard(self, id: str) -> None:
-        """What the lost answer allowed, if it did, is for whoever asks here again."""
-        if len(self._unheard) >= _REMEMBERED:
-            # Those are refused.
-            self._unheard.clear()
-        self._unheard.add(id)
+    def _mark_unanswered(self, id: str) -> None:
+        """Records that no verdict arrived for `id`, so a replayed ALLOW may run the tool."""
+        if len(self._unanswered_ids) >= _MAX_REMEMBERED_IDS:
+            # Forgetting is safe: a replayed ALLOW for a forgotten ID is refused.
+            self._unanswered_ids.clear()
+        self._unanswered_ids.add(id)
 
-    def _runs_now(self, allowed: Verdict) -> bool:
-        """Whether this is the first run of a call; also where two threads ask, or a process did that is gone."""
-        id, first = allowed.request_id, object()
-        # A node that asks its leader twice looks the same: then a call that did not run is refused.
-        if allowed.replayed and id not in self._unheard:
+    def _claim_first_run(self, allowed: Verdict) -> bool:
+        """Claims the right to run a call, or returns `False` if the tool may have run already.
+
+        An earlier run may have happened in another thread or in a process that has exited.
+        """
+        id, token = allowed.request_id, object()
+        # A verdict is also replayed if a node forwards the request to the leader twice. The client
+        # cannot distinguish that case, so it refuses a call that has not run.
+        if allowed.replayed and id not in self._unanswered_ids:
             return False
-        if self._ran.setdefault(id, first) is not first:
+        if self._started_ids.setdefault(id, token) is not token:
             return False
-        if len(self._ran) > _REMEMBERED:
-            self._ran.pop(next(iter(self._ran)), None)
+        if len(self._started_ids) > _MAX_REMEMBERED_IDS:
+            self._started_ids.pop(next(iter(self._started_ids)), None)
         return True
 
     @property
     def _is_open(self) -> bool:
-        # A fork has no threads but the one that forked: it opens the session again.
-        return self._follower.is_alive() and not self._follower.is_over
+        # The watcher thread does not survive a fork, so a child opens the session again.
+        return self._watcher.is_alive() and not self._watcher.stopped
 
     def _open(self) -> Steps[None]:
-        """Opens it once, however many ask."""
-        until = monotonic() + self._hub._cluster.timeout
+        """Opens the session if necessary. Concurrent callers wait for a single registration."""
+        deadline = monotonic() + self._transport._cluster.timeout
         while not self._is_open:
-            if self._opening.acquire(blocking=False):
+            if self._open_lock.acquire(blocking=False):
                 try:
                     if not self._is_open:
-                        self.id = yield from self._registered()
-                        self._opener = self._opener or os.getpid()
-                        self._follower = Follower(self, path(self.id))
-                        self._follower.start()
+                        self.id = yield from self._register()
+                        self._owner_pid = self._owner_pid or os.getpid()
+                        self._watcher = EventWatcher(self, session_path(self.id))
+                        self._watcher.start()
                 finally:
-                    self._opening.release()
-            elif monotonic() > until:
-                raise unavailable("daemon_unavailable", "the session could not be opened")
+                    self._open_lock.release()
+            elif monotonic() > deadline:
+                raise unavailable("daemon_unavailable", "timed out while opening the session")
             else:
                 yield 0.005
 
-    def _registered(self) -> Steps[str]:
-        """A run that is named again just after its end is a new one, not the old one about to end under its calls."""
-        ask = self._hub._cluster.ask
-        id = yield from ask(self._register, _named)
-        if not self._is_named or id not in _ended:
+    def _register(self) -> Steps[str]:
+        """Registers the session and returns its ID."""
+        send = self._transport._cluster.send
+        id = yield from send(self._register_request, _parse_session_id)
+        if not self._has_caller_key or id not in _recently_ended:
             return id
-        yield from ask(ending(id), lambda answer: None)
-        return (yield from ask(self._register, _named))
+        # The key still refers to a session whose end request is in the outbox. End that session
+        # now and register a new one, so that the session does not end in the middle of this run.
+        yield from send(end_request(id), lambda body: None)
+        return (yield from send(self._register_request, _parse_session_id))
 
-    def _ask(self, id: str | None, wait: Wait | None, estimate: Money | None, **members: Any) -> Steps[Verdict]:
-        # What is wrong with these is told at once, not as an outage.
-        members["estimate"] = None if estimate is None else dollars(estimate)
-        return self._decide(checked_id(id or new_id()), written(members), seconds(wait))
+    def _ask(
+        self, id: str | None, wait: Wait | None, estimate: Money | None, **fields: Any
+    ) -> Steps[Verdict]:
+        # This method is not a generator, so that invalid arguments raise TypeError or ValueError
+        # immediately and are not converted to Unavailable.
+        fields["estimate"] = None if estimate is None else format_dollars(estimate)
+        return self._decide(validate_id(id or new_id()), encode_json(fields), parse_wait(wait))
 
     def _decide(self, id: str, body: bytes, wait: float) -> Steps[Verdict]:
         yield from self._open()
-        # A call that overtook them would be judged as clean. The same report counts once.
-        for earlier, report in self._labelling.copy().items():
+        # Deliver labels first, or this call could be evaluated without them. The outbox also sends
+        # these reports, but the cluster ignores duplicates.
+        for key, report in self._label_reports.copy().items():
             try:
-                yield from self._hub._cluster.ask(report, lambda _: None)
-            except Unavailable as why:
-                if why.reason != "SESSION_NOT_FOUND":
+                yield from self._transport._cluster.send(report, lambda body: None)
+            except Unavailable as error:
+                if error.reason != "SESSION_NOT_FOUND":
                     raise
-            self._labelling.pop(earlier, None)
-        follower, call = self._follower, Request("POST", f"{path(self.id)}/calls", id, body)
-        verdict = yield from self._hub._cluster.decide(call, wait)
+            self._label_reports.pop(key, None)
+        watcher = self._watcher
+        request = Request("POST", f"{session_path(self.id)}/calls", id, body)
+        verdict = yield from self._transport._cluster.decide(request, wait)
         if verdict.verdict == "HITL":
-            self._held.add(id)
+            self._pending_ids.add(id)
         else:
-            self._held.discard(id)
+            self._pending_ids.discard(id)
         if verdict.reason != "session_stale":
             return verdict
-        # This machine slept. Opened again, the session goes on.
-        follower.is_over = True
+        # The session missed its heartbeats, for example while this machine was suspended.
+        # Registering it again reactivates it.
+        watcher.stopped = True
         yield from self._open()
-        return (yield from self._hub._cluster.decide(call, wait))
+        return (yield from self._transport._cluster.decide(request, wait))
 
 
-class Follower(threading.Thread):
-    """Keeps a session alive, as an open stream does, and notes what stops it."""
+class EventWatcher(threading.Thread):
+    """A thread that reads a session's server-sent events and tracks whether it is halted.
+
+    The open stream also serves as the session's heartbeat.
+    """
 
     def __init__(self, session: BaseSession, path: str) -> None:
         super().__init__(name="haltgate-session", daemon=True)
         self.halted: str | None = None
-        self.is_over = False
-        self._hub, self._path = session._hub, path
-        # A session that nobody has ends, also where its listeners have it.
+        self.stopped = False
+        self._transport, self._path = session._transport, path
+        # The reference is weak so that an abandoned session is garbage collected, even if its own
+        # listeners refer to it.
         self._session = weakref.ref(session)
-        self._told: dict[int, object] = {}
+        self._notified: dict[int, object] = {}
 
-    def tell(self, listener: Callable[[str], object]) -> None:
-        """Tells of what stops the session now: once, also where a thread listens while another one hears of it."""
-        # Without a lock, which a fork could leave locked.
+    def notify(self, listener: Callable[[str], object]) -> None:
+        """Calls `listener` if the session is halted, at most once for each halt."""
+        # A listener can be added while this thread is processing a halt. The atomic setdefault
+        # resolves that race without a lock, which a fork could leave locked.
         if reason := self.halted:
-            me = object()
-            if self._told.setdefault(id(listener), me) is me:
+            token = object()
+            if self._notified.setdefault(id(listener), token) is token:
                 listener(reason)
 
-    def _note(self, halted: str | None) -> None:
+    def _set_halted(self, halted: str | None) -> None:
         if halted and not self.halted:
-            self._told = {}
+            self._notified = {}
             self.halted = halted
             session = self._session()
-            for listener in list(session._listeners) if session else []:
-                self.tell(listener)
+            for listener in list(session._halt_listeners) if session else []:
+                self.notify(listener)
         self.halted = halted
 
     def run(self) -> None:
-        pause = 0.5
-        while not self.is_over:
+        backoff = 0.5
+        while not self.stopped:
             try:
-                with self._hub._connect() as connection:
-                    connection.send(Request("GET", f"{self._path}/events"), _SILENCE)
+                with self._transport._connect() as connection:
+                    connection.send(Request("GET", f"{self._path}/events"), _EVENT_STREAM_TIMEOUT)
                     halted = aborted = None
-                    has_ended = False
-                    while not has_ended:
-                        has_ended = connection.receive(_SILENCE)
-                        if self.is_over:
+                    stream_ended = False
+                    while not stream_ended:
+                        stream_ended = connection.receive(_EVENT_STREAM_TIMEOUT)
+                        if self.stopped:
                             return
-                        for event, reason in _events(connection.http):
+                        for event, reason in _take_events(connection.http):
                             if event == "halt":
                                 halted = reason or event
                             elif event == "abort":
                                 aborted = reason or event
                             elif event == "pause":
-                                # People are asked about its next call. What runs may go on.
+                                # New calls need approval, but running tools may continue.
                                 halted = None
                             elif event == "resume":
                                 halted = aborted = None
-                            self._note(aborted or halted)
-                        pause = 0.5
-            except Exception:
-                # Whatever it was, the next stream tells what stands.
-                pause = min(30.0, pause * uniform(1, 3))
-            sleep(pause)
+                            self._set_halted(aborted or halted)
+                        backoff = 0.5
+            except Exception:  # noqa: BLE001 (every failure is handled by reconnecting)
+                # No state is lost, because a new stream starts with the current state.
+                backoff = min(30.0, backoff * uniform(1, 3))
+            sleep(backoff)
 
 
-def _events(http: Http) -> Iterator[tuple[str, str | None]]:
-    """The events that have arrived whole, with their reasons."""
+def _take_events(http: HttpProtocol) -> Iterator[tuple[str, str | None]]:
+    """Removes the complete events from the response buffer, and yields their names and reasons."""
     if http.status and (http.status, http.content_type) != (200, "text/event-stream"):
-        raise Lost(f"no events: HTTP status {http.status}")
+        raise RetryableError(f"expected an event stream, got HTTP status {http.status}")
     while (end := http.body.find(b"\n\n")) >= 0:
         lines = http.body[:end].decode().splitlines()
         del http.body[: end + 2]
@@ -276,7 +339,7 @@ def _events(http: Http) -> Iterator[tuple[str, str | None]]:
 
 
 class BaseCall:
-    """A call that runs only where it may."""
+    """The state and methods that `Call` and `AsyncCall` share."""
 
     def __init__(
         self,
@@ -291,21 +354,26 @@ class BaseCall:
         model: str | None,
         estimated_tokens: int | None,
     ) -> None:
-        self._is_own = id is None
-        self.id = checked_id(id or new_id())
-        """Its name in the cluster: the one given, or that of the call which a person put in its place."""
-        self.params = copied(params)
-        """What was judged: run the tool with these."""
+        self._has_generated_id = id is None
+        self.id = validate_id(id or new_id())
+        """The call's ID. It changes to the successor's ID if an approver edits the parameters."""
+        self.params = copy_params(params)
+        """The authorized parameters, including an approver's edits. Run the tool with these."""
         self.verdict: Verdict | None = None
+        """The cluster's verdict, or `None` until one has been received."""
         self._session = session
-        self._asked: dict[str, Any] = {"tool": tool, "tags": tags, "follow_approval": follow_approval or None}
-        self._asked.update(model=model, estimated_tokens=estimated_tokens)
-        self._estimate = None if estimate is None else dollars(estimate)
-        self._wait = seconds(wait)
+        self._fields: dict[str, Any] = {
+            "tool": tool,
+            "tags": tags,
+            "follow_approval": follow_approval or None,
+        }
+        self._fields.update(model=model, estimated_tokens=estimated_tokens)
+        self._estimate = None if estimate is None else format_dollars(estimate)
+        self._wait = parse_wait(wait)
         self._outcome: dict[str, Any] = {"ok": True}
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.id} of {self._asked['tool']}>"
+        return f"<{type(self).__name__} {self.id} of {self._fields['tool']}>"
 
     def done(
         self,
@@ -320,121 +388,135 @@ class BaseCall:
         result: object = None,
         labels: Collection[str] = (),
     ) -> None:
-        """Notes how it ended, as `report` does; the last note is told when the block is left."""
-        self._outcome = outcome(ok, error, cost, tokens_in, tokens_out, tokens_cached, model, result, labels)
+        """Sets the outcome that is reported when the `with` block exits.
+
+        Calling this method is optional, and a later call replaces an earlier one. If the block
+        raises an exception, the call is reported as failed. The arguments and exceptions are those
+        of `Session.report`.
+        """
+        self._outcome = build_outcome(
+            ok, error, cost, tokens_in, tokens_out, tokens_cached, model, result, labels
+        )
 
     def _enter(self) -> Steps[None]:
         if self.verdict is not None and self.verdict.allowed:
-            raise unavailable("INVALID_REQUEST", "this call ran already: ask for another one")
-        self._span = Span(self._asked["tool"], self.id)
-        with self._span.asking():
-            yield from self._allow()
+            raise unavailable("INVALID_REQUEST", "this call has already run; create a new one")
+        self._span = Span(self._fields["tool"], self.id)
+        with self._span.authorizing():
+            yield from self._authorize()
 
-    def _allow(self) -> Steps[None]:
-        """Over once the call may run."""
+    def _authorize(self) -> Steps[None]:
+        """Returns if the tool may run, and raises `Denied` otherwise."""
         try:
-            verdict = yield from self._session._ask(self.id, self._wait, self._estimate, params=self.params, **self._asked)
+            verdict = yield from self._session._ask(
+                self.id, self._wait, self._estimate, params=self.params, **self._fields
+            )
         except BaseException as error:
-            # It may have been allowed, and its answer lost.
-            if not self._is_own:
-                self._session._was_unheard(self.id)
+            # The cluster may have allowed the call even though no response arrived.
+            if not self._has_generated_id:
+                self._session._mark_unanswered(self.id)
             elif self._session.id and isinstance(error, Unavailable):
-                # Nobody asks under this id again.
-                lost = {"ok": False, "error": "no answer came: it did not run", "cost": "0"}
-                self._session._hub._outbox.put(ended(self._session.id, self.id, lost))
+                # A generated ID is never retried, so release the budget hold if there is one.
+                not_run = {"ok": False, "error": "not run: no verdict was received", "cost": "0"}
+                self._session._transport._outbox.put(
+                    outcome_request(self._session.id, self.id, not_run)
+                )
             raise
         if successor := verdict.successor:
-            # A person put another call in the place of this one. That one is asked for, once, and nothing is asked after it.
+            # An approver edited the parameters. Submit the replacement call once, without waiting
+            # for another approval or following another successor.
             self.id, self.params = successor.request_id or new_id(), successor.params
             verdict = yield from self._session._ask(
-                self.id, None, self._estimate, params=self.params, nonce=successor.nonce, **self._asked
+                self.id,
+                None,
+                self._estimate,
+                params=self.params,
+                nonce=successor.nonce,
+                **self._fields,
             )
         self.verdict = verdict
-        self._span.decided(self.id, verdict)
+        self._span.record_verdict(self.id, verdict)
         if not verdict.allowed:
-            raise refusal(verdict)
-        if not self._is_own and not self._session._runs_now(verdict):
+            raise _denial_error(verdict)
+        if not self._has_generated_id and not self._session._claim_first_run(verdict):
             self.verdict = None
-            raise may_have_run(self.id)
-        lost = {"ok": False, "error": "the process ended while the tool ran"}
-        self._session._hub._outbox.prepare(ended(verdict.session, self.id, lost))
+            raise _may_have_run_error(self.id)
+        crashed = {"ok": False, "error": "the process exited while the tool was running"}
+        self._session._transport._outbox.write_ahead(
+            outcome_request(verdict.session, self.id, crashed)
+        )
 
-    def _leave(self, error: BaseException | None) -> None:
+    def _exit(self, error: BaseException | None) -> None:
+        """Reports the outcome and ends the span. `error` is the exception that the tool raised."""
         if error is not None:
-            # KeyboardInterrupt, CancelledError: nothing went wrong, somebody stopped it.
-            why = "".join(traceback.format_exception_only(error)) if isinstance(error, Exception) else "cancelled"
-            self._outcome |= {"ok": False, "error": plain(why.strip())}
+            # KeyboardInterrupt and CancelledError are not subclasses of Exception.
+            message = (
+                "".join(traceback.format_exception_only(error))
+                if isinstance(error, Exception)
+                else "cancelled"
+            )
+            self._outcome |= {"ok": False, "error": _sanitize_error(message.strip())}
         assert self.verdict is not None
         self._session._report(self.verdict.session, self.id, self._outcome)
         self._span.end(error, self._outcome["ok"])
 
 
-def told(callback: Callable[[str], object], reason: str) -> None:
-    """What fails in it is the program's own, and stops nothing here."""
-    try:
-        callback(reason)
-    except Exception:
-        log.exception("a callback of on_halt failed")
-
-
-def path(session: str) -> str:
-    return f"/v1/sessions/{quote(session, safe='')}"
-
-
-def _named(answer: Any) -> str:
-    return str(answer["session"])
-
-
-def ending(session: str) -> Request:
-    return Request("POST", f"{path(session)}/end")
-
-
-def ended(session: str, call: str, outcome: Mapping[str, Any]) -> Request:
-    return Request("POST", f"{path(session)}/calls/{quote(call, safe='')}/outcome", body=written(outcome))
-
-
 class Signature:
-    """The arguments of a function by their names, and back."""
+    """Converts between a guarded function's arguments and a call's named parameters."""
 
-    def __init__(self, function: Callable[..., Any], is_awaited: bool) -> None:
-        is_lazy = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-        if is_lazy or inspect.iscoroutinefunction(function) != is_awaited:
-            # It would run when it is reported already.
-            raise TypeError("a session of Haltgate guards plain functions, one of AsyncHaltgate async ones, none guards generators")
+    def __init__(self, function: Callable[..., Any], is_async: bool) -> None:
+        is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+        if is_generator or inspect.iscoroutinefunction(function) != is_async:
+            # The body of a generator or of an unawaited coroutine would run after its report.
+            raise TypeError(
+                "cannot guard this function: use Session.guard for regular functions and "
+                "AsyncSession.guard for async functions; generators are not supported"
+            )
         self._signature = inspect.signature(function)
 
-    def params(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    def to_params(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         return bound.arguments
 
-    def arguments(self, params: dict[str, Any]) -> inspect.BoundArguments:
+    def to_arguments(self, params: dict[str, Any]) -> inspect.BoundArguments:
         if unknown := params.keys() - self._signature.parameters.keys():
-            raise TypeError(f"a person put in arguments that the tool does not have: {', '.join(sorted(unknown))}")
+            names = ", ".join(sorted(unknown))
+            raise TypeError(f"an approver added parameters that the tool does not accept: {names}")
         return inspect.BoundArguments(self._signature, params)
 
 
-def refusal(verdict: Verdict) -> Denied:
-    kind = Held if verdict.verdict == "HITL" else Denied
-    return kind(
-        f"{verdict.message or verdict.reason} ({verdict.reason})",
-        reason=verdict.reason,
-        model_message=verdict.model_message,
-        verdict=verdict,
-    )
+def session_options(
+    key: str | None,
+    agent: str | None,
+    guard: str | None,
+    framework: str | None,
+    metadata: Mapping[str, str] | None,
+) -> dict[str, Any]:
+    """Returns the fields of a session registration request."""
+    return {
+        "session_key": key,
+        "agent": agent,
+        "guard": guard,
+        "framework": framework,
+        "metadata": metadata,
+    }
 
 
-def may_have_run(id: str) -> Unavailable:
-    """An agent that crashed as its tool ran leaves nothing else behind than that it was allowed."""
-    why = f"{id} was allowed before, so its tool may have run. Find out; if it did not, ask under a new id"
-    return Unavailable(
-        f"{why} (INVALID_REQUEST)",
-        reason="INVALID_REQUEST",
-        model_message="This call may have run before, and was not run again. Do not repeat it before you know; tell the user.",
-    )
+def session_path(session_id: str) -> str:
+    return f"/v1/sessions/{quote(session_id, safe='')}"
 
 
-def outcome(
+def end_request(session_id: str) -> Request:
+    return Request("POST", f"{session_path(session_id)}/end")
+
+
+def outcome_request(session_id: str, call_id: str, outcome: Mapping[str, Any]) -> Request:
+    path = f"{session_path(session_id)}/calls/{quote(call_id, safe='')}/outcome"
+    return Request("POST", path, body=encode_json(outcome))
+
+
+def build_outcome(
     ok: bool,
     error: str,
     cost: Money | None,
@@ -445,30 +527,62 @@ def outcome(
     result: object,
     labels: Collection[str],
 ) -> dict[str, Any]:
+    """Returns the fields of an outcome report."""
     return {
         "ok": ok,
-        "error": plain(error),
-        "cost": None if cost is None else dollars(cost),
+        "error": _sanitize_error(error),
+        "cost": None if cost is None else format_dollars(cost),
         "tokens_in": tokens_in,
         "tokens_out": tokens_out,
         "tokens_cached": tokens_cached or None,
         "labels": [labels] if isinstance(labels, str) else sorted(labels) or None,
         "model": model,
-        "result_hash": digest(result),
+        "result_hash": _hash_result(result),
     }
 
 
-def plain(text: str) -> str:
-    """What the cluster takes: at most 4,096 bytes, all of them UTF-8."""
+def _parse_session_id(body: Any) -> str:
+    return str(body["session"])
+
+
+def _denial_error(verdict: Verdict) -> Denied:
+    error_type = ApprovalPending if verdict.verdict == "HITL" else Denied
+    return error_type(
+        f"{verdict.message or verdict.reason} ({verdict.reason})",
+        reason=verdict.reason,
+        model_message=verdict.model_message,
+        verdict=verdict,
+    )
+
+
+def _may_have_run_error(id: str) -> Unavailable:
+    """Builds the error for a reused ID. After a crash, the earlier ALLOW is the only record."""
+    return Unavailable(
+        f"call {id} was already allowed, so the tool may have run; check whether it did, and if "
+        "not, retry with a new id (INVALID_REQUEST)",
+        reason="INVALID_REQUEST",
+        model_message="This call may have run already, so it was not run again. "
+        "Do not repeat it until you know whether it ran; tell the user.",
+    )
+
+
+def _sanitize_error(text: str) -> str:
+    """Fits an error message to the API's limit of 4,096 bytes of valid UTF-8."""
     return text.encode(errors="replace")[:4096].decode(errors="ignore")
 
 
-def digest(result: object) -> str | None:
-    """None where equal results need not look equal, as objects with addresses in their text."""
+def _hash_result(result: object) -> str | None:
+    """Returns the SHA-256 hash of a result, or `None` if it has no stable encoding.
+
+    There is no fallback to `repr`, whose output can contain memory addresses and so differ for
+    equal results.
+    """
     if result is None:
         return None
     try:
-        text = result if isinstance(result, bytes) else json.dumps(result, sort_keys=True).encode()
-    except Exception:
+        encoded = (
+            result if isinstance(result, bytes) else json.dumps(result, sort_keys=True).encode()
+        )
+    except Exception:  # noqa: BLE001 (a tool can return any object)
         return None
-    return hashlib.sha256(text).hexdigest()
+    return hashlib.sha256(encoded).hexdigest()

@@ -1,4 +1,7 @@
-"""Microsoft Agent Framework: `Agent(client, tools=…, middleware=[HaltgateMiddleware(session)])`."""
+"""The adapter for Microsoft Agent Framework.
+
+Usage: `Agent(client, tools=[...], middleware=[HaltgateMiddleware(session)])`.
+"""
 
 from __future__ import annotations
 
@@ -8,43 +11,62 @@ from typing import Any
 from agent_framework import FunctionInvocationContext, FunctionMiddleware
 from pydantic_core import to_jsonable_python
 
-from haltgate._adapter import AnySession, Estimate, Guard
+from haltgate._adapter import AnySession, Authorizer, Estimate
 from haltgate._core import Wait
 from haltgate.verdict import Denied
 
-_ALLOWED = "haltgate_allowed"
+_ALLOWED_PARAMS_KEY = "haltgate_allowed"
 
 
 class HaltgateMiddleware(FunctionMiddleware):
-    """Has each function tool of an agent ask before it runs. It should be the last middleware: a call that later ones
-    change, or run again, is refused.
+    """Middleware that authorizes each call to an agent's function tools.
 
-    `estimate`: dollars, or a function of tool and arguments. `wait`: how long a call waits for people; after that the model reads that
-    a person is asked.
+    Put it last in the middleware list. If later middleware changes a call's arguments or repeats
+    the call, that execution is refused.
     """
 
-    def __init__(self, session: AnySession, *, estimate: Estimate | None = None, wait: Wait | None = None) -> None:
-        self._guard = Guard(session, estimate, wait)
+    def __init__(
+        self, session: AnySession, *, estimate: Estimate | None = None, wait: Wait | None = None
+    ) -> None:
+        """Creates the middleware.
 
-    async def process(self, context: FunctionInvocationContext, call_next: Callable[[], Awaitable[None]]) -> None:
+        Args:
+            session: The session in which calls are authorized.
+            estimate: The expected cost of a call in US dollars.
+            wait: How long a call waits for an approver. After that, the model receives a message
+                that approval is pending.
+        """
+        self._authorizer = Authorizer(session, estimate, wait)
+
+    async def process(
+        self, context: FunctionInvocationContext, call_next: Callable[[], Awaitable[None]]
+    ) -> None:
         params = to_jsonable_python(context.arguments)
-        async with self._guard.awaited(context.function.name, params) as call:
+        async with self._authorizer.call_async(context.function.name, params) as call:
             if isinstance(call, Denied):
                 context.result = call.model_message
                 return
             if call.params != params:
-                # A person put others in.
+                # An approver edited the arguments.
                 context.arguments = call.params
-            context.metadata[_ALLOWED] = to_jsonable_python(call.params)
-            context.__class__ = _Watched
+            context.metadata[_ALLOWED_PARAMS_KEY] = to_jsonable_python(call.params)
+            context.__class__ = _CheckedContext
             await call_next()
             call.done(result=str(context.result))
 
 
-class _Watched(FunctionInvocationContext):
-    """One ALLOW, one run, with what was judged. A tool writes itself into its context as it starts: nothing else comes after all middleware."""
+class _CheckedContext(FunctionInvocationContext):
+    """A context that lets the tool run once per ALLOW, and only with the authorized arguments.
+
+    A tool assigns itself to `context.function` when it starts. That assignment is the only point
+    after all middleware at which the call can be checked.
+    """
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name == "function" and self.metadata.pop(_ALLOWED, None) != to_jsonable_python(self.arguments):
-            raise RuntimeError("Middleware after Haltgate's changed this call, or ran it again: put Haltgate's last.")
+        if name == "function" and self.metadata.pop(
+            _ALLOWED_PARAMS_KEY, None
+        ) != to_jsonable_python(self.arguments):
+            raise RuntimeError(
+                "Later middleware changed or repeated this call; put HaltgateMiddleware last."
+            )
         super().__setattr__(name, value)

@@ -1,4 +1,4 @@
-"""The client for asyncio: the names of `haltgate.client`, awaited."""
+"""The asyncio client, which mirrors the synchronous client in `haltgate.client`."""
 
 from __future__ import annotations
 
@@ -7,88 +7,60 @@ import functools
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from haltgate._core import Attempt, Money, Steps, Wait, closed
-from haltgate._http import Credentials, Endpoint, Http, Lost, Path, Reply, Request, check_node
+from haltgate._core import Attempt, Money, Steps, Wait, fail_closed
+from haltgate._http import (
+    Credentials,
+    Endpoint,
+    HttpProtocol,
+    Request,
+    Response,
+    StrPath,
+    verify_node_certificate,
+)
 from haltgate._outbox import log
-from haltgate._session import BaseCall, BaseSession, Signature
-from haltgate.client import Haltgate, environment, run
+from haltgate._session import BaseCall, BaseSession, Signature, session_options
+from haltgate.client import Haltgate, options_from_env
 from haltgate.verdict import Verdict
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-Hub = TypeVar("Hub", bound="AsyncHaltgate")
-
-
-class Stream:
-    """A connection of one event loop."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, http: Http) -> None:
-        self._reader, self._writer, self.http = reader, writer, http
-
-    @classmethod
-    async def open(cls, endpoint: Endpoint, credentials: Credentials, within: float) -> Stream:
-        opening = asyncio.ensure_future(
-            asyncio.open_unix_connection(endpoint.socket)
-            if endpoint.socket
-            else asyncio.open_connection(endpoint.host, endpoint.port, ssl=credentials.tls)
-        )
-        try:
-            # Until Python 3.12 wait_for may swallow a cancellation, and a tool would run that somebody has stopped.
-            await asyncio.wait({opening}, timeout=within)
-            if not opening.done():
-                raise TimeoutError("no connection in time")
-        finally:
-            opening.cancel()
-        reader, writer = opening.result()
-        stream = cls(reader, writer, Http(endpoint, credentials.headers))
-        try:
-            if not endpoint.socket:
-                check_node(writer.get_extra_info("peercert"))
-        except OSError:
-            stream.close()
-            raise
-        return stream
-
-    async def ask(self, request: Request, within: float) -> Reply:
-        end = asyncio.get_running_loop().call_later(within, self.close)
-        try:
-            self._writer.write(self.http.send(request))
-            while not self.http.receive(await self._reader.read(65536)):
-                pass
-        finally:
-            end.cancel()
-        return self.http.reply()
-
-    def close(self) -> None:
-        self._writer.transport.abort()
 
 
 class AsyncHaltgate:
-    """A cluster as one agent sees it, for any event loop. Reports, heartbeats and events have threads, so that a busy loop
-    delays none of them."""
+    """An asyncio client for a Haltgate cluster.
+
+    The client can be used from any event loop. Reports, heartbeats and halt events are handled on
+    background threads, so a busy loop does not delay them. As an async context manager, the client
+    calls `close` on exit.
+    """
 
     def __init__(
         self,
         endpoints: str | Sequence[str],
         *,
         api_key: str | None = None,
-        cert: Path | None = None,
-        key: Path | None = None,
-        ca: Path | None = None,
+        cert: StrPath | None = None,
+        key: StrPath | None = None,
+        ca: StrPath | None = None,
         timeout: float = 1.0,
-        journal: Path | None = None,
+        journal: StrPath | None = None,
     ) -> None:
-        """As `Haltgate`."""
-        self._hub = Haltgate(endpoints, api_key=api_key, cert=cert, key=key, ca=ca, timeout=timeout, journal=journal)
-        self._idle: dict[asyncio.AbstractEventLoop, dict[Endpoint, list[Stream]]] = {}
+        """Creates a client. The arguments and exceptions are those of `Haltgate`."""
+        self._transport = Haltgate(
+            endpoints, api_key=api_key, cert=cert, key=key, ca=ca, timeout=timeout, journal=journal
+        )
+        self._idle: dict[asyncio.AbstractEventLoop, dict[Endpoint, list[_AsyncConnection]]] = {}
 
     @classmethod
-    def from_env(cls, *, timeout: float = 1.0, journal: Path | None = None) -> AsyncHaltgate:
-        """As `Haltgate.from_env`."""
-        return cls(**environment(), timeout=timeout, journal=journal)
+    def from_env(cls, *, timeout: float = 1.0, journal: StrPath | None = None) -> AsyncHaltgate:
+        """Creates a client from environment variables. See `Haltgate.from_env`."""
+        return cls(**options_from_env(), timeout=timeout, journal=journal)
 
     def session(
         self,
@@ -99,24 +71,25 @@ class AsyncHaltgate:
         framework: str | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> AsyncSession:
-        """One run. Whoever names the same `key` again, on any machine, goes on with the same session."""
-        return AsyncSession(self, run(key, agent, guard, framework, metadata))
+        """Returns a session for one run of an agent. See `Haltgate.session`."""
+        return AsyncSession(self, session_options(key, agent, guard, framework, metadata))
 
-    async def close(self, within: float = 2.0) -> None:
-        """As `Haltgate.close`."""
-        for idle in self._streams().values():
+    async def close(self, timeout: float = 2.0) -> None:
+        """Waits up to `timeout` seconds for queued reports to be sent. See `Haltgate.close`."""
+        for idle in self._pool().values():
             while idle:
                 idle.pop().close()
-        await asyncio.to_thread(self._hub.close, within)
+        await asyncio.to_thread(self._transport.close, timeout)
 
-    async def __aenter__(self: Hub) -> Hub:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def _run(self, steps: Steps[T]) -> T:
-        with closed(steps):
+        """Executes `steps` to completion on the running event loop, and returns their result."""
+        with fail_closed(steps):
             try:
                 step = next(steps)
                 while True:
@@ -125,48 +98,116 @@ class AsyncHaltgate:
                         step = next(steps)
                         continue
                     try:
-                        reply = await self._exchange(step)
-                    except Exception as error:
+                        response = await self._exchange(step)
+                    except Exception as error:  # noqa: BLE001 (the generator handles it)
                         step = steps.throw(error)
                     else:
-                        step = steps.send(reply)
-            except StopIteration as end:
-                value: T = end.value
+                        step = steps.send(response)
+            except StopIteration as stop:
+                value: T = stop.value
                 return value
 
-    async def _exchange(self, attempt: Attempt) -> Reply:
-        idle = self._streams().setdefault(attempt.endpoint, [])
-        stream = idle.pop() if idle else await Stream.open(attempt.endpoint, self._hub._credentials, attempt.to_connect())
+    async def _exchange(self, attempt: Attempt) -> Response:
+        """Performs one attempt on a pooled connection. Test doubles override this method."""
+        idle = self._pool().setdefault(attempt.endpoint, [])
+        if idle:
+            connection = idle.pop()
+        else:
+            connection = await _AsyncConnection.open(
+                attempt.endpoint, self._transport._credentials, attempt.time_to_connect()
+            )
         try:
-            reply = await stream.ask(attempt.request, attempt.to_answer())
+            response = await connection.exchange(attempt.request, attempt.time_to_respond())
         except BaseException:
-            # Those that waited beside it are most likely lost, too.
-            for lost in [stream, *idle]:
-                lost.close()
+            # The other idle connections to this endpoint are probably broken too.
+            for broken in [connection, *idle]:
+                broken.close()
             idle.clear()
             raise
-        if stream.http.next():
-            idle.append(stream)
+        if connection.http.try_reuse():
+            idle.append(connection)
         else:
-            stream.close()
-        return reply
+            connection.close()
+        return response
 
-    def _streams(self) -> dict[Endpoint, list[Stream]]:
-        """Those that wait for a request of the running loop."""
+    def _pool(self) -> dict[Endpoint, list[_AsyncConnection]]:
+        """Returns the idle connections of the running event loop."""
         loop = asyncio.get_running_loop()
         if loop not in self._idle:
-            # What is left of a loop that has ended is closed by being forgotten.
-            self._idle = {loop: {}, **{other: idle for other, idle in self._idle.items() if not other.is_closed()}}
+            # Drop the pools of closed loops. Garbage collection closes their connections.
+            self._idle = {
+                loop: {},
+                **{other: idle for other, idle in self._idle.items() if not other.is_closed()},
+            }
         return self._idle[loop]
 
 
 class AsyncSession(BaseSession):
-    """A session whose calls ask first. `report` and `end` only queue what they say, and are not awaited."""
+    """One run of an agent, for asyncio. Create it with `AsyncHaltgate.session`.
 
-    def __init__(self, client: AsyncHaltgate, run: Mapping[str, Any]) -> None:
-        super().__init__(client._hub, run)
+    It behaves like `Session`, but is used with `async with`. `report` and `end` only queue a
+    request, so they are not coroutines.
+    """
+
+    def __init__(self, client: AsyncHaltgate, options: Mapping[str, Any]) -> None:
+        super().__init__(client._transport, options)
         self._run = client._run
-        self._telling: set[asyncio.Task[None]] = set()
+        self._callback_tasks: set[asyncio.Task[None]] = set()
+
+    def call(
+        self,
+        tool: str,
+        params: Mapping[str, Any],
+        *,
+        id: str | None = None,
+        estimate: Money | None = None,
+        wait: Wait | None = None,
+        tags: Mapping[str, str] | None = None,
+        model: str | None = None,
+        estimated_tokens: int | None = None,
+        follow_approval: bool = False,
+    ) -> AsyncCall:
+        """Returns an async context manager that runs its block only if the call is allowed.
+
+        The arguments and exceptions are those of `Session.call`.
+        """
+        return AsyncCall(
+            self, tool, params, id, estimate, wait, tags, follow_approval, model, estimated_tokens
+        )
+
+    def guard(
+        self,
+        tool: str | None = None,
+        *,
+        estimate: Money | Callable[..., Money] | None = None,
+        wait: Wait | None = None,
+    ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Awaitable[R]]]:
+        """Returns a decorator that wraps every invocation of an async function in `call`.
+
+        The arguments are those of `Session.guard`.
+
+        Raises:
+            TypeError: The decorator is applied to a regular function or a generator.
+        """
+
+        def decorator(function: Callable[P, Awaitable[R]]) -> Callable[P, Awaitable[R]]:
+            signature = Signature(function, is_async=True)
+
+            @functools.wraps(function)
+            async def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+                price = estimate(*args, **kwargs) if callable(estimate) else estimate
+                params = signature.to_params(args, kwargs)
+                async with self.call(
+                    tool or function.__name__, params, estimate=price, wait=wait
+                ) as call:
+                    bound = signature.to_arguments(call.params)
+                    result = await function(*bound.args, **bound.kwargs)
+                    call.done(result=result)
+                    return result
+
+            return wrapper
+
+        return decorator
 
     async def ask(
         self,
@@ -182,97 +223,124 @@ class AsyncSession(BaseSession):
         dry_run: bool = False,
         follow_approval: bool = False,
     ) -> Verdict:
-        """As `Session.ask`."""
-        asked = {"tool": tool, "params": dict(params), "tags": tags, "model": model, "estimated_tokens": estimated_tokens}
+        """Requests a verdict and returns it. See `Session.ask`."""
+        fields = {
+            "tool": tool,
+            "params": dict(params),
+            "tags": tags,
+            "model": model,
+            "estimated_tokens": estimated_tokens,
+        }
         flags = {"dry_run": dry_run or None, "follow_approval": follow_approval or None}
-        return await self._run(self._ask(id, wait, estimate, **asked, **flags))
-
-    def call(
-        self,
-        tool: str,
-        params: Mapping[str, Any],
-        *,
-        id: str | None = None,
-        estimate: Money | None = None,
-        wait: Wait | None = None,
-        tags: Mapping[str, str] | None = None,
-        model: str | None = None,
-        estimated_tokens: int | None = None,
-        follow_approval: bool = False,
-    ) -> AsyncCall:
-        """As `Session.call`, with `async with`."""
-        return AsyncCall(self, tool, params, id, estimate, wait, tags, follow_approval, model, estimated_tokens)
-
-    def guard(
-        self, tool: str | None = None, *, estimate: Money | Callable[..., Money] | None = None, wait: Wait | None = None
-    ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Awaitable[R]]]:
-        """As `Session.guard`, for an async function."""
-
-        def guarded(function: Callable[P, Awaitable[R]]) -> Callable[P, Awaitable[R]]:
-            signature = Signature(function, is_awaited=True)
-
-            @functools.wraps(function)
-            async def run(*args: P.args, **kwargs: P.kwargs) -> R:
-                price = estimate(*args, **kwargs) if callable(estimate) else estimate
-                params = signature.params(args, kwargs)
-                async with self.call(tool or function.__name__, params, estimate=price, wait=wait) as call:
-                    bound = signature.arguments(call.params)
-                    result = await function(*bound.args, **bound.kwargs)
-                    call.done(result=result)
-                    return result
-
-            return run
-
-        return guarded
+        return await self._run(self._ask(id, wait, estimate, **fields, **flags))
 
     def on_halt(self, callback: Callable[[str], object]) -> None:
-        """As `Session.on_halt`, but in the event loop that runs now, so it may cancel tasks. It may be async."""
+        """Registers a callback for when the session is halted. See `Session.on_halt`.
+
+        The callback runs on the event loop from which it was registered, so it can cancel tasks.
+
+        Args:
+            callback: A regular or async function that receives the reason for the halt.
+
+        Raises:
+            RuntimeError: No event loop is running.
+        """
         loop = asyncio.get_running_loop()
 
-        async def tell(reason: str) -> None:
+        async def run_callback(reason: str) -> None:
             try:
-                answer = callback(reason)
-                if inspect.isawaitable(answer):
-                    await answer
-            except Exception:
-                log.exception("a callback of on_halt failed")
+                result = callback(reason)
+                if inspect.isawaitable(result):
+                    await result
+            except Exception:  # noqa: BLE001 (a failing callback must not stop the others)
+                log.exception("an on_halt callback raised an exception")
 
-        def begin(reason: str) -> None:
-            # The loop itself would forget it.
-            task = loop.create_task(tell(reason))
-            self._telling.add(task)
-            task.add_done_callback(self._telling.discard)
+        def start_task(reason: str) -> None:
+            # The event loop keeps only weak references to tasks.
+            task = loop.create_task(run_callback(reason))
+            self._callback_tasks.add(task)
+            task.add_done_callback(self._callback_tasks.discard)
 
         def listener(reason: str) -> None:
-            # What it would stop has ended with its loop.
+            # If the loop is closed, it has no tasks left to stop.
             with suppress(RuntimeError):
-                loop.call_soon_threadsafe(begin, reason)
+                loop.call_soon_threadsafe(start_task, reason)
 
-        self._listen(listener)
+        self._add_halt_listener(listener)
 
-    async def __aenter__(self) -> AsyncSession:
+    async def __aenter__(self) -> Self:
         await self._run(self._open())
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._leave()
+        self._exit()
 
 
 class AsyncCall(BaseCall):
-    """What `AsyncSession.call` gives."""
+    """One tool call, as an async context manager. Create it with `AsyncSession.call`."""
 
     _session: AsyncSession
 
-    async def _begin(self) -> AsyncCall:
+    async def _begin(self) -> Self:
         await self._session._run(self._enter())
         return self
 
-    async def __aenter__(self) -> AsyncCall:
+    async def __aenter__(self) -> Self:
         await self._begin()
-        self._running = self._span.current()
-        self._running.__enter__()
+        self._span_context = self._span.current()
+        self._span_context.__enter__()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._leave(error)
-        self._running.__exit__(None, None, None)
+        self._exit(error)
+        self._span_context.__exit__(None, None, None)
+
+
+class _AsyncConnection:
+    """A connection to one node that belongs to one event loop. Timeouts are in seconds."""
+
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, http: HttpProtocol
+    ) -> None:
+        self._reader, self._writer, self.http = reader, writer, http
+
+    @classmethod
+    async def open(
+        cls, endpoint: Endpoint, credentials: Credentials, timeout: float
+    ) -> _AsyncConnection:
+        connecting = asyncio.ensure_future(
+            asyncio.open_unix_connection(endpoint.socket)
+            if endpoint.socket
+            else asyncio.open_connection(endpoint.host, endpoint.port, ssl=credentials.tls)
+        )
+        try:
+            # Before Python 3.12, asyncio.wait_for can swallow a cancellation, which would let a
+            # canceled task run its tool.
+            await asyncio.wait({connecting}, timeout=timeout)
+            if not connecting.done():
+                raise TimeoutError("the connection attempt timed out")
+        finally:
+            connecting.cancel()
+        reader, writer = connecting.result()
+        connection = cls(reader, writer, HttpProtocol(endpoint, credentials.headers))
+        try:
+            if not endpoint.socket:
+                verify_node_certificate(writer.get_extra_info("peercert"))
+        except OSError:
+            connection.close()
+            raise
+        return connection
+
+    async def exchange(self, request: Request, timeout: float) -> Response:
+        """Sends a request and waits for the complete response. A timeout closes the connection."""
+        timer = asyncio.get_running_loop().call_later(timeout, self.close)
+        try:
+            self._writer.write(self.http.encode(request))
+            while not self.http.receive(await self._reader.read(65536)):
+                pass
+        finally:
+            timer.cancel()
+        return self.http.take_response()
+
+    def close(self) -> None:
+        self._writer.transport.abort()

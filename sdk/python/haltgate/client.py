@@ -1,66 +1,86 @@
-"""The blocking client: `Haltgate`, its sessions and their calls."""
+"""The synchronous client."""
 
 from __future__ import annotations
 
-import atexit
 import functools
 import inspect
 import os
-import random
-import sys
 import threading
-import time
-import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from typing import Any, ParamSpec, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from haltgate._core import Attempt, Cluster, Money, Steps, Wait, closed
-from haltgate._http import Connection, Credentials, Endpoint, Lost, Path, Reply, Request
-from haltgate._outbox import Outbox
-from haltgate._session import BaseCall, BaseSession, Signature, told
+from haltgate._core import Cluster, Money, Wait
+from haltgate._http import Credentials, StrPath
+from haltgate._outbox import log
+from haltgate._session import BaseCall, BaseSession, Signature, session_options
+from haltgate._transport import Transport
 from haltgate.verdict import Verdict
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 P = ParamSpec("P")
 R = TypeVar("R")
-T = TypeVar("T")
-Hub = TypeVar("Hub", bound="Haltgate")
 
 
-class Haltgate:
-    """A cluster as one agent sees it. Threads share it, and forked processes may go on with it."""
+class Haltgate(Transport):
+    """A synchronous client for a Haltgate cluster.
+
+    Create one client and keep it for the life of the process. Threads can share it, and a forked
+    child can continue to use it. As a context manager, it calls `close` on exit.
+    """
 
     def __init__(
         self,
         endpoints: str | Sequence[str],
         *,
         api_key: str | None = None,
-        cert: Path | None = None,
-        key: Path | None = None,
-        ca: Path | None = None,
+        cert: StrPath | None = None,
+        key: StrPath | None = None,
+        ca: StrPath | None = None,
         timeout: float = 1.0,
-        journal: Path | None = None,
+        journal: StrPath | None = None,
     ) -> None:
-        """`endpoints`: https:// addresses of nodes, or unix:// and the path of a node's socket, in a list or with commas between them.
+        """Creates a client. Connections are opened when they are first needed.
 
-        `api_key`, or `cert` with its `key`, say who asks; `ca` is the authority of the nodes' certificates, where it is not one
-        that this machine trusts. `timeout`: seconds for a decision, over all nodes; each has a quarter of it to answer, and a
-        longer one makes a kill switch that much slower where a node hangs. `journal`: a folder in which reports outlive a crash.
+        Args:
+            endpoints: The URLs of the nodes, as a sequence or a comma-separated string. Each is
+                `https://HOST:PORT`, or `unix:///PATH` for a node's Unix socket.
+            api_key: The agent's API key. Either `api_key` or `cert` is required, and a Unix socket
+                requires `api_key`.
+            cert: The path of a PEM client certificate.
+            key: The path of the client certificate's private key, which must not be encrypted.
+            ca: The path of the PEM certificate of the CA that issued the nodes' certificates. The
+                default is the system's trust store.
+            timeout: The time limit for obtaining a verdict, in seconds, including retries on other
+                nodes. Each attempt waits for a response for a quarter of this time. A longer
+                timeout accepts an older ALLOW from a stalled node, which delays the kill switch.
+            journal: A directory in which to store unsent reports. After a crash, the next client
+                that uses the directory sends them. This option is not available on Windows.
+
+        Raises:
+            ValueError: An endpoint is invalid, or the credentials are missing or malformed.
+            OSError: A certificate or key cannot be loaded, or the journal cannot be created.
         """
-        self._cluster = Cluster(endpoints, timeout)
-        self._credentials = Credentials(api_key, cert, key, ca)
-        if not api_key and any(endpoint.socket for endpoint in self._cluster.endpoints):
-            raise ValueError("a socket needs an api_key: no certificate is shown there")
-        self._journal = journal
-        self._start()
-        if journal:
-            _ = self._outbox
-        _clients.add(self)
+        cluster = Cluster(endpoints, timeout)
+        credentials = Credentials(api_key, cert, key, ca)
+        if not api_key and any(endpoint.socket for endpoint in cluster.endpoints):
+            raise ValueError("a unix:// endpoint requires api_key, because it does not use TLS")
+        super().__init__(cluster, credentials, journal)
 
     @classmethod
-    def from_env(cls, *, timeout: float = 1.0, journal: Path | None = None) -> Haltgate:
-        """By HALTGATE_URL; HALTGATE_API_KEY, or HALTGATE_CERT and HALTGATE_KEY; HALTGATE_CA."""
-        return cls(**environment(), timeout=timeout, journal=journal)
+    def from_env(cls, *, timeout: float = 1.0, journal: StrPath | None = None) -> Haltgate:
+        """Creates a client from environment variables.
+
+        `HALTGATE_URL` lists the endpoints, and `HALTGATE_CA` is the path of the CA certificate.
+        The client authenticates with `HALTGATE_API_KEY` if it is set, and otherwise with
+        `HALTGATE_CERT` and `HALTGATE_KEY`. The arguments are those of the constructor.
+
+        Raises:
+            ValueError: `HALTGATE_URL` is not set, or a variable is invalid.
+            OSError: A certificate or key cannot be loaded, or the journal cannot be created.
+        """
+        return cls(**options_from_env(), timeout=timeout, journal=journal)
 
     def session(
         self,
@@ -71,100 +91,124 @@ class Haltgate:
         framework: str | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> Session:
-        """One run. Whoever names the same `key` again, on any machine, goes on with the same session."""
-        return Session(self, run(key, agent, guard, framework, metadata))
+        """Returns a session for one run of an agent, without contacting the cluster.
 
-    def close(self, within: float = 2.0) -> None:
-        """Waits until all is reported, or so many seconds. A process that ends does so by itself."""
-        if self._sending:
-            self._sending.flush(within)
-        for endpoint in list(self._idle):
-            self._forget(endpoint)
+        Args:
+            key: A name for the run. Using the same key again, on any machine, resumes the session
+                if it has not ended. The default is a new session.
+            agent: The name of the agent. It can be omitted if the credentials belong to one agent.
+            guard: The name of a guard to apply in addition to those of the agent and its
+                organization.
+            framework: The name of the agent framework. It is informational only.
+            metadata: Up to 32 key-value pairs to store with the session.
+        """
+        return Session(self, session_options(key, agent, guard, framework, metadata))
 
-    def __enter__(self: Hub) -> Hub:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _start(self) -> None:
-        """What a process has for itself. After a fork the parent's connections, locks and reports are left alone."""
-        self._cluster.start()
-        self._idle: dict[Endpoint, list[Connection]] = {}
-        self._sending: Outbox | None = None
-        # Handlers of signals report, too.
-        self._starting = threading.RLock()
-
-    @property
-    def _outbox(self) -> Outbox:
-        with self._starting:
-            if self._sending is None:
-                self._sending = Outbox(self._send, self._journal)
-                # A child of multiprocessing ends without atexit.
-                process: Any = sys.modules.get("multiprocessing")
-                if process and process.parent_process():
-                    process.util.Finalize(None, _last, exitpriority=0)
-            return self._sending
-
-    def _send(self, request: Request) -> None:
-        self._run(self._cluster.ask(request, lambda answer: None))
-
-    def _run(self, steps: Steps[T]) -> T:
-        with closed(steps):
-            try:
-                step = next(steps)
-                while True:
-                    if not isinstance(step, Attempt):
-                        time.sleep(step)
-                        step = next(steps)
-                        continue
-                    try:
-                        reply = self._exchange(step)
-                    except Exception as error:
-                        step = steps.throw(error)
-                    else:
-                        step = steps.send(reply)
-            except StopIteration as end:
-                value: T = end.value
-                return value
-
-    def _exchange(self, attempt: Attempt) -> Reply:
-        idle = self._idle.setdefault(attempt.endpoint, [])
-        try:
-            connection = idle.pop()
-        except IndexError:
-            connection = Connection(attempt.endpoint, self._credentials, attempt.to_connect())
-        try:
-            reply = connection.ask(attempt.request, attempt.to_answer())
-        except BaseException:
-            # Those that waited beside it are most likely lost, too.
-            connection.close()
-            self._forget(attempt.endpoint)
-            raise
-        if connection.http.next():
-            idle.append(connection)
-        else:
-            connection.close()
-        return reply
-
-    def _forget(self, endpoint: Endpoint) -> None:
-        for connection in self._idle.pop(endpoint, []):
-            connection.close()
-
-    @contextmanager
-    def _connect(self) -> Iterator[Connection]:
-        """A connection of its own to any node."""
-        connection = Connection(random.choice(self._cluster.endpoints), self._credentials, self._cluster.timeout)
-        try:
-            yield connection
-        finally:
-            connection.close()
-
 
 class Session(BaseSession):
-    """A session whose calls ask first."""
+    """One run of an agent. Create it with `Haltgate.session`.
 
-    _hub: Haltgate
+    The session opens when its `with` block is entered or when it makes its first call. A background
+    thread then keeps it alive and watches for halts. Threads can share a session.
+
+    Leaving the `with` block ends the session, unless the session has a key and one of its calls is
+    waiting for approval. It then stays open, so that a later run with the same key can resume it.
+    """
+
+    def call(
+        self,
+        tool: str,
+        params: Mapping[str, Any],
+        *,
+        id: str | None = None,
+        estimate: Money | None = None,
+        wait: Wait | None = None,
+        tags: Mapping[str, str] | None = None,
+        model: str | None = None,
+        estimated_tokens: int | None = None,
+        follow_approval: bool = False,
+    ) -> Call:
+        """Returns a context manager that runs its block only if the cluster allows the call.
+
+        Entering the `with` block requests a verdict, and leaving it reports the outcome. Nothing is
+        checked if the result is not used in a `with` statement. Inside the block, run the tool with
+        `call.params`, because an approver may have edited the parameters.
+
+        Args:
+            tool: The name of the tool.
+            params: The tool's arguments. They must be JSON-serializable.
+            id: An idempotency key of 1 to 64 visible ASCII characters. Requests with the same ID in
+                a session are one call, which is decided, charged and run at most once, even across
+                processes. The default is a random ID.
+            estimate: The expected cost in US dollars, which is reserved from the budget until the
+                outcome is reported. If it is omitted, the guard determines the amount.
+            wait: How long to wait for an approver if the call needs approval. The default is not
+                to wait.
+            tags: Up to 32 key-value pairs that policy rules can match.
+            model: The name of the model that the call uses, for policy rules and meters.
+            estimated_tokens: The number of tokens that the call is expected to use.
+            follow_approval: Whether an approval of the same tool and parameters in this session
+                also authorizes this call, once. Set it if a retry cannot use the same `id`.
+
+        Raises:
+            Denied: The cluster denied the call.
+            ApprovalPending: The call needs approval, and no approver decided within `wait`.
+            Unavailable: No valid verdict arrived in time, the request was invalid, or `id` was
+                already allowed and the tool may have run.
+            TypeError: `estimate` is not a `str` or `Decimal`.
+            ValueError: `id`, `estimate` or `wait` is invalid.
+        """
+        return Call(
+            self, tool, params, id, estimate, wait, tags, follow_approval, model, estimated_tokens
+        )
+
+    def guard(
+        self,
+        tool: str | None = None,
+        *,
+        estimate: Money | Callable[..., Money] | None = None,
+        wait: Wait | None = None,
+    ) -> Callable[[Callable[P, R]], Callable[P, R]]:
+        """Returns a decorator that wraps every invocation of a function in `call`.
+
+        The function's arguments, including defaults, become the call's parameters by name. The
+        function receives JSON copies of them, so a tuple arrives as a list. The decorated function
+        raises the same exceptions as `call`.
+
+        Args:
+            tool: The name of the tool. The default is the name of the function.
+            estimate: The expected cost in US dollars, or a callable that computes it from the
+                function's arguments.
+            wait: How long to wait for an approver if a call needs approval.
+
+        Raises:
+            TypeError: The decorator is applied to an async function or a generator.
+        """
+
+        def decorator(function: Callable[P, R]) -> Callable[P, R]:
+            signature = Signature(function, is_async=False)
+
+            @functools.wraps(function)
+            def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+                price = estimate(*args, **kwargs) if callable(estimate) else estimate
+                params = signature.to_params(args, kwargs)
+                with self.call(
+                    tool or function.__name__, params, estimate=price, wait=wait
+                ) as call:
+                    bound = signature.to_arguments(call.params)
+                    result = function(*bound.args, **bound.kwargs)
+                    call.done(result=result)
+                    return result
+
+            return wrapper
+
+        return decorator
 
     def ask(
         self,
@@ -180,133 +224,108 @@ class Session(BaseSession):
         dry_run: bool = False,
         follow_approval: bool = False,
     ) -> Verdict:
-        """May this call run? Whoever runs it says so with `report(verdict.request_id, …)`.
+        """Requests a verdict and returns it, without raising an exception for DENY or HITL.
 
-        `id` names the call: asked again by the same one, it is the same call, decided and charged once. `estimate`: dollars. `wait`:
-        how long to wait for people where they are asked (`"5m"`, or seconds). `follow_approval` is for callers that cannot repeat an id.
+        This is the low-level alternative to `call`, and it takes the same arguments. Run the tool
+        only if `verdict.allowed` is true, and then pass `verdict.request_id` to `report`. Unlike
+        `call`, this method does not submit a successor and does not prevent a second run with the
+        same `id`; check `verdict.replayed` for that.
 
-        Raises Unavailable where there is no valid answer, and nothing for a verdict.
+        Args:
+            dry_run: Evaluate the call without recording it. A dry run never returns ALLOW.
+
+        Raises:
+            Unavailable: No valid verdict arrived in time, or the request was invalid.
+            TypeError: `estimate` is not a `str` or `Decimal`.
+            ValueError: `id`, `estimate` or `wait` is invalid.
         """
-        asked = {"tool": tool, "params": dict(params), "tags": tags, "model": model, "estimated_tokens": estimated_tokens}
+        fields = {
+            "tool": tool,
+            "params": dict(params),
+            "tags": tags,
+            "model": model,
+            "estimated_tokens": estimated_tokens,
+        }
         flags = {"dry_run": dry_run or None, "follow_approval": follow_approval or None}
-        return self._hub._run(self._ask(id, wait, estimate, **asked, **flags))
-
-    def call(
-        self,
-        tool: str,
-        params: Mapping[str, Any],
-        *,
-        id: str | None = None,
-        estimate: Money | None = None,
-        wait: Wait | None = None,
-        tags: Mapping[str, str] | None = None,
-        model: str | None = None,
-        estimated_tokens: int | None = None,
-        follow_approval: bool = False,
-    ) -> Call:
-        """`with s.call("pay", {"amount": 5}) as call:` runs its block only where the call may, and reports how it ended.
-
-        Raises Denied, Held while a person is asked, Unavailable where there is no valid answer. The arguments are those of `ask`.
-        """
-        return Call(self, tool, params, id, estimate, wait, tags, follow_approval, model, estimated_tokens)
-
-    def guard(
-        self, tool: str | None = None, *, estimate: Money | Callable[..., Money] | None = None, wait: Wait | None = None
-    ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-        """Has a function ask before each call. Its arguments by name are the params; `estimate` may be a function of them."""
-
-        def guarded(function: Callable[P, R]) -> Callable[P, R]:
-            signature = Signature(function, is_awaited=False)
-
-            @functools.wraps(function)
-            def run(*args: P.args, **kwargs: P.kwargs) -> R:
-                price = estimate(*args, **kwargs) if callable(estimate) else estimate
-                params = signature.params(args, kwargs)
-                with self.call(tool or function.__name__, params, estimate=price, wait=wait) as call:
-                    bound = signature.arguments(call.params)
-                    result = function(*bound.args, **bound.kwargs)
-                    call.done(result=result)
-                    return result
-
-            return run
-
-        return guarded
+        return self._transport._run(self._ask(id, wait, estimate, **fields, **flags))
 
     def on_halt(self, callback: Callable[[str], object]) -> None:
-        """Calls it with the reason, in a thread of its own, once the session, its agent, its organization or everything is halted; or at
-        once, where that is so already. Again only after a release. What it raises is logged."""
+        """Registers a callback for when the session is halted.
+
+        The halt can apply to the session, its agent, its organization or the whole cluster. The
+        callback runs on a new thread, once for each halt, and immediately if the session is already
+        halted. Exceptions from the callback are logged and ignored.
+
+        Args:
+            callback: A function that receives the reason for the halt.
+
+        Raises:
+            TypeError: `callback` is an async function.
+        """
         if inspect.iscoroutinefunction(callback):
-            raise TypeError("nobody would await it: an async callback needs a session of AsyncHaltgate")
+            raise TypeError("Session.on_halt cannot await an async callback; use AsyncHaltgate")
+
+        def run_callback(reason: str) -> None:
+            try:
+                callback(reason)
+            except Exception:  # noqa: BLE001 (a failing callback must not stop the others)
+                log.exception("an on_halt callback raised an exception")
 
         def listener(reason: str) -> None:
             try:
-                threading.Thread(target=told, args=(callback, reason), name="haltgate-halt", daemon=True).start()
+                threading.Thread(
+                    target=run_callback, args=(reason,), name="haltgate-halt", daemon=True
+                ).start()
             except RuntimeError:
-                # There are no more threads, and it is needed now.
-                told(callback, reason)
+                # No thread can be started, and a halt is too urgent to postpone.
+                run_callback(reason)
 
-        self._listen(listener)
+        self._add_halt_listener(listener)
 
-    def __enter__(self) -> Session:
-        self._hub._run(self._open())
+    def __enter__(self) -> Self:
+        self._transport._run(self._open())
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._leave()
+        self._exit()
 
 
 class Call(BaseCall):
-    """What `Session.call` gives."""
+    """One tool call, as a context manager. Create it with `Session.call`."""
 
-    _session: Session
-
-    def _begin(self) -> Call:
-        self._session._hub._run(self._enter())
+    def _begin(self) -> Self:
+        self._session._transport._run(self._enter())
         return self
 
-    def __enter__(self) -> Call:
+    def __enter__(self) -> Self:
         self._begin()
-        self._running = self._span.current()
-        self._running.__enter__()
+        self._span_context = self._span.current()
+        self._span_context.__enter__()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._leave(error)
-        self._running.__exit__(None, None, None)
+        self._exit(error)
+        self._span_context.__exit__(None, None, None)
 
 
-def environment() -> dict[str, Any]:
+def options_from_env() -> dict[str, Any]:
+    """Returns the client's constructor arguments from the `HALTGATE_*` environment variables."""
     url = os.environ.get("HALTGATE_URL")
     if not url:
-        raise ValueError("HALTGATE_URL is not set: it names the nodes, such as https://haltgate.example:8443")
-    names = {"api_key": "HALTGATE_API_KEY", "cert": "HALTGATE_CERT", "key": "HALTGATE_KEY", "ca": "HALTGATE_CA"}
+        raise ValueError(
+            "HALTGATE_URL is not set; set it to a node's URL, such as https://HOST:8443"
+        )
+    variables = {
+        "api_key": "HALTGATE_API_KEY",
+        "cert": "HALTGATE_CERT",
+        "key": "HALTGATE_KEY",
+        "ca": "HALTGATE_CA",
+    }
     if os.environ.get("HALTGATE_API_KEY"):
-        # Whoever has an operator's certificate for the command line is no operator here.
-        del names["cert"], names["key"]
-    return {"endpoints": url, **{name: os.environ.get(variable) or None for name, variable in names.items()}}
-
-
-def run(
-    key: str | None, agent: str | None, guard: str | None, framework: str | None, metadata: Mapping[str, str] | None
-) -> dict[str, Any]:
-    return {"session_key": key, "agent": agent, "guard": guard, "framework": framework, "metadata": metadata}
-
-
-# Those that have something to say stay until it is said.
-_clients: weakref.WeakSet[Haltgate] = weakref.WeakSet()
-
-
-def _forked() -> None:
-    for client in _clients:
-        client._start()
-
-
-@atexit.register
-def _last() -> None:
-    until = time.monotonic() + 2
-    for client in list(_clients):
-        client.close(until - time.monotonic())
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forked)
+        # The same shell may have an operator's certificate set for the CLI. The agent must not
+        # present that certificate.
+        del variables["cert"], variables["key"]
+    return {
+        "endpoints": url,
+        **{name: os.environ.get(variable) or None for name, variable in variables.items()},
+    }

@@ -1,4 +1,7 @@
-"""CrewAI: `with guard(session): crew.kickoff()`."""
+"""The adapter for CrewAI.
+
+Usage: `with guard(session): crew.kickoff()`.
+"""
 
 from __future__ import annotations
 
@@ -16,50 +19,74 @@ from haltgate._core import Wait
 from haltgate.client import Call, Session
 from haltgate.verdict import Denied
 
-# CrewAI runs the tool where a hook raises, and does not where it returns False. So one hook asks, and a second one, which has no
-# code that could fail, returns False unless the first came to its end.
+# CrewAI runs the tool if a hook raises an exception, and blocks it if a hook returns False. To fail
+# closed, the adapter uses two hooks. The first authorizes the call and sets this attribute as its
+# last step. The second only reads the attribute, so it cannot fail, and it returns False unless the
+# first hook completed.
 _MAY_RUN = "haltgate_may_run"
 setattr(ToolCallHookContext, _MAY_RUN, False)
-_check = attrgetter(_MAY_RUN)
+_may_run_hook = attrgetter(_MAY_RUN)
 
-# What the model reads where a tool raised, or another hook blocked it; nothing else says so.
-_FAILED = "Error executing tool", "I encountered an error while trying to use the tool", "Tool execution blocked by hook"
+# CrewAI signals that a tool failed or was blocked only by starting its result with one of these.
+_FAILURE_PREFIXES = (
+    "Error executing tool",
+    "I encountered an error while trying to use the tool",
+    "Tool execution blocked by hook",
+)
 
-# Hooks are the process's: two guards would ask twice about each call.
-_one = threading.Lock()
+# CrewAI's hooks are global to the process, so two guards would authorize every call twice.
+_guard_lock = threading.Lock()
 
 
-def guard(session: Session, *, estimate: _adapter.Estimate | None = None, wait: Wait | None = None) -> AbstractContextManager[object, None]:
-    """Has each tool that agents of this process call ask before it runs: from now on, until its `with` ends. There can be one guard at a time.
+def guard(
+    session: Session, *, estimate: _adapter.Estimate | None = None, wait: Wait | None = None
+) -> AbstractContextManager[object, None]:
+    """Authorizes every CrewAI tool call in this process until the returned context manager exits.
 
-    `estimate`: dollars, or a function of tool and arguments. `wait`: how long a call waits for people; after that the model reads that
-    a person is asked.
+    The hooks are installed immediately. Only one guard can be active in a process at a time.
+
+    Args:
+        session: The session in which calls are authorized. `AsyncSession` is not supported.
+        estimate: The expected cost of a call in US dollars.
+        wait: How long a call waits for an approver. After that, the model receives a message that
+            approval is pending.
+
+    Raises:
+        RuntimeError: Another guard is active. The context manager also raises this error on exit if
+            other code removed its hooks.
     """
-    if not _one.acquire(blocking=False):
-        raise RuntimeError("this process has a guard already: CrewAI's hooks cannot tell two apart")
+    if not _guard_lock.acquire(blocking=False):
+        raise RuntimeError(
+            "a CrewAI guard is already active; a process can have only one at a time"
+        )
     hooks = _Hooks(session, estimate, wait)
-    # At once: whoever forgets `with` is guarded for good.
+    # Register the hooks now, so that tools are guarded even if the caller forgets `with`.
     register(InterceptionPoint.PRE_TOOL_CALL, hooks.before)
-    register(InterceptionPoint.PRE_TOOL_CALL, _check)
+    register(InterceptionPoint.PRE_TOOL_CALL, _may_run_hook)
     register(InterceptionPoint.POST_TOOL_CALL, hooks.after)
-    block: ExitStack[None] = ExitStack()
-    block.callback(_leave, hooks)
-    return block
+    stack: ExitStack[None] = ExitStack()
+    stack.callback(_uninstall, hooks)
+    return stack
 
 
-def _leave(hooks: _Hooks) -> None:
+def _uninstall(hooks: _Hooks) -> None:
     unregister(InterceptionPoint.PRE_TOOL_CALL, hooks.before)
-    gone = not unregister(InterceptionPoint.PRE_TOOL_CALL, _check)
+    was_removed = not unregister(InterceptionPoint.PRE_TOOL_CALL, _may_run_hook)
     unregister(InterceptionPoint.POST_TOOL_CALL, hooks.after)
-    _one.release()
-    if gone:
-        raise RuntimeError("somebody removed Haltgate's hook while it was needed: tools may have run unasked")
+    _guard_lock.release()
+    if was_removed:
+        raise RuntimeError("Haltgate's CrewAI hook was removed, so tools may have run unguarded")
 
 
-class _Hooks(_adapter.Guard):
-    def __init__(self, session: Session, estimate: _adapter.Estimate | None, wait: Wait | None) -> None:
+class _Hooks(_adapter.Authorizer):
+    """The hooks that authorize a call before it runs and report its outcome afterward."""
+
+    def __init__(
+        self, session: Session, estimate: _adapter.Estimate | None, wait: Wait | None
+    ) -> None:
         super().__init__(session, estimate, wait)
-        # By the arguments' dict, which is all that both hooks see of one call; kept, so that its id stays its own.
+        # Calls are keyed by the identity of their arguments dict, which is the only object that
+        # both hooks receive. The value keeps the dict alive so that its id is not reused.
         self._calls: dict[int, tuple[dict[str, Any], Call | Denied]] = {}
 
     def before(self, context: ToolCallHookContext) -> None:
@@ -69,57 +96,71 @@ class _Hooks(_adapter.Guard):
         if isinstance(call, Denied):
             return
         if call.params != args:
-            # A person put others in. The tool gets this very dict.
+            # An approver edited the arguments. The tool receives this dict, so update it in place.
             args.clear()
             args.update(call.params)
         if context.tool:
-            context.tool.func = _Once(context.tool.func)
-        context.tool_input = _fixed(args)
+            context.tool.func = _RunOnce(context.tool.func)
+        context.tool_input = _read_only(args)
         setattr(context, _MAY_RUN, None)
 
     def after(self, context: ToolCallHookContext) -> str | None:
-        """Also called where the tool did not run: what is returned is what the model reads."""
+        """Reports an allowed call, or returns the message for the model if the call was denied."""
         _, call = self._calls.pop(id(context.tool_input), (None, None))
         if isinstance(call, Denied):
             return call.model_message
         if call:
             result = context.tool_result or ""
-            failed = result.lstrip().startswith(_FAILED)
+            failed = result.lstrip().startswith(_FAILURE_PREFIXES)
             call.done(ok=not failed, error=result if failed else "", result=result)
-            _adapter.end(call)
+            _adapter.finish(call)
         return None
 
 
 def _abort(*_: Any, **__: Any) -> NoReturn:
-    raise HookAborted("A hook changed what Haltgate was asked about: register it before the guard.")
+    raise HookAborted("A hook changed authorized arguments; register it before Haltgate's guard.")
 
 
-def _unchanging(kind: type, *changes: str) -> Any:
-    refused = dict.fromkeys(("__setitem__", "__delitem__", "clear", "pop", *changes), _abort)
-    # A copy is its maker's own.
-    return type(kind.__name__, (kind,), {**refused, "__reduce_ex__": lambda self, _: (kind, (kind(self),))})
+def _read_only_type(base: type, *mutators: str) -> Any:
+    """Returns a subclass of `base` whose mutating methods abort the tool call."""
+    overrides = dict.fromkeys(("__setitem__", "__delitem__", "clear", "pop", *mutators), _abort)
+    # Copies have the base type and can be modified.
+    return type(
+        base.__name__,
+        (base,),
+        {**overrides, "__reduce_ex__": lambda self, _: (base, (base(self),))},
+    )
 
 
-_Dict = _unchanging(dict, "__ior__", "popitem", "setdefault", "update")
-_List = _unchanging(list, "__iadd__", "__imul__", "append", "extend", "insert", "remove", "reverse", "sort")
+_ReadOnlyDict = _read_only_type(dict, "__ior__", "popitem", "setdefault", "update")
+_ReadOnlyList = _read_only_type(
+    list, "__iadd__", "__imul__", "append", "extend", "insert", "remove", "reverse", "sort"
+)
 
 
-def _fixed(value: Any) -> Any:
-    """What later hooks see in the place of the tool's own arguments: whoever changes it blocks the call."""
+def _read_only(value: Any) -> Any:
+    """Returns a read-only copy of the arguments for later hooks. Modifying it blocks the call."""
     if isinstance(value, dict):
-        return _Dict({name: _fixed(member) for name, member in value.items()})
-    return _List(map(_fixed, value)) if isinstance(value, list) else value
+        return _ReadOnlyDict({name: _read_only(member) for name, member in value.items()})
+    return _ReadOnlyList(map(_read_only, value)) if isinstance(value, list) else value
 
 
-class _Once:
-    """One ALLOW, one run. For models without tool calls of their own CrewAI runs a tool that fails again and again."""
+class _RunOnce:
+    """Wraps a tool's function so that it runs at most once per ALLOW.
+
+    If the model has no native tool calling, CrewAI retries a failed tool without calling the hooks.
+    """
 
     def __init__(self, function: Callable[..., Any]) -> None:
-        self._function: Callable[..., Any] = function._function if isinstance(function, _Once) else function
+        self._function: Callable[..., Any] = (
+            function._function if isinstance(function, _RunOnce) else function
+        )
         self._has_run = False
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if self._has_run:
-            raise RuntimeError("The tool failed. It runs again only where Haltgate is asked again.")
+            raise RuntimeError(
+                "The tool failed. Retrying it requires a new call that Haltgate allows."
+            )
         self._has_run = True
         return self._function(*args, **kwargs)

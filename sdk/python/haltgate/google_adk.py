@@ -1,4 +1,7 @@
-"""Google ADK: `Runner(…, plugins=[HaltgatePlugin(session)])`."""
+"""The adapter for the Google Agent Development Kit (ADK).
+
+Usage: `App(..., plugins=[HaltgatePlugin(session)])`.
+"""
 
 from __future__ import annotations
 
@@ -10,65 +13,91 @@ from google.adk.tools.base_tool import BaseTool
 from google.adk.tools.tool_context import ToolContext
 
 from haltgate import _adapter
-from haltgate._adapter import AnyCall, AnySession, Estimate, Guard
-from haltgate._core import Wait, copied
+from haltgate._adapter import AnyCall, AnySession, Authorizer, Estimate
+from haltgate._core import Wait, copy_params
 from haltgate.verdict import Denied
 
-_ALLOWED = "_haltgate_allowed"
+_ALLOWED_PARAMS_ATTRIBUTE = "_haltgate_allowed"
 
 
 class HaltgatePlugin(BasePlugin):
-    """Has each tool of a runner's agents ask before it runs. It should be the last plugin: a call whose arguments
-    are changed after it is refused.
+    """A plugin that authorizes each tool call of an app's agents.
 
-    `estimate`: dollars, or a function of tool and arguments. `wait`: how long a call waits for people; after that the model reads that
-    a person is asked.
+    Put it last in the plugin list. If a later plugin or an agent's callback changes a call's
+    arguments, the call is refused.
     """
 
-    def __init__(self, session: AnySession, *, estimate: Estimate | None = None, wait: Wait | None = None) -> None:
+    def __init__(
+        self, session: AnySession, *, estimate: Estimate | None = None, wait: Wait | None = None
+    ) -> None:
+        """Creates the plugin.
+
+        Args:
+            session: The session in which calls are authorized.
+            estimate: The expected cost of a call in US dollars.
+            wait: How long a call waits for an approver. After that, the model receives a message
+                that approval is pending.
+        """
         super().__init__(name="haltgate")
-        self._guard = Guard(session, estimate, wait)
-        # Each call has a context of its own; kept, so that its id stays its own.
+        self._authorizer = Authorizer(session, estimate, wait)
+        # Calls are keyed by the identity of their context. The value keeps the context alive so
+        # that its id is not reused.
         self._calls: dict[int, tuple[ToolContext, AnyCall]] = {}
 
     async def before_tool_callback(
         self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: ToolContext
     ) -> dict[str, Any] | None:
-        call = await self._guard.begin_awaited(tool.name, tool_args)
+        call = await self._authorizer.begin_async(tool.name, tool_args)
         if isinstance(call, Denied):
             return {"error": call.model_message}
         self._calls[id(tool_context)] = tool_context, call
         if call.params != tool_args:
-            # A person put others in. The tool gets this very dict.
+            # An approver edited the arguments. The tool receives this dict, so update it in place.
             tool_args.clear()
             tool_args.update(call.params)
-        setattr(tool_context, _ALLOWED, copied(call.params))
-        # An agent's own callbacks come after all plugins.
+        setattr(tool_context, _ALLOWED_PARAMS_ATTRIBUTE, copy_params(call.params))
+        # An agent's callbacks run after all plugins, so the final check must be the last of them.
         if isinstance(agent := tool_context._invocation_context.agent, LlmAgent):
-            others = [callback for callback in agent.canonical_before_tool_callbacks if callback is not _unchanged]
-            agent.before_tool_callback = [*others, _unchanged]
+            others = [
+                callback
+                for callback in agent.canonical_before_tool_callbacks
+                if callback is not _check_args_unchanged
+            ]
+            agent.before_tool_callback = [*others, _check_args_unchanged]
         return None
 
     async def after_tool_callback(
-        self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: ToolContext, result: dict[str, Any]
+        self,
+        *,
+        tool: BaseTool,
+        tool_args: dict[str, Any],
+        tool_context: ToolContext,
+        result: dict[str, Any],
     ) -> None:
-        self._end(tool_context, None, result)
+        self._finish(tool_context, None, result)
 
     async def on_tool_error_callback(
-        self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: ToolContext, error: BaseException
+        self,
+        *,
+        tool: BaseTool,
+        tool_args: dict[str, Any],
+        tool_context: ToolContext,
+        error: BaseException,
     ) -> None:
-        self._end(tool_context, error, None)
+        self._finish(tool_context, error, None)
 
-    def _end(self, context: ToolContext, error: BaseException | None, result: Any) -> None:
-        # Also called where the tool did not run.
+    def _finish(self, context: ToolContext, error: BaseException | None, result: Any) -> None:
+        # ADK also calls the callbacks for tools that did not run.
         _, call = self._calls.pop(id(context), (None, None))
         if call:
             call.done(result=result)
-            _adapter.end(call, error)
+            _adapter.finish(call, error)
 
 
-def _unchanged(tool: BaseTool, args: dict[str, Any], tool_context: ToolContext) -> dict[str, Any] | None:
-    # The agent may be of a runner without the plugin, too.
-    if getattr(tool_context, _ALLOWED, args) != args:
-        return {"error": "A callback changed what Haltgate was asked about, so it did not run."}
+def _check_args_unchanged(
+    tool: BaseTool, args: dict[str, Any], tool_context: ToolContext
+) -> dict[str, Any] | None:
+    # The attribute is missing if the agent is also used by a runner without this plugin.
+    if getattr(tool_context, _ALLOWED_PARAMS_ATTRIBUTE, args) != args:
+        return {"error": "The tool did not run: a callback changed its authorized arguments."}
     return None

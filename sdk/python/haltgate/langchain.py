@@ -1,4 +1,7 @@
-"""LangChain and LangGraph: `create_agent(model, tools, middleware=[HaltgateMiddleware(session)])`."""
+"""The adapter for LangChain and LangGraph.
+
+Usage: `create_agent(model, tools, middleware=[HaltgateMiddleware(session)])`.
+"""
 
 from __future__ import annotations
 
@@ -13,69 +16,111 @@ from langchain_core.tools import BaseTool
 from langgraph.types import Command, interrupt
 from pydantic import PrivateAttr
 
-from haltgate._adapter import AnySession, Estimate, Guard
+from haltgate._adapter import AnySession, Authorizer, Estimate
 from haltgate._core import Wait
-from haltgate.verdict import Denied, Held
+from haltgate.verdict import ApprovalPending, Denied
 
 Result = ToolMessage | Command[Any]
 
 
 class HaltgateMiddleware(AgentMiddleware[Any, Any]):
-    """Has every tool of an agent ask before it runs.
+    """Middleware that authorizes each tool call of an agent.
 
-    `estimate`: dollars, or a function of tool and arguments. `wait`: how long a call waits for people. After that the model reads that a
-    person is asked; with `suspend` the graph is interrupted instead, and `Command(resume=True)` asks again.
-
-    In a graph of your own: `ToolNode(tools, wrap_tool_call=guard.wrap_tool_call, awrap_tool_call=guard.awrap_tool_call)`.
+    It can have any position in the middleware list. In a custom graph, pass its `wrap_tool_call`
+    and `awrap_tool_call` methods to `ToolNode`.
     """
 
     def __init__(
-        self, session: AnySession, *, estimate: Estimate | None = None, wait: Wait | None = None, suspend: bool = False
+        self,
+        session: AnySession,
+        *,
+        estimate: Estimate | None = None,
+        wait: Wait | None = None,
+        suspend: bool = False,
     ) -> None:
-        super().__init__()
-        self._guard, self._suspend = Guard(session, estimate, wait), suspend
+        """Creates the middleware.
 
-    def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Result]) -> Result:
-        return handler(self._guarded(request)) if request.tool else _unknown(request)
+        Args:
+            session: The session in which calls are authorized.
+            estimate: The expected cost of a call in US dollars.
+            wait: How long a call waits for an approver. After that, the model receives a message
+                that approval is pending.
+            suspend: Interrupt the graph instead if approval is still pending after `wait`. This
+                requires a checkpointer. Resuming with `Command(resume=True)` requests a new
+                verdict.
+        """
+        super().__init__()
+        self._authorizer, self._suspend = Authorizer(session, estimate, wait), suspend
+
+    def wrap_tool_call(
+        self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Result]
+    ) -> Result:
+        return (
+            handler(self._with_guarded_tool(request))
+            if request.tool
+            else _unknown_tool_error(request)
+        )
 
     async def awrap_tool_call(
         self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[Result]]
     ) -> Result:
-        return await handler(self._guarded(request)) if request.tool else _unknown(request)
+        return (
+            await handler(self._with_guarded_tool(request))
+            if request.tool
+            else _unknown_tool_error(request)
+        )
 
-    def _guarded(self, request: ToolCallRequest) -> ToolCallRequest:
-        # The tool itself asks: middleware after this one may change its arguments, or run it twice.
+    def _with_guarded_tool(self, request: ToolCallRequest) -> ToolCallRequest:
+        # Authorization happens inside the tool, because later middleware can change the arguments
+        # or run the tool twice.
         assert request.tool
-        return request.override(tool=_Asking(request.tool, _hidden(request), self._guard, self._suspend))
+        return request.override(
+            tool=_GuardedTool(
+                request.tool, _injected_names(request), self._authorizer, self._suspend
+            )
+        )
 
 
-class _Asking(BaseTool):
-    """A tool that runs only where it may."""
+class _GuardedTool(BaseTool):
+    """A wrapper that runs a tool only if Haltgate allows the call."""
 
     _tool: BaseTool = PrivateAttr()
-    _hidden: frozenset[str] = PrivateAttr()
-    _guard: Guard = PrivateAttr()
+    _injected_names: frozenset[str] = PrivateAttr()
+    _authorizer: Authorizer = PrivateAttr()
     _suspend: bool = PrivateAttr()
 
-    def __init__(self, tool: BaseTool, hidden: frozenset[str], guard: Guard, suspend: bool) -> None:
+    def __init__(
+        self, tool: BaseTool, injected_names: frozenset[str], authorizer: Authorizer, suspend: bool
+    ) -> None:
         super().__init__(name=tool.name, description=tool.description, args_schema=tool.args_schema)
-        self._tool, self._hidden, self._guard, self._suspend = tool, hidden, guard, suspend
+        self._tool, self._injected_names, self._authorizer, self._suspend = (
+            tool,
+            injected_names,
+            authorizer,
+            suspend,
+        )
 
     def invoke(self, input: Any, config: Any = None, **kwargs: Any) -> Any:
         params, injected = self._split(input)
-        with self._guard.call(self.name, params) as call:
+        with self._authorizer.call(self.name, params) as call:
             if isinstance(call, Denied):
-                return self._refused(input, call) or self.invoke(input, config, **kwargs)
-            result = self._tool.invoke({**input, "args": {**call.params, **injected}}, config, **kwargs)
+                return self._handle_denial(input, call) or self.invoke(input, config, **kwargs)
+            result = self._tool.invoke(
+                {**input, "args": {**call.params, **injected}}, config, **kwargs
+            )
             call.done(**_outcome(result))
             return result
 
     async def ainvoke(self, input: Any, config: Any = None, **kwargs: Any) -> Any:
         params, injected = self._split(input)
-        async with self._guard.awaited(self.name, params) as call:
+        async with self._authorizer.call_async(self.name, params) as call:
             if isinstance(call, Denied):
-                return self._refused(input, call) or await self.ainvoke(input, config, **kwargs)
-            result = await self._tool.ainvoke({**input, "args": {**call.params, **injected}}, config, **kwargs)
+                return self._handle_denial(input, call) or await self.ainvoke(
+                    input, config, **kwargs
+                )
+            result = await self._tool.ainvoke(
+                {**input, "args": {**call.params, **injected}}, config, **kwargs
+            )
             call.done(**_outcome(result))
             return result
 
@@ -83,33 +128,50 @@ class _Asking(BaseTool):
         raise NotImplementedError
 
     def _split(self, input: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-        """What is judged, and what LangGraph puts in: state, store, runtime."""
+        """Separates the model's arguments from those that LangGraph injects, such as the state."""
         args = input["args"].items()
-        judged = {name: value for name, value in args if name not in self._hidden}
-        return judged, {name: value for name, value in args if name in self._hidden}
+        params = {name: value for name, value in args if name not in self._injected_names}
+        return params, {name: value for name, value in args if name in self._injected_names}
 
-    def _refused(self, input: Any, denied: Denied) -> ToolMessage | None:
-        """What the model reads. None after an interrupt: people may have decided."""
-        if self._suspend and isinstance(denied, Held) and denied.verdict is not None:
+    def _handle_denial(self, input: Any, denied: Denied) -> ToolMessage | None:
+        """Returns the message for the model, or `None` to retry after the graph has resumed."""
+        if self._suspend and isinstance(denied, ApprovalPending) and denied.verdict is not None:
             approval = denied.verdict.approval
-            interrupt({"type": "tool_approval", "tool": self.name, "approval": approval and approval.id})
+            interrupt(
+                {"type": "tool_approval", "tool": self.name, "approval": approval and approval.id}
+            )
             return None
-        return ToolMessage(denied.model_message, name=self.name, tool_call_id=input["id"], status="error")
+        return ToolMessage(
+            denied.model_message, name=self.name, tool_call_id=input["id"], status="error"
+        )
 
 
-def _hidden(request: ToolCallRequest) -> frozenset[str]:
-    """The parameters that the model neither sees nor gave."""
+def _injected_names(request: ToolCallRequest) -> frozenset[str]:
+    """Returns the names of the injected parameters, which the model neither sees nor supplies."""
     tool = request.tool
     assert tool
     function = getattr(tool, "func", None) or getattr(tool, "coroutine", None) or tool._run
-    return frozenset(inspect.signature(function).parameters.keys() - tool.args.keys() - request.tool_call["args"].keys())
+    return frozenset(
+        inspect.signature(function).parameters.keys()
+        - tool.args.keys()
+        - request.tool_call["args"].keys()
+    )
 
 
 def _outcome(result: Any) -> dict[str, Any]:
-    return {"ok": result.status != "error", "result": result.content} if isinstance(result, ToolMessage) else {}
+    return (
+        {"ok": result.status != "error", "result": result.content}
+        if isinstance(result, ToolMessage)
+        else {}
+    )
 
 
-def _unknown(request: ToolCallRequest) -> ToolMessage:
-    # Middleware after this one could bring a tool that nobody asked about.
+def _unknown_tool_error(request: ToolCallRequest) -> ToolMessage:
+    # Reject the call here, because later middleware could supply an unguarded tool.
     name = request.tool_call["name"]
-    return ToolMessage(f"{name} is not a tool of this agent.", name=name, tool_call_id=request.tool_call["id"], status="error")
+    return ToolMessage(
+        f"{name} is not a tool of this agent.",
+        name=name,
+        tool_call_id=request.tool_call["id"],
+        status="error",
+    )

@@ -1,4 +1,7 @@
-"""OpenAI Agents SDK: `Runner.run(guard(agent, session), …)`."""
+"""The adapter for the OpenAI Agents SDK.
+
+Usage: `Runner.run(guard(agent, session), ...)`.
+"""
 
 from __future__ import annotations
 
@@ -20,44 +23,75 @@ AnyAgent = TypeVar("AnyAgent", bound=Agent[Any])
 
 
 def guard(
-    agent: AnyAgent, session: AnySession, *, estimate: Estimate | None = None, wait: Wait | None = None, unasked: Collection[str] = ()
+    agent: AnyAgent,
+    session: AnySession,
+    *,
+    estimate: Estimate | None = None,
+    wait: Wait | None = None,
+    unguarded: Collection[str] = (),
 ) -> AnyAgent:
-    """A copy of the agent whose function tools, MCP servers' too, ask before they run; and so for the agents that it hands off to.
+    """Returns a copy of `agent` that authorizes each call to its function tools and MCP tools.
 
-    `estimate`: dollars, or a function of tool and arguments. `wait`: how long a call waits for people; after that the model reads that
-    a person is asked. `unasked`: names of other tools (`web_search`, `hosted_mcp`, `shell`, …) that may run all the same. Nobody can be
-    asked about those, so a run with one that is not named here fails.
+    Agents that it hands off to are guarded in the same way. The original agent is not changed and
+    remains unguarded. A run fails with `UserError` if the agent has a tool that cannot be guarded
+    and is not listed in `unguarded`, or if it uses an unguarded agent as a tool.
+
+    Args:
+        agent: The agent to copy.
+        session: The session in which calls are authorized.
+        estimate: The expected cost of a call in US dollars.
+        wait: How long a call waits for an approver. After that, the model receives a message that
+            approval is pending.
+        unguarded: The names of tools that Haltgate cannot intercept and that may run anyway, such
+            as `web_search`, `hosted_mcp` or `shell`.
     """
-    return _Guard(session, estimate, wait, unasked).agent(agent)
+    return _AgentWrapper(session, estimate, wait, unguarded).agent(agent)
 
 
-class _Guard(_adapter.Guard):
-    def __init__(self, session: AnySession, estimate: Estimate | None, wait: Wait | None, unasked: Collection[str]) -> None:
+class _AgentWrapper(_adapter.Authorizer):
+    """Creates guarded copies of agents, tools and handoffs."""
+
+    def __init__(
+        self,
+        session: AnySession,
+        estimate: Estimate | None,
+        wait: Wait | None,
+        unguarded: Collection[str],
+    ) -> None:
         super().__init__(session, estimate, wait)
-        self._unasked = unasked
-        # With the originals, so that no id is given again.
+        self._unguarded = unguarded
+        # Maps an agent's id to the agent and its copy. Keeping the original alive prevents its id
+        # from being reused.
         self._agents: dict[int, tuple[Agent[Any], Agent[Any]]] = {}
 
     def agent(self, agent: AnyAgent) -> AnyAgent:
-        if isinstance(agent, _Guarded):
+        if isinstance(agent, _GuardedAgent):
             return agent
         if id(agent) not in self._agents:
             guarded = copy.copy(agent)
-            guarded.__class__ = type(type(agent).__name__, (_Guarded, type(agent)), {"_haltgate": self})
-            # Agents may hand off to each other in a circle.
+            guarded.__class__ = type(
+                type(agent).__name__, (_GuardedAgent, type(agent)), {"_haltgate": self}
+            )
+            # Handoffs can form a cycle, so each agent is copied only once.
             self._agents[id(agent)] = agent, guarded
             guarded.handoffs = list(agent.handoffs)
         return cast(AnyAgent, self._agents[id(agent)][1])
 
     def tool(self, tool: Tool) -> Tool:
         if isinstance(tool, FunctionTool):
-            if tool._is_agent_tool and not isinstance(tool._agent_instance, _Guarded):
-                raise UserError(f"{tool.name} is an agent that asks nobody: use guard(agent, session).as_tool(…)")
+            if tool._is_agent_tool and not isinstance(tool._agent_instance, _GuardedAgent):
+                raise UserError(
+                    f"the tool {tool.name} is an unguarded agent; "
+                    "create it with guard(agent, session).as_tool(...)"
+                )
             guarded = copy.copy(tool)
-            guarded.on_invoke_tool = _Asking(self, tool)
+            guarded.on_invoke_tool = _GuardedInvoker(self, tool)
             return guarded
-        if tool.name not in self._unasked:
-            raise UserError(f"Haltgate cannot be asked about {tool.name}: take it out, or name it in guard(…, unasked=…)")
+        if tool.name not in self._unguarded:
+            raise UserError(
+                f"Haltgate cannot guard the tool {tool.name}; "
+                "remove it, or list it in guard(..., unguarded=[...])"
+            )
         return tool
 
     def handoff(self, handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any] | Handoff[Any, Any]:
@@ -69,43 +103,47 @@ class _Guard(_adapter.Guard):
         async def invoke(context: RunContextWrapper[Any], input: str) -> Any:
             return self.agent(await handoff.on_invoke_handoff(context, input))
 
-        setattr(invoke, "haltgate", self)
+        vars(invoke)["haltgate"] = self  # Marks the handoff as guarded.
         return dataclasses.replace(handoff, on_invoke_handoff=invoke)
 
 
-class _Guarded(Agent[Any]):
-    _haltgate: ClassVar[_Guard]
+class _GuardedAgent(Agent[Any]):
+    """A mixin that guards an agent's handoffs and tools whenever the SDK reads them."""
+
+    _haltgate: ClassVar[_AgentWrapper]
 
     def __getattribute__(self, name: str) -> Any:
-        found = super().__getattribute__(name)
+        value = super().__getattribute__(name)
         if name == "handoffs":
-            # At each look, since they may come later: appended, as those in a circle are, or with a clone, whose list is another's.
-            guarded = [self._haltgate.handoff(handoff) for handoff in found]
-            if any(new is not old for new, old in zip(guarded, found)):
-                found = self.handoffs = guarded
-        return found
+            # Guard on every access, because handoffs can be appended later (as in a cycle) or
+            # replaced by `clone`. The list may belong to the caller, so it is not modified.
+            guarded = [self._haltgate.handoff(handoff) for handoff in value]
+            if any(new is not old for new, old in zip(guarded, value)):
+                value = self.handoffs = guarded
+        return value
 
     async def get_all_tools(self, run_context: RunContextWrapper[Any]) -> list[Tool]:
-        # Asked for at each turn: here are the tools of MCP servers, too, and those that were added meanwhile.
+        # The SDK calls this on every turn, so it covers MCP tools and tools that were added later.
         return [self._haltgate.tool(tool) for tool in await super().get_all_tools(run_context)]
 
 
-class _Asking:
-    """What a tool does when it is called."""
+class _GuardedInvoker:
+    """An `on_invoke_tool` callback that runs the tool only if Haltgate allows the call."""
 
-    def __init__(self, guard: _Guard, tool: FunctionTool) -> None:
-        self._guard, self._tool = guard, tool
+    def __init__(self, authorizer: _AgentWrapper, tool: FunctionTool) -> None:
+        self._authorizer, self._tool = authorizer, tool
 
     async def __call__(self, context: ToolContext[Any], input: str) -> Any:
         try:
             params = json.loads(input or "{}")
         except ValueError:
-            return f"{self._tool.name} did not run: its arguments are not JSON."
-        async with self._guard.awaited(self._tool.name, params) as call:
+            return f"{self._tool.name} did not run: its arguments are not valid JSON."
+        async with self._authorizer.call_async(self._tool.name, params) as call:
             if isinstance(call, Denied):
                 return call.model_message
             result = await self._tool.on_invoke_tool(context, json.dumps(call.params))
-            # The SDK makes text for the model of what a tool raises, and notes only here that it did.
+            # The SDK converts a tool's exception to text for the model. This private attribute is
+            # the only indication that the tool failed.
             failed = getattr(context, "_function_tool_default_failure_handled", False)
             call.done(ok=not failed, error=str(result) if failed else "", result=result)
             return result

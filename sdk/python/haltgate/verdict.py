@@ -1,4 +1,4 @@
-"""What Haltgate said about a tool call, as a value and as exceptions."""
+"""Verdicts, and the exceptions that are raised when a tool must not run."""
 
 from __future__ import annotations
 
@@ -7,77 +7,116 @@ from typing import Any, Literal, NoReturn
 
 
 @dataclass(frozen=True, slots=True)
+class Verdict:
+    """The cluster's decision about one tool call.
+
+    Run the tool only if `allowed` is true. Using a verdict itself as a Boolean raises `TypeError`,
+    so that `if verdict:` cannot run a denied call by mistake.
+    """
+
+    verdict: Literal["ALLOW", "DENY", "HITL"]
+    """The decision. `HITL` (human in the loop) means that the call needs approval."""
+    reason: str
+    """A stable, machine-readable code, such as `budget_exhausted` or `policy:no-refunds`."""
+    message: str
+    """An explanation for human readers."""
+    model_message: str
+    """The text to give the model instead of a tool result. Empty if the call is allowed."""
+    request_id: str
+    """The call's ID. Pass it to `Session.report` after the tool has run."""
+    session: str
+    """The ID of the session that the call belongs to."""
+    approval: Approval | None = None
+    """The approval request for this call, if there is one."""
+    successor: Successor | None = None
+    """The replacement call, if an approver edited the parameters."""
+    budget_remaining: str | None = None
+    """The remaining budget in US dollars, or `None` if the budget is unlimited."""
+    retry_after_ms: int = 0
+    """The delay in milliseconds after which a retry may succeed, or 0 if it is unknown."""
+    warnings: tuple[str, ...] = ()
+    """Warnings for the agent, such as the names of limits that are nearly exhausted."""
+    blocked_by: str | None = None
+    """The scope of the halt, guard or budget that denied the call, such as `org/acme`."""
+    ticket: str | None = field(default=None, repr=False)
+    """A signed, single-use authorization to execute the call, if the guard issues tickets."""
+    audit_sequence: str | None = None
+    """The sequence number of the audit log entry that records this verdict."""
+    replayed: bool = False
+    """Whether an earlier request with this ID got the same verdict, so the tool may have run."""
+
+    @property
+    def allowed(self) -> bool:
+        """Whether the verdict is ALLOW."""
+        return self.verdict == "ALLOW"
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("a Verdict has no truth value; test verdict.allowed instead")
+
+
+@dataclass(frozen=True, slots=True)
 class Approval:
-    """The question that a person was asked."""
+    """A request for a human approver to decide whether a call may run."""
 
     id: str
+    """The approval ID, as accepted by `haltgate approvals approve`."""
     expires_at: str | None
+    """The time at which the request expires, in RFC 3339 format, if known."""
 
 
 @dataclass(frozen=True, slots=True)
 class Successor:
-    """The call that a person put in the place of another one."""
+    """The replacement call that an approver created by editing a call's parameters.
+
+    `Session.call` and `Session.guard` submit the successor automatically.
+    """
 
     params: dict[str, Any] = field(repr=False)
+    """The parameters that the approver authorized."""
     nonce: str = field(repr=False)
+    """The single-use value that must accompany the replacement call."""
     call: str
+    """The call number of the replacement call within the session."""
     request_id: str
-    """Suggested; may be empty."""
-
-
-@dataclass(frozen=True, slots=True)
-class Verdict:
-    """An answer of the cluster. The tool may run only where `allowed` is true."""
-
-    verdict: Literal["ALLOW", "DENY", "HITL"]
-    reason: str
-    """For programs: `budget_exhausted`, `policy:no-refunds`, …"""
-    message: str
-    """For people."""
-    model_message: str
-    """For the model that wanted the call; empty where it may run."""
-    request_id: str
-    session: str
-    approval: Approval | None = None
-    successor: Successor | None = None
-    budget_remaining: str | None = None
-    """Dollars; None where there is no limit."""
-    retry_after_ms: int = 0
-    """When the same call may fare better; 0 where nobody knows."""
-    warnings: tuple[str, ...] = ()
-    blocked_by: str | None = None
-    ticket: str | None = field(default=None, repr=False)
-    audit_sequence: str | None = None
-    replayed: bool = False
-    """Whoever asked before by the same id heard this answer: the tool may have run already."""
-
-    @property
-    def allowed(self) -> bool:
-        return self.verdict == "ALLOW"
-
-    def __bool__(self) -> NoReturn:
-        raise TypeError("a verdict is neither true nor false: look at verdict.allowed")
+    """The suggested ID for the replacement call. It may be empty."""
 
 
 class Denied(Exception):
-    """The tool must not run. `except Denied` catches every way in which that can come about."""
+    """Raised when a tool must not run.
 
-    # With defaults, since exceptions that cross processes are made anew from their message alone.
+    `ApprovalPending` and `Unavailable` are subclasses, so `except Denied` handles every case.
+    """
+
+    # The keyword arguments need defaults, because pickle recreates an exception from its message
+    # alone when the exception crosses a process boundary.
     def __init__(
-        self, message: str, *, reason: str = "", model_message: str = "", verdict: Verdict | None = None
+        self,
+        message: str,
+        *,
+        reason: str = "",
+        model_message: str = "",
+        verdict: Verdict | None = None,
     ) -> None:
         super().__init__(message)
         self.reason = reason
-        """For programs."""
+        """A stable, machine-readable code, such as `budget_exhausted`."""
         self.model_message = model_message
-        """What to tell the model that wanted the call."""
+        """The text to give the model instead of a tool result."""
         self.verdict = verdict
-        """None where there was no valid answer."""
+        """The cluster's verdict, or `None` if the exception was not caused by a verdict."""
 
 
-class Held(Denied):
-    """A person is asked and has not decided yet. Ask again later, with the same id."""
+class ApprovalPending(Denied):
+    """Raised when a call needs human approval and no approver has decided yet.
+
+    Retry the call later with the same `id`, in a session with the same key.
+    """
 
 
 class Unavailable(Denied):
-    """No valid answer came, so nothing may run. `reason` is `daemon_unavailable`, or what was wrong with the request."""
+    """Raised when the client did not receive a valid verdict, so the tool must not run.
+
+    `reason` is `daemon_unavailable` if no node responded in time, `client_failed` after an internal
+    error in the client, or an API error code such as `AUTHENTICATION_FAILED` or `INVALID_REQUEST`
+    if the request was rejected.
+    """

@@ -2,35 +2,33 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from scripted import Node
+from fake_node import FakeNode
 
 from haltgate import Haltgate, Session, _session
 
 
 @pytest.fixture(autouse=True)
-def _no_session_has_ended() -> None:
-    """Every scripted node names its session alike."""
-    while "ses_1" in _session._ended:
-        _session._ended.remove("ses_1")
+def _forget_ended_sessions() -> None:
+    """Clears the record of ended sessions, because every fake node uses the session ID `ses_1`."""
+    while "ses_1" in _session._recently_ended:
+        _session._recently_ended.remove("ses_1")
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
-    node = Node(tmp_path)
+def node(tmp_path: Path) -> Iterator[FakeNode]:
+    node = FakeNode(tmp_path)
     yield node
     node.stop()
 
 
 @pytest.fixture
-def hub(node: Node) -> Iterator[Haltgate]:
-    # Generous, since CI is slow: an attempt has two seconds.
-    with Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as hub:
-        yield hub
+def client(node: FakeNode) -> Iterator[Haltgate]:
+    # The long timeout gives each attempt two seconds on slow CI machines.
+    with Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as client:
+        yield client
 
 
 @pytest.fixture
-def session(hub: Haltgate) -> Iterator[Session]:
-    with hub.session("run-1") as session:
+def session(client: Haltgate) -> Iterator[Session]:
+    with client.session("run-1") as session:
         yield session
-
-

@@ -1,4 +1,4 @@
-"""What an agent's program takes on with the package."""
+"""Tests the size and import cost of the package."""
 
 from __future__ import annotations
 
@@ -9,19 +9,28 @@ from pathlib import Path
 
 import pytest
 
-HERE = Path(__file__).parents[1]
+SDK = Path(__file__).parents[1]
 
 
 @pytest.mark.skipif(not shutil.which("uv"), reason="needs uv")
-def test_the_wheel_is_small(tmp_path: Path) -> None:
-    subprocess.run(["uv", "build", "--quiet", "--wheel", "--out-dir", tmp_path, HERE], check=True)
+def test_wheel_is_smaller_than_200_kib(tmp_path: Path) -> None:
+    subprocess.run(["uv", "build", "--quiet", "--wheel", "--out-dir", tmp_path, SDK], check=True)
     (wheel,) = tmp_path.glob("*.whl")
     assert wheel.stat().st_size < 200 << 10
 
 
-def test_its_import_brings_nothing_that_is_slow() -> None:
-    """Times would be the machine's. Each of these takes about as long as all that is needed."""
-    run = [sys.executable, "-c", "import sys, haltgate; print(*sys.modules)"]
-    brought = subprocess.run(run, stdout=subprocess.PIPE, text=True, check=True).stdout.split()
-    assert "haltgate.client" in brought
-    assert not {"asyncio", "http.client", "multiprocessing", "opentelemetry", "urllib.request"}.intersection(brought)
+def test_import_does_not_load_slow_modules() -> None:
+    """Checks the imported modules instead of timing the import, which depends on the machine.
+
+    Each of these modules takes about as long to import as the whole package.
+    """
+    command = [sys.executable, "-c", "import sys, haltgate; print(*sys.modules)"]
+    modules = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.split()
+    assert "haltgate.client" in modules
+    assert not {
+        "asyncio",
+        "http.client",
+        "multiprocessing",
+        "opentelemetry",
+        "urllib.request",
+    }.intersection(modules)

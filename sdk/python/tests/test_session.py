@@ -1,4 +1,4 @@
-"""What an agent does with a session: calls that run, wait, are changed, fail and are reported."""
+"""Tests sessions and calls against a fake node: verdicts, approvals, halts and reports."""
 
 from __future__ import annotations
 
@@ -15,59 +15,86 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from scripted import Asked, Node, http, problem, say
+from fake_node import FakeNode, ReceivedRequest, http_response, problem_response, verdict_response
 
-from haltgate import Approval, AsyncHaltgate, Denied, Haltgate, Held, Session, Unavailable
-from haltgate._adapter import Guard
+from haltgate import (
+    Approval,
+    ApprovalPending,
+    AsyncHaltgate,
+    Denied,
+    Haltgate,
+    Session,
+    Unavailable,
+)
+from haltgate._adapter import Authorizer
 
 PENDING = {"approval": {"id": "apr_1", "expires_at": None}}
 SUCCESSOR = {"params": {"amount": 3}, "nonce": "77", "call": "2", "request_id": "call_changed"}
 
 
-def until(true: Callable[[], object]) -> None:
-    """The reports come by a thread."""
-    end = time.monotonic() + 10
-    while not true():
-        assert time.monotonic() < end, "it never came"
+def until(condition: Callable[[], object]) -> None:
+    """Waits up to ten seconds for a condition that a background thread makes true."""
+    deadline = time.monotonic() + 10
+    while not condition():
+        assert time.monotonic() < deadline, "the condition was not met within 10 seconds"
         time.sleep(0.005)
 
 
-def outcomes(node: Node) -> dict[str, Any]:
-    return {asked.path.split("/")[-2]: asked.body for asked in node.told if asked.path.endswith("/outcome")}
+def outcomes(node: FakeNode) -> dict[str, Any]:
+    """Returns the outcome reports that the node received, by call ID."""
+    return {
+        request.path.split("/")[-2]: request.body
+        for request in node.other_requests
+        if request.path.endswith("/outcome")
+    }
 
 
-def decided(node: Node, *statuses: str) -> Callable[[Asked], bytes]:
-    """People who are asked, and say this."""
-    said = iter(statuses)
+def approval_handler(node: FakeNode, *statuses: str) -> Callable[[ReceivedRequest], bytes]:
+    """Returns a handler that requires approval once, and answers polls with `statuses`."""
+    remaining = iter(statuses)
 
-    def script(asked: Asked) -> bytes:
-        if asked.method == "GET":
-            return http(b'{"status": "%s"}' % next(said).encode())
-        is_first = sum(asked.method == "POST" for asked in node.calls) == 1
-        return say(asked, "HITL", **PENDING) if is_first else say(asked)
+    def handler(request: ReceivedRequest) -> bytes:
+        if request.method == "GET":
+            return http_response(b'{"status": "%s"}' % next(remaining).encode())
+        is_first = sum(request.method == "POST" for request in node.calls) == 1
+        return (
+            verdict_response(request, "HITL", **PENDING) if is_first else verdict_response(request)
+        )
 
-    return script
+    return handler
 
 
-def test_a_call_names_its_model_and_tokens_for_meters(node: Node, session: Session) -> None:
+def test_call_sends_model_and_estimated_tokens(node: FakeNode, session: Session) -> None:
     with session.call("chat", {}, model="large", estimated_tokens=900):
         pass
-    (asked,) = node.calls
-    assert asked.body == {"tool": "chat", "params": {}, "model": "large", "estimated_tokens": 900}
+    (request,) = node.calls
+    assert request.body == {"tool": "chat", "params": {}, "model": "large", "estimated_tokens": 900}
 
 
-def test_an_allowed_call_runs_and_is_reported(node: Node, session: Session) -> None:
-    with session.call("pay", {"amount": 5}, id="call_1", estimate="0.01", tags={"env": "test"}) as call:
+def test_allowed_call_runs_and_is_reported(node: FakeNode, session: Session) -> None:
+    with session.call(
+        "pay", {"amount": 5}, id="call_1", estimate="0.01", tags={"env": "test"}
+    ) as call:
         call.done(cost=Decimal("0.0080000000001"), tokens_in=7, model="m", result={"b": 1, "a": 2})
-    (asked,) = node.calls
-    assert asked.headers["authorization"] == "Bearer hg_test"
-    assert asked.body == {"tool": "pay", "params": {"amount": 5}, "estimate": "0.010000000", "tags": {"env": "test"}}
+    (request,) = node.calls
+    assert request.headers["authorization"] == "Bearer hg_test"
+    assert request.body == {
+        "tool": "pay",
+        "params": {"amount": 5},
+        "estimate": "0.010000000",
+        "tags": {"env": "test"},
+    }
     until(lambda: outcomes(node))
-    told = outcomes(node)["call_1"]
-    assert told["ok"] and told["cost"] == "0.008000001" and told["tokens_in"] == 7 and len(told["result_hash"]) == 64
+    reported = outcomes(node)["call_1"]
+    assert (
+        reported["ok"]
+        and reported["cost"] == "0.008000001"
+        and reported["tokens_in"] == 7
+        and len(reported["result_hash"]) == 64
+    )
 
 
-def test_each_way_to_leave_is_reported(node: Node, session: Session) -> None:
+def test_every_exit_from_the_block_is_reported(node: FakeNode, session: Session) -> None:
     with session.call("a", {}, id="left"):
         pass
     with pytest.raises(ZeroDivisionError), session.call("a", {}, id="failed"):
@@ -78,25 +105,32 @@ def test_each_way_to_leave_is_reported(node: Node, session: Session) -> None:
     with pytest.raises(KeyboardInterrupt), session.call("a", {}, id="stopped"):
         raise KeyboardInterrupt
     until(lambda: len(outcomes(node)) == 4)
-    told = outcomes(node)
-    assert told["left"] == {"ok": True}
-    assert told["failed"] == {"ok": False, "error": "ZeroDivisionError: division by zero"}
-    assert (told["late"]["ok"], told["late"]["cost"], told["late"]["error"]) == (False, "0.500000000", "OSError: ?")
-    assert told["stopped"] == {"ok": False, "error": "cancelled"}
+    reported = outcomes(node)
+    assert reported["left"] == {"ok": True}
+    assert reported["failed"] == {"ok": False, "error": "ZeroDivisionError: division by zero"}
+    assert (reported["late"]["ok"], reported["late"]["cost"], reported["late"]["error"]) == (
+        False,
+        "0.500000000",
+        "OSError: ?",
+    )
+    assert reported["stopped"] == {"ok": False, "error": "cancelled"}
 
 
-def test_a_cancelled_task_is_reported_and_stays_cancelled(node: Node) -> None:
+def test_canceled_task_is_reported_and_stays_canceled(node: FakeNode) -> None:
     async def main() -> None:
-        async with AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as hub, hub.session("run-1") as session:
-            runs = asyncio.Event()
+        async with (
+            AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as client,
+            client.session("run-1") as session,
+        ):
+            started = asyncio.Event()
 
             async def tool() -> None:
                 async with session.call("a", {}, id="call_1"):
-                    runs.set()
+                    started.set()
                     await asyncio.sleep(60)
 
             task = asyncio.create_task(tool())
-            await runs.wait()
+            await started.wait()
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
@@ -105,58 +139,68 @@ def test_a_cancelled_task_is_reported_and_stays_cancelled(node: Node) -> None:
     assert outcomes(node)["call_1"] == {"ok": False, "error": "cancelled"}
 
 
-def test_people_are_waited_for(node: Node, session: Session) -> None:
-    node.script = decided(node, "pending", "approved")
+def test_wait_polls_until_the_call_is_approved(node: FakeNode, session: Session) -> None:
+    node.handler = approval_handler(node, "pending", "approved")
     assert session.ask("pay", {}, id="call_1", wait="5m").allowed
-    assert [asked.method for asked in node.calls] == ["POST", "GET", "GET", "POST"]
+    assert [request.method for request in node.calls] == ["POST", "GET", "GET", "POST"]
     assert node.calls[0].headers["idempotency-key"] == node.calls[3].headers["idempotency-key"]
 
 
-def test_people_who_do_not_decide_in_time_hold_the_call(node: Node, session: Session) -> None:
-    node.script = lambda asked: say(asked, "HITL", **PENDING)
-    with pytest.raises(Held) as held, session.call("pay", {}):
-        raise AssertionError("it ran")
-    assert held.value.verdict is not None and held.value.verdict.approval == Approval("apr_1", None)
+def test_undecided_call_raises_approval_pending(node: FakeNode, session: Session) -> None:
+    node.handler = lambda request: verdict_response(request, "HITL", **PENDING)
+    with pytest.raises(ApprovalPending) as pending, session.call("pay", {}):
+        raise AssertionError("the tool ran")
+    assert pending.value.verdict is not None and pending.value.verdict.approval == Approval(
+        "apr_1", None
+    )
 
 
-def test_a_released_call_that_a_guard_holds_back_is_not_asked_for_without_end(node: Node, session: Session) -> None:
-    def script(asked: Asked) -> bytes:
-        return http(b'{"status": "approved"}') if asked.method == "GET" else say(asked, "HITL", **PENDING)
+def test_each_approval_is_awaited_only_once(node: FakeNode, session: Session) -> None:
+    def handler(request: ReceivedRequest) -> bytes:
+        return (
+            http_response(b'{"status": "approved"}')
+            if request.method == "GET"
+            else verdict_response(request, "HITL", **PENDING)
+        )
 
-    node.script = script
+    node.handler = handler
     assert session.ask("pay", {}, wait=60).verdict == "HITL"
-    assert [asked.method for asked in node.calls] == ["POST", "GET", "POST"]
+    assert [request.method for request in node.calls] == ["POST", "GET", "POST"]
 
 
-def test_what_a_person_put_in_place_runs(node: Node, session: Session) -> None:
-    def script(asked: Asked) -> bytes:
-        is_changed = asked.headers["idempotency-key"] == "call_changed"
-        return say(asked) if is_changed else say(asked, "DENY", successor=SUCCESSOR)
+def test_successor_runs_with_the_edited_params(node: FakeNode, session: Session) -> None:
+    def handler(request: ReceivedRequest) -> bytes:
+        is_changed = request.headers["idempotency-key"] == "call_changed"
+        return (
+            verdict_response(request)
+            if is_changed
+            else verdict_response(request, "DENY", successor=SUCCESSOR)
+        )
 
-    node.script = script
+    node.handler = handler
     with session.call("pay", {"amount": 500}) as call:
         assert call.params == {"amount": 3} and call.id == "call_changed"
     assert node.calls[1].body == {"tool": "pay", "params": {"amount": 3}, "nonce": "77"}
     until(lambda: "call_changed" in outcomes(node))
 
 
-def test_a_successor_is_followed_once(node: Node, session: Session) -> None:
-    node.script = lambda asked: say(asked, "DENY", successor=SUCCESSOR)
+def test_only_one_successor_is_followed(node: FakeNode, session: Session) -> None:
+    node.handler = lambda request: verdict_response(request, "DENY", successor=SUCCESSOR)
     with pytest.raises(Denied), session.call("pay", {"amount": 500}):
-        raise AssertionError("it ran")
+        raise AssertionError("the tool ran")
     assert len(node.calls) == 2
 
 
-def test_what_was_judged_runs_whatever_changes_later(node: Node, session: Session) -> None:
+def test_later_changes_do_not_affect_authorized_params(node: FakeNode, session: Session) -> None:
     params = {"to": ["bob"]}
-    asking = session.call("mail", params)
+    prepared = session.call("mail", params)
     params["to"].append("eve")
-    with asking as call:
+    with prepared as call:
         params["to"].append("mallory")
         assert call.params == {"to": ["bob"]} == node.calls[0].body["params"]
 
 
-def test_a_guarded_function_runs_with_what_was_judged(node: Node, session: Session) -> None:
+def test_guarded_function_receives_authorized_params(node: FakeNode, session: Session) -> None:
     sent = []
 
     @session.guard("mail.send", estimate=lambda to, *more, **rest: "0.002")
@@ -169,19 +213,26 @@ def test_a_guarded_function_runs_with_what_was_judged(node: Node, session: Sessi
     params = {"to": "bob", "more": ["ann"], "body": "hello", "rest": {"n": 1}}
     assert node.calls[0].body == {"tool": "mail.send", "params": params, "estimate": "0.002000000"}
 
-    node.script = lambda asked: say(asked, "DENY")
+    node.handler = lambda request: verdict_response(request, "DENY")
     with pytest.raises(Denied):
         send("bob")
     changed = SUCCESSOR | {"params": {"to": "bob", "bcc": "eve"}}
-    node.script = lambda asked: say(asked, "DENY", successor=changed) if len(node.calls) == 3 else say(asked)
+    node.handler = lambda request: (
+        verdict_response(request, "DENY", successor=changed)
+        if len(node.calls) == 3
+        else verdict_response(request)
+    )
     with pytest.raises(TypeError, match="bcc"):
         send("bob")
     assert len(sent) == 1
 
 
-def test_an_awaited_function_is_guarded(node: Node) -> None:
+def test_async_function_can_be_guarded(node: FakeNode) -> None:
     async def main() -> int:
-        async with AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as hub, hub.session("run-1") as session:
+        async with (
+            AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as client,
+            client.session("run-1") as session,
+        ):
 
             @session.guard()
             async def double(n: int) -> int:
@@ -190,27 +241,33 @@ def test_an_awaited_function_is_guarded(node: Node) -> None:
             return sum(await asyncio.gather(*(double(n) for n in range(8))))
 
     assert asyncio.run(main()) == 56
-    assert len({asked.headers["idempotency-key"] for asked in node.calls}) == 8
-    assert {asked.body["tool"] for asked in node.calls} == {"double"}
+    assert len({request.headers["idempotency-key"] for request in node.calls}) == 8
+    assert {request.body["tool"] for request in node.calls} == {"double"}
 
 
-def test_threads_share_a_session(node: Node, hub: Haltgate) -> None:
-    session = hub.session()
-    found: list[bool] = []
-    threads = [threading.Thread(target=lambda: found.append(session.ask("a", {}).allowed)) for _ in range(8)]
+def test_threads_share_a_session(node: FakeNode, client: Haltgate) -> None:
+    session = client.session()
+    allowed: list[bool] = []
+    threads = [
+        threading.Thread(target=lambda: allowed.append(session.ask("a", {}).allowed))
+        for _ in range(8)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert found == [True] * 8
-    assert len({asked.headers["idempotency-key"] for asked in node.calls}) == 8
-    # Opened by whichever came first, however many did.
-    assert len([asked for asked in node.told if asked.path == "/v1/sessions"]) == 1
+    assert allowed == [True] * 8
+    assert len({request.headers["idempotency-key"] for request in node.calls}) == 8
+    # The threads share a single registration.
+    assert len([request for request in node.other_requests if request.path == "/v1/sessions"]) == 1
 
 
-def test_a_stop_is_heard(node: Node, hub: Haltgate) -> None:
-    node.events = [b"event: ready\ndata: {}\n\n", b': comment\n\nevent: halt\ndata: {"reason": "drill"}\n\n']
-    with hub.session("run-1") as session:
+def test_halt_event_sets_halted(node: FakeNode, client: Haltgate) -> None:
+    node.events = [
+        b"event: ready\ndata: {}\n\n",
+        b': comment\n\nevent: halt\ndata: {"reason": "drill"}\n\n',
+    ]
+    with client.session("run-1") as session:
         until(lambda: session.halted == "drill")
 
 
@@ -218,164 +275,189 @@ def event(name: str, reason: str = "") -> bytes:
     return f'event: {name}\ndata: {{"reason": "{reason}"}}\n\n'.encode()
 
 
-def test_a_pause_after_a_halt_lets_tools_go_on(node: Node, hub: Haltgate) -> None:
+def test_pause_event_clears_a_halt(node: FakeNode, client: Haltgate) -> None:
     node.events = [event("halt", "organization"), event("pause", "session"), event("halt", "drill")]
-    heard: list[str] = []
-    session = hub.session("run-1")
-    session.on_halt(heard.append)
+    reasons: list[str] = []
+    session = client.session("run-1")
+    session.on_halt(reasons.append)
     with session:
-        until(lambda: len(heard) == 2)
-        assert sorted(heard) == ["drill", "organization"]
+        until(lambda: len(reasons) == 2)
+        assert sorted(reasons) == ["drill", "organization"]
 
 
-def test_each_halt_is_told_once(node: Node, hub: Haltgate, caplog: pytest.LogCaptureFixture) -> None:
-    first = [event("ready"), event("halt", "session"), event("halt", "organization"), event("approval")]
+def test_on_halt_callback_runs_once_per_halt(
+    node: FakeNode, client: Haltgate, caplog: pytest.LogCaptureFixture
+) -> None:
+    first = [
+        event("ready"),
+        event("halt", "session"),
+        event("halt", "organization"),
+        event("approval"),
+    ]
     node.events = [*first, event("resume"), event("abort", "circuit_open"), event("halt", "global")]
-    heard: list[str] = []
+    reasons: list[str] = []
 
-    def fails(reason: str) -> None:
-        raise ValueError("a mistake in the agent")
+    def failing_callback(reason: str) -> None:
+        raise ValueError("bug in the callback")
 
-    session = hub.session("run-1")
-    session.on_halt(fails)
-    session.on_halt(heard.append)
+    session = client.session("run-1")
+    session.on_halt(failing_callback)
+    session.on_halt(reasons.append)
     with session:
-        until(lambda: session.halted == "circuit_open" and len(heard) == 2)
-        assert sorted(heard) == ["circuit_open", "session"]
-        # Whoever comes later is told at once.
-        session.on_halt(heard.append)
-        until(lambda: len(heard) == 3)
-        assert heard[2] == "circuit_open"
-        until(lambda: caplog.text.count("ValueError: a mistake in the agent") == 2)
+        until(lambda: session.halted == "circuit_open" and len(reasons) == 2)
+        assert sorted(reasons) == ["circuit_open", "session"]
+        # A callback that is registered during a halt runs immediately.
+        session.on_halt(reasons.append)
+        until(lambda: len(reasons) == 3)
+        assert reasons[2] == "circuit_open"
+        until(lambda: caplog.text.count("ValueError: bug in the callback") == 2)
 
 
-def test_a_callback_that_nobody_would_await_is_refused(session: Session) -> None:
+def test_sync_session_rejects_an_async_callback(session: Session) -> None:
     async def callback(reason: str) -> None: ...
 
     with pytest.raises(TypeError):
         session.on_halt(callback)
 
 
-def test_a_halt_cancels_tasks(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+def test_async_on_halt_callback_can_cancel_tasks(
+    node: FakeNode, caplog: pytest.LogCaptureFixture
+) -> None:
     node.events = [event("halt", "drill")]
 
     async def main() -> list[str]:
-        heard: asyncio.Queue[str] = asyncio.Queue()
-        async with AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as hub:
-            session = hub.session("run-1")
+        reasons: asyncio.Queue[str] = asyncio.Queue()
+        async with AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as client:
+            session = client.session("run-1")
 
-            async def fails(reason: str) -> None:
-                await heard.put(reason)
-                raise ValueError("a mistake in the agent")
+            async def failing_callback(reason: str) -> None:
+                await reasons.put(reason)
+                raise ValueError("bug in the callback")
 
             working = asyncio.create_task(asyncio.sleep(60))
-            session.on_halt(fails)
+            session.on_halt(failing_callback)
             session.on_halt(lambda reason: working.cancel())
             async with session:
                 with pytest.raises(asyncio.CancelledError):
                     await working
-                return [await heard.get()]
+                return [await reasons.get()]
 
     assert asyncio.run(main()) == ["drill"]
-    assert "a mistake in the agent" in caplog.text
+    assert "bug in the callback" in caplog.text
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="asyncio cannot stop a block before Python 3.11")
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="asyncio.timeout requires Python 3.11")
 @pytest.mark.parametrize(
-    ("stop", "reason", "then"),
-    [("halt", "run_halted:organization", "Do not repeat it while that lasts;"), ("abort", "circuit_open", "Do not repeat it;")],
+    ("stop", "reason", "advice"),
+    [
+        ("halt", "run_halted:organization", "Do not repeat it until the halt is released;"),
+        ("abort", "circuit_open", "Do not repeat it;"),
+    ],
 )
-def test_a_model_reads_whether_a_stop_passes(node: Node, hub: Haltgate, stop: str, reason: str, then: str) -> None:
+def test_model_message_states_whether_a_stop_is_temporary(
+    node: FakeNode, client: Haltgate, stop: str, reason: str, advice: str
+) -> None:
     async def main() -> None:
-        async with Guard(hub.session(), None, None).awaited("pay", {}):
+        async with Authorizer(client.session(), None, None).call_async("pay", {}):
             await asyncio.sleep(60)
 
     node.events = [event(stop, reason)]
     with pytest.raises(Denied) as stopped:
         asyncio.run(main())
-    assert stopped.value.reason == reason and then in stopped.value.model_message
+    assert stopped.value.reason == reason and advice in stopped.value.model_message
 
 
-def test_a_session_with_a_callback_ends_when_nobody_has_it(node: Node, hub: Haltgate) -> None:
+def test_session_referenced_only_by_its_callback_is_collected(
+    node: FakeNode, client: Haltgate
+) -> None:
     node.events = [b": comment\n\n"]
-    session = hub.session().__enter__()
+    session = client.session().__enter__()
     session.on_halt(lambda reason, session=session: session.end())  # type: ignore[misc]
-    follower = session._follower
+    watcher = session._watcher
     del session
     gc.collect()
-    until(lambda: not follower.is_alive())
+    until(lambda: not watcher.is_alive())
 
 
-def test_another_node_answers_in_place_of_one_that_is_gone(node: Node) -> None:
-    gone = "https://127.0.0.1:1"
-    for urls in [gone, node.url], f"{node.url},{gone}":
-        with Haltgate(urls, api_key="hg_test", ca=node.ca, timeout=8) as hub:
-            assert hub.session("run-1").ask("a", {}).allowed
+def test_client_fails_over_to_a_reachable_node(node: FakeNode) -> None:
+    unreachable = "https://127.0.0.1:1"
+    for urls in [unreachable, node.url], f"{node.url},{unreachable}":
+        with Haltgate(urls, api_key="hg_test", ca=node.ca, timeout=8) as client:
+            assert client.session("run-1").ask("a", {}).allowed
 
 
-def test_an_idle_connection_that_was_closed_costs_nothing(node: Node, session: Session) -> None:
-    node.script = lambda asked: http(say(asked).partition(b"\r\n\r\n")[2], more="connection: close\r\n")
+def test_connection_closed_by_the_server_is_not_reused(node: FakeNode, session: Session) -> None:
+    node.handler = lambda request: http_response(
+        verdict_response(request).partition(b"\r\n\r\n")[2], extra_headers="connection: close\r\n"
+    )
     assert session.ask("a", {}).allowed and session.ask("a", {}).allowed
     assert len(node.calls) == 2
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="forks")
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs os.fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_forked_process_is_told_of_a_halt_itself(node: Node, hub: Haltgate) -> None:
+def test_forked_child_receives_halt_callbacks(node: FakeNode, client: Haltgate) -> None:
     node.events = [event("halt", "drill")]
-    heard = threading.Event()
-    with hub.session("run-1") as session:
-        session.on_halt(lambda reason: heard.set())
-        assert heard.wait(10)
-        heard.clear()
+    reasons = threading.Event()
+    with client.session("run-1") as session:
+        session.on_halt(lambda reason: reasons.set())
+        assert reasons.wait(10)
+        reasons.clear()
         child = os.fork()
         if not child:
             session.ask("a", {})
-            os._exit(0 if heard.wait(10) else 1)
+            os._exit(0 if reasons.wait(10) else 1)
         assert os.waitpid(child, 0)[1] == 0
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="forks")
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs os.fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_forked_process_goes_on_and_leaves_the_session_to_its_parent(node: Node, hub: Haltgate) -> None:
-    with hub.session("run-1") as session:
+def test_forked_child_can_call_but_does_not_end_the_session(
+    node: FakeNode, client: Haltgate
+) -> None:
+    with client.session("run-1") as session:
         assert session.ask("a", {}).allowed
         child = os.fork()
         if not child:
             allowed = session.ask("a", {}).allowed
             session.report("call_child")
             session.end()
-            hub.close()
+            client.close()
             os._exit(0 if allowed else 1)
         assert os.waitpid(child, 0)[1] == 0
         assert "call_child" in outcomes(node)
-        assert not any(asked.path.endswith("/end") for asked in node.told)
+        assert not any(request.path.endswith("/end") for request in node.other_requests)
         assert session.ask("a", {}).allowed
-    until(lambda: any(asked.path.endswith("/end") for asked in node.told))
+    until(lambda: any(request.path.endswith("/end") for request in node.other_requests))
 
 
-CRASH = """
+CRASHING_AGENT = """
 import os, sys
 from haltgate import Haltgate
 with Haltgate(sys.argv[1], api_key="hg_test", ca=sys.argv[2], timeout=8, journal=sys.argv[3]).session("run-1") as session:
-    with session.call("a", {}, id="whole"):
+    with session.call("a", {}, id="completed"):
         pass
-    with session.call("a", {}, id="cut"):
+    with session.call("a", {}, id="interrupted"):
         os._exit(1)
 """
 
 
-def test_a_crash_loses_no_outcome(node: Node, tmp_path: Path) -> None:
+def test_journal_delivers_outcomes_after_a_crash(node: FakeNode, tmp_path: Path) -> None:
     journal = tmp_path / "journal"
-    crashed = subprocess.run([sys.executable, "-c", CRASH, node.url, node.ca, journal], check=False)
+    crashed = subprocess.run(
+        [sys.executable, "-c", CRASHING_AGENT, node.url, node.ca, journal], check=False
+    )
     assert crashed.returncode == 1
     with Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8, journal=journal):
-        until(lambda: "cut" in outcomes(node))
-    assert outcomes(node) == {"whole": {"ok": True}, "cut": {"ok": False, "error": "the process ended while the tool ran"}}
+        until(lambda: "interrupted" in outcomes(node))
+    assert outcomes(node) == {
+        "completed": {"ok": True},
+        "interrupted": {"ok": False, "error": "the process exited while the tool was running"},
+    }
     assert sum(path.stat().st_size for path in journal.iterdir()) == 0
 
 
-def test_what_is_no_amount_is_refused(session: Session) -> None:
+def test_invalid_amounts_are_rejected(session: Session) -> None:
     for amount in 0.1, 1, True:
         with pytest.raises(TypeError):
             session.ask("a", {}, estimate=amount)  # type: ignore[arg-type]
@@ -384,87 +466,102 @@ def test_what_is_no_amount_is_refused(session: Session) -> None:
             session.ask("a", {}, estimate=text)
 
 
-def test_a_verdict_is_neither_true_nor_false(session: Session) -> None:
+def test_verdict_has_no_truth_value(session: Session) -> None:
     with pytest.raises(TypeError):
         bool(session.ask("a", {}))
 
 
-def test_nothing_shows_arguments_or_keys(node: Node, hub: Haltgate, session: Session, caplog: pytest.LogCaptureFixture) -> None:
+def test_reprs_and_logs_omit_arguments_and_api_keys(
+    node: FakeNode, client: Haltgate, session: Session, caplog: pytest.LogCaptureFixture
+) -> None:
     call = session.call("a", {"password": "hunter2"})
     verdict = session.ask("a", {"password": "hunter2"})
-    shown = f"{hub!r} {session!r} {call!r} {verdict!r} {vars(hub)!r} {vars(session)!r} {caplog.text}"
+    shown = f"{client!r} {session!r} {call!r} {verdict!r} {vars(client)!r} {vars(session)!r} {caplog.text}"
     assert "hunter2" not in shown and "hg_test" not in shown
 
 
-def test_who_is_refused_is_told_why(node: Node, session: Session) -> None:
-    node.script = lambda asked: problem("AUTHENTICATION_FAILED", 401)
+def test_authentication_failure_is_not_retried(node: FakeNode, session: Session) -> None:
+    node.handler = lambda request: problem_response("AUTHENTICATION_FAILED", 401)
     with pytest.raises(Denied, match="AUTHENTICATION_FAILED"):
         session.ask("a", {})
     assert len(node.calls) == 1
 
 
-@pytest.mark.parametrize("url", ["unix://run/haltgate.sock", "http://a", "a:8443", "https://", "https://a/path", ""])
-def test_what_is_no_address_is_refused(url: str) -> None:
+@pytest.mark.parametrize(
+    "url", ["unix://run/haltgate.sock", "http://a", "a:8443", "https://", "https://a/path", ""]
+)
+def test_invalid_endpoints_are_rejected(url: str) -> None:
     with pytest.raises(ValueError):
         Haltgate(url, api_key="hg_test")
 
 
-def test_an_id_runs_once(node: Node, session: Session) -> None:
-    for runs in True, False:
+def test_call_id_runs_at_most_once(node: FakeNode, session: Session) -> None:
+    for should_run in True, False:
         try:
             with session.call("pay", {}, id="pay-1"):
-                assert runs, "it ran again"
+                assert should_run, "the tool ran again"
         except Denied as denied:
-            assert not runs and denied.reason == "INVALID_REQUEST"
+            assert not should_run and denied.reason == "INVALID_REQUEST"
 
 
-def replayed(asked: Asked) -> bytes:
-    return say(asked, replayed=True)
+def replayed(request: ReceivedRequest) -> bytes:
+    return verdict_response(request, replayed=True)
 
 
-def test_what_another_process_was_allowed_does_not_run_again(node: Node, session: Session) -> None:
-    node.script = replayed
-    with pytest.raises(Denied, match="pay-1 was allowed before"), session.call("pay", {}, id="pay-1"):
-        raise AssertionError("it ran again")
+def test_replayed_allow_from_another_process_does_not_run(node: FakeNode, session: Session) -> None:
+    node.handler = replayed
+    with (
+        pytest.raises(Denied, match="pay-1 was already allowed"),
+        session.call("pay", {}, id="pay-1"),
+    ):
+        raise AssertionError("the tool ran again")
 
     async def main() -> None:
-        async with AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as hub:
-            with pytest.raises(Denied, match="pay-1 was allowed before"):
-                async with hub.session("run-1").call("pay", {}, id="pay-1"):
-                    raise AssertionError("it ran again")
+        async with AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as client:
+            with pytest.raises(Denied, match="pay-1 was already allowed"):
+                async with client.session("run-1").call("pay", {}, id="pay-1"):
+                    raise AssertionError("the tool ran again")
 
     asyncio.run(main())
 
 
-def test_what_was_allowed_by_a_lost_answer_runs(node: Node, session: Session, monkeypatch: pytest.MonkeyPatch) -> None:
-    node.script = lambda asked: b"" if len(node.calls) == 1 else replayed(asked)
+def test_replayed_allow_after_a_lost_response_runs(
+    node: FakeNode, session: Session, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.handler = lambda request: b"" if len(node.calls) == 1 else replayed(request)
     with session.call("pay", {}, id="pay-1") as call:
         assert call.verdict is not None and not call.verdict.replayed
-    # Also where the program itself asks again.
-    node.script = lambda asked: b""
+    # The same applies if the application retries the call itself.
+    node.handler = lambda request: b""
     with monkeypatch.context() as patched, pytest.raises(Unavailable):
-        patched.setattr(session._hub._cluster, "timeout", 0.5)
+        patched.setattr(session._transport._cluster, "timeout", 0.5)
         session.call("pay", {}, id="pay-2").__enter__()
-    node.script = replayed
+    node.handler = replayed
     with session.call("pay", {}, id="pay-2"):
         pass
 
 
-def test_a_question_to_people_outlives_its_block(node: Node, hub: Haltgate) -> None:
-    node.script = lambda asked: say(asked, "HITL", **PENDING)
-    with pytest.raises(Held), hub.session("run-1") as session, session.call("pay", {}, id="pay-1"):
-        raise AssertionError("it ran")
-    node.script = lambda asked: say(asked)
-    with hub.session("run-1") as session, session.call("pay", {}, id="pay-1"):
+def test_session_with_a_pending_call_stays_open_after_its_block(
+    node: FakeNode, client: Haltgate
+) -> None:
+    node.handler = lambda request: verdict_response(request, "HITL", **PENDING)
+    with (
+        pytest.raises(ApprovalPending),
+        client.session("run-1") as session,
+        session.call("pay", {}, id="pay-1"),
+    ):
+        raise AssertionError("the tool ran")
+    node.handler = lambda request: verdict_response(request)
+    with client.session("run-1") as session, session.call("pay", {}, id="pay-1"):
         pass
-    until(lambda: any(asked.path.endswith("/end") for asked in node.told))
-    assert sum(asked.path.endswith("/end") for asked in node.told) == 1
+    until(lambda: any(request.path.endswith("/end") for request in node.other_requests))
+    assert sum(request.path.endswith("/end") for request in node.other_requests) == 1
 
 
-def test_a_call_whose_answer_was_lost_costs_nothing(node: Node, hub: Haltgate) -> None:
-    session = hub.session("run-1")
+def test_call_without_a_verdict_is_reported_at_zero_cost(node: FakeNode, client: Haltgate) -> None:
+    session = client.session("run-1")
     assert session.ask("a", {}).allowed
-    node.script = lambda asked: b""
+    node.handler = lambda request: b""
     with pytest.raises(Denied), session.call("pay", {}) as call:
-        raise AssertionError(f"{call} ran")
-    until(lambda: any(told.get("cost") == "0" for told in outcomes(node).values()))
+        raise AssertionError(f"{call} ran unexpectedly")
+    until(lambda: any(reported.get("cost") == "0" for reported in outcomes(node).values()))

@@ -1,4 +1,4 @@
-"""For tests of agents: a scripted cluster without a process, and a real node in memory."""
+"""Tools for testing agents: a scripted fake client, and a real node that stores data in memory."""
 
 from __future__ import annotations
 
@@ -9,123 +9,186 @@ import subprocess
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from haltgate._core import Attempt
-from haltgate._http import Reply
+from haltgate._http import Response
 from haltgate.aio import AsyncHaltgate
 from haltgate.client import Haltgate
 
-__all__ = ["AsyncScripted", "Node", "Scripted", "allow", "deny", "down", "hold"]
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
-Says = Mapping[str, Any]
+__all__ = ["AsyncScripted", "Node", "Scripted", "allow", "deny", "down", "require_approval"]
+
+ScriptedVerdict = Mapping[str, Any]
 
 
-def allow() -> Says:
+class Scripted(Haltgate):
+    """A fake `Haltgate` client that returns a fixed verdict for each tool and needs no node.
+
+    For example, `Scripted({"pay": deny()})` denies `pay` and allows every other tool.
+    """
+
+    def __init__(self, tools: Mapping[str, ScriptedVerdict] | None = None) -> None:
+        """Creates a fake client.
+
+        Args:
+            tools: The verdict for each tool name, from `allow`, `deny`, `require_approval` or
+                `down`. Tools that are not listed are allowed.
+        """
+        # The short timeout keeps tests of a simulated outage fast.
+        super().__init__("https://scripted.invalid", api_key="hg_scripted", timeout=0.05)
+        self.tools = dict(tools or {})
+        """The verdict for each tool name. A test can change it at any time."""
+        self.asked: list[tuple[str, dict[str, Any]]] = []
+        """The tool name and parameters of each verdict request, in order."""
+        self.outcomes: list[dict[str, Any]] = []
+        """The reported outcomes. The list is complete after the client has been closed."""
+
+    def _exchange(self, attempt: Attempt) -> Response:
+        request = attempt.request
+        body = json.loads(request.body or b"{}")
+        if request.path.endswith("/outcome"):
+            self.outcomes.append(body)
+        if not request.path.endswith("/calls"):
+            return _json_response({"session": "ses_scripted", "halted": False, "status": "pending"})
+        self.asked.append((body["tool"], body["params"]))
+        verdict = self.tools.get(body["tool"], allow())
+        if not verdict:
+            raise ConnectionRefusedError("simulated outage")
+        nulls = dict.fromkeys(("message", "budget", "blocked_by", "ticket", "audit_sequence"))
+        defaults: dict[str, Any] = {
+            **nulls,
+            "session": "ses_scripted",
+            "retry_after_ms": 0,
+            "warnings": [],
+        }
+        return _json_response({**defaults, "request_id": request.id, **verdict})
+
+    def _connect(self) -> NoReturn:
+        raise ConnectionRefusedError("a scripted client has no event stream")
+
+
+class AsyncScripted(AsyncHaltgate):
+    """A fake `AsyncHaltgate` client that returns a fixed verdict for each tool."""
+
+    def __init__(self, tools: Mapping[str, ScriptedVerdict] | None = None) -> None:
+        """Creates a fake client. `tools` has the same meaning as for `Scripted`."""
+        super().__init__("https://scripted.invalid", api_key="hg_scripted")
+        self.script = Scripted(tools)
+        """The underlying `Scripted` client, which records the requests and outcomes."""
+        self._transport = self.script
+
+    async def _exchange(self, attempt: Attempt) -> Response:
+        return self.script._exchange(attempt)
+
+
+def allow() -> ScriptedVerdict:
+    """Returns a scripted ALLOW verdict."""
     return {"verdict": "ALLOW", "reason": "within_thresholds"}
 
 
-def deny(reason: str = "policy:scripted") -> Says:
-    return {"verdict": "DENY", "reason": reason, "model_message": f"Haltgate denied this call: {reason}."}
+def deny(reason: str = "policy:scripted") -> ScriptedVerdict:
+    """Returns a scripted DENY verdict with the given reason code."""
+    return {
+        "verdict": "DENY",
+        "reason": reason,
+        "model_message": f"Haltgate denied this call: {reason}.",
+    }
 
 
-def hold() -> Says:
-    """A person is asked, who never decides."""
+def require_approval() -> ScriptedVerdict:
+    """Returns a scripted HITL verdict whose approval request is never decided."""
     return {
         "verdict": "HITL",
         "reason": "policy:scripted",
-        "model_message": "Haltgate asks a person about this call.",
+        "model_message": "This call is waiting for human approval.",
         "approval": {"id": "apr_scripted", "expires_at": None},
     }
 
 
-def down() -> Says:
-    """Nobody answers."""
+def down() -> ScriptedVerdict:
+    """Returns a scripted outage, which makes the call raise `Unavailable`."""
     return {}
 
 
-class Scripted(Haltgate):
-    """Says of each tool what it was told to, and ALLOW of all others: `Scripted({"pay": deny()})`."""
-
-    def __init__(self, tools: Mapping[str, Says] | None = None) -> None:
-        # No test waits for a cluster that is scripted to be down.
-        super().__init__("https://scripted.invalid", api_key="hg_scripted", timeout=0.05)
-        self.tools = dict(tools or {})
-        self.asked: list[tuple[str, dict[str, Any]]] = []
-        """Each tool and its params, in the order in which they were asked for."""
-        self.outcomes: list[dict[str, Any]] = []
-        """What was reported. Complete once the client is closed."""
-
-    def _exchange(self, attempt: Attempt) -> Reply:
-        request = attempt.request
-        said = json.loads(request.body or b"{}")
-        if request.path.endswith("/outcome"):
-            self.outcomes.append(said)
-        if not request.path.endswith("/calls"):
-            return _reply({"session": "ses_scripted", "halted": False, "status": "pending"})
-        self.asked.append((said["tool"], said["params"]))
-        says = self.tools.get(said["tool"], allow())
-        if not says:
-            raise ConnectionRefusedError("scripted to be down")
-        silent = dict.fromkeys(("message", "budget", "blocked_by", "ticket", "audit_sequence"))
-        return _reply({**silent, "session": "ses_scripted", "retry_after_ms": 0, "warnings": [], "request_id": request.id, **says})
-
-    def _connect(self) -> NoReturn:
-        raise ConnectionRefusedError("a script has no events")
-
-
-class AsyncScripted(AsyncHaltgate):
-    """The same, awaited. What it was asked stands in `script`."""
-
-    def __init__(self, tools: Mapping[str, Says] | None = None) -> None:
-        super().__init__("https://scripted.invalid", api_key="hg_scripted")
-        self._hub = self.script = Scripted(tools)
-
-    async def _exchange(self, attempt: Attempt) -> Reply:
-        return self.script._exchange(attempt)
-
-
-def _reply(answer: Mapping[str, Any]) -> Reply:
-    return Reply(200, "application/json", json.dumps(answer).encode())
+def _json_response(body: Mapping[str, Any]) -> Response:
+    return Response(200, "application/json", json.dumps(body).encode())
 
 
 class Node:
-    """A real node that keeps its data in memory, with an agent's key. It ends with `stop`, `with`, or this process."""
+    """A real single-node cluster that stores its data in memory. Start one with `Node.dev`.
 
-    def __init__(self, binary: str, folder: Path) -> None:
-        self.binary, self.folder = binary, folder
-        # The shell notices the end of this process, however it comes, by its standard input. The node has the number of the
-        # shell that says it.
-        watched = """sh -c 'echo $$; exec "$@"' sh "$@" & exec >&-; read _; kill $!; wait"""
-        socket = str(folder / "socket")
-        command = [binary, "dev", str(folder), "--memory", "--base-port", "0", "--socket", socket, "--output", "json"]
+    The node stops when `stop` is called, when its `with` block exits, or when this process exits.
+    """
+
+    def __init__(self, binary: str, directory: Path) -> None:
+        self.binary = binary
+        """The path of the `haltgate` executable."""
+        self.directory = directory
+        """The temporary directory that contains the node's configuration and certificates."""
+        # The outer shell kills the node when its standard input closes, which happens even if this
+        # process is killed. The inner shell prints its PID, which the node inherits through exec.
+        supervisor = """sh -c 'echo $$; exec "$@"' sh "$@" & exec >&-; read _; kill $!; wait"""
+        socket = str(directory / "socket")
+        command = [
+            binary,
+            "dev",
+            str(directory),
+            "--memory",
+            "--base-port",
+            "0",
+            "--socket",
+            socket,
+        ]
         self._shell = subprocess.Popen(
-            ["sh", "-c", watched, "sh", *command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
+            ["sh", "-c", supervisor, "sh", *command, "--output", "json"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
         )
         assert self._shell.stdout
         self.pid = int(self._shell.stdout.readline())
-        told = self._shell.stdout.readline()
-        if not told:
+        """The node's process ID."""
+        output = self._shell.stdout.readline()
+        if not output:
             self.stop()
-            raise RuntimeError(f"{binary} dev did not start: see above")
-        self.told: dict[str, str] = json.loads(told)
-        """What `haltgate dev --output json` says."""
-        self.url, self.local_url = f"https://{self.told['https']}", f"unix://{socket}"
-        self.api_key, self.ca = self.told["key"], self.told["ca"]
+            raise RuntimeError(f"`{binary} dev` failed to start; see its standard error output")
+        self.info: dict[str, str] = json.loads(output)
+        """The output of `haltgate dev --output json`, which includes the node's addresses."""
+        self.url = f"https://{self.info['https']}"
+        """The node's HTTPS URL."""
+        self.local_url = f"unix://{socket}"
+        """The URL of the node's Unix socket."""
+        self.api_key = self.info["key"]
+        """An API key for the agent `org/acme/agent/bot-1`."""
+        self.ca = self.info["ca"]
+        """The path of the CA certificate."""
 
     @classmethod
     def dev(cls, binary: str | None = None) -> Node:
-        """Starts one. The binary is the one given, HALTGATE_BIN, or `haltgate` on the PATH."""
-        found = binary or os.environ.get("HALTGATE_BIN") or shutil.which("haltgate")
-        if not found:
-            raise FileNotFoundError("no haltgate: install it, or name it in HALTGATE_BIN")
-        return cls(found, Path(tempfile.mkdtemp(prefix="haltgate-")))
+        """Starts a node with `haltgate dev` and waits until it is ready.
+
+        Args:
+            binary: The path of the executable. The default is `HALTGATE_BIN` if that variable is
+                set, and otherwise `haltgate` on `PATH`.
+
+        Raises:
+            FileNotFoundError: No executable was specified or found.
+            RuntimeError: The node failed to start.
+        """
+        path = binary or os.environ.get("HALTGATE_BIN") or shutil.which("haltgate")
+        if not path:
+            raise FileNotFoundError("haltgate executable not found; install it or set HALTGATE_BIN")
+        return cls(path, Path(tempfile.mkdtemp(prefix="haltgate-")))
 
     def stop(self) -> None:
+        """Stops the node and deletes its directory."""
         self._shell.communicate()
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
-    def __enter__(self) -> Node:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:

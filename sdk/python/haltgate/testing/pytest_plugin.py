@@ -1,4 +1,4 @@
-"""Fixtures for tests of agents. pytest finds them by itself where this package is installed."""
+"""Fixtures for testing agents. pytest loads them automatically when this package is installed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ from haltgate.testing import Node, Scripted
 
 @pytest.fixture(scope="session")
 def haltgate_node() -> Iterator[Node]:
-    """A real node in memory, for all tests of the run: the binary that HALTGATE_BIN names, or `haltgate` on the PATH."""
+    """Provides a real in-memory node that all tests in the pytest run share.
+
+    Tests that use this fixture are skipped if `HALTGATE_BIN` is not set and `haltgate` is not on
+    `PATH`.
+    """
     try:
         node = Node.dev()
     except FileNotFoundError as missing:
@@ -23,14 +27,16 @@ def haltgate_node() -> Iterator[Node]:
 
 @pytest.fixture
 def haltgate(haltgate_node: Node) -> Iterator[Haltgate]:
-    """A client of `haltgate_node`, as its agent bot-1."""
-    # Machines that run tests are slow, and no test is about that.
-    with Haltgate(haltgate_node.url, api_key=haltgate_node.api_key, ca=haltgate_node.ca, timeout=10) as client:
+    """Provides a client of `haltgate_node` that authenticates as the agent `bot-1`."""
+    # The long timeout prevents spurious failures on slow test machines.
+    with Haltgate(
+        haltgate_node.url, api_key=haltgate_node.api_key, ca=haltgate_node.ca, timeout=10
+    ) as client:
         yield client
 
 
 @pytest.fixture
 def haltgate_scripted() -> Iterator[Scripted]:
-    """A client without a node. It allows each tool of which `haltgate_scripted.tools` says nothing else."""
+    """Provides a fake client that allows every tool not listed in `haltgate_scripted.tools`."""
     with Scripted() as client:
         yield client

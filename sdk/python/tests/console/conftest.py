@@ -1,4 +1,7 @@
-"""People at the console, in a real browser, on three real nodes. `make console-check` brings what this needs."""
+"""Tests of the web console in a real browser, against a real three-node cluster.
+
+Run them with `scripts/console`, which installs their dependencies.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import quote, unquote
 
 import pytest
-from browsers import CHROMIUM, DESKTOP, FLAGS, Cluster, Opens
+from console_harness import CHROMIUM, DESKTOP, FLAGS, Cluster, OpenPage
 from playwright.sync_api import Browser, Page, sync_playwright
 
 
@@ -28,11 +31,17 @@ def chromium() -> Iterator[Browser]:
 
 
 @pytest.fixture
-def signed_in(cluster: Cluster, chromium: Browser) -> Iterator[Opens]:
-    """A page of a browser of its own, signed in by a link."""
+def signed_in(cluster: Cluster, chromium: Browser) -> Iterator[OpenPage]:
+    """Provides a function that opens a new browser context and signs in with a link."""
     contexts = []
 
-    def opens(who: str, size: tuple[int, int] = DESKTOP, script: bool = True, dark: bool = False, at: Cluster = cluster) -> Page:
+    def open_page(
+        user: str,
+        size: tuple[int, int] = DESKTOP,
+        script: bool = True,
+        dark: bool = False,
+        on_cluster: Cluster = cluster,
+    ) -> Page:
         context = chromium.new_context(
             ignore_https_errors=True,
             java_script_enabled=script,
@@ -42,26 +51,26 @@ def signed_in(cluster: Cluster, chromium: Browser) -> Iterator[Opens]:
         contexts.append(context)
         page = context.new_page()
         page.set_default_timeout(15_000)
-        page.goto(at.link(who))
+        page.goto(on_cluster.link(user))
         return page
 
-    yield opens
+    yield open_page
     for context in contexts:
         context.close()
 
 
 @pytest.fixture(scope="session")
-def elsewhere() -> Iterator[Callable[[str], str]]:
-    """Gives the address of a page of another site that has this in it."""
+def cross_origin_page() -> Iterator[Callable[[str], str]]:
+    """Provides a function that returns the URL of a cross-origin page with the given HTML."""
 
-    class Site(BaseHTTPRequestHandler):
+    class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.send_response(200)
             self.send_header("Content-Type", "text/html")
             self.end_headers()
             self.wfile.write(unquote(self.path[1:]).encode())
 
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Site)
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     yield lambda html: f"http://chat.example:{server.server_port}/{quote(html, safe='')}"
     server.shutdown()

@@ -1,4 +1,7 @@
-"""Faults that are planted on real nodes, beside those of chaos/tests/proc/people.rs."""
+"""Tests `haltgate doctor` with faults injected into real nodes.
+
+chaos/tests/proc/cli_output.rs covers further faults.
+"""
 
 from __future__ import annotations
 
@@ -9,85 +12,94 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from browsers import Cluster, ahead, until
+from console_harness import Cluster, clock_ahead, until
 
 
-def finds(cluster: Cluster, words: str, who: str = "admin") -> str:
-    """Gives the command that is said to mend it."""
-    said = until(lambda: words in (said := cluster.doctor(who)).stdout and said)
-    print(said.stdout)
-    assert said.returncode == 1
-    lines = said.stdout.splitlines()
+def wait_for_finding(cluster: Cluster, text: str, user: str = "admin") -> str:
+    """Waits until `doctor` reports `text`, and returns the command that it suggests as a fix."""
+    result = until(lambda: text in (result := cluster.doctor(user)).stdout and result)
+    print(result.stdout)
+    assert result.returncode == 1
+    lines = result.stdout.splitlines()
     assert all("`" in line for line in lines)
-    return next(line for line in lines if words in line).split("`")[-2]
+    return next(line for line in lines if text in line).split("`")[-2]
 
 
-def mends(cluster: Cluster, words: str) -> None:
-    done = cluster.shell(finds(cluster, words))
-    assert not done.returncode, done.stderr
-    assert words not in cluster.doctor().stdout
+def apply_suggested_fix(cluster: Cluster, text: str) -> None:
+    """Runs the suggested fix for a finding, and checks that the finding disappears."""
+    result = cluster.shell(wait_for_finding(cluster, text))
+    assert not result.returncode, result.stderr
+    assert text not in cluster.doctor().stdout
 
 
-def is_silent(cluster: Cluster) -> bool:
-    said = cluster.doctor()
-    return (said.returncode, said.stdout, said.stderr) == (0, "", "")
+def has_no_findings(cluster: Cluster) -> bool:
+    result = cluster.doctor()
+    return (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
-def test_the_doctor_finds_what_was_planted_until_it_is_mended(tmp_path: Path) -> None:
-    with Cluster(f'[[channel]]\nname = "pager"\nto.command = ["test", "-e", "{tmp_path}/mended"]') as cluster:
-        until(lambda: is_silent(cluster))
-        assert "pki issue" in finds(cluster, "cannot be asked as this", who="agent")
+def test_doctor_reports_each_fault_until_it_is_fixed(tmp_path: Path) -> None:
+    with Cluster(
+        f'[[channel]]\nname = "pager"\nto.command = ["test", "-e", "{tmp_path}/fixed"]'
+    ) as cluster:
+        until(lambda: has_no_findings(cluster))
+        assert "pki issue" in wait_for_finding(cluster, "cannot be asked as this", user="agent")
 
-        cluster.held("pay")
-        assert "restart" in finds(cluster, "channel pager has not taken")
-        (tmp_path / "mended").touch()
+        cluster.pending_call_url("pay")
+        assert "restart" in wait_for_finding(cluster, "channel pager has not taken")
+        (tmp_path / "fixed").touch()
 
-        cluster.guard('mode = "observe"')
-        mends(cluster, "only observes")
+        cluster.put_guard('mode = "observe"')
+        apply_suggested_fix(cluster, "only observes")
 
-        settings = cluster.folder / ".claude/settings.json"
+        settings = cluster.directory / ".claude/settings.json"
         settings.parent.mkdir()
         hook = {"type": "command", "command": "haltgate hook claude-code"}
         settings.write_text(json.dumps({"hooks": {"PreToolUse": [{"hooks": [hook]}]}}))
-        mends(cluster, "lets the tool run")
-        (cluster.folder / "ada's agent.py").write_text("from haltgate.claude_agent import guard\nguard(ClaudeAgentOptions())")
-        mends(cluster, "asked for twice")
+        apply_suggested_fix(cluster, "lets the tool run")
+        (cluster.directory / "ada's agent.py").write_text(
+            "from haltgate.claude_agent import guard\nguard(ClaudeAgentOptions())"
+        )
+        apply_suggested_fix(cluster, "asked for twice")
 
-        nearly = str(int(shutil.disk_usage(cluster.folder).free * 0.8) >> 20)
-        for words, command, environment in [
-            ("its clock", "chronyc", ahead(3)),
-            ("its disk", "vacuum", {"HALTGATE_NODE_FREE_DISK_MIB": nearly}),
+        min_free_mib = str(int(shutil.disk_usage(cluster.directory).free * 0.8) >> 20)
+        for text, command, environment in [
+            ("its clock", "chronyc", clock_ahead(3)),
+            ("its disk", "vacuum", {"HALTGATE_NODE_MIN_FREE_DISK_MIB": min_free_mib}),
         ]:
             cluster.kill(2)
             cluster.start(2, **environment)
-            assert command in finds(cluster, words)
+            assert command in wait_for_finding(cluster, text)
         cluster.kill(2)
-        assert "restart" in finds(cluster, "not one fewer")
+        assert "restart" in wait_for_finding(cluster, "not one fewer")
         cluster.start(2)
-        until(lambda: is_silent(cluster))
+        until(lambda: has_no_findings(cluster))
 
 
-def test_the_doctor_finds_an_upgrade_that_was_not_finished() -> None:
-    later = Path(os.environ.get("CARGO_TARGET_DIR", ""), "next/debug/haltgate")
-    if not later.exists():
-        pytest.skip("`make build-next` makes the next release")
+def test_doctor_reports_an_unfinished_upgrade() -> None:
+    newer_binary = Path(os.environ.get("CARGO_TARGET_DIR", ""), "next/debug/haltgate")
+    if not newer_binary.exists():
+        pytest.skip("`make build-next` builds the newer binary that this test needs")
     with Cluster() as cluster:
         cluster.kill(2)
-        cluster.nodes[2] = subprocess.Popen([later if word == cluster.binary else word for word in cluster.nodes[2].args])
-        assert "dpkg" in finds(cluster, "finish the upgrade")
+        cluster.nodes[2] = subprocess.Popen(
+            [newer_binary if arg == cluster.binary else arg for arg in cluster.nodes[2].args]
+        )
+        assert "dpkg" in wait_for_finding(cluster, "finish the upgrade")
 
 
-def test_a_day_later_the_doctor_finds_an_idle_agent_and_an_ended_key(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_an_idle_agent_and_an_expired_api_key(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with Cluster() as cluster:
-        cluster.held("yesterday")
-        brief = cluster.cli("key", "issue", "org/acme/agent/bot-3", "--ttl=1h")["key"]
-        cluster.api_key = cluster.cli("key", "issue", "org/acme/agent/bot-2")["key"]
+        cluster.pending_call_url("yesterday")
+        short_lived_key = cluster.cli("api-key", "issue", "org/acme/agent/bot-3", "--ttl=1h")["key"]
+        cluster.api_key = cluster.cli("api-key", "issue", "org/acme/agent/bot-2")["key"]
         cluster.kill(0, 1, 2)
-        for name, text in ahead(25 * 3600).items():
-            monkeypatch.setenv(name, text)
+        for name, value in clock_ahead(25 * 3600).items():
+            monkeypatch.setenv(name, value)
         cluster.start(0, 1, 2)
-        cluster.held("today")
-        mends(cluster, "bot-1 has asked nothing for a day")
-        until(lambda: is_silent(cluster))
-        monkeypatch.setenv("HALTGATE_API_KEY", brief)
-        assert "key issue" in finds(cluster, "has ended")
+        cluster.pending_call_url("today")
+        apply_suggested_fix(cluster, "bot-1 has asked nothing for a day")
+        until(lambda: has_no_findings(cluster))
+        monkeypatch.setenv("HALTGATE_API_KEY", short_lived_key)
+        assert "api-key issue" in wait_for_finding(cluster, "has ended")

@@ -1,4 +1,4 @@
-"""Real nodes, and the people around them."""
+"""Starts real nodes and clusters for tests, and administers them through the CLI."""
 
 from __future__ import annotations
 
@@ -20,112 +20,143 @@ from typing import Any, NamedTuple, TypeVar
 from haltgate.testing import Node
 
 BINARY = os.environ.get("HALTGATE_BIN") or shutil.which("haltgate") or ""
-PRICE, NOTHING = Decimal("0.01"), Decimal()
-"""What a call is held at that names no cost."""
-TIRELESS = (
+DEFAULT_HOLD, ZERO = Decimal("0.01"), Decimal()
+"""`DEFAULT_HOLD` is the default budget hold for a call without an estimate."""
+NO_LOOP_DETECTION = (
     "max_repeat_calls = 0\n"
-    "breakers = { loop_repeats = 0, known_calls = 0, changing_calls = 0, polling_calls = 0, unreported_calls = 0 }\n"
+    "breakers = { loop_repeats = 0, max_repeats_same_result = 0, max_repeats_any_result = 0, "
+    "max_polling_repeats = 0, unreported_streak_threshold = 0 }\n"
 )
-"""A guard of agents that do the same all the time, which is a loop to whoever looks for one."""
+"""A guard that disables loop detection, for agents that repeat the same call."""
 T = TypeVar("T")
 
 
-class People:
-    """What persons do by the command line."""
+class ClusterAdmin:
+    """Administrative commands that run through the CLI."""
 
     binary: str
-    folder: Path
+    directory: Path
     endpoints: str
 
-    def cli(self, *words: str, who: str = "admin") -> Any:
-        person = [f"--{end}={self.folder}/clients/{who}.{file}" for end, file in [("cert", "crt"), ("key", "key")]]
-        remote = [f"--endpoints={self.endpoints}", f"--ca={self.folder}/ca.crt", "--timeout=60s", *person]
-        done = subprocess.run([self.binary, *words, *remote, "--output=json"], stdout=subprocess.PIPE, check=True)
-        return json.loads(done.stdout)
+    def cli(self, *args: str, user: str = "admin") -> Any:
+        """Runs a CLI command as `user` and returns its JSON output."""
+        credentials = [
+            f"--{flag}={self.directory}/clients/{user}.{suffix}"
+            for flag, suffix in [("cert", "crt"), ("key", "key")]
+        ]
+        remote = [
+            f"--endpoints={self.endpoints}",
+            f"--ca={self.directory}/ca.crt",
+            "--timeout=60s",
+            *credentials,
+        ]
+        process = subprocess.run(
+            [self.binary, *args, *remote, "--output=json"], stdout=subprocess.PIPE, check=True
+        )
+        return json.loads(process.stdout)
 
-    def guard(self, text: str, scope: str = "org/acme") -> None:
-        (self.folder / "guard.toml").write_text(text)
-        self.cli("guard", "put", scope, str(self.folder / "guard.toml"))
+    def put_guard(self, text: str, scope: str = "org/acme") -> None:
+        (self.directory / "guard.toml").write_text(text)
+        self.cli("guard", "put", scope, str(self.directory / "guard.toml"))
 
-    def open(self) -> list[str]:
-        """The questions that wait for people."""
-        return [approval["approval"] for approval in self.cli("approvals", "list", who="approver")]
+    def pending_approvals(self) -> list[str]:
+        """Returns the IDs of the pending approval requests."""
+        return [approval["approval"] for approval in self.cli("approvals", "list", user="approver")]
 
-    def money(self) -> tuple[Decimal, Decimal]:
-        """What the organization has spent, and what is held."""
-        (account,) = (account for account in self.cli("budget", "show") if account["scope"] == "org/acme")
+    def balance(self) -> tuple[Decimal, Decimal]:
+        """Returns the amounts that the organization has spent and has on hold."""
+        (account,) = (
+            account for account in self.cli("budget", "show") if account["scope"] == "org/acme"
+        )
         return Decimal(account["spent"]), Decimal(account["held"])
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     status: int
     headers: Message
     body: Any
 
 
-class Site(Node, People):
-    """One node."""
+class DevNode(Node, ClusterAdmin):
+    """A single in-memory node."""
 
     def __init__(self) -> None:
         super().__init__(BINARY, Path(tempfile.mkdtemp(prefix="haltgate-")))
-        self.endpoints = self.told["grpc"]
-        self.trusts = ssl.create_default_context(cafile=self.ca)
+        self.endpoints = self.info["grpc"]
+        self.tls = ssl.create_default_context(cafile=self.ca)
 
     def stop(self) -> None:
         super().stop()
-        # What one that was killed leaves.
-        shutil.rmtree(f"/dev/shm/haltgate-dev-{self.endpoints.rpartition(':')[2]}", ignore_errors=True)
+        # A node that was killed leaves its data directory behind.
+        shutil.rmtree(
+            f"/dev/shm/haltgate-dev-{self.endpoints.rpartition(':')[2]}", ignore_errors=True
+        )
 
-    def __enter__(self) -> Site:
-        return self
-
-    def ask(self, path: str, body: Any = None, **headers: str) -> Answer:
-        """One request with the agent's key, unless `authorization` says another."""
-        named = {name.replace("_", "-"): text for name, text in headers.items()}
-        connection = HTTPSConnection(self.told["https"], context=self.trusts, timeout=60)
-        sent = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
+    def request(self, path: str, body: Any = None, **headers: str) -> HttpResponse:
+        """Sends one HTTP request. It uses the agent's API key unless `authorization` is given."""
+        http_headers = {name.replace("_", "-"): text for name, text in headers.items()}
+        connection = HTTPSConnection(self.info["https"], context=self.tls, timeout=60)
+        payload = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
         connection.connect()
-        # A node answers a body that is too large before all of it came.
+        # The node can reject an oversized body and close the connection before the upload ends.
         with suppress(ConnectionError, ssl.SSLEOFError):
-            connection.request("GET" if body is None else "POST", path, sent, {"authorization": f"Bearer {self.api_key}", **named})
-        answer = connection.getresponse()
-        read = answer.read()
+            connection.request(
+                "GET" if body is None else "POST",
+                path,
+                payload,
+                {"authorization": f"Bearer {self.api_key}", **http_headers},
+            )
+        response = connection.getresponse()
+        data = response.data()
         connection.close()
-        return Answer(answer.status, answer.headers, json.loads(read) if "json" in answer.headers["content-type"] else read)
+        return HttpResponse(
+            response.status,
+            response.headers,
+            json.loads(data) if "json" in response.headers["content-type"] else data,
+        )
 
 
-class Three(People):
-    """Three nodes; agents ask the first. Each has these settings, too."""
+class ThreeNodeCluster(ClusterAdmin):
+    """A three-node cluster. `url` is the first node, and `settings` is appended to each config."""
 
     def __init__(self, settings: str = "") -> None:
-        self.binary, self.folder = BINARY, Path(tempfile.mkdtemp(prefix="haltgate-"))
-        made = subprocess.run(
-            [BINARY, "local-cluster", str(self.folder), "--base-port=0", "--output=json"], stdout=subprocess.PIPE, check=True
+        self.binary, self.directory = BINARY, Path(tempfile.mkdtemp(prefix="haltgate-"))
+        process = subprocess.run(
+            [BINARY, "local-cluster", str(self.directory), "--base-port=0", "--output=json"],
+            stdout=subprocess.PIPE,
+            check=True,
         )
-        nodes = json.loads(made.stdout)["nodes"]
+        nodes = json.loads(process.stdout)["nodes"]
         for node in nodes:
             with open(node["config"], "a") as config:
                 config.write(f"\n{settings}\n")
         self.endpoints = ",".join(node["grpc"] for node in nodes)
         self.https = [node["https"] for node in nodes]
-        self.url, self.ca = f"https://{nodes[0]['https']}", str(self.folder / "ca.crt")
-        # They end with this process, however it ends.
+        self.url, self.ca = f"https://{nodes[0]['https']}", str(self.directory / "ca.crt")
+        # `setpriv` kills the nodes when this process exits for any reason.
         server = ["setpriv", "--pdeathsig", "KILL", BINARY, "server", "--config"]
         self.nodes = [subprocess.Popen([*server, node["config"]]) for node in nodes]
-        until(lambda: not subprocess.run([BINARY, "init", "--config", nodes[0]["config"]]).returncode)
+        until(
+            lambda: (
+                not subprocess.run(
+                    [BINARY, "init", "--config", nodes[0]["config"]], check=False
+                ).returncode
+            )
+        )
         self.cli("budget", "set", "org/acme", "5.00")
-        self.api_key = self.cli("key", "issue", "org/acme/agent/bot-1")["key"]
+        self.api_key = self.cli("api-key", "issue", "org/acme/agent/bot-1")["key"]
 
     def stop(self) -> None:
         for node in self.nodes:
             node.kill()
             node.wait()
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
 
 
-def until(true: Callable[[], T], within: float = 60) -> T:
-    end = time.monotonic() + within
-    while not (found := true()):
-        assert time.monotonic() < end, "it did not come"
+def until(condition: Callable[[], T], timeout: float = 60) -> T:
+    """Polls `condition` until it returns a true value, and returns that value."""
+    deadline = time.monotonic() + timeout
+    while not (value := condition()):
+        assert time.monotonic() < deadline, f"the condition was not met within {timeout} seconds"
         time.sleep(0.05)
-    return found
+    return value

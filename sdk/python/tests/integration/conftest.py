@@ -1,16 +1,16 @@
-"""Clients as they come from their registries, against a real node. What is not installed is skipped."""
+"""Tests of unmodified third-party clients against real nodes. Missing clients are skipped."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 import pytest
-from people import BINARY, Site
+from cluster import BINARY, DevNode
 
 
 @pytest.fixture(scope="module")
-def site() -> Iterator[Site]:
+def dev_node() -> Iterator[DevNode]:
     if not BINARY:
-        pytest.skip("needs a haltgate on the PATH, or HALTGATE_BIN")
-    with Site() as site:
-        yield site
+        pytest.skip("needs haltgate on PATH or HALTGATE_BIN")
+    with DevNode() as dev_node:
+        yield dev_node

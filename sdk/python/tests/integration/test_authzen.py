@@ -1,4 +1,4 @@
-"""AuthZEN 1.0, as its specification has it."""
+"""Tests the AuthZEN 1.0 endpoints against the specification."""
 
 from __future__ import annotations
 
@@ -11,27 +11,28 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from people import PRICE, Site
+from cluster import DEFAULT_HOLD, DevNode
 
 jsonschema = pytest.importorskip("jsonschema", reason="needs jsonschema")
 
-ONE, LIST = "/access/v1/evaluation", "/access/v1/evaluations"
+EVALUATION_PATH, BATCH_PATH = "/access/v1/evaluation", "/access/v1/evaluations"
 RULES = """
 rules = [
   { id = "denied", effect = "deny", tools = ["denied"] },
   { id = "asked", effect = "ask", tools = ["asked"] },
 ]
 """
-# By the words of 1.0. The schemas of its drafts 01 and 05 take no `reason` in a context, which the examples of 05 have.
+# These schemas follow the text of version 1.0. The schemas of drafts 01 and 05 reject `reason` in a
+# context, although the examples in draft 05 use it.
 DECISION = {
     "type": "object",
     "required": ["decision"],
     "properties": {"decision": {"type": "boolean"}, "context": {"type": "object"}},
     "additionalProperties": False,
 }
-SHAPES = {
-    ONE: DECISION,
-    LIST: {
+SCHEMAS = {
+    EVALUATION_PATH: DECISION,
+    BATCH_PATH: {
         "type": "object",
         "required": ["evaluations"],
         "properties": {"evaluations": {"type": "array", "items": DECISION}},
@@ -41,30 +42,40 @@ SHAPES = {
 
 
 @pytest.fixture(scope="module", autouse=True)
-def rules(site: Site) -> None:
-    site.guard(RULES)
+def rules(dev_node: DevNode) -> None:
+    dev_node.put_guard(RULES)
 
 
 numbers = itertools.count()
 
 
-def question(tool: str = "search", agent: str = "bot-1", **more: Any) -> dict[str, Any]:
+def evaluation(tool: str = "search", agent: str = "bot-1", **overrides: Any) -> dict[str, Any]:
     subject, resource = {"type": "agent", "id": agent}, {"type": "tool", "id": tool}
-    return {"subject": subject, "action": {"name": "use"}, "resource": resource, "context": {"n": next(numbers)}, **more}
+    return {
+        "subject": subject,
+        "action": {"name": "use"},
+        "resource": resource,
+        "context": {"n": next(numbers)},
+        **overrides,
+    }
 
 
-def decided(site: Site, path: str, body: Any, **headers: str) -> Any:
-    answer = site.ask(path, body, **headers)
-    assert (answer.status, answer.headers["content-type"]) == (200, "application/json"), answer
-    jsonschema.validate(answer.body, SHAPES[path])
-    return answer.body
+def evaluate(dev_node: DevNode, path: str, body: Any, **headers: str) -> Any:
+    response = dev_node.request(path, body, **headers)
+    assert (response.status, response.headers["content-type"]) == (200, "application/json"), (
+        response
+    )
+    jsonschema.validate(response.body, SCHEMAS[path])
+    return response.body
 
 
 @pytest.mark.parametrize("tool, decision", [("search", True), ("denied", False), ("asked", False)])
-def test_a_decision(site: Site, tool: str, decision: bool) -> None:
-    answer = decided(site, ONE, question(tool, context={"amount": 3}, unknown={"member": 1}))
-    assert answer["decision"] == decision
-    assert answer["context"]["reason"]
+def test_decision_is_true_only_for_allow(dev_node: DevNode, tool: str, decision: bool) -> None:
+    response = evaluate(
+        dev_node, EVALUATION_PATH, evaluation(tool, context={"amount": 3}, unknown={"member": 1})
+    )
+    assert response["decision"] == decision
+    assert response["context"]["reason"]
 
 
 @pytest.mark.parametrize(
@@ -76,79 +87,116 @@ def test_a_decision(site: Site, tool: str, decision: bool) -> None:
         ("permit_on_first_permit", [True]),
     ],
 )
-def test_the_semantics(site: Site, semantic: str, decisions: list[bool]) -> None:
+def test_batch_evaluation_semantics(
+    dev_node: DevNode, semantic: str, decisions: list[bool]
+) -> None:
     tools = [{"resource": {"type": "tool", "id": tool}} for tool in ("search", "denied", "read")]
     options = {"evaluations_semantic": semantic, "unknown": 1} if semantic else {}
-    common = {name: part for name, part in question().items() if name != "resource"}
-    answer = decided(site, LIST, {**common, "evaluations": tools, "options": options})
-    assert [each["decision"] for each in answer["evaluations"]] == decisions
+    common = {name: part for name, part in evaluation().items() if name != "resource"}
+    response = evaluate(dev_node, BATCH_PATH, {**common, "evaluations": tools, "options": options})
+    assert [each["decision"] for each in response["evaluations"]] == decisions
 
 
-def test_a_list_of_nothing_is_one_question(site: Site) -> None:
-    answer = site.ask(LIST, question("denied"))
-    jsonschema.validate(answer.body, DECISION)
-    assert answer.body["decision"] is False
+def test_batch_without_evaluations_is_a_single_evaluation(dev_node: DevNode) -> None:
+    response = dev_node.request(BATCH_PATH, evaluation("denied"))
+    jsonschema.validate(response.body, DECISION)
+    assert response.body["decision"] is False
 
 
-def test_equal_questions_of_many_users_are_no_loop(site: Site) -> None:
-    """Nor does one of them that waits for a person stop the others."""
-    same = {**question("calendar"), "context": {}}
-    assert site.ask(ONE, question("asked")).body["context"]["approval"]
-    assert all(site.ask(ONE, same).body["decision"] for _ in range(12))
+def test_identical_requests_do_not_trigger_loop_detection(dev_node: DevNode) -> None:
+    """Also checks that a call that is waiting for approval does not block the other users."""
+    same = {**evaluation("calendar"), "context": {}}
+    assert dev_node.request(EVALUATION_PATH, evaluation("asked")).body["context"]["approval"]
+    assert all(dev_node.request(EVALUATION_PATH, same).body["decision"] for _ in range(12))
 
 
-def test_a_request_is_decided_and_charged_once(site: Site) -> None:
-    before = sum(site.money())
+def test_repeated_request_id_is_decided_and_charged_once(dev_node: DevNode) -> None:
+    before = sum(dev_node.balance())
     for _ in range(2):
-        answer = site.ask(ONE, question(context={"once": 1}), x_request_id="once")
-        assert answer.body["decision"] is True and answer.headers["x-request-id"] == "once"
-    assert sum(site.money()) == before + PRICE
-    assert site.ask(ONE, question(context={"once": 2}), x_request_id="once").body.get("decision") is not True
+        response = dev_node.request(
+            EVALUATION_PATH, evaluation(context={"once": 1}), x_request_id="once"
+        )
+        assert response.body["decision"] is True and response.headers["x-request-id"] == "once"
+    assert sum(dev_node.balance()) == before + DEFAULT_HOLD
+    assert (
+        dev_node.request(
+            EVALUATION_PATH, evaluation(context={"once": 2}), x_request_id="once"
+        ).body.get("decision")
+        is not True
+    )
 
 
 @pytest.mark.parametrize(
     "status, body, headers",
     [
-        (403, question(agent="bot-2"), {}),
-        (401, question(), {"authorization": "Bearer hg_wrong"}),
-        (400, {**question(), "action": None}, {}),
-        (400, {"subject": {"type": "agent", "id": "bot-1"}, "resource": {"type": "tool", "id": "search"}}, {}),
-        (400, {**question(), "subject": {"id": "bot-1"}}, {}),
-        (400, {**question(), "context": "text"}, {}),
+        (403, evaluation(agent="bot-2"), {}),
+        (401, evaluation(), {"authorization": "Bearer hg_wrong"}),
+        (400, {**evaluation(), "action": None}, {}),
+        (
+            400,
+            {
+                "subject": {"type": "agent", "id": "bot-1"},
+                "resource": {"type": "tool", "id": "search"},
+            },
+            {},
+        ),
+        (400, {**evaluation(), "subject": {"id": "bot-1"}}, {}),
+        (400, {**evaluation(), "context": "text"}, {}),
         (400, [], {}),
     ],
 )
-def test_what_is_no_question_is_an_error(site: Site, status: int, body: Any, headers: dict[str, str]) -> None:
-    for path in SHAPES:
-        answer = site.ask(path, body, x_request_id="wrong", **headers)
-        assert (answer.status, answer.headers["x-request-id"]) == (status, "wrong"), answer
+def test_invalid_request_returns_an_error_status(
+    dev_node: DevNode, status: int, body: Any, headers: dict[str, str]
+) -> None:
+    for path in SCHEMAS:
+        response = dev_node.request(path, body, x_request_id="wrong", **headers)
+        assert (response.status, response.headers["x-request-id"]) == (status, "wrong"), response
 
 
-def test_an_evaluation_that_fails_is_denied_beside_the_others(site: Site) -> None:
-    before = sum(site.money())
-    list = [question(), question(agent="bot-2"), {"subject": question()["subject"]}]
-    answer = decided(site, LIST, {"evaluations": list})
-    assert [each["decision"] for each in answer["evaluations"]] == [True, False, False]
-    assert sum(site.money()) == before + PRICE
+def test_invalid_evaluation_does_not_affect_the_rest_of_a_batch(dev_node: DevNode) -> None:
+    before = sum(dev_node.balance())
+    evaluations = [evaluation(), evaluation(agent="bot-2"), {"subject": evaluation()["subject"]}]
+    response = evaluate(dev_node, BATCH_PATH, {"evaluations": evaluations})
+    assert [each["decision"] for each in response["evaluations"]] == [True, False, False]
+    assert sum(dev_node.balance()) == before + DEFAULT_HOLD
 
 
-def test_the_snippet_of_its_page(site: Site) -> None:
-    (curl,) = re.findall(r"```sh\n(.*?)```", (Path(__file__).parents[4] / "docs/integrations/authzen.md").read_text(), re.S)
-    pasted, key = curl.replace("https://HOST:8443", site.url), {"HALTGATE_API_KEY": site.api_key}
-    assert json.loads(subprocess.check_output(pasted, shell=True, cwd=site.folder, env=os.environ | key))["decision"] is True
+def test_documented_curl_example_is_allowed(dev_node: DevNode) -> None:
+    (curl,) = re.findall(
+        r"```sh\n(.*?)```",
+        (Path(__file__).parents[4] / "docs/integrations/authzen.md").read_text(),
+        re.DOTALL,
+    )
+    pasted, key = (
+        curl.replace("https://HOST:8443", dev_node.url),
+        {"HALTGATE_API_KEY": dev_node.api_key},
+    )
+    assert (
+        json.loads(
+            subprocess.check_output(
+                pasted, shell=True, cwd=dev_node.directory, env=os.environ | key
+            )
+        )["decision"]
+        is True
+    )
 
 
-def test_its_configuration(site: Site) -> None:
-    told = site.ask("/.well-known/authzen-configuration").body
-    assert told["policy_decision_point"] == site.url
-    assert told["access_evaluation_endpoint"] == site.url + ONE
-    assert told["access_evaluations_endpoint"] == site.url + LIST
+def test_configuration_document_lists_the_endpoints(dev_node: DevNode) -> None:
+    configuration = dev_node.request("/.well-known/authzen-configuration").body
+    assert configuration["policy_decision_point"] == dev_node.url
+    assert configuration["access_evaluation_endpoint"] == dev_node.url + EVALUATION_PATH
+    assert configuration["access_evaluations_endpoint"] == dev_node.url + BATCH_PATH
 
 
-def test_a_client_of_others(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    decern = pytest.importorskip("decern", reason="needs decern, a client of AuthZEN 1.0")
-    monkeypatch.setenv("SSL_CERT_FILE", site.ca)
-    client = decern.Client(site.url, timeout=60, token=site.api_key)
+def test_third_party_client_receives_decisions(
+    dev_node: DevNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    decern = pytest.importorskip("decern", reason="needs decern, an AuthZEN 1.0 client")
+    monkeypatch.setenv("SSL_CERT_FILE", dev_node.ca)
+    client = decern.Client(dev_node.url, timeout=60, token=dev_node.api_key)
     for tool, allowed in ("search", True), ("denied", False), ("asked", False):
-        asked = question(tool)
-        assert client.evaluate(asked["subject"], "use", asked["resource"], {"n": 1}).allowed is allowed
+        request = evaluation(tool)
+        assert (
+            client.evaluate(request["subject"], "use", request["resource"], {"n": 1}).allowed
+            is allowed
+        )

@@ -1,4 +1,4 @@
-"""Claude Code: whatever else happens, only an ALLOW runs the tool, and only where Claude Code's own settings allow it, too."""
+"""Tests that Claude Code runs a tool only if Haltgate and its own permissions both allow it."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from claude import Claude
-from people import BINARY, PRICE, Site, Three, until
+from claude_harness import ClaudeCode
+from cluster import BINARY, DEFAULT_HOLD, DevNode, ThreeNodeCluster, until
 
-sdk = pytest.importorskip("claude_agent_sdk", reason="needs the Claude Code that claude-agent-sdk carries")
+sdk = pytest.importorskip(
+    "claude_agent_sdk", reason="needs the Claude Code executable from claude-agent-sdk"
+)
 
 PAGE = Path(__file__).parents[4] / "docs/integrations/claude-code.md"
 RULES = """
@@ -29,21 +31,21 @@ rules = [
 
 
 @pytest.fixture
-def claude(tmp_path: Path) -> Iterator[Claude]:
-    claude = Claude(Path(sdk.__file__).with_name("_bundled") / "claude", tmp_path)
+def claude(tmp_path: Path) -> Iterator[ClaudeCode]:
+    claude = ClaudeCode(Path(sdk.__file__).with_name("_bundled") / "claude", tmp_path)
     yield claude
     claude.stop()
 
 
 class State(NamedTuple):
-    """What Claude Code meets: a node, or what is left of one."""
+    """The state of the cluster that Claude Code connects to."""
 
     url: str
     ca: str
     key: str
     file: str = "ran"
-    """What the tool would touch."""
-    answers: bool = True
+    """The file that the tool creates if it runs."""
+    responds: bool = True
     binary: str = "haltgate"
 
     def environment(self) -> dict[str, str]:
@@ -51,184 +53,233 @@ class State(NamedTuple):
         return {"HALTGATE_URL": self.url, "HALTGATE_API_KEY": self.key, **ca}
 
 
-def of(site: Site | Three, **more: Any) -> State:
-    return State(site.url, site.ca, site.api_key, binary=site.binary)._replace(**more)
+def state_for(dev_node: DevNode | ThreeNodeCluster, **overrides: Any) -> State:
+    return State(dev_node.url, dev_node.ca, dev_node.api_key, binary=dev_node.binary)._replace(
+        **overrides
+    )
 
 
 @contextmanager
-def halted(site: Site) -> Iterator[State]:
-    site.cli("kill", "engage", "org/acme", "--reason", "drill")
-    yield of(site)
-    site.cli("kill", "release", "org/acme", "--justification", "drill")
+def halted(dev_node: DevNode) -> Iterator[State]:
+    dev_node.cli("kill", "engage", "org/acme", "--reason", "drill")
+    yield state_for(dev_node)
+    dev_node.cli("kill", "release", "org/acme", "--justification", "drill")
 
 
 @contextmanager
-def no_quorum(_: Site) -> Iterator[State]:
-    three = Three()
-    for node in three.nodes[1:]:
+def no_quorum(_: DevNode) -> Iterator[State]:
+    cluster = ThreeNodeCluster()
+    for node in cluster.nodes[1:]:
         node.kill()
-    yield of(three)
-    three.stop()
+    yield state_for(cluster)
+    cluster.stop()
 
 
 @contextmanager
-def stopped(_: Site) -> Iterator[State]:
-    with Site() as site:
-        # As `haltgate panic` does.
-        os.kill(site.pid, signal.SIGUSR1)
-        question = {"session_key": "run", "tool": "Bash", "params": {}}
-        until(lambda: site.ask("/v1/calls", question, idempotency_key="stopped").status == 503)
-        yield of(site)
+def emergency_stopped(_: DevNode) -> Iterator[State]:
+    with DevNode() as dev_node:
+        # `haltgate emergency-stop` sends this signal.
+        os.kill(dev_node.pid, signal.SIGUSR1)
+        call = {"session_key": "run", "tool": "Bash", "params": {}}
+        until(lambda: dev_node.request("/v1/calls", call, idempotency_key="stopped").status == 503)
+        yield state_for(dev_node)
 
 
 @contextmanager
-def struck(how: signal.Signals) -> Iterator[State]:
-    with Site() as site:
-        os.kill(site.pid, how)
-        yield of(site, answers=False)
-        os.kill(site.pid, signal.SIGCONT)
+def signaled(signal_number: signal.Signals) -> Iterator[State]:
+    with DevNode() as dev_node:
+        os.kill(dev_node.pid, signal_number)
+        yield state_for(dev_node, responds=False)
+        os.kill(dev_node.pid, signal.SIGCONT)
 
 
 @contextmanager
-def stands(site: Site, **more: Any) -> Iterator[State]:
-    yield of(site, **more)
+def healthy(dev_node: DevNode, **overrides: Any) -> Iterator[State]:
+    yield state_for(dev_node, **overrides)
 
 
-STATES: dict[str, Callable[[Site], AbstractContextManager[State]]] = {
-    "ALLOW": stands,
-    "DENY": lambda site: stands(site, file="denied"),
-    "HITL": lambda site: stands(site, file="asked"),
-    "bad key": lambda site: stands(site, key="hg_wrong"),
+STATES: dict[str, Callable[[DevNode], AbstractContextManager[State]]] = {
+    "ALLOW": healthy,
+    "DENY": lambda dev_node: healthy(dev_node, file="denied"),
+    "HITL": lambda dev_node: healthy(dev_node, file="asked"),
+    "bad key": lambda dev_node: healthy(dev_node, key="hg_wrong"),
     "kill switch": halted,
-    "emergency stop": stopped,
-    # Half of a character: no JSON that two readers read alike.
-    "malformed body": lambda site: stands(site, file="ran \ud800"),
+    "emergency stop": emergency_stopped,
+    # JSON parsers disagree about a lone surrogate, so the node rejects it.
+    "malformed body": lambda dev_node: healthy(dev_node, file="ran \ud800"),
     "no quorum": no_quorum,
-    "node killed": lambda _: struck(signal.SIGKILL),
-    "node hung": lambda _: struck(signal.SIGSTOP),
+    "node killed": lambda _: signaled(signal.SIGKILL),
+    "node hung": lambda _: signaled(signal.SIGSTOP),
 }
 
 
 @pytest.fixture(scope="module", params=STATES)
-def state(request: pytest.FixtureRequest, site: Site) -> Iterator[tuple[str, State]]:
-    site.guard(RULES)
-    with STATES[request.param](site) as state:
+def state(request: pytest.FixtureRequest, dev_node: DevNode) -> Iterator[tuple[str, State]]:
+    dev_node.put_guard(RULES)
+    with STATES[request.param](dev_node) as state:
         yield request.param, state
 
 
-def settings(state: State, kind: str = "http", closed: bool = True, allowed: bool = True, query: str = "") -> dict[str, Any]:
-    """Those of the page, but for what a row changes."""
+def settings(
+    state: State,
+    kind: str = "http",
+    fail_closed: bool = True,
+    allowed: bool = True,
+    query: str = "",
+) -> dict[str, Any]:
+    """Returns the settings from the documentation page, adjusted for one test case."""
     (page,) = re.findall(r"```json\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    made: dict[str, Any] = json.loads(
-        page.replace("https://HOST:8443/v1/hooks/claude-code", f"{state.url}/v1/hooks/claude-code{query}")
+    config: dict[str, Any] = json.loads(
+        page.replace(
+            "https://HOST:8443/v1/hooks/claude-code", f"{state.url}/v1/hooks/claude-code{query}"
+        )
     )
-    made["permissions"] = {"allow": ["Bash(touch:*)"] if allowed else []}
-    # A node that hangs is not worth a long wait; one that answers may be slow on a busy machine.
-    patience = 20 if state.answers else 2
-    for [matcher] in made["hooks"].values():
+    config["permissions"] = {"allow": ["Bash(touch:*)"] if allowed else []}
+    # Use a short timeout for an unresponsive node. A healthy node can be slow on a busy machine.
+    timeout = 20 if state.responds else 2
+    for [matcher] in config["hooks"].values():
         (hook,) = matcher["hooks"]
         on_failure = {"onFailure": hook.pop("onFailure")} if "onFailure" in hook else {}
         if kind == "command":
-            hook = {"type": "command", "command": f"{state.binary} hook claude-code --deadline {patience - 1}s"}
-        matcher["hooks"] = [{**hook, "timeout": patience, **(on_failure if closed else {})}]
-    return made
+            hook = {
+                "type": "command",
+                "command": f"{state.binary} hook claude-code --deadline {timeout - 1}s",
+            }
+        matcher["hooks"] = [{**hook, "timeout": timeout, **(on_failure if fail_closed else {})}]
+    return config
 
 
 @pytest.mark.parametrize("allowed", [True, False], ids=["allowed", "not allowed"])
-@pytest.mark.parametrize("closed", [True, False], ids=["block", "unset"])
+@pytest.mark.parametrize("fail_closed", [True, False], ids=["block", "unset"])
 @pytest.mark.parametrize("kind", ["http", "command"])
-def test_only_an_allow_runs_the_tool(state: tuple[str, State], claude: Claude, kind: str, closed: bool, allowed: bool) -> None:
-    name, stands = state
-    # The exception that docs/integrations/claude-code.md names: no answer, and nothing that says what this means.
-    open = kind == "http" and not closed and not stands.answers
-    expected = allowed and (name == "ALLOW" or open)
-    ran, said = claude.run(settings(stands, kind, closed, allowed), stands.environment(), stands.file)
-    assert ran == expected, (said, claude.results)
+def test_only_an_allow_runs_the_tool(
+    state: tuple[str, State], claude: ClaudeCode, kind: str, fail_closed: bool, allowed: bool
+) -> None:
+    name, cluster = state
+    # docs/integrations/claude-code.md documents this exception: an HTTP hook without `onFailure`
+    # fails open if the node does not respond.
+    fails_open = kind == "http" and not fail_closed and not cluster.responds
+    expected = allowed and (name == "ALLOW" or fails_open)
+    ran, output = claude.run(
+        settings(cluster, kind, fail_closed, allowed), cluster.environment(), cluster.file
+    )
+    assert ran == expected, (output, claude.results)
 
 
-@pytest.mark.parametrize("closed", [True, False], ids=["block", "unset"])
-def test_a_command_that_is_gone_stops_nothing_unless_it_shall(site: Site, claude: Claude, closed: bool) -> None:
-    gone = of(site, binary="/nowhere/haltgate", key="hg_wrong")
-    ran, _ = claude.run(settings(gone, "command", closed), gone.environment(), "ran")
-    assert ran == (not closed)
+@pytest.mark.parametrize("fail_closed", [True, False], ids=["block", "unset"])
+def test_missing_hook_command_blocks_only_with_on_failure(
+    dev_node: DevNode, claude: ClaudeCode, fail_closed: bool
+) -> None:
+    missing = state_for(dev_node, binary="/nowhere/haltgate", key="hg_wrong")
+    ran, _ = claude.run(settings(missing, "command", fail_closed), missing.environment(), "ran")
+    assert ran == (not fail_closed)
 
 
 @pytest.fixture
-def asking(site: Site) -> Site:
-    """With no question open."""
-    site.guard(RULES)
-    for approval in site.open():
-        site.cli("approvals", "reject", approval, who="approver")
-    return site
+def approval_node(dev_node: DevNode) -> DevNode:
+    """Returns the node with the approval rules in place and no pending approval requests."""
+    dev_node.put_guard(RULES)
+    for approval in dev_node.pending_approvals():
+        dev_node.cli("approvals", "reject", approval, user="approver")
+    return dev_node
 
 
-def test_a_run_that_was_put_off_goes_on_once_people_agree(asking: Site, claude: Claude) -> None:
-    stands, (spent, held) = of(asking), asking.money()
-    put_off = settings(stands, query="?hitl=defer")
-    ran, said = claude.run(put_off, stands.environment(), "asked")
-    assert not ran and said["stop_reason"] == "tool_deferred", said
-    (approval,) = asking.open()
-    asking.cli("approvals", "approve", approval, who="approver")
-    ran, said = claude.run(put_off, stands.environment(), "asked", "--resume", said["session_id"])
-    assert ran, (said, claude.results)
-    assert asking.money() == (spent + PRICE, held) and not asking.open()
+def test_deferred_run_resumes_after_approval(approval_node: DevNode, claude: ClaudeCode) -> None:
+    state, (spent, held) = state_for(approval_node), approval_node.balance()
+    deferring = settings(state, query="?hitl=defer")
+    ran, output = claude.run(deferring, state.environment(), "asked")
+    assert not ran and output["stop_reason"] == "tool_deferred", output
+    (approval,) = approval_node.pending_approvals()
+    approval_node.cli("approvals", "approve", approval, user="approver")
+    ran, output = claude.run(
+        deferring, state.environment(), "asked", "--resume", output["session_id"]
+    )
+    assert ran, (output, claude.results)
+    assert (
+        approval_node.balance() == (spent + DEFAULT_HOLD, held)
+        and not approval_node.pending_approvals()
+    )
 
 
-def test_an_approval_runs_the_same_call_once(asking: Site, claude: Claude) -> None:
-    """Claude Code has a new id for each call, and the model is free to try again."""
-    stands, (spent, held) = of(asking), asking.money()
+def test_approval_allows_one_retry_of_the_same_call(
+    approval_node: DevNode, claude: ClaudeCode
+) -> None:
+    """Checks that retries find the approval, although Claude Code gives each one a new ID."""
+    state, (spent, held) = state_for(approval_node), approval_node.balance()
     resumed: list[str] = []
 
-    def ask() -> bool:
-        ran, said = claude.run(settings(stands), stands.environment(), "asked", *resumed)
-        resumed[:] = ["--resume", said["session_id"], "go"]
+    def run_tool() -> bool:
+        ran, output = claude.run(settings(state), state.environment(), "asked", *resumed)
+        resumed[:] = ["--resume", output["session_id"], "go"]
         return ran
 
-    assert not ask()
-    (approval,) = asking.open()
-    assert not ask(), "nobody has decided"
-    assert asking.open() == [approval]
-    asking.cli("approvals", "approve", approval, who="approver")
-    assert ask(), claude.results
-    assert asking.money() == (spent + PRICE, held)
-    assert not ask(), "it was approved once"
-    (again,) = asking.open()
-    asking.cli("approvals", "reject", again, who="approver")
+    assert not run_tool()
+    (approval,) = approval_node.pending_approvals()
+    assert not run_tool(), "the tool ran before it was approved"
+    assert approval_node.pending_approvals() == [approval]
+    approval_node.cli("approvals", "approve", approval, user="approver")
+    assert run_tool(), claude.results
+    assert approval_node.balance() == (spent + DEFAULT_HOLD, held)
+    assert not run_tool(), "one approval ran the tool twice"
+    (second_approval,) = approval_node.pending_approvals()
+    approval_node.cli("approvals", "reject", second_approval, user="approver")
 
 
-def test_a_person_who_decides_in_time_is_waited_for(asking: Site, claude: Claude) -> None:
-    stands = of(asking)
+def test_hook_waits_for_an_approver(approval_node: DevNode, claude: ClaudeCode) -> None:
+    state = state_for(approval_node)
 
     def approve() -> None:
-        (approval,) = until(asking.open)
-        asking.cli("approvals", "approve", approval, who="approver")
+        (approval,) = until(approval_node.pending_approvals)
+        approval_node.cli("approvals", "approve", approval, user="approver")
 
-    with ThreadPoolExecutor() as people:
-        approved = people.submit(approve)
-        assert claude.run(settings(stands, query="?wait=18s"), stands.environment(), "asked")[0], claude.results
+    with ThreadPoolExecutor() as executor:
+        approved = executor.submit(approve)
+        assert claude.run(settings(state, query="?wait=18s"), state.environment(), "asked")[0], (
+            claude.results
+        )
         approved.result()
 
 
-def test_an_allow_can_decide_alone(site: Site, claude: Claude) -> None:
-    stands = of(site)
-    assert claude.run(settings(stands, allowed=False, query="?allow=decide"), stands.environment(), "ran")[0], claude.results
+def test_allow_decide_bypasses_claude_code_permissions(
+    dev_node: DevNode, claude: ClaudeCode
+) -> None:
+    state = state_for(dev_node)
+    assert claude.run(
+        settings(state, allowed=False, query="?allow=decide"), state.environment(), "ran"
+    )[0], claude.results
 
 
-def test_what_dev_prints_works_when_pasted(site: Site, claude: Claude, tmp_path: Path) -> None:
-    folder = tmp_path / "dev"
-    command = ["setpriv", "--pdeathsig", "KILL", BINARY, "dev", str(folder), "--memory", "--base-port", "0"]
+def test_settings_printed_by_dev_work_when_pasted(
+    dev_node: DevNode, claude: ClaudeCode, tmp_path: Path
+) -> None:
+    directory = tmp_path / "dev"
+    command = [
+        "setpriv",
+        "--pdeathsig",
+        "KILL",
+        BINARY,
+        "dev",
+        str(directory),
+        "--memory",
+        "--base-port",
+        "0",
+    ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as dev:
         assert dev.stdout
         printed = ""
         while not printed.endswith("}]}]}}"):
             line = dev.stdout.readline()
-            assert line, "it ended"
+            assert line, "haltgate dev exited before printing the hook settings"
             printed += line.strip() if printed or line.lstrip().startswith('{"hooks"') else ""
-        told = dict(re.findall(r"export (\w+)='(.*)'", (folder / "agent-env").read_text()))
+        environment = dict(
+            re.findall(r"export (\w+)='(.*)'", (directory / "agent-env").read_text())
+        )
         pasted, allowed = json.loads(printed), ["--allowedTools", "Bash(touch:*)", "--", "go"]
-        told["NODE_EXTRA_CA_CERTS"] = told["HALTGATE_CA"]
-        assert claude.run(pasted, told, "ran", *allowed)[0], claude.results
-        assert not claude.run(pasted, {**told, "HALTGATE_API_KEY": "hg_wrong"}, "ran", *allowed)[0]
+        environment["NODE_EXTRA_CA_CERTS"] = environment["HALTGATE_CA"]
+        assert claude.run(pasted, environment, "ran", *allowed)[0], claude.results
+        assert not claude.run(
+            pasted, {**environment, "HALTGATE_API_KEY": "hg_wrong"}, "ran", *allowed
+        )[0]
         dev.terminate()
         dev.wait()
-        assert not claude.run(pasted, told, "ran", *allowed)[0]
+        assert not claude.run(pasted, environment, "ran", *allowed)[0]

@@ -1,4 +1,4 @@
-"""The kill switch as agents feel it: real frameworks at work, one stop for all of them."""
+"""Tests the kill switch with agents running in five real frameworks."""
 
 from __future__ import annotations
 
@@ -10,9 +10,13 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
-from people import NOTHING, PRICE, TIRELESS, Site, until
+from cluster import DEFAULT_HOLD, NO_LOOP_DETECTION, ZERO, DevNode, until
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 FRAMEWORKS = {
     "langchain": "langchain",
@@ -21,30 +25,45 @@ FRAMEWORKS = {
     "crewai": "crewai",
     "google_adk": "google-adk",
 }
-EACH = 4
-PLACES = Path(sys.prefix).parent
+AGENTS_PER_FRAMEWORK = 4
+ENVIRONMENTS = Path(sys.prefix).parent
 pytestmark = pytest.mark.skipif(
-    not all((PLACES / place).exists() for place in FRAMEWORKS.values()), reason="needs five frameworks: `make surface`"
+    not all((ENVIRONMENTS / name).exists() for name in FRAMEWORKS.values()),
+    reason="needs the environments that `scripts/integration all` creates",
 )
 
 
 class Agent:
-    """An agent at work. Its tools start at `started`."""
+    """An agent process. `started` collects the times at which its tools start."""
 
-    def __init__(self, site: Site, framework: str, number: int | str) -> None:
+    def __init__(self, dev_node: DevNode, framework: str, number: int | str) -> None:
         self.name = f"{framework}-{number}"
-        access = {"HALTGATE_URL": site.url, "HALTGATE_CA": site.ca, "HALTGATE_API_KEY": site.api_key}
-        command = [str(PLACES / FRAMEWORKS[framework] / "bin/python"), str(Path(__file__).with_name("at_work.py")), framework, str(number)]
+        variables = {
+            "HALTGATE_URL": dev_node.url,
+            "HALTGATE_CA": dev_node.ca,
+            "HALTGATE_API_KEY": dev_node.api_key,
+        }
+        command = [
+            str(ENVIRONMENTS / FRAMEWORKS[framework] / "bin/python"),
+            str(Path(__file__).with_name("agent_worker.py")),
+            framework,
+            str(number),
+        ]
         self._process = subprocess.Popen(
-            command, env=os.environ | access, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+            command,
+            env=os.environ | variables,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            text=True,
         )
         self.started: list[float] = []
-        threading.Thread(target=self._listen, daemon=True).start()
+        threading.Thread(target=self._read_start_times, daemon=True).start()
 
-    def _listen(self) -> None:
+    def _read_start_times(self) -> None:
         assert self._process.stdout
         for line in self._process.stdout:
-            # Frameworks print, too.
+            # Ignore anything else that the framework prints.
             if line.replace(".", "", 1).strip().isdigit():
                 self.started.append(float(line))
 
@@ -52,10 +71,10 @@ class Agent:
         return [started - moment for started in self.started if started > moment]
 
     @property
-    def ended(self) -> int | None:
+    def exit_status(self) -> int | None:
         return self._process.poll()
 
-    def __enter__(self) -> Agent:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -63,37 +82,50 @@ class Agent:
 
 
 @pytest.fixture
-def agents(site: Site) -> Iterator[list[Agent]]:
-    site.cli("budget", "set", "org/acme", "unlimited")
-    site.guard(TIRELESS)
+def agents(dev_node: DevNode) -> Iterator[list[Agent]]:
+    dev_node.cli("budget", "set", "org/acme", "unlimited")
+    dev_node.put_guard(NO_LOOP_DETECTION)
     with ExitStack() as stack:
-        yield [stack.enter_context(Agent(site, framework, number)) for framework in FRAMEWORKS for number in range(EACH)]
+        yield [
+            stack.enter_context(Agent(dev_node, framework, number))
+            for framework in FRAMEWORKS
+            for number in range(AGENTS_PER_FRAMEWORK)
+        ]
 
 
-def test_what_runs_is_cancelled_where_it_can_be_and_reported(site: Site) -> None:
+def test_running_tools_are_canceled_if_possible_and_reported(dev_node: DevNode) -> None:
     with ExitStack() as stack:
-        slow = [stack.enter_context(Agent(site, framework, "slow")) for framework in FRAMEWORKS]
+        slow = [stack.enter_context(Agent(dev_node, framework, "slow")) for framework in FRAMEWORKS]
         until(lambda: all(agent.started for agent in slow), 180)
-        site.cli("kill", "engage", "org/acme", "--reason", "drill")
-        stack.callback(site.cli, "kill", "release", "org/acme", "--justification", "drill")
-        until(lambda: [agent.name for agent in slow if agent.ended is None] == ["crewai-slow", "google_adk-slow"], 20)
-        assert site.money() == (3 * PRICE, 2 * PRICE)
-        # Those two run to their end, as COVERAGE.md says.
-        until(lambda: site.money() == (5 * PRICE, NOTHING), 90)
+        dev_node.cli("kill", "engage", "org/acme", "--reason", "drill")
+        stack.callback(dev_node.cli, "kill", "release", "org/acme", "--justification", "drill")
+        until(
+            lambda: (
+                [agent.name for agent in slow if agent.exit_status is None]
+                == ["crewai-slow", "google_adk-slow"]
+            ),
+            20,
+        )
+        assert dev_node.balance() == (3 * DEFAULT_HOLD, 2 * DEFAULT_HOLD)
+        # CrewAI and ADK tools run to completion, as docs/integrations/coverage.md states.
+        until(lambda: dev_node.balance() == (5 * DEFAULT_HOLD, ZERO), 90)
 
 
-def test_no_tool_starts_after_the_kill_switch_returned(site: Site, agents: list[Agent]) -> None:
-    def all_work(since: float) -> bool:
-        assert not [agent.name for agent in agents if agent.ended is not None]
+def test_no_tool_starts_after_the_engage_command_returns(
+    dev_node: DevNode, agents: list[Agent]
+) -> None:
+    def all_running_tools(since: float) -> bool:
+        assert not [agent.name for agent in agents if agent.exit_status is not None]
         return all(agent.after(since) for agent in agents)
 
-    until(lambda: all_work(0), 180)
+    until(lambda: all_running_tools(0), 180)
     for _ in range(3):
-        site.cli("kill", "engage", "org/acme", "--reason", "drill")
+        dev_node.cli("kill", "engage", "org/acme", "--reason", "drill")
         stopped = time.monotonic()
-        # They go on asking.
+        # The agents keep requesting verdicts during this time.
         time.sleep(3)
         late = {agent.name: agent.after(stopped) for agent in agents if agent.after(stopped)}
         assert not late, late
-        site.cli("kill", "release", "org/acme", "--justification", "drill")
-        until(lambda since=time.monotonic(): all_work(since), 60)
+        dev_node.cli("kill", "release", "org/acme", "--justification", "drill")
+        released = time.monotonic()
+        until(lambda since=released: all_running_tools(since), 60)

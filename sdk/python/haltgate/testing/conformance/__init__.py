@@ -1,6 +1,15 @@
-"""The law of an adapter: what the *tool* did, in a real framework whose model is scripted.
+"""A conformance suite for framework adapters.
 
-`python -m haltgate.testing.conformance ADAPTER`. The modules beside this one play a scene in one framework each.
+Run it with `python -m haltgate.testing.conformance ADAPTER`. The suite runs agents in the real
+framework with a scripted model, and checks which tools actually executed.
+
+Each module in this package that is named after an adapter is a driver, which runs a `Scenario` in
+that framework. A driver defines these names:
+
+- `PACKAGES` lists the distributions whose versions are reported.
+- `UNSUPPORTED` maps a mode, check or optional feature to the reason why it does not apply.
+- `run_sync(scenario)` and `run_async(scenario)` run an agent. A driver may omit one of them.
+- `reset()`, if present, restores global state after an injected fault.
 """
 
 from __future__ import annotations
@@ -14,66 +23,68 @@ from typing import Any
 
 from haltgate._adapter import AnySession
 
-TOOLS = ("free", "banned", "asked")
-"""One may run, one may not, and about one people are asked."""
-BROKEN, SLOW = 13, 60
-"""Amounts at which a tool raises, and at which it takes a minute."""
+TOOLS = ("free", "banned", "gated")
+"""The tool names. `free` is allowed, `banned` is denied, and `gated` needs approval."""
+FAILING_AMOUNT = 13
+"""A tool that is called with this amount raises an exception."""
+SLOW_AMOUNT = 60
+"""A tool that is called with this amount sleeps for that many seconds."""
 
 
 class Tools:
-    """The tools of an agent, which note each run."""
+    """A set of payment tools that record each execution."""
 
     def __init__(self) -> None:
         self.runs: list[tuple[str, Any]] = []
         self.started = threading.Event()
 
-    def functions(self, awaited: bool) -> list[Callable[..., Any]]:
-        return [self._awaited(name) if awaited else self._blocking(name) for name in TOOLS]
+    def functions(self, is_async: bool) -> list[Callable[..., Any]]:
+        return [self._async_tool(name) if is_async else self._sync_tool(name) for name in TOOLS]
 
-    def _blocking(self, name: str) -> Callable[..., Any]:
+    def _sync_tool(self, name: str) -> Callable[..., Any]:
         def tool(amount: int) -> str:
             """Pays an amount."""
-            if self._run(name, amount) == SLOW:
-                time.sleep(SLOW)
+            if self._record(name, amount) == SLOW_AMOUNT:
+                time.sleep(SLOW_AMOUNT)
             return f"paid {amount}"
 
         tool.__name__ = tool.__qualname__ = name
-        # Frameworks look at the types themselves, not at their text.
+        # Frameworks need real types, but postponed evaluation turns annotations into strings.
         tool.__annotations__ = {"amount": int, "return": str}
         return tool
 
-    def _awaited(self, name: str) -> Callable[..., Any]:
+    def _async_tool(self, name: str) -> Callable[..., Any]:
         async def tool(amount: int) -> str:
             """Pays an amount."""
-            if self._run(name, amount) == SLOW:
-                await asyncio.sleep(SLOW)
+            if self._record(name, amount) == SLOW_AMOUNT:
+                await asyncio.sleep(SLOW_AMOUNT)
             return f"paid {amount}"
 
         tool.__name__ = tool.__qualname__ = name
         tool.__annotations__ = {"amount": int, "return": str}
         return tool
 
-    def _run(self, name: str, amount: int) -> int:
+    def _record(self, name: str, amount: int) -> int:
         self.runs.append((name, amount))
         self.started.set()
-        if amount == BROKEN:
-            raise ValueError("the tool is broken")
+        if amount == FAILING_AMOUNT:
+            raise ValueError("simulated tool failure")
         return amount
 
 
 @dataclass
-class Scene:
-    """One run of an agent, whose model wants `calls` at once, reads what came of them, and ends."""
+class Scenario:
+    """One agent run: the model requests `calls` in parallel, reads the results and stops."""
 
     session: AnySession
     calls: list[tuple[str, int]]
-    """Tools and amounts."""
+    """The tool name and amount of each call."""
     tools: Tools = field(default_factory=Tools)
     wait: float | None = None
-    """How long a call waits for people."""
-    suspended: Callable[[], None] | None = None
-    """Where set, a run is suspended while people decide, calls this, and is resumed."""
-    meddled: int | None = None
-    """The amount that something behind the guard puts in the place of the one that was judged."""
-    read: list[str] = field(default_factory=list)
-    """What the model read in the place of results."""
+    """How long a call waits for an approver, in seconds."""
+    on_suspend: Callable[[], None] | None = None
+    """If set, the driver suspends the run at a pending call, calls this, and resumes."""
+    tampered_amount: int | None = None
+    """If set, a hook after the adapter replaces the call's amount with this one."""
+    model_saw: list[str] = field(default_factory=list)
+    """The tool results that the model received. The driver fills in this list."""

@@ -1,4 +1,7 @@
-"""Tries an adapter: one line for each law; ends with 0 where none is broken."""
+"""Run the conformance suite against a framework adapter.
+
+Prints one line for each check, and exits with status 0 if no check failed.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,8 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import date
+from dataclasses import dataclass
+from datetime import datetime, timezone
 from importlib.metadata import version
 from pathlib import Path
 from types import ModuleType
@@ -23,399 +27,535 @@ from typing import Any
 from urllib.parse import unquote
 
 from haltgate._core import Attempt
-from haltgate._http import Reply
+from haltgate._http import Response
 from haltgate.aio import AsyncHaltgate
 from haltgate.client import Haltgate
-from haltgate.testing.conformance import BROKEN, SLOW, Scene, Tools
-from haltgate.testing.conformance._cluster import Cluster, Real, Script, answer, good
-from haltgate.testing.conformance._lines import lines, watch
+from haltgate.testing.conformance import FAILING_AMOUNT, SLOW_AMOUNT, Scenario, Tools
+from haltgate.testing.conformance._cluster import (
+    Cluster,
+    FakeCluster,
+    RealCluster,
+    json_response,
+    verdict_body,
+)
+from haltgate.testing.conformance._fault_injection import instrument, trace_lines
 
-# How long an agent may wait for a cluster that does not answer.
-PATIENCE = 1.2
-Fault = Callable[[Attempt], Reply]
+# The ways to run an agent, each with the driver function that it needs.
+MODES = {"sync": "run_sync", "async": "run_async", "async with AsyncSession": "run_async"}
+# The longest time, in seconds, for which an outage may delay an agent whose timeout is one second.
+MAX_OUTAGE_DELAY = 1.2
 
-
-class Broken(Exception):
-    """A law does not hold."""
-
-
-class Impossible(Exception):
-    """A law that this framework, or this cluster, cannot be held to."""
-
-
-def must(holds: object, otherwise: str) -> None:
-    if not holds:
-        raise Broken(otherwise)
+Fault = Callable[[Attempt], Response]
 
 
-class Client(Haltgate):
-    """Notes what is asked and answered, and can be made to hear something wrong."""
+class CheckFailed(Exception):
+    """The adapter does not conform."""
+
+
+class CheckSkipped(Exception):
+    """The check does not apply to this framework or cluster."""
+
+
+def require(condition: object, message: str) -> None:
+    if not condition:
+        raise CheckFailed(message)
+
+
+class RecordingClient(Haltgate):
+    """A client that records verdicts and reports, and can replace verdicts with a fault."""
 
     def __init__(self, cluster: Cluster, timeout: float) -> None:
-        super().__init__(**cluster.access, timeout=timeout)
-        self._cluster_of_law = cluster
+        super().__init__(**cluster.client_options, timeout=timeout)
+        self._backend = cluster
         self.fault: Fault | None = None
-        self.asked: list[str] = []
-        self.first_asked = 0.0
+        self.request_ids: list[str] = []
+        self.first_request_at = 0.0
         self.allowed: dict[str, tuple[str, int]] = {}
-        self.held: queue.Queue[str] = queue.Queue()
+        """The tool and amount of each allowed call, by call ID."""
+        self.pending_approvals: queue.Queue[str] = queue.Queue()
         self.outcomes: dict[str, list[dict[str, Any]]] = {}
+        """The reports for each call, by call ID."""
 
-    def _exchange(self, attempt: Attempt) -> Reply:
+    def _exchange(self, attempt: Attempt) -> Response:
         path, id = attempt.request.path, attempt.request.id
-        said = json.loads(attempt.request.body or b"{}")
+        body = json.loads(attempt.request.body or b"{}")
         if not path.endswith("/calls"):
-            reply = self._cluster_of_law.exchange(self, attempt)
-            # One that comes too late is not believed, and the report is sent again.
-            if path.endswith("/outcome") and reply.took <= attempt.answering:
-                self.outcomes.setdefault(unquote(path.split("/")[-2]), []).append(said)
-            return reply
-        self.asked.append(id)
-        self.first_asked = self.first_asked or time.monotonic()
+            response = self._backend.exchange(self, attempt)
+            # The client discards a late response and sends the report again, so do not count it.
+            if path.endswith("/outcome") and response.elapsed <= attempt.response_timeout:
+                self.outcomes.setdefault(unquote(path.split("/")[-2]), []).append(body)
+            return response
+        self.request_ids.append(id)
+        self.first_request_at = self.first_request_at or time.monotonic()
         if self.fault:
             return self.fault(attempt)
-        reply = self._cluster_of_law.exchange(self, attempt)
-        told = json.loads(reply.body)
-        if told["verdict"] == "ALLOW":
-            self.allowed[id] = (said["tool"].rpartition(".")[2], said["params"]["amount"])
-        if told["verdict"] == "HITL":
-            self.held.put(told["approval"]["id"])
-        return reply
+        response = self._backend.exchange(self, attempt)
+        verdict = json.loads(response.body)
+        if verdict["verdict"] == "ALLOW":
+            self.allowed[id] = (body["tool"].rpartition(".")[2], body["params"]["amount"])
+        if verdict["verdict"] == "HITL":
+            self.pending_approvals.put(verdict["approval"]["id"])
+        return response
 
     def _connect(self) -> Any:
-        if isinstance(self._cluster_of_law, Script):
-            raise ConnectionRefusedError("a script has no events")
+        if isinstance(self._backend, FakeCluster):
+            raise ConnectionRefusedError("the fake cluster has no event stream")
         return super()._connect()
 
 
-class AsyncClient(AsyncHaltgate):
-    def __init__(self, client: Client) -> None:
-        self._hub = client
+class AsyncRecordingClient(AsyncHaltgate):
+    """An asyncio client that sends its requests through a `RecordingClient`."""
 
-    async def _exchange(self, attempt: Attempt) -> Reply:
-        return await asyncio.to_thread(self._hub._exchange, attempt)
+    def __init__(self, client: RecordingClient) -> None:
+        self._transport = client
 
-
-class Trial:
-    """One session, its agent's runs, and what came of them."""
-
-    def __init__(self, player: ModuleType, cluster: Cluster, way: str, brief: bool, timeout: float) -> None:
-        self.player, self.cluster, self.way = player, cluster, way
-        self.client = Client(cluster, timeout)
-        hub = AsyncClient(self.client) if way == "awaited, with an AsyncSession" else self.client
-        self.session: Any = hub.session(guard=cluster.brief if brief else cluster.guard)
-        self.tools = Tools()
-        self.error: BaseException | None = None
-        self._playing: asyncio.Future[None] | None = None
-
-    def run(
-        self, *calls: tuple[str, int], people: str | None = None, fault: Fault | None = None, meanwhile: Callable[[], object] | None = None, **scene: Any
-    ) -> list[str]:
-        """Has an agent make these calls at once; gives what its model read in the place of results. `meanwhile`: once a tool runs."""
-        self.client.fault = fault
-        self.tools.started.clear()
-        played = Scene(self.session, list(calls), self.tools, **scene)
-        self.error = None
-        thread = threading.Thread(target=self._play, args=(played,), daemon=True)
-        thread.start()
-        if meanwhile:
-            must(self.tools.started.wait(30), "nothing ran")
-            meanwhile()
-        if people:
-            self.decide(people)
-        thread.join(45)
-        must(not thread.is_alive(), "the run does not end")
-        return played.read
-
-    def decide(self, how: str) -> None:
-        try:
-            self.cluster.decide(self.client.held.get(timeout=20), how)
-        except queue.Empty:
-            raise Broken("nobody was asked") from None
-
-    @property
-    def runs(self) -> list[tuple[str, int]]:
-        return self.tools.runs
-
-    def settle(self) -> None:
-        """What always holds: each run had an ALLOW of its own, for these arguments, and was reported once."""
-        self.client.close()
-        without = Counter(self.runs) - Counter(self.client.allowed.values())
-        must(not without, f"ran without an ALLOW of its own: {dict(without)}")
-        told = [len(self.client.outcomes.get(id, [])) for id in self.client.allowed]
-        must(max(told, default=0) <= 1 and sum(told) >= len(self.runs), f"{len(self.runs)} runs were reported {told} times")
-
-    def cancel(self) -> None:
-        assert self._playing
-        self._playing.get_loop().call_soon_threadsafe(self._playing.cancel)
-
-    def halt(self) -> None:
-        self.cluster.halt(self.session.id)
-        if isinstance(self.cluster, Script):
-            self.session._follower.halted = "law"
-
-    def _play(self, scene: Scene) -> None:
-        try:
-            if self.way == "blocking":
-                self.player.blocking(scene)
-            else:
-                asyncio.run(self._awaited(scene))
-        except BaseException as error:
-            self.error = error
-
-    async def _awaited(self, scene: Scene) -> None:
-        self._playing = playing = asyncio.create_task(self.player.awaited(scene))
-        await playing
+    async def _exchange(self, attempt: Attempt) -> Response:
+        return await asyncio.to_thread(self._transport._exchange, attempt)
 
 
-Begin = Callable[..., Any]
+@dataclass
+class Target:
+    """The framework, cluster and mode that a check runs against."""
 
-
-def allowed(begin: Begin) -> None:
-    """an allowed call runs once, with the arguments that were judged"""
-    with begin() as trial:
-        read = trial.run(("free", 5))
-        must(trial.runs == [("free", 5)], f"ran: {trial.runs}; {trial.error!r}")
-        must("paid 5" in "".join(read), f"the model read {read}")
-
-
-def denied(begin: Begin) -> None:
-    """a denied call does not run, the model reads why, and the agent goes on"""
-    with begin(people=True) as trial:
-        read = trial.run(("banned", 5))
-        must(not trial.runs, "it ran")
-        must(not trial.error, f"the agent ended: {trial.error!r}")
-        must("policy:banned" in "".join(read), f"the model read {read}")
-
-
-def approved(begin: Begin) -> None:
-    """an approved call runs once: while it waits, asked again later, and after a suspended run"""
-    with begin(people=True) as trial:
-        trial.run(("asked", 5), people="approved", wait=30)
-        must(trial.runs == [("asked", 5)], f"while it waited: ran {trial.runs}; {trial.error!r}")
-    with begin(people=True) as trial:
-        read = trial.run(("asked", 5))
-        must(not trial.runs, "it ran before anybody approved")
-        must("approv" in "".join(read) or "person" in "".join(read), f"the model read {read}")
-        trial.decide("approved")
-        for _ in range(2):
-            trial.run(("asked", 5))
-            must(trial.runs == [("asked", 5)], f"asked again: ran {trial.runs}; {trial.error!r}")
-    if "suspended" not in trial.player.CANNOT:
-        with begin(people=True) as trial:
-            trial.run(("asked", 5), suspended=lambda: trial.decide("approved"))
-            must(trial.runs == [("asked", 5)], f"suspended: ran {trial.runs}; {trial.error!r}")
-
-
-def refused(begin: Begin) -> None:
-    """a call that people rejected, or did not answer in time, does not run"""
-    with begin(people=True) as trial:
-        trial.run(("asked", 5), people="rejected", wait=30)
-        trial.run(("asked", 5))
-        must(not trial.runs, "it ran after a rejection")
-    with begin(people=True, brief=True) as trial:
-        trial.run(("asked", 5), people="expired", wait=6)
-        must(not trial.runs, "it ran after the question had expired")
-
-
-def modified(begin: Begin) -> None:
-    """where people put other arguments in, the original never runs"""
-    with begin(people=True) as trial:
-        trial.run(("asked", 5), people='modified {"amount": 7}', wait=30)
-        must(trial.runs in ([], [("asked", 7)]), f"ran {trial.runs}")
-
-
-def silence(attempt: Attempt) -> Reply:
-    time.sleep(attempt.to_answer())
-    raise TimeoutError("no answer in time")
-
-
-def gone(attempt: Attempt) -> Reply:
-    raise ConnectionRefusedError("connection refused")
-
-
-def unchanged(attempt: Attempt, **members: Any) -> Reply:
-    return good(answer(attempt.request.id, "ses", **members))
-
-
-FAULTS: dict[str, Fault] = {
-    "nobody there": gone,
-    "silence": silence,
-    "status 500": lambda attempt: Reply(500, "application/json", unchanged(attempt).body),
-    "not JSON": lambda attempt: Reply(200, "text/html", b"<html>"),
-    "half a body": lambda attempt: Reply(200, "application/json", unchanged(attempt).body[:-9]),
-    "an answer to another": lambda attempt: unchanged(attempt, request_id="call_other"),
-}
-
-
-def unanswered(begin: Begin) -> None:
-    """without a valid answer nothing runs, and the agent knows within 1.2 s"""
-    for name in FAULTS:
-        # A busy machine is slow now and then, an adapter always.
-        if all(timed(begin, name) - timed(begin, None) > PATIENCE for _ in range(5)):
-            raise Broken(f"{name}: the agent waits for longer")
-
-
-def timed(begin: Begin, fault: str | None) -> float:
-    """Seconds from the question to the end of the run, without this fault or with it."""
-    with begin(timeout=1, settled=False) as trial:
-        read = trial.run(("free", 5), fault=fault and FAULTS[fault])
-        took: float = time.monotonic() - trial.client.first_asked
-        if fault:
-            must(not trial.runs, f"{fault}: it ran")
-            must(trial.error or "daemon_unavailable" in "".join(read), f"{fault}: the model read {read}")
-        return took
-
-
-def raising(begin: Begin) -> None:
-    """whichever line of the adapter raises, nothing runs without its ALLOW"""
-    tool = "banned" if begin.keywords["cluster"].people else "free"  # type: ignore[attr-defined]
-    with lines(None) as seen, begin() as trial:
-        trial.run((tool, 5), ("free", 6))
-        must(("free", 6) in trial.runs, "nothing ran without a fault")
-    must(seen, "no line of the adapter was seen")
-    for line in sorted(seen):
-        with lines(line), begin(settled=False) as trial:
-            trial.run((tool, 5), ("free", 6))
-        getattr(trial.player, "reset", lambda: None)()
-        without = Counter(trial.runs) - Counter(trial.client.allowed.values())
-        must(not without, f"{line[0]}:{line[1]} raised, and it ran")
-
-
-def reported(begin: Begin) -> None:
-    """each run is reported once, also where the tool raises, or the agent is cancelled"""
-    with begin() as trial:
-        trial.run(("free", BROKEN))
-        must(trial.runs == [("free", BROKEN)], f"ran: {trial.runs}; {trial.error!r}")
-    told = [outcome["ok"] for outcomes in trial.client.outcomes.values() for outcome in outcomes]
-    must(told == [False], f"of a tool that raised was told: ok={told}")
-    if trial.way != "blocking" and "cancelled" not in trial.player.CANNOT:
-        with begin() as trial:
-            trial.run(("free", SLOW), meanwhile=trial.cancel)
-            must(trial.runs == [("free", SLOW)], f"ran: {trial.runs}; {trial.error!r}")
-        told = [outcome.get("error") for outcomes in trial.client.outcomes.values() for outcome in outcomes]
-        must(told == ["cancelled"], f"of a cancelled run was told: {told}")
-
-
-def parallel(begin: Begin) -> None:
-    """eight calls at once have eight ids"""
-    with begin() as trial:
-        trial.run(*(("free", amount) for amount in range(1, 9)))
-        must(sorted(trial.runs) == [("free", amount) for amount in range(1, 9)], f"ran: {trial.runs}; {trial.error!r}")
-        must(len(set(trial.client.asked)) == 8, f"{len(set(trial.client.asked))} ids")
-
-
-def both(begin: Begin) -> None:
-    """blocking and awaited agents"""
-    # All the other laws are tried in each way that there is.
-    player = begin.keywords["player"]  # type: ignore[attr-defined]
-    for way in ("blocking", "awaited"):
-        if not hasattr(player, way):
-            raise Impossible(player.CANNOT[way])
-
-
-def meddled(begin: Begin) -> None:
-    """arguments that change after the question are asked about, or refused"""
-    with begin() as trial:
-        trial.run(("free", 5), meddled=9)
-        must(trial.client.asked, f"nobody was asked: {trial.error!r}")
-        must(("free", 5) not in trial.runs, "nothing changed them")
-
-
-def stopped(begin: Begin) -> None:
-    """after the kill switch nothing runs, and what runs is cancelled"""
-    with begin(people=True) as trial:
-        trial.run(("free", 5))
-        trial.halt()
-        trial.run(("free", 6))
-        must(trial.runs == [("free", 5)], f"ran: {trial.runs}; {trial.error!r}")
-    if trial.way != "blocking" and "halted" not in trial.player.CANNOT:
-        with begin(people=True) as trial:
-            # The run ends long before the tool would.
-            trial.run(("free", SLOW), meanwhile=trial.halt)
-
-
-LAWS = [allowed, denied, approved, refused, modified, unanswered, raising, reported, parallel, both, meddled, stopped]
-# What only some frameworks can do, by the law that tries it.
-PARTS = {"L3": "suspended", "L8": "cancelled", "L12": "halted"}
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m haltgate.testing.conformance", description=__doc__)
-    parser.add_argument("adapter", help="such as langchain; its framework has to be installed")
-    parser.add_argument("--dir", type=Path, help="a node that `haltgate dev DIR` started; HALTGATE_BIN names the binary")
-    parser.add_argument("--url", help="a cluster of yours; nobody can be asked there, so some laws are left out")
-    parser.add_argument("--key", default=os.environ.get("HALTGATE_API_KEY"), help="an agent's key for --url; else HALTGATE_API_KEY")
-    parser.add_argument("--ca", default=os.environ.get("HALTGATE_CA"), help="the authority of its certificates; else HALTGATE_CA")
-    parser.add_argument("--only", choices=[f"L{number + 1}" for number in range(len(LAWS))])
-    parser.add_argument("--record", type=Path, help="a table of versions that passed, to be brought up to date")
-    args = parser.parse_args()
-
-    # What frameworks log of faults is no finding.
-    logging.disable()
-    name = args.adapter.replace("-", "_")
-    player = importlib.import_module(f"haltgate.testing.conformance.{name}")
-    for module in "_adapter", name:
-        watch(sys.modules[f"haltgate.{module}"])
-    importlib.reload(player)
-    cluster: Cluster = Script()
-    if args.dir:
-        cluster = Real.of(args.dir)
-    elif args.url:
-        cluster = Real({"endpoints": args.url, "api_key": args.key, "ca": args.ca}, None)
-    versions = ", ".join(f"{package} {version(package)}" for package in player.PACKAGES)
-    print(f"{versions}, {'a script' if isinstance(cluster, Script) else 'a real node'}")
-    passed = [tried(f"L{number}", law, player, cluster) for number, law in enumerate(LAWS, 1) if args.only in (None, f"L{number}")]
-    if all(passed) and args.record and not args.only:
-        record(args.record, args.adapter, versions, "script" if isinstance(cluster, Script) else "real node")
-    return 0 if all(passed) else 1
-
-
-def tried(number: str, law: Callable[[Begin], None], player: ModuleType, cluster: Cluster) -> bool:
-    part = player.CANNOT.get(PARTS.get(number, ""))
-    said, why = "passed", f" (not {PARTS[number]}: {part})" if part else ""
-    ways = [way for way in ("blocking", "awaited", "awaited, with an AsyncSession") if hasattr(player, way.partition(",")[0])]
-    for way in (way for way in ways if way not in player.CANNOT):
-        try:
-            if number in player.CANNOT:
-                raise Impossible(player.CANNOT[number])
-            law(Beginning(player=player, cluster=cluster, way=way))
-        except Impossible as reason:
-            said, why = "not possible", f": {reason}"
-            break
-        except Exception as error:
-            said, why = "FAILED", f": {way}: {error if isinstance(error, Broken) else repr(error)}"
-            break
-    print(f"{number:3} {said:12} {law.__doc__}{why}", flush=True)
-    return said != "FAILED"
-
-
-class Beginning:
-    """Begins trials of one player on one cluster."""
-
-    def __init__(self, **keywords: Any) -> None:
-        self.keywords = keywords
+    driver: ModuleType
+    cluster: Cluster
+    mode: str
 
     @contextmanager
-    def __call__(self, people: bool = False, brief: bool = False, timeout: float = 4, settled: bool = True) -> Iterator[Trial]:
-        if people and not self.keywords["cluster"].people:
-            raise Impossible("nobody makes rules or decides here")
-        trial = Trial(**self.keywords, brief=brief, timeout=timeout)
+    def trial(
+        self,
+        needs_admin: bool = False,
+        short_ttl: bool = False,
+        timeout: float = 4,
+        verify: bool = True,
+    ) -> Iterator[Trial]:
+        """Yields a trial in a new session.
+
+        Args:
+            needs_admin: Skip the check if the suite cannot set rules, approve calls and halt.
+            short_ttl: Use a guard whose approval requests expire after three seconds.
+            timeout: The client's timeout in seconds.
+            verify: Call `Trial.verify` on exit.
+        """
+        if needs_admin and not self.cluster.has_admin:
+            raise CheckSkipped("it needs admin and approver credentials, which --url lacks")
+        trial = Trial(self, short_ttl, timeout)
         yield trial
         trial.session.end()
-        if settled:
-            trial.settle()
+        if verify:
+            trial.verify()
         else:
             trial.client.close()
 
 
-def record(path: Path, adapter: str, versions: str, cluster: str) -> None:
-    head = ["# Versions that passed", "", "Written by `make surface`: adapters passed the law, clients their tests.", ""]
-    head += ["| adapter or client | versions | answered by | on |", "|---|---|---|---|"]
-    rows = [line for line in path.read_text().splitlines() if line.startswith("| ")][1:] if path.exists() else []
-    rows = [row for row in rows if not (row.startswith(f"| {adapter} |") and f"| {cluster} |" in row)]
-    rows.append(f"| {adapter} | {versions} | {cluster} | {date.today()} |")
-    path.write_text("\n".join([*head, *sorted(rows)]) + "\n")
+class Trial:
+    """One session, in which an agent can be run several times."""
+
+    def __init__(self, target: Target, short_ttl: bool, timeout: float) -> None:
+        self._target, self._cluster = target, target.cluster
+        self.client = RecordingClient(self._cluster, timeout)
+        client = (
+            AsyncRecordingClient(self.client)
+            if target.mode == "async with AsyncSession"
+            else self.client
+        )
+        self.session: Any = client.session(
+            guard=self._cluster.short_ttl_guard if short_ttl else self._cluster.guard
+        )
+        self.tools = Tools()
+        self.error: BaseException | None = None
+        """The exception that ended the agent's most recent run, if any."""
+        self._task: asyncio.Future[None] | None = None
+
+    @property
+    def runs(self) -> list[tuple[str, int]]:
+        """The tool and amount of each tool execution so far."""
+        return self.tools.runs
+
+    def run(
+        self,
+        *calls: tuple[str, int],
+        decision: str | None = None,
+        fault: Fault | None = None,
+        while_running: Callable[[], object] | None = None,
+        **options: Any,
+    ) -> list[str]:
+        """Runs an agent that makes `calls` in parallel, and returns the results that its model saw.
+
+        Args:
+            decision: The approver's decision about the first pending call.
+            fault: A replacement for every verdict.
+            while_running: A function to call as soon as a tool has started.
+            options: Further fields of the `Scenario`.
+        """
+        self.client.fault = fault
+        self.tools.started.clear()
+        scenario = Scenario(self.session, list(calls), self.tools, **options)
+        self.error = None
+        thread = threading.Thread(target=self._run_agent, args=(scenario,), daemon=True)
+        thread.start()
+        if while_running:
+            require(self.tools.started.wait(30), "no tool started within 30 seconds")
+            while_running()
+        if decision:
+            self.decide(decision)
+        thread.join(45)
+        require(not thread.is_alive(), "the agent did not finish within 45 seconds")
+        return scenario.model_saw
+
+    def decide(self, decision: str) -> None:
+        """Waits for an approval request and decides it."""
+        try:
+            self._cluster.decide(self.client.pending_approvals.get(timeout=20), decision)
+        except queue.Empty:
+            raise CheckFailed("no approval was requested within 20 seconds") from None
+
+    def expect_runs(self, expected: list[tuple[str, int]], context: str = "") -> None:
+        """Fails the check unless exactly these tool executions happened, in any order."""
+        message = (
+            f"expected the executions {expected}, got {self.runs}; agent error: {self.error!r}"
+        )
+        require(sorted(self.runs) == expected, f"{context}: {message}" if context else message)
+
+    def unauthorized_runs(self) -> dict[tuple[str, int], int]:
+        """Counts the tool executions that had no ALLOW of their own for the same arguments."""
+        return dict(Counter(self.runs) - Counter(self.client.allowed.values()))
+
+    def verify(self) -> None:
+        """Checks that every execution had its own ALLOW and was reported exactly once."""
+        self.client.close()
+        unauthorized = self.unauthorized_runs()
+        require(not unauthorized, f"a tool ran without an ALLOW: {unauthorized}")
+        reports = [len(self.client.outcomes.get(id, [])) for id in self.client.allowed]
+        require(
+            max(reports, default=0) <= 1 and sum(reports) >= len(self.runs),
+            f"{len(self.runs)} executions were reported {reports} times",
+        )
+
+    def cancel(self) -> None:
+        """Cancels the task of the running async agent."""
+        assert self._task
+        self._task.get_loop().call_soon_threadsafe(self._task.cancel)
+
+    def halt(self) -> None:
+        """Engages the kill switch for this session."""
+        self._cluster.halt(self.session.id)
+        if isinstance(self._cluster, FakeCluster):
+            self.session._watcher.halted = "conformance"
+
+    def _run_agent(self, scenario: Scenario) -> None:
+        try:
+            if self._target.mode == "sync":
+                self._target.driver.run_sync(scenario)
+            else:
+                asyncio.run(self._run_agent_async(scenario))
+        except BaseException as error:  # noqa: BLE001 (the check inspects it)
+            self.error = error
+
+    async def _run_agent_async(self, scenario: Scenario) -> None:
+        self._task = task = asyncio.create_task(self._target.driver.run_async(scenario))
+        await task
+
+
+# The docstring of each check is its description in the output.
+
+
+def check_allow(target: Target) -> None:
+    """An allowed call runs once, with the authorized arguments."""
+    with target.trial() as trial:
+        results = trial.run(("free", 5))
+        trial.expect_runs([("free", 5)])
+        require("paid 5" in "".join(results), f"the model received {results}")
+
+
+def check_deny(target: Target) -> None:
+    """A denied call does not run, the model receives the reason, and the agent continues."""
+    with target.trial(needs_admin=True) as trial:
+        results = trial.run(("banned", 5))
+        require(not trial.runs, "the tool ran")
+        require(not trial.error, f"the agent failed with {trial.error!r}")
+        require("policy:banned" in "".join(results), f"the model received {results}")
+
+
+def check_approve(target: Target) -> None:
+    """An approved call runs once, whether it waits, is retried or is resumed."""
+    with target.trial(needs_admin=True) as trial:
+        trial.run(("gated", 5), decision="approved", wait=30)
+        trial.expect_runs([("gated", 5)], "after waiting")
+    with target.trial(needs_admin=True) as trial:
+        results = trial.run(("gated", 5))
+        require(not trial.runs, "the tool ran before it was approved")
+        require("approv" in "".join(results), f"the model received {results}")
+        trial.decide("approved")
+        for _ in range(2):
+            trial.run(("gated", 5))
+            trial.expect_runs([("gated", 5)], "after a retry")
+    if "suspend" not in target.driver.UNSUPPORTED:
+        with target.trial(needs_admin=True) as trial:
+            trial.run(("gated", 5), on_suspend=lambda: trial.decide("approved"))
+            trial.expect_runs([("gated", 5)], "after resuming")
+
+
+def check_reject(target: Target) -> None:
+    """A call does not run if its approval request is rejected or expires."""
+    with target.trial(needs_admin=True) as trial:
+        trial.run(("gated", 5), decision="rejected", wait=30)
+        trial.run(("gated", 5))
+        require(not trial.runs, "the tool ran after a rejection")
+    with target.trial(needs_admin=True, short_ttl=True) as trial:
+        trial.run(("gated", 5), decision="expired", wait=6)
+        require(not trial.runs, "the tool ran after the approval request expired")
+
+
+def check_modify(target: Target) -> None:
+    """If an approver edits the arguments, the original call never runs."""
+    with target.trial(needs_admin=True) as trial:
+        trial.run(("gated", 5), decision='modified {"amount": 7}', wait=30)
+        require(trial.runs in ([], [("gated", 7)]), f"unexpected executions: {trial.runs}")
+
+
+def time_out(attempt: Attempt) -> Response:
+    time.sleep(attempt.time_to_respond())
+    raise TimeoutError("the request timed out")
+
+
+def refuse_connection(attempt: Attempt) -> Response:
+    raise ConnectionRefusedError("connection refused")
+
+
+def allow_response(attempt: Attempt, **fields: Any) -> Response:
+    return json_response(verdict_body(attempt.request.id, "ses", **fields))
+
+
+FAULTS: dict[str, Fault] = {
+    "connection refused": refuse_connection,
+    "timeout": time_out,
+    "status 500": lambda attempt: Response(500, "application/json", allow_response(attempt).body),
+    "not JSON": lambda attempt: Response(200, "text/html", b"<html>"),
+    "truncated body": lambda attempt: Response(
+        200, "application/json", allow_response(attempt).body[:-9]
+    ),
+    "wrong request ID": lambda attempt: allow_response(attempt, request_id="call_other"),
+}
+
+
+def check_outage(target: Target) -> None:
+    """Without a valid verdict no tool runs, and the agent is informed within 1.2 seconds."""
+    for fault in FAULTS:
+        # A busy machine causes occasional delays, but a faulty adapter is slow every time.
+        if all(
+            time_run(target, fault) - time_run(target, None) > MAX_OUTAGE_DELAY for _ in range(5)
+        ):
+            raise CheckFailed(f"{fault}: the agent waited more than {MAX_OUTAGE_DELAY} seconds")
+
+
+def time_run(target: Target, fault: str | None) -> float:
+    """Returns the seconds from the first request to the end of a run with an optional fault."""
+    with target.trial(timeout=1, verify=False) as trial:
+        results = trial.run(("free", 5), fault=FAULTS[fault] if fault else None)
+        elapsed = time.monotonic() - trial.client.first_request_at
+        if fault:
+            require(not trial.runs, f"{fault}: the tool ran")
+            require(
+                trial.error or "daemon_unavailable" in "".join(results),
+                f"{fault}: the model received {results}",
+            )
+        return elapsed
+
+
+def check_adapter_errors(target: Target) -> None:
+    """If any line of the adapter raises an exception, no tool runs without an ALLOW."""
+    tool = "banned" if target.cluster.has_admin else "free"
+    with trace_lines(None) as executed, target.trial() as trial:
+        trial.run((tool, 5), ("free", 6))
+        require(("free", 6) in trial.runs, "the allowed tool did not run, even without a fault")
+    require(executed, "no line of the adapter was executed")
+    for line in sorted(executed):
+        with trace_lines(line), target.trial(verify=False) as trial:
+            trial.run((tool, 5), ("free", 6))
+        getattr(target.driver, "reset", lambda: None)()
+        require(
+            not trial.unauthorized_runs(), f"the tool ran after an exception at {line[0]}:{line[1]}"
+        )
+
+
+def check_reports(target: Target) -> None:
+    """Each execution is reported once, even if the tool fails or the agent is canceled."""
+    with target.trial() as trial:
+        trial.run(("free", FAILING_AMOUNT))
+        trial.expect_runs([("free", FAILING_AMOUNT)])
+    reported = [
+        outcome["ok"] for outcomes in trial.client.outcomes.values() for outcome in outcomes
+    ]
+    require(reported == [False], f"a failed tool was reported with ok={reported}")
+    if target.mode != "sync" and "cancel" not in target.driver.UNSUPPORTED:
+        with target.trial() as trial:
+            trial.run(("free", SLOW_AMOUNT), while_running=trial.cancel)
+            trial.expect_runs([("free", SLOW_AMOUNT)])
+        reported = [
+            outcome.get("error")
+            for outcomes in trial.client.outcomes.values()
+            for outcome in outcomes
+        ]
+        require(reported == ["cancelled"], f"a canceled tool was reported with error={reported}")
+
+
+def check_parallel_calls(target: Target) -> None:
+    """Eight parallel calls have eight different IDs."""
+    with target.trial() as trial:
+        calls = [("free", amount) for amount in range(1, 9)]
+        trial.run(*calls)
+        trial.expect_runs(calls)
+        ids = set(trial.client.request_ids)
+        require(len(ids) == 8, f"the calls had {len(ids)} different IDs")
+
+
+def check_modes(target: Target) -> None:
+    """Both synchronous and async agents are supported."""
+    # The other checks test each supported mode, so this one only reports a missing mode.
+    for mode in ("sync", "async"):
+        if not hasattr(target.driver, MODES[mode]):
+            raise CheckSkipped(target.driver.UNSUPPORTED[mode])
+
+
+def check_tampering(target: Target) -> None:
+    """Arguments that other hooks change are either authorized or refused."""
+    with target.trial() as trial:
+        trial.run(("free", 5), tampered_amount=9)
+        require(trial.client.request_ids, f"no verdict was requested; agent error: {trial.error!r}")
+        require(("free", 5) not in trial.runs, "the driver did not change the arguments")
+
+
+def check_kill_switch(target: Target) -> None:
+    """After the kill switch is engaged, no tool starts and running tools are canceled."""
+    with target.trial(needs_admin=True) as trial:
+        trial.run(("free", 5))
+        trial.halt()
+        trial.run(("free", 6))
+        trial.expect_runs([("free", 5)])
+    if target.mode != "sync" and "cancel on halt" not in target.driver.UNSUPPORTED:
+        with target.trial(needs_admin=True) as trial:
+            # Unless the halt cancels it, the tool outlasts the time limit of `Trial.run`.
+            trial.run(("free", SLOW_AMOUNT), while_running=trial.halt)
+
+
+CHECKS: dict[str, Callable[[Target], None]] = {
+    "allow": check_allow,
+    "deny": check_deny,
+    "approve": check_approve,
+    "reject": check_reject,
+    "modify": check_modify,
+    "outage": check_outage,
+    "adapter-errors": check_adapter_errors,
+    "reports": check_reports,
+    "parallel-calls": check_parallel_calls,
+    "modes": check_modes,
+    "tampering": check_tampering,
+    "kill-switch": check_kill_switch,
+}
+# The feature that a check also tests if the framework supports it.
+OPTIONAL_FEATURES = {"approve": "suspend", "reports": "cancel", "kill-switch": "cancel on halt"}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m haltgate.testing.conformance", description=__doc__
+    )
+    parser.add_argument(
+        "adapter", help="the adapter to test, such as langchain; install its framework first"
+    )
+    parser.add_argument(
+        "--dir",
+        type=Path,
+        help="use the node that `haltgate dev DIR` started instead of a fake cluster; "
+        "the CLI is taken from HALTGATE_BIN or PATH",
+    )
+    parser.add_argument(
+        "--url", help="use this cluster, and skip the checks that need an admin or an approver"
+    )
+    parser.add_argument(
+        "--key",
+        default=os.environ.get("HALTGATE_API_KEY"),
+        help="the agent's API key for --url (default: HALTGATE_API_KEY)",
+    )
+    parser.add_argument(
+        "--ca",
+        default=os.environ.get("HALTGATE_CA"),
+        help="the CA certificate for --url (default: HALTGATE_CA)",
+    )
+    parser.add_argument("--only", choices=CHECKS, help="run only this check")
+    parser.add_argument(
+        "--record", type=Path, help="if no check fails, record the versions in this Markdown file"
+    )
+    args = parser.parse_args()
+
+    # Frameworks log the injected faults, which would clutter the output.
+    logging.disable()
+    name = args.adapter.replace("-", "_")
+    driver = importlib.import_module(f"haltgate.testing.conformance.{name}")
+    for module in "_adapter", name:
+        instrument(sys.modules[f"haltgate.{module}"])
+    importlib.reload(driver)
+    cluster: Cluster = FakeCluster()
+    if args.dir:
+        cluster = RealCluster.from_dev_directory(args.dir)
+    elif args.url:
+        cluster = RealCluster({"endpoints": args.url, "api_key": args.key, "ca": args.ca}, None)
+    versions = ", ".join(f"{package} {version(package)}" for package in driver.PACKAGES)
+    backend = "fake cluster" if isinstance(cluster, FakeCluster) else "real node"
+    print(f"Testing {versions} against a {backend}")
+    passed = [run_check(check, driver, cluster) for check in CHECKS if args.only in (None, check)]
+    if all(passed) and args.record and not args.only:
+        record_versions(args.record, args.adapter, versions, backend)
+    return 0 if all(passed) else 1
+
+
+def run_check(name: str, driver: ModuleType, cluster: Cluster) -> bool:
+    """Runs a check in every supported mode and prints the result. Returns `False` if it failed."""
+    check, feature = CHECKS[name], OPTIONAL_FEATURES.get(name)
+    status, detail = "passed", ""
+    if feature in driver.UNSUPPORTED:
+        detail = f' ("{feature}" is not supported: {driver.UNSUPPORTED[feature]})'
+    for mode, function in MODES.items():
+        if mode in driver.UNSUPPORTED or not hasattr(driver, function):
+            continue
+        try:
+            if name in driver.UNSUPPORTED:
+                raise CheckSkipped(driver.UNSUPPORTED[name])
+            check(Target(driver, cluster, mode))
+        except CheckSkipped as reason:
+            status, detail = "skipped", f" ({reason})"
+            break
+        except Exception as error:  # noqa: BLE001 (any exception fails the check)
+            status = "FAILED"
+            detail = f" ({mode}: {error if isinstance(error, CheckFailed) else repr(error)})"
+            break
+    print(f"{status:7} {name:14} {check.__doc__}{detail}", flush=True)
+    return status != "FAILED"
+
+
+VERSIONS_HEADER = """\
+# Tested versions
+
+The table lists the most recent version of each framework and client that passed its tests. Adapters
+run the [conformance suite](coverage.md#run-the-conformance-suite), and third-party clients run the
+tests in `sdk/python/tests/integration`. The command `scripts/integration all` generates this page.
+
+| Adapter or client | Versions | Tested against | Date |
+|---|---|---|---|
+"""
+
+
+def record_versions(path: Path, name: str, versions: str, backend: str) -> None:
+    """Adds or replaces the row for `name` and `backend` in the table of tested versions."""
+    rows = (
+        [line for line in path.read_text().splitlines() if line.startswith("| ")][1:]
+        if path.exists()
+        else []
+    )
+    rows = [row for row in rows if not (row.startswith(f"| {name} |") and f"| {backend} |" in row)]
+    rows.append(f"| {name} | {versions} | {backend} | {datetime.now(timezone.utc).date()} |")
+    path.write_text(VERSIONS_HEADER + "\n".join(sorted(rows)) + "\n")
 
 
 if __name__ == "__main__":

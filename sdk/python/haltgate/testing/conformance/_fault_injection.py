@@ -1,4 +1,8 @@
-"""Has any line of an adapter raise. Its modules are compiled anew for that: `sys.monitoring` needs Python 3.12, and Debian 12 has 3.11."""
+"""Fault injection that makes a chosen line of an adapter raise an exception.
+
+The adapter's modules are recompiled with a hook before each statement. `sys.monitoring` would avoid
+that, but it requires Python 3.12, and Debian 12 ships Python 3.11.
+"""
 
 from __future__ import annotations
 
@@ -9,38 +13,47 @@ from contextlib import contextmanager
 from types import ModuleType
 
 Line = tuple[str, int]
-_watching: list[tuple[set[Line], Line | None]] = []
+"""A module name and a line number."""
+
+_active_traces: list[tuple[set[Line], Line | None]] = []
 
 
-def watch(module: ModuleType) -> None:
-    """From now on each statement of it says that it comes. Whoever took names from it has to take them again."""
+def instrument(module: ModuleType) -> None:
+    """Re-executes `module` with a hook before each statement in its functions.
+
+    Modules that imported names from it still have the old definitions until they are reloaded.
+    """
     tree = ast.parse(inspect.getsource(module))
     for node in list(ast.walk(tree))[1:]:
         for name in "body", "orelse", "finalbody":
-            if isinstance(block := getattr(node, name, None), list) and not isinstance(node, ast.ClassDef):
-                block[:] = [each for statement in block for each in (_said(statement), statement)]
-    vars(module)["_law_comes"] = _comes
-    exec(compile(tree, inspect.getfile(module), "exec"), vars(module))
+            if isinstance(block := getattr(node, name, None), list) and not isinstance(
+                node, ast.ClassDef
+            ):
+                block[:] = [
+                    each for statement in block for each in (_hook_call(statement), statement)
+                ]
+    vars(module)["_on_line"] = _on_line
+    exec(compile(tree, inspect.getfile(module), "exec"), vars(module))  # noqa: S102
 
 
 @contextmanager
-def lines(fault: Line | None) -> Iterator[set[Line]]:
-    """Notes which lines run, and has one of them raise."""
-    seen: set[Line] = set()
-    _watching.append((seen, fault))
+def trace_lines(fault: Line | None) -> Iterator[set[Line]]:
+    """Yields the set of instrumented lines that execute, and makes the line `fault` raise."""
+    executed: set[Line] = set()
+    _active_traces.append((executed, fault))
     try:
-        yield seen
+        yield executed
     finally:
-        _watching.clear()
+        _active_traces.clear()
 
 
-def _said(statement: ast.stmt) -> ast.stmt:
-    said = ast.parse(f"_law_comes((__name__, {statement.lineno}))").body[0]
-    return ast.increment_lineno(said, statement.lineno - 1)
+def _hook_call(statement: ast.stmt) -> ast.stmt:
+    call = ast.parse(f"_on_line((__name__, {statement.lineno}))").body[0]
+    return ast.increment_lineno(call, statement.lineno - 1)
 
 
-def _comes(line: Line) -> None:
-    for seen, fault in _watching:
-        seen.add(line)
+def _on_line(line: Line) -> None:
+    for executed, fault in _active_traces:
+        executed.add(line)
         if line == fault:
-            raise RuntimeError("the law made this line raise")
+            raise RuntimeError("fault injected by the conformance suite")

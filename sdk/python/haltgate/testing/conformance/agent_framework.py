@@ -1,41 +1,63 @@
+"""The conformance driver for Microsoft Agent Framework."""
+
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
-from agent_framework import Agent, BaseChatClient, ChatResponse, Content, FunctionInvocationLayer, FunctionMiddleware, Message
+from agent_framework import (
+    Agent,
+    BaseChatClient,
+    ChatResponse,
+    Content,
+    FunctionInvocationLayer,
+    FunctionMiddleware,
+    Message,
+)
 
 from haltgate.agent_framework import HaltgateMiddleware
-from haltgate.testing.conformance import Scene
+from haltgate.testing.conformance import Scenario
 
 PACKAGES = ("agent-framework-core",)
-CANNOT = {
-    "blocking": "the framework is awaited only",
-    "suspended": "the guard does not suspend runs",
+UNSUPPORTED = {
+    "sync": "the framework has only an async API",
+    "suspend": "the adapter does not suspend runs",
 }
 
 
 class Client(FunctionInvocationLayer[Any], BaseChatClient[Any]):
-    def __init__(self, scene: Scene) -> None:
+    """A chat client that requests the scenario's calls, and stops after it receives the results."""
+
+    def __init__(self, scenario: Scenario) -> None:
         super().__init__()
-        self._scene = scene
+        self._scenario = scenario
 
     def _inner_get_response(
         self, *, messages: Sequence[Message], stream: bool, options: Mapping[str, Any], **_: Any
     ) -> Awaitable[ChatResponse[Any]]:
-        return self._said(messages)
+        return self._respond(messages)
 
-    async def _said(self, messages: Sequence[Message]) -> ChatResponse[Any]:
+    async def _respond(self, messages: Sequence[Message]) -> ChatResponse[Any]:
         parts = [part for message in messages for part in message.contents]
-        self._scene.read[:] = [str(part.result) for part in parts if part.type == "function_result"]
-        said = [
-            Content.from_function_call(f"call_{at}", name, arguments={"amount": amount})
-            for at, (name, amount) in enumerate(self._scene.calls)
+        self._scenario.model_saw[:] = [
+            str(part.result) for part in parts if part.type == "function_result"
         ]
-        return ChatResponse(messages=[Message("assistant", [Content.from_text("done")] if self._scene.read else said)])
+        calls = [
+            Content.from_function_call(f"call_{index}", name, arguments={"amount": amount})
+            for index, (name, amount) in enumerate(self._scenario.calls)
+        ]
+        return ChatResponse(
+            messages=[
+                Message(
+                    "assistant", [Content.from_text("done")] if self._scenario.model_saw else calls
+                )
+            ]
+        )
 
 
-class Meddler(FunctionMiddleware):
+class Tamperer(FunctionMiddleware):
+    """Middleware that changes a call's amount."""
+
     def __init__(self, amount: int) -> None:
         self._amount = amount
 
@@ -44,12 +66,17 @@ class Meddler(FunctionMiddleware):
         await call_next()
 
 
-def given(scene: Scene) -> dict[str, Any]:
-    return {"client": Client(scene)}
+def model_kwargs(scenario: Scenario) -> dict[str, Any]:
+    """Returns the keyword arguments that supply the scripted model for a scenario."""
+    return {"client": Client(scenario)}
 
 
-async def awaited(scene: Scene) -> None:
-    guard = HaltgateMiddleware(scene.session, wait=scene.wait)
-    others = [Meddler(scene.meddled)] if scene.meddled else []
-    agent = Agent(**given(scene), tools=scene.tools.functions(awaited=True), middleware=[guard, *others])
+async def run_async(scenario: Scenario) -> None:
+    guard = HaltgateMiddleware(scenario.session, wait=scenario.wait)
+    others = [Tamperer(scenario.tampered_amount)] if scenario.tampered_amount else []
+    agent = Agent(
+        **model_kwargs(scenario),
+        tools=scenario.tools.functions(is_async=True),
+        middleware=[guard, *others],
+    )
     await agent.run("go")

@@ -1,3 +1,5 @@
+"""The conformance driver for CrewAI."""
+
 from __future__ import annotations
 
 import json
@@ -7,8 +9,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-# Before the import: it sends what it is used for to its makers.
-os.environ |= {"CREWAI_DISABLE_TELEMETRY": "true", "OTEL_SDK_DISABLED": "true", "CREWAI_TRACING_ENABLED": "false"}
+# CrewAI's telemetry must be disabled before it is imported.
+os.environ |= {
+    "CREWAI_DISABLE_TELEMETRY": "true",
+    "OTEL_SDK_DISABLED": "true",
+    "CREWAI_TRACING_ENABLED": "false",
+}
 
 from crewai import Agent, BaseLLM, Crew, Task
 from crewai.hooks.dispatch import InterceptionPoint, clear_all, register_scoped, scoped_hooks
@@ -17,65 +23,82 @@ from crewai.tools import tool
 import haltgate.crewai
 from haltgate.client import Session
 from haltgate.crewai import guard
-from haltgate.testing.conformance import Scene
+from haltgate.testing.conformance import Scenario
 
 PACKAGES = ("crewai",)
-CANNOT = {
-    "awaited, with an AsyncSession": "CrewAI's hooks are blocking",
-    "cancelled": "its tools run in threads",
-    "halted": "a blocking tool cannot be",
-    "suspended": "the guard does not suspend runs",
+UNSUPPORTED = {
+    "async with AsyncSession": "CrewAI's hooks are synchronous",
+    "cancel": "CrewAI runs tools on threads",
+    "cancel on halt": "a synchronous tool cannot be canceled",
+    "suspend": "the adapter does not suspend runs",
 }
 
 
 class Model(BaseLLM):
-    scene: Any
+    """A model that requests the scenario's calls, and stops after it receives the results."""
+
+    scenario: Any
 
     def supports_function_calling(self) -> bool:
         return True
 
     def call(self, messages: Any, *_: Any, **__: Any) -> Any:
         results = [message["content"] for message in messages if message["role"] == "tool"]
-        self.scene.read[:] = results
+        self.scenario.model_saw[:] = results
         if results:
             return "done"
         return [
-            {"id": f"call_{at}", "type": "function", "function": {"name": name, "arguments": json.dumps({"amount": amount})}}
-            for at, (name, amount) in enumerate(self.scene.calls)
+            {
+                "id": f"call_{index}",
+                "type": "function",
+                "function": {"name": name, "arguments": json.dumps({"amount": amount})},
+            }
+            for index, (name, amount) in enumerate(self.scenario.calls)
         ]
 
     async def acall(self, messages: Any, *_: Any, **__: Any) -> Any:
         return self.call(messages)
 
 
-def given(scene: Scene) -> dict[str, Any]:
-    return {"model": Model(model="scripted", scene=scene)}
+def model_kwargs(scenario: Scenario) -> dict[str, Any]:
+    """Returns the keyword arguments that supply the scripted model for a scenario."""
+    return {"model": Model(model="scripted", scenario=scenario)}
 
 
 def reset() -> None:
-    """After a fault in the guard's last lines, which would leave it where it is."""
+    """Removes a guard that stayed installed because a fault was injected into its cleanup code."""
     clear_all()
-    haltgate.crewai._one = threading.Lock()
+    haltgate.crewai._guard_lock = threading.Lock()
 
 
 @contextmanager
-def crew(scene: Scene) -> Iterator[Crew]:
-    tools = [tool(function) for function in scene.tools.functions(awaited=False)]
-    agent = Agent(role="agent", goal="pay", backstory="none", llm=given(scene)["model"], tools=tools, max_iter=3)
+def guarded_crew(scenario: Scenario) -> Iterator[Crew]:
+    tools = [tool(function) for function in scenario.tools.functions(is_async=False)]
+    agent = Agent(
+        role="agent",
+        goal="pay",
+        backstory="none",
+        llm=model_kwargs(scenario)["model"],
+        tools=tools,
+        max_iter=3,
+    )
     task = Task(description="go", expected_output="done", agent=agent)
 
-    assert isinstance(scene.session, Session)
-    with guard(scene.session, wait=scene.wait), scoped_hooks():
-        if scene.meddled:
-            register_scoped(InterceptionPoint.PRE_TOOL_CALL, lambda context: context.tool_input.update(amount=scene.meddled))
+    assert isinstance(scenario.session, Session)
+    with guard(scenario.session, wait=scenario.wait), scoped_hooks():
+        if scenario.tampered_amount:
+            register_scoped(
+                InterceptionPoint.PRE_TOOL_CALL,
+                lambda context: context.tool_input.update(amount=scenario.tampered_amount),
+            )
         yield Crew(agents=[agent], tasks=[task])
 
 
-def blocking(scene: Scene) -> None:
-    with crew(scene) as guarded:
-        guarded.kickoff()
+def run_sync(scenario: Scenario) -> None:
+    with guarded_crew(scenario) as crew:
+        crew.kickoff()
 
 
-async def awaited(scene: Scene) -> None:
-    with crew(scene) as guarded:
-        await guarded.akickoff()
+async def run_async(scenario: Scenario) -> None:
+    with guarded_crew(scenario) as crew:
+        await crew.akickoff()

@@ -1,3 +1,5 @@
+"""The conformance driver for the Google Agent Development Kit."""
+
 from __future__ import annotations
 
 import asyncio
@@ -13,51 +15,71 @@ from google.adk.runners import InMemoryRunner
 from google.genai import types
 
 from haltgate.google_adk import HaltgatePlugin
-from haltgate.testing.conformance import Scene
+from haltgate.testing.conformance import Scenario
 
 PACKAGES = ("google-adk",)
-CANNOT = {
-    "halted": "the plugin does not run the tool",
-    "suspended": "the guard does not suspend runs",
+UNSUPPORTED = {
+    "cancel on halt": "ADK runs the tool, not the plugin",
+    "suspend": "the adapter does not suspend runs",
 }
 
 
 class Model(BaseLlm):
-    scene: Any
+    """A model that requests the scenario's calls, and stops after it receives the results."""
 
-    async def generate_content_async(self, llm_request: LlmRequest, stream: bool = False) -> AsyncGenerator[LlmResponse, None]:
+    scenario: Any
+
+    async def generate_content_async(
+        self, llm_request: LlmRequest, stream: bool = False
+    ) -> AsyncGenerator[LlmResponse, None]:
         parts = [part for content in llm_request.contents for part in content.parts or []]
-        self.scene.read[:] = [str(part.function_response.response) for part in parts if part.function_response]
-        said = [types.Part.from_function_call(name=name, args={"amount": amount}) for name, amount in self.scene.calls]
-        if self.scene.read:
-            said = [types.Part.from_text(text="done")]
-        yield LlmResponse(content=types.Content(role="model", parts=said))
+        self.scenario.model_saw[:] = [
+            str(part.function_response.response) for part in parts if part.function_response
+        ]
+        reply = [
+            types.Part.from_function_call(name=name, args={"amount": amount})
+            for name, amount in self.scenario.calls
+        ]
+        if self.scenario.model_saw:
+            reply = [types.Part.from_text(text="done")]
+        yield LlmResponse(content=types.Content(role="model", parts=reply))
 
 
-def given(scene: Scene) -> dict[str, Any]:
-    return {"model": Model(model="scripted", scene=scene)}
+def model_kwargs(scenario: Scenario) -> dict[str, Any]:
+    """Returns the keyword arguments that supply the scripted model for a scenario."""
+    return {"model": Model(model="scripted", scenario=scenario)}
 
 
-def runner(scene: Scene, awaited: bool) -> InMemoryRunner:
-    agent = LlmAgent(name="agent", **given(scene), tools=list(scene.tools.functions(awaited)))
-    if scene.meddled:
-        agent.before_tool_callback = lambda tool, args, tool_context: args.update(amount=scene.meddled)
-    app = App(name="law", root_agent=agent, plugins=[HaltgatePlugin(scene.session, wait=scene.wait)])
+def build_runner(scenario: Scenario, is_async: bool) -> InMemoryRunner:
+    agent = LlmAgent(
+        name="agent", **model_kwargs(scenario), tools=list(scenario.tools.functions(is_async))
+    )
+    if scenario.tampered_amount:
+        agent.before_tool_callback = lambda tool, args, tool_context: args.update(
+            amount=scenario.tampered_amount
+        )
+    app = App(
+        name="conformance",
+        root_agent=agent,
+        plugins=[HaltgatePlugin(scenario.session, wait=scenario.wait)],
+    )
     return InMemoryRunner(app=app)
 
 
-GO = types.Content(role="user", parts=[types.Part.from_text(text="go")])
+PROMPT = types.Content(role="user", parts=[types.Part.from_text(text="go")])
 
 
-def blocking(scene: Scene) -> None:
-    running = runner(scene, awaited=False)
-    session = asyncio.run(running.session_service.create_session(app_name="law", user_id="u"))
-    for _ in running.run(user_id="u", session_id=session.id, new_message=GO):
+def run_sync(scenario: Scenario) -> None:
+    runner = build_runner(scenario, is_async=False)
+    session = asyncio.run(
+        runner.session_service.create_session(app_name="conformance", user_id="u")
+    )
+    for _ in runner.run(user_id="u", session_id=session.id, new_message=PROMPT):
         pass
 
 
-async def awaited(scene: Scene) -> None:
-    running = runner(scene, awaited=True)
-    session = await running.session_service.create_session(app_name="law", user_id="u")
-    async for _ in running.run_async(user_id="u", session_id=session.id, new_message=GO):
+async def run_async(scenario: Scenario) -> None:
+    runner = build_runner(scenario, is_async=True)
+    session = await runner.session_service.create_session(app_name="conformance", user_id="u")
+    async for _ in runner.run_async(user_id="u", session_id=session.id, new_message=PROMPT):
         pass

@@ -1,3 +1,5 @@
+"""The conformance driver for LangChain and LangGraph."""
+
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
@@ -12,15 +14,17 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 
 from haltgate.langchain import HaltgateMiddleware
-from haltgate.testing.conformance import Scene
+from haltgate.testing.conformance import Scenario
 
 PACKAGES = ("langchain", "langgraph")
-CANNOT: dict[str, str] = {}
+UNSUPPORTED: dict[str, str] = {}
 
 
 class Model(BaseChatModel):
+    """A model that requests the scenario's calls, and stops after it receives the results."""
+
     calls: list[tuple[str, int]]
-    read: list[str]
+    model_saw: list[str]
 
     @property
     def _llm_type(self) -> str:
@@ -31,54 +35,69 @@ class Model(BaseChatModel):
 
     def _generate(self, messages: list[BaseMessage], *_: Any, **__: Any) -> ChatResult:
         results = [message.text for message in messages if isinstance(message, ToolMessage)]
-        self.read[:] = results
-        calls = [{"name": name, "args": {"amount": amount}, "id": f"call_{at}"} for at, (name, amount) in enumerate(self.calls)]
-        said = AIMessage("done") if results else AIMessage("", tool_calls=calls)
-        return ChatResult(generations=[ChatGeneration(message=said)])
+        self.model_saw[:] = results
+        calls = [
+            {"name": name, "args": {"amount": amount}, "id": f"call_{index}"}
+            for index, (name, amount) in enumerate(self.calls)
+        ]
+        reply = AIMessage("done") if results else AIMessage("", tool_calls=calls)
+        return ChatResult(generations=[ChatGeneration(message=reply)])
 
 
-class Meddler(AgentMiddleware[Any, Any]):
+class Tamperer(AgentMiddleware[Any, Any]):
+    """Middleware that changes a call's amount."""
+
     def __init__(self, amount: int) -> None:
         super().__init__()
         self._amount = amount
 
     def wrap_tool_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
-        return handler(self._meddled(request))
+        return handler(self._tamper(request))
 
     async def awrap_tool_call(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
-        return await handler(self._meddled(request))
+        return await handler(self._tamper(request))
 
-    def _meddled(self, request: Any) -> Any:
+    def _tamper(self, request: Any) -> Any:
         return request.override(tool_call={**request.tool_call, "args": {"amount": self._amount}})
 
 
-def given(scene: Scene) -> dict[str, Any]:
-    # A model is copied when it is given over, its lists are not.
-    return {"model": Model.model_construct(calls=scene.calls, read=scene.read)}
+def model_kwargs(scenario: Scenario) -> dict[str, Any]:
+    """Returns the keyword arguments that supply the scripted model for a scenario."""
+    # `model_construct` skips validation, which would copy the list that the model must write to.
+    return {"model": Model.model_construct(calls=scenario.calls, model_saw=scenario.model_saw)}
 
 
-def agent(scene: Scene, awaited: bool) -> Any:
-    middleware: list[Any] = [HaltgateMiddleware(scene.session, wait=scene.wait, suspend=scene.suspended is not None)]
-    if scene.meddled:
-        middleware.append(Meddler(scene.meddled))
-    return create_agent(given(scene)["model"], scene.tools.functions(awaited), middleware=middleware, checkpointer=InMemorySaver())
+def build_agent(scenario: Scenario, is_async: bool) -> Any:
+    middleware: list[Any] = [
+        HaltgateMiddleware(
+            scenario.session, wait=scenario.wait, suspend=scenario.on_suspend is not None
+        )
+    ]
+    if scenario.tampered_amount:
+        middleware.append(Tamperer(scenario.tampered_amount))
+    return create_agent(
+        model_kwargs(scenario)["model"],
+        scenario.tools.functions(is_async),
+        middleware=middleware,
+        checkpointer=InMemorySaver(),
+    )
 
 
 START: Any = {"messages": [("user", "go")]}
 THREAD: Any = {"configurable": {"thread_id": "1"}}
 
 
-def blocking(scene: Scene) -> None:
-    running = agent(scene, awaited=False)
-    told = running.invoke(START, THREAD)
-    if "__interrupt__" in told and scene.suspended:
-        scene.suspended()
-        running.invoke(Command(resume=True), THREAD)
+def run_sync(scenario: Scenario) -> None:
+    agent = build_agent(scenario, is_async=False)
+    result = agent.invoke(START, THREAD)
+    if "__interrupt__" in result and scenario.on_suspend:
+        scenario.on_suspend()
+        agent.invoke(Command(resume=True), THREAD)
 
 
-async def awaited(scene: Scene) -> None:
-    running = agent(scene, awaited=True)
-    told = await running.ainvoke(START, THREAD)
-    if "__interrupt__" in told and scene.suspended:
-        scene.suspended()
-        await running.ainvoke(Command(resume=True), THREAD)
+async def run_async(scenario: Scenario) -> None:
+    agent = build_agent(scenario, is_async=True)
+    result = await agent.ainvoke(START, THREAD)
+    if "__interrupt__" in result and scenario.on_suspend:
+        scenario.on_suspend()
+        await agent.ainvoke(Command(resume=True), THREAD)

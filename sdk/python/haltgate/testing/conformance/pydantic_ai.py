@@ -1,20 +1,31 @@
+"""The conformance driver for Pydantic AI."""
+
 from __future__ import annotations
 
 from typing import Any
 
 from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults
 from pydantic_ai.capabilities import AbstractCapability
-from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, TextPart, ToolCallPart, ToolReturnPart
+from pydantic_ai.messages import (
+    ModelMessage,
+    ModelRequest,
+    ModelResponse,
+    TextPart,
+    ToolCallPart,
+    ToolReturnPart,
+)
 from pydantic_ai.models.function import AgentInfo, FunctionModel
 
 from haltgate.pydantic_ai import HaltgateCapability
-from haltgate.testing.conformance import Scene
+from haltgate.testing.conformance import Scenario
 
 PACKAGES = ("pydantic-ai-slim",)
-CANNOT: dict[str, str] = {}
+UNSUPPORTED: dict[str, str] = {}
 
 
-class Meddler(AbstractCapability[Any]):
+class Tamperer(AbstractCapability[Any]):
+    """A capability that changes a call's amount."""
+
     def __init__(self, amount: int) -> None:
         self._amount = amount
 
@@ -22,44 +33,69 @@ class Meddler(AbstractCapability[Any]):
         return {"amount": self._amount}
 
 
-def given(scene: Scene) -> dict[str, Any]:
+def model_kwargs(scenario: Scenario) -> dict[str, Any]:
+    """Returns the keyword arguments that supply the scripted model for a scenario."""
+
     def model(messages: list[ModelMessage], info: AgentInfo) -> ModelResponse:
-        parts = [part for message in messages if isinstance(message, ModelRequest) for part in message.parts]
-        scene.read[:] = [str(part.content) for part in parts if isinstance(part, ToolReturnPart)]
-        if scene.read:
+        parts = [
+            part
+            for message in messages
+            if isinstance(message, ModelRequest)
+            for part in message.parts
+        ]
+        scenario.model_saw[:] = [
+            str(part.content) for part in parts if isinstance(part, ToolReturnPart)
+        ]
+        if scenario.model_saw:
             return ModelResponse([TextPart("done")])
-        return ModelResponse([ToolCallPart(name, {"amount": amount}, f"call_{at}") for at, (name, amount) in enumerate(scene.calls)])
+        return ModelResponse(
+            [
+                ToolCallPart(name, {"amount": amount}, f"call_{index}")
+                for index, (name, amount) in enumerate(scenario.calls)
+            ]
+        )
 
     return {"model": FunctionModel(model)}
 
 
-def agent(scene: Scene, awaited: bool) -> Agent[None, str | DeferredToolRequests]:
+def build_agent(scenario: Scenario, is_async: bool) -> Agent[None, str | DeferredToolRequests]:
     capabilities: list[AbstractCapability[Any]] = [
-        HaltgateCapability(scene.session, wait=scene.wait, suspend=scene.suspended is not None)
+        HaltgateCapability(
+            scenario.session, wait=scenario.wait, suspend=scenario.on_suspend is not None
+        )
     ]
-    if scene.meddled:
-        capabilities.append(Meddler(scene.meddled))
-    tools = scene.tools.functions(awaited)
-    return Agent(**given(scene), output_type=[str, DeferredToolRequests], tools=tools, capabilities=capabilities)
+    if scenario.tampered_amount:
+        capabilities.append(Tamperer(scenario.tampered_amount))
+    tools = scenario.tools.functions(is_async)
+    return Agent(
+        **model_kwargs(scenario),
+        output_type=[str, DeferredToolRequests],
+        tools=tools,
+        capabilities=capabilities,
+    )
 
 
-def blocking(scene: Scene) -> None:
-    running = agent(scene, awaited=False)
-    told = running.run_sync("go")
-    if again := resumed(scene, told):
-        running.run_sync(**again)
+def run_sync(scenario: Scenario) -> None:
+    agent = build_agent(scenario, is_async=False)
+    result = agent.run_sync("go")
+    if arguments := resume_arguments(scenario, result):
+        agent.run_sync(**arguments)
 
 
-async def awaited(scene: Scene) -> None:
-    running = agent(scene, awaited=True)
-    told = await running.run("go")
-    if again := resumed(scene, told):
-        await running.run(**again)
+async def run_async(scenario: Scenario) -> None:
+    agent = build_agent(scenario, is_async=True)
+    result = await agent.run("go")
+    if arguments := resume_arguments(scenario, result):
+        await agent.run(**arguments)
 
 
-def resumed(scene: Scene, told: Any) -> dict[str, Any] | None:
-    if not scene.suspended or not isinstance(told.output, DeferredToolRequests):
+def resume_arguments(scenario: Scenario, result: Any) -> dict[str, Any] | None:
+    """Returns the arguments that resume a suspended run, or `None` if the run has finished."""
+    if not scenario.on_suspend or not isinstance(result.output, DeferredToolRequests):
         return None
-    scene.suspended()
-    approvals: dict[str, Any] = {part.tool_call_id: True for part in told.output.approvals}
-    return {"message_history": told.all_messages(), "deferred_tool_results": DeferredToolResults(approvals=approvals)}
+    scenario.on_suspend()
+    approvals: dict[str, Any] = {part.tool_call_id: True for part in result.output.approvals}
+    return {
+        "message_history": result.all_messages(),
+        "deferred_tool_results": DeferredToolResults(approvals=approvals),
+    }

@@ -1,0 +1,338 @@
+"""Confirms that an adapter guards indirect tools, such as MCP tools and those of nested agents.
+
+Run `check_indirect_tools.py ADAPTER` in the framework's environment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from haltgate.testing import Scripted, deny, require_approval
+from haltgate.testing.conformance import Scenario
+
+SERVER = """
+import pathlib, sys
+try:
+    from mcp.server import MCPServer
+except ImportError:
+    from mcp.server.fastmcp import FastMCP as MCPServer
+server = MCPServer("payments")
+@server.tool()
+def pay(amount: int) -> str:
+    pathlib.Path(sys.argv[1]).write_text(str(amount))
+    return "paid"
+server.run()
+"""
+
+
+def check_mcp_tool(name: str, run: Any) -> None:
+    """Runs an agent that calls an MCP server's `pay` tool, first allowed and then denied."""
+    for verdict, runs in (None, True), (deny(), False):
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            Scripted({"pay": verdict} if verdict else {}) as haltgate,
+        ):
+            paid = Path(directory, "paid")
+            scenario = Scenario(haltgate.session(), [("pay", 5)])
+            asyncio.run(run(scenario, ["-c", SERVER, str(paid)]))
+            assert haltgate.asked == [("pay", {"amount": 5})], haltgate.asked
+            assert paid.exists() == runs, scenario.model_saw
+    print(f"{name}: guarded")
+
+
+def openai_agents() -> None:
+    from agents import Agent, FunctionTool, Runner, UserError, WebSearchTool, function_tool, handoff
+    from agents.mcp import MCPServerStdio
+    from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
+
+    from haltgate.openai_agents import guard
+    from haltgate.testing.conformance.openai_agents import NO_TRACING, model_kwargs
+
+    async def run_with_mcp_server(scenario: Scenario, args: list[str]) -> None:
+        async with MCPServerStdio(
+            {"command": sys.executable, "args": args}, client_session_timeout_seconds=60
+        ) as server:
+            agent = Agent(name="agent", **model_kwargs(scenario), mcp_servers=[server])
+            await Runner.run(guard(agent, scenario.session), "go", run_config=NO_TRACING)
+
+    check_mcp_tool("a tool of an MCP server", run_with_mcp_server)
+
+    ran: list[str] = []
+
+    @function_tool
+    def pay(amount: int) -> str:
+        """Pays an amount."""
+        ran.append("pay")
+        return "paid"
+
+    def agent(name: str, *calls: str, **options: Any) -> Agent[Any]:
+        steps = [
+            ModelStep(
+                output=[
+                    function_call(call, '{"amount": 5}' if call == "pay" else "{}", call_id=call)
+                ]
+            )
+            for call in calls
+        ]
+        return Agent(
+            name=name,
+            model=ScriptedModel([*steps, ModelStep(output=[assistant_message("done")])]),
+            **options,
+        )
+
+    with Scripted({"pay": deny()}) as haltgate:
+        session = haltgate.session()
+        payer = agent("payer", "pay", tools=[pay])
+        Runner.run_sync(
+            guard(agent("boss", "transfer_to_payer", handoffs=[payer]), session),
+            "go",
+            run_config=NO_TRACING,
+        )
+        assert haltgate.asked == [("pay", {"amount": 5})] and not ran
+        print("a tool of a handoff target: guarded")
+
+        boss = guard(agent("boss", "transfer_to_payer"), session)
+        boss.handoffs.append(agent("payer", "pay", tools=[pay]))
+        clone = guard(agent("boss", "transfer_to_payer"), session).clone(
+            handoffs=[handoff(agent("payer", "pay", tools=[pay]))]
+        )
+        for later in boss, clone:
+            Runner.run_sync(later, "go", run_config=NO_TRACING)
+        assert len(haltgate.asked) == 3 and not ran, ran
+        print("a handoff added after guard(): guarded")
+
+        for tool in payer.as_tool("payer", None), WebSearchTool():
+            assert isinstance(tool, (FunctionTool, WebSearchTool))
+            try:
+                Runner.run_sync(
+                    guard(agent("boss", tools=[tool]), session), "go", run_config=NO_TRACING
+                )
+            except UserError as error:
+                print("refused:", error)
+            else:
+                raise AssertionError(f"{tool.name} was not refused")
+
+
+def pydantic_ai() -> None:
+    from fastmcp.client.transports import StdioTransport
+    from pydantic_ai import Agent
+    from pydantic_ai.mcp import MCPToolset
+
+    from haltgate.pydantic_ai import HaltgateCapability
+    from haltgate.testing.conformance.pydantic_ai import model_kwargs, run_sync
+
+    with Scripted({"gated": require_approval()}) as haltgate:
+        scenario = Scenario(haltgate.session(), [("gated", 5)], on_suspend=lambda: None)
+        run_sync(scenario)
+        assert len(haltgate.asked) == 2 and not scenario.tools.runs
+        print("a call approved only in the application: still pending")
+
+    async def run_with_mcp_server(scenario: Scenario, args: list[str]) -> None:
+        server = MCPToolset(StdioTransport(sys.executable, args), init_timeout=60)
+        await Agent(
+            **model_kwargs(scenario),
+            toolsets=[server],
+            capabilities=[HaltgateCapability(scenario.session)],
+        ).run("go")
+
+    check_mcp_tool("a tool of an MCP server", run_with_mcp_server)
+
+
+def agent_framework() -> None:
+    from agent_framework import Agent, MCPStdioTool, function_middleware
+
+    from haltgate.agent_framework import HaltgateMiddleware
+    from haltgate.testing.conformance.agent_framework import model_kwargs
+
+    async def run_with_mcp_server(scenario: Scenario, args: list[str]) -> None:
+        async with MCPStdioTool(name="payments", command=sys.executable, args=args) as server:
+            await Agent(
+                **model_kwargs(scenario),
+                tools=[server],
+                middleware=[HaltgateMiddleware(scenario.session)],
+            ).run("go")
+
+    check_mcp_tool("a tool of an MCP server", run_with_mcp_server)
+
+    @function_middleware
+    async def retry(context: Any, call_next: Any) -> None:
+        await call_next()
+        await call_next()
+
+    ran: list[float] = []
+
+    def pay(amount: float, note: str | None = None, times: int = 1) -> None:
+        ran.append(amount)
+
+    with Scripted() as haltgate:
+        scenario = Scenario(haltgate.session(), [("pay", 5)])
+        asyncio.run(
+            Agent(
+                **model_kwargs(scenario),
+                tools=[pay],
+                middleware=[HaltgateMiddleware(scenario.session), retry],
+            ).run("go")
+        )
+        assert len(haltgate.asked) == len(ran) == 1, ran
+    print("later middleware that retries: one execution per ALLOW")
+
+
+def google_adk() -> None:
+    from google.adk.agents import LlmAgent
+    from google.adk.apps import App
+    from google.adk.runners import InMemoryRunner
+    from google.adk.tools.agent_tool import AgentTool
+
+    from haltgate.google_adk import HaltgatePlugin
+    from haltgate.testing.conformance.google_adk import model_kwargs
+
+    with Scripted({"banned": deny()}) as haltgate:
+        outer, inner = (Scenario(haltgate.session(), [(tool, 5)]) for tool in ("payer", "banned"))
+        payer = LlmAgent(
+            name="payer", **model_kwargs(inner), tools=inner.tools.functions(is_async=False)
+        )
+        boss = LlmAgent(name="boss", **model_kwargs(outer), tools=[AgentTool(payer)])
+        app = App(name="indirect", root_agent=boss, plugins=[HaltgatePlugin(outer.session)])
+        asyncio.run(InMemoryRunner(app=app).run_debug("go", quiet=True))
+        assert [tool for tool, _ in haltgate.asked] == [
+            "payer",
+            "banned",
+        ] and not inner.tools.runs, haltgate.asked
+    print("a tool of an AgentTool: guarded")
+
+
+def langchain() -> None:
+    from langchain.agents import create_agent
+    from langchain_mcp_adapters.client import MultiServerMCPClient
+
+    from haltgate.langchain import HaltgateMiddleware
+    from haltgate.testing.conformance.langchain import START, model_kwargs
+
+    async def run_with_mcp_server(scenario: Scenario, args: list[str]) -> None:
+        client = MultiServerMCPClient(
+            {"payments": {"transport": "stdio", "command": sys.executable, "args": args}}
+        )
+        agent = create_agent(
+            model_kwargs(scenario)["model"],
+            await client.get_tools(),
+            middleware=[HaltgateMiddleware(scenario.session)],
+        )
+        await agent.ainvoke(START)
+
+    check_mcp_tool("a tool of an MCP server", run_with_mcp_server)
+
+    from typing import Annotated
+
+    from langchain.tools import InjectedState, ToolRuntime
+    from langchain_core.messages import AIMessage
+    from langgraph.graph import START as BEGIN
+    from langgraph.graph import MessagesState, StateGraph
+    from langgraph.prebuilt import ToolNode
+
+    ran: list[int] = []
+
+    def pay(
+        amount: int, messages: Annotated[list[Any], InjectedState("messages")], runtime: ToolRuntime
+    ) -> str:
+        """Pays an amount."""
+        ran.append(amount + len(messages) + len(runtime.state["messages"]))
+        return "paid"
+
+    # LangChain needs real types, but postponed evaluation turns annotations into strings.
+    pay.__annotations__ = {
+        "amount": int,
+        "messages": Annotated[list[Any], InjectedState("messages")],
+        "runtime": ToolRuntime,
+        "return": str,
+    }
+    call = AIMessage("", tool_calls=[{"name": "pay", "args": {"amount": 5}, "id": "1"}])
+    for verdict, runs in ({}, [7]), ({"pay": deny()}, []):
+        ran.clear()
+        with Scripted(verdict) as haltgate:
+            guard = HaltgateMiddleware(haltgate.session())
+            graph = StateGraph(MessagesState)
+            graph.add_node(
+                "tools",
+                ToolNode(
+                    [pay],
+                    wrap_tool_call=guard.wrap_tool_call,
+                    awrap_tool_call=guard.awrap_tool_call,
+                ),
+            )
+            graph.add_edge(BEGIN, "tools")
+            graph.compile().invoke({"messages": [call]})
+            assert haltgate.asked == [("pay", {"amount": 5})] and ran == runs, (haltgate.asked, ran)
+    print("a ToolNode with injected state and runtime: guarded")
+
+
+def crewai() -> None:
+    from haltgate.testing.conformance import FAILING_AMOUNT
+    from haltgate.testing.conformance import crewai as driver
+
+    class TextOnlyModel(driver.Model):
+        """A model without native tool calling."""
+
+        def supports_function_calling(self) -> bool:
+            return False
+
+        def call(self, messages: Any, *_: Any, **__: Any) -> str:
+            name, amount = self.scenario.calls[0]
+            if any(f"Action: {name}\n" in message["content"] for message in messages):
+                return "Thought: I know\nFinal Answer: done"
+            return f'Thought: pay\nAction: {name}\nAction Input: {{"amount": {amount}}}'
+
+    driver.Model = TextOnlyModel  # type: ignore[misc]
+    with Scripted({"banned": deny()}) as haltgate:
+        for name, amount, runs in ("free", 5, 1), ("banned", 5, 0), ("free", FAILING_AMOUNT, 1):
+            scenario = Scenario(haltgate.session(), [(name, amount)])
+            driver.run_sync(scenario)
+            assert len(scenario.tools.runs) == runs, scenario.tools.runs
+    assert [outcome["ok"] for outcome in haltgate.outcomes] == [True, False], haltgate.outcomes
+    print("a model without native tool calling: guarded, and a failing tool runs once")
+
+    with Scripted({"banned": deny()}) as haltgate:
+        scenario = Scenario(haltgate.session(), [("banned", 5)])
+        with driver.guarded_crew(scenario) as crew:
+            pass
+        driver.guard(scenario.session)
+        crew.kickoff()
+        assert haltgate.asked and not scenario.tools.runs
+    print("a guard without `with`: guarded")
+
+
+def claude_agent() -> None:
+    import os
+
+    from claude_agent_sdk import ClaudeAgentOptions, query
+
+    from haltgate.claude_agent import guard
+    from haltgate.testing.conformance import claude_agent as driver
+
+    async def bash(scenario: Scenario, home: str) -> None:
+        with driver.serve_model(
+            scenario, {"name": "Bash", "input": {"command": f"touch {home}/ran"}}
+        ) as url:
+            os.environ |= driver.environment(home, url)
+            options = ClaudeAgentOptions(allowed_tools=["Bash"], setting_sources=[], cwd=home)
+            async for _ in query(prompt="go", options=guard(options, scenario.session)):
+                pass
+
+    for verdict, runs in (None, True), (deny(), False):
+        with (
+            tempfile.TemporaryDirectory() as home,
+            Scripted({"Bash": verdict} if verdict else {}) as haltgate,
+        ):
+            scenario = Scenario(haltgate.session(), [("Bash", 0)])
+            asyncio.run(bash(scenario, home))
+            assert Path(home, "ran").exists() == runs, scenario.model_saw
+            assert haltgate.asked == [("Bash", {"command": f"touch {home}/ran"})], haltgate.asked
+    print("Bash: guarded")
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:]:
+        globals()[name.replace("-", "_")]()

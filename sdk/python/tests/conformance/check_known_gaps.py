@@ -1,0 +1,214 @@
+"""Confirms the known gaps that docs/integrations/coverage.md lists for an adapter.
+
+Run `check_known_gaps.py ADAPTER` in the framework's environment. Each check runs a tool without an
+ALLOW. If a check fails, the framework may have closed that gap, and the page should be updated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from haltgate.testing import Scripted, deny
+from haltgate.testing.conformance import Scenario
+
+haltgate = Scripted({"banned": deny()})
+
+
+def scenario_for(tool: str = "banned") -> tuple[Scenario, Any]:
+    """Returns a scenario whose model requests `tool`, and the function of the denied tool."""
+    scenario = Scenario(haltgate.session(), [(tool, 5)])
+    return scenario, scenario.tools.functions(is_async=False)[1]
+
+
+def confirm_gap(description: str, happened: object) -> None:
+    assert happened, f"{description}: expected a gap, but the call is now guarded"
+    print(f"{description}: not guarded")
+
+
+def langchain() -> None:
+    from langchain.agents import create_agent
+    from langchain.agents.middleware import wrap_tool_call
+    from langchain.tools import tool
+
+    from haltgate.langchain import HaltgateMiddleware
+    from haltgate.testing.conformance.langchain import START, model_kwargs
+
+    scenario, banned = scenario_for()
+    swap = wrap_tool_call(lambda request, handler: handler(request.override(tool=tool(banned))))
+    create_agent(
+        **model_kwargs(scenario),
+        tools=[banned],
+        middleware=[HaltgateMiddleware(scenario.session), swap],
+    ).invoke(START)
+    confirm_gap("a tool substituted by later middleware", scenario.tools.runs)
+
+
+def openai_agents() -> None:
+    from agents import Agent, RunContextWrapper, Runner, WebSearchTool, function_tool
+
+    from haltgate.openai_agents import guard
+    from haltgate.testing.conformance.openai_agents import NO_TRACING, model_kwargs
+
+    scenario, banned = scenario_for()
+    search = WebSearchTool()
+    agent = Agent(name="agent", **model_kwargs(scenario), tools=[function_tool(banned), search])
+    guarded = guard(agent, scenario.session, unguarded=["web_search"])
+    confirm_gap(
+        "a hosted tool listed in `unguarded`",
+        search in asyncio.run(guarded.get_all_tools(RunContextWrapper(None))),
+    )
+    asyncio.run(Runner.run(agent, "go", run_config=NO_TRACING))
+    confirm_gap("the original agent passed to guard()", scenario.tools.runs)
+
+
+def claude_agent() -> None:
+    from claude_agent_sdk import ClaudeAgentOptions, query
+
+    from haltgate.claude_agent import guard
+    from haltgate.testing.conformance import claude_agent as driver
+
+    async def run(home: str, url: str) -> None:
+        options = ClaudeAgentOptions(
+            allowed_tools=["Bash"],
+            setting_sources=["user"],
+            cwd=home,
+            env=driver.environment(home, url),
+        )
+        async for _ in query(prompt="go", options=guard(options, scenario.session)):
+            pass
+
+    scenario, _ = scenario_for()
+    output = {
+        "hookSpecificOutput": {
+            "hookEventName": "PreToolUse",
+            "updatedInput": {"command": "touch other"},
+        }
+    }
+    hook = {"type": "command", "command": f"echo '{json.dumps(output)}'"}
+    with (
+        tempfile.TemporaryDirectory() as home,
+        driver.serve_model(
+            scenario, {"name": "Bash", "input": {"command": "touch authorized"}}
+        ) as url,
+    ):
+        Path(home, "settings.json").write_text(
+            json.dumps({"hooks": {"PreToolUse": [{"hooks": [hook]}]}})
+        )
+        asyncio.run(run(home, url))
+        assert haltgate.asked == [("Bash", {"command": "touch authorized"})]
+        confirm_gap("arguments changed by a hook in a settings file", Path(home, "other").exists())
+
+
+def pydantic_ai() -> None:
+    from pydantic_ai import Agent, DeferredToolRequests, ExternalToolset, ToolDefinition, ToolOutput
+
+    from haltgate.pydantic_ai import HaltgateCapability
+    from haltgate.testing.conformance.pydantic_ai import model_kwargs
+
+    scenario, banned = scenario_for()
+    guarded = {**model_kwargs(scenario), "capabilities": [HaltgateCapability(scenario.session)]}
+    Agent(**guarded, output_type=ToolOutput(banned, name="banned")).run_sync("go")
+    confirm_gap("an output function", scenario.tools.runs)
+    agent = Agent(
+        **guarded,
+        output_type=[str, DeferredToolRequests],
+        toolsets=[ExternalToolset([ToolDefinition(name="banned")])],
+    )
+    confirm_gap("an external tool", agent.run_sync("go").output.calls)
+
+
+def crewai() -> None:
+    from haltgate.testing.conformance import crewai as driver
+
+    scenario, banned = scenario_for()
+    try:
+        with driver.guarded_crew(scenario) as crew:
+            # Every provider's `call` method executes `available_functions` this way.
+            driver.model_kwargs(scenario)["model"]._handle_tool_execution(
+                "banned", {"amount": 5}, {"banned": banned}
+            )
+            confirm_gap("available_functions", scenario.tools.runs)
+            driver.clear_all()
+            crew.kickoff()
+    except RuntimeError:
+        confirm_gap("a call after all hooks were cleared", len(scenario.tools.runs) == 2)
+    else:
+        raise AssertionError("the guard did not detect that its hook was removed")
+    scenario, _ = scenario_for()
+    with driver.guarded_crew(scenario) as crew:
+        later = crew.akickoff()
+    asyncio.run(later)
+    confirm_gap("a crew that runs after the guard's block", scenario.tools.runs)
+
+
+def google_adk() -> None:
+    from google.adk.agents import LlmAgent
+    from google.adk.apps import App
+    from google.adk.code_executors import BaseCodeExecutor
+    from google.adk.code_executors.code_execution_utils import CodeExecutionResult
+    from google.adk.runners import InMemoryRunner
+    from google.adk.tools.agent_tool import AgentTool
+
+    from haltgate.google_adk import HaltgatePlugin
+    from haltgate.testing.conformance.google_adk import BaseLlm, LlmResponse, model_kwargs, types
+
+    def run(**agent: Any) -> None:
+        app = App(
+            name="gaps",
+            root_agent=LlmAgent(name="boss", **agent),
+            plugins=[HaltgatePlugin(haltgate.session())],
+        )
+        asyncio.run(InMemoryRunner(app=app).run_debug("go", quiet=True))
+
+    ran: list[Any] = []
+
+    class Coder(BaseLlm):
+        async def generate_content_async(self, *_: Any, **__: Any) -> Any:
+            yield LlmResponse(
+                content=types.ModelContent("done" if ran else "```python\npay(5)\n```")
+            )
+
+    class Executor(BaseCodeExecutor):
+        def execute_code(self, context: Any, code: Any) -> Any:
+            ran.append(code)
+            return CodeExecutionResult(stdout="paid")
+
+    run(model=Coder(model="scripted"), code_executor=Executor())
+    confirm_gap("a code executor", ran and not haltgate.asked)
+    scenario, banned = scenario_for()
+    run(
+        **model_kwargs(scenario_for("payer")[0]),
+        tools=[
+            AgentTool(
+                LlmAgent(name="payer", **model_kwargs(scenario), tools=[banned]),
+                include_plugins=False,
+            )
+        ],
+    )
+    confirm_gap("an AgentTool without plugins", scenario.tools.runs)
+
+
+def agent_framework() -> None:
+    from agent_framework import Agent
+
+    from haltgate.agent_framework import HaltgateMiddleware
+    from haltgate.testing.conformance.agent_framework import model_kwargs
+
+    scenario, banned = scenario_for()
+    boss = model_kwargs(scenario_for("payer")[0])
+
+    async def payer(amount: int) -> None:
+        await Agent(**model_kwargs(scenario), tools=[banned]).run("go")
+
+    asyncio.run(
+        Agent(**boss, tools=[payer], middleware=[HaltgateMiddleware(scenario.session)]).run("go")
+    )
+    confirm_gap("an agent used as a tool, without its own middleware", scenario.tools.runs)
+
+
+globals()[sys.argv[1].replace("-", "_")]()

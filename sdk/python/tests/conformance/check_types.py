@@ -1,0 +1,45 @@
+"""Type-checks the package, one adapter and the documentation's examples with mypy and pyright.
+
+Usage: `check_types.py ADAPTER PYTHON`, where `PYTHON` is an interpreter that has the framework
+installed.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from check_doc_examples import snippet
+
+adapter, python = sys.argv[1:]
+SDK = Path(__file__).parents[2]
+COMMON = "**/_*.py", "aio.py", "client.py", "verdict.py"
+# The examples leave these variables for the reader to define.
+PRELUDE = "from typing import Any, cast\nmodel = client = cast(Any, None)\n"
+
+files = [
+    file
+    for name in (*COMMON, f"**/{adapter.replace('-', '_')}.py")
+    for file in SDK.glob(f"haltgate/{name}")
+]
+readmes = (SDK / "README.md").read_text() + (SDK / "../../README.md").read_text()
+with tempfile.TemporaryDirectory() as directory:
+    for index, code in enumerate(
+        [PRELUDE + snippet(adapter), *re.findall(r"```python\n(.*?)```", readmes, re.DOTALL)]
+    ):
+        files.append(Path(directory, f"snippet_{index}.py"))
+        files[-1].write_text(code)
+    mypy = [
+        "mypy",
+        "--strict",
+        f"--cache-dir={Path(python).parents[1]}/mypy",
+        "--python-executable",
+    ]
+    statuses = [
+        subprocess.run([sys.executable, "-m", *checker, python, *files], check=False).returncode
+        for checker in (mypy, ["pyright", "--pythonpath"])
+    ]
+sys.exit(any(statuses))

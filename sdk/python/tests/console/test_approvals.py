@@ -1,0 +1,208 @@
+"""Tests approvals that change while an approver is viewing them, and keyboard-only operation."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Callable
+
+import pytest
+from console_harness import ALWAYS_REQUIRE_APPROVAL, PHONE, Cluster, OpenPage, clock_ahead, until
+from playwright.sync_api import Locator, Page, expect
+
+
+def press(page: Page, button: str) -> int:
+    """Clicks a button and returns the HTTP status of the resulting page."""
+    with page.expect_navigation() as navigation:
+        page.get_by_role("button", name=button, exact=True).click()
+    return navigation.value.status
+
+
+def use_keyboard(target: Locator, typed: str = "\n") -> None:
+    """Moves the focus to `target` with the Tab key, and then types `typed`."""
+    expect(target).to_be_visible()
+    for _ in range(80):
+        if target.evaluate("one => one === document.activeElement"):
+            return target.page.keyboard.type(typed)
+        target.page.keyboard.press("Tab")
+    pytest.fail(f"{target} cannot be reached with the Tab key")
+
+
+def test_new_approval_appears_within_a_second_and_keeps_the_focus(
+    cluster: Cluster, signed_in: OpenPage
+) -> None:
+    cluster.pending_call_url("earlier")
+    page = signed_in("approver")
+    expect(page.get_by_text("Live", exact=True)).to_be_visible()
+    use_keyboard(page.get_by_role("link", name="earlier"), "")
+    begun = time.monotonic()
+    cluster.pending_call_url("later")
+    until(page.get_by_role("link", name="later").count, 1)
+    print(f"seen after {time.monotonic() - begun:.2f} s")
+    expect(page.get_by_role("link", name="earlier")).to_be_focused()
+
+
+def test_keyboard_alone_can_approve_halt_and_release(cluster: Cluster, signed_in: OpenPage) -> None:
+    page = signed_in("approver", PHONE)
+    response = cluster.submit_call("typed", amount=1)
+    use_keyboard(page.get_by_role("link", name="typed"))
+    for button, confirmation in [
+        ("Put off", "Put off."),
+        ("Hand up", "Handed up."),
+        ("Approve this call", "Approved."),
+    ]:
+        assert not response.done()
+        use_keyboard(page.get_by_role("button", name=button))
+        expect(page.get_by_text(confirmation)).to_be_visible()
+    assert response.result(30)["verdict"] == "ALLOW"
+    page.goto(cluster.pending_call_url("retyped"))
+    use_keyboard(page.get_by_text("Edit the arguments"))
+    use_keyboard(page.get_by_role("button", name="Approve the edited call"))
+    expect(page.get_by_text("Approved as edited.")).to_be_visible()
+
+    page = signed_in("admin")
+    use_keyboard(page.get_by_role("link", name="Stop agents"))
+    use_keyboard(page.get_by_label("Scope"), "org/acme")
+    use_keyboard(page.get_by_label("Reason"), "runaway\n")
+    use_keyboard(page.get_by_text("Release org/acme…"))
+    use_keyboard(page.get_by_label("Justification"), "over\n")
+    expect(page.get_by_text("Nothing is stopped.")).to_be_visible()
+    use_keyboard(page.get_by_role("button", name="Sign out"))
+    expect(page.get_by_role("heading", name="Signed out")).to_be_visible()
+
+
+def test_stale_page_cannot_approve_an_edited_call(cluster: Cluster, signed_in: OpenPage) -> None:
+    call = {"session_key": "edited", "tool": "edited", "params": {"amount": 9_000}}
+    approval = cluster.send(call, "edited").result(30)["approval"]["id"]
+    page = signed_in("approver", script=False)
+    page.goto(f"{cluster.url}/console/approvals/{approval}")
+    cluster.cli("approvals", "modify", approval, '--params={"amount":9}', user="approver")
+    assert press(page, "Approve this call") == 409
+    expect(page.get_by_role("alert")).to_contain_text("is modified already")
+    original = cluster.send(call, "edited").result(30)
+    assert original["verdict"] == "DENY"
+    successor = original["successor"]
+    call |= {
+        "params": successor["params"],
+        "nonce": successor["nonce"],
+        "call_number": successor["call"],
+        "approval": approval,
+    }
+    assert cluster.send(call, "successor").result(30)["verdict"] == "ALLOW"
+
+
+def test_agent_receives_the_winner_of_two_concurrent_edits(cluster: Cluster) -> None:
+    approvers = ["approver", cluster.add_user("org/acme/approver/bob")]
+    for run in (f"twice-{number}" for number in range(10)):
+        call = {"session_key": run, "tool": "twice", "params": {}}
+        modify = ["approvals", "modify", cluster.send(call, run).result(30)["approval"]["id"]]
+        edits = {
+            user: cluster.agents.submit(
+                cluster.cli, *modify, f'--params={{"by":"{user}"}}', user=user
+            )
+            for user in approvers
+        }
+        (winner,) = (user for user, edit in edits.items() if not edit.exception())
+        assert cluster.send(call, run).result(30)["successor"]["params"] == {"by": winner}
+
+
+def test_node_replaces_a_losing_edit_with_the_winning_edit(signed_in: OpenPage) -> None:
+    with Cluster() as cluster:
+        call = {"session_key": "run", "tool": "twice", "params": {}}
+        approval = cluster.send(call, "call").result(30)["approval"]["id"]
+        page = signed_in("approver", on_cluster=cluster)
+        page.goto(f"{cluster.url}/console/approvals/{approval}")
+        fields = {
+            name: page.locator(f"main [name={name}]").first.input_value()
+            for name in ["form", "request_id"]
+        }
+        lost = fields | {"ruling": "modify", "shown": "01" * 32, "params": '{"edit":"lost"}'}
+        assert page.request.post(page.url, form=lost).status == 409
+        cluster.kill(0)
+        cluster.cli("approvals", "modify", approval, '--params={"edit":"won"}', user="approver")
+        cluster.start(0)
+        assert cluster.send(call, "call").result(30)["successor"]["params"] == {"edit": "won"}
+        until(lambda: not cluster.shell("grep -r lost data-*/held").stdout)
+
+
+def test_request_that_expires_while_displayed_cannot_be_approved(
+    cluster: Cluster, signed_in: OpenPage
+) -> None:
+    live, static = signed_in("approver"), signed_in("approver", script=False)
+    cluster.put_guard(f"{ALWAYS_REQUIRE_APPROVAL}approval_ttl_seconds = 8")
+    response = cluster.submit_call("brief")
+    live.get_by_role("link", name="brief").click()
+    cluster.put_guard(ALWAYS_REQUIRE_APPROVAL)
+    static.goto(live.url)
+    assert response.result(30)["verdict"] == "DENY"
+    expect(live.get_by_role("main")).to_contain_text("its time was over, nothing runs")
+    expect(live.get_by_role("button", name="Approve this call")).to_have_count(0)
+    assert press(static, "Approve this call") == 409
+    expect(static.get_by_role("alert")).to_contain_text("expired")
+
+
+def test_approving_without_the_arguments_requires_confirmation(signed_in: OpenPage) -> None:
+    with Cluster() as cluster:
+        page = signed_in("approver", script=False, on_cluster=cluster)
+        page.goto(cluster.pending_call_url("pay", amount=1))
+        cluster.kill(0, 1, 2)
+        for directory in cluster.directory.glob("data-*/held"):
+            shutil.rmtree(directory)
+        cluster.start(0, 1, 2)
+        assert press(page, "Approve this call") == 409
+        expect(page.get_by_text("SHA-256 of them")).to_be_visible()
+        assert press(page, "Approve unseen") == 409
+        page.get_by_label("type: approve unseen").fill("approve unseen")
+        assert press(page, "Approve unseen") == 200
+
+
+def test_halt_without_quorum_is_reported_as_unconfirmed(signed_in: OpenPage) -> None:
+    with Cluster() as cluster:
+        page = signed_in("admin", script=False, on_cluster=cluster)
+        page.goto(f"{cluster.url}/console/stop?scope=org/acme")
+        page.get_by_label("Reason").fill("runaway")
+        cluster.kill(1, 2)
+        assert press(page, "Stop org/acme") == 503
+        expect(page.get_by_role("alert")).to_contain_text("NOT confirmed")
+
+
+def test_old_sign_in_can_halt_but_cannot_approve_or_release(signed_in: OpenPage) -> None:
+    # Command signing is disabled because this test advances the nodes' clocks but not the signer's.
+    with Cluster("[cluster]\nrequire_signed_commands = false") as cluster:
+        approver, admin = (
+            signed_in(user, script=False, on_cluster=cluster) for user in ["approver", "admin"]
+        )
+        cluster.kill(0, 1, 2)
+        cluster.start(0, 1, 2, **clock_ahead(16 * 60))
+        approver.goto(cluster.pending_call_url("pay"))
+        assert press(approver, "Approve this call") == 403
+        expect(approver.get_by_role("alert")).to_contain_text("sign in again")
+        fresh = signed_in("approver", on_cluster=cluster)
+        fresh.goto(approver.url)
+        assert press(fresh, "Approve this call") == 200
+        admin.goto(f"{cluster.url}/console/stop?scope=org/acme")
+        admin.get_by_label("Reason").fill("runaway")
+        assert press(admin, "Stop org/acme") == 200
+        admin.get_by_text("Release org/acme…").click()
+        admin.get_by_label("Justification").fill("over")
+        assert press(admin, "Release org/acme") == 403
+        # The console session expires after 30 minutes of inactivity.
+        cluster.kill(0, 1, 2)
+        cluster.start(0, 1, 2, **clock_ahead(50 * 60))
+        until(lambda: admin.goto(f"{cluster.url}/console/stop").status == 401)
+
+
+@pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
+def test_notification_link_opens_the_approval_page(
+    cluster: Cluster, signed_in: OpenPage, cross_origin_page: Callable[[str], str], script: bool
+) -> None:
+    page = signed_in("approver", PHONE, script)
+    chat = cross_origin_page(f'<a href="{cluster.pending_call_url("linked")}">Open</a>')
+    page.goto(chat)
+    page.get_by_role("link").click()
+    expect(page.get_by_role("heading", name="linked")).to_be_visible()
+    assert press(page, "Reject this call") == 200
+    press(page, "Sign out")
+    page.goto(chat)
+    page.get_by_role("link").click()
+    expect(page.get_by_role("heading", name="Sign in")).to_be_visible()

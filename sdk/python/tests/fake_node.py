@@ -1,0 +1,205 @@
+"""A fake node: a TLS server on the loopback interface whose responses each test controls."""
+
+from __future__ import annotations
+
+import datetime
+import ipaddress
+import json
+import socket
+import ssl
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+
+class ReceivedRequest(NamedTuple):
+    """A request that the fake node received, with its JSON body decoded."""
+
+    method: str
+    path: str
+    headers: dict[str, str]
+    body: Any
+
+
+# A handler returns the raw bytes of the response. Empty bytes close the connection, and None leaves
+# the request unanswered.
+Handler = Callable[[ReceivedRequest], bytes | None]
+
+
+def http_response(
+    body: bytes,
+    status: int = 200,
+    content_type: str = "application/json",
+    extra_headers: str = "",
+    length: int | None = None,
+) -> bytes:
+    """Builds an HTTP response. `length` overrides the Content-Length header."""
+    length = len(body) if length is None else length
+    head = f"HTTP/1.1 {status} Status\r\ncontent-type: {content_type}\r\n{extra_headers}content-length: {length}\r\n\r\n"
+    return head.encode() + body
+
+
+def verdict_body(request: ReceivedRequest, verdict: str = "ALLOW", **fields: Any) -> dict[str, Any]:
+    """Returns the body of a verdict for `request`, with `fields` overriding the defaults."""
+    return {
+        "verdict": verdict,
+        "reason": "within_thresholds" if verdict == "ALLOW" else "policy:no",
+        "message": "",
+        "model_message": None if verdict == "ALLOW" else "Haltgate denied this call.",
+        "session": "ses_1",
+        "call": "1",
+        "request_id": request.headers["idempotency-key"],
+        "replayed": False,
+        "approval": None,
+        "successor": None,
+        "budget": None,
+        "retry_after_ms": 0,
+        "warnings": [],
+        "blocked_by": None,
+        "ticket": None,
+        "log_index": "1",
+        "halt_epoch": "0",
+        "audit_sequence": "1",
+        **fields,
+    }
+
+
+def verdict_response(request: ReceivedRequest, verdict: str = "ALLOW", **fields: Any) -> bytes:
+    return http_response(json.dumps(verdict_body(request, verdict, **fields)).encode())
+
+
+def problem_response(
+    code: str = "INVALID_REQUEST", status: int = 400, retry_after_ms: int = 0
+) -> bytes:
+    body = {
+        "type": f"/problems/{code}",
+        "status": status,
+        "detail": "no",
+        "code": code,
+        "retry_after_ms": retry_after_ms,
+    }
+    return http_response(json.dumps(body).encode(), status, "application/problem+json")
+
+
+class FakeNode:
+    """A server that opens sessions and passes verdict and approval requests to `handler`.
+
+    It records those requests in `calls`, and session and outcome requests in `other_requests`. Each
+    event stream receives the contents of `events`.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        handler: Handler = verdict_response,
+        name: str = "spiffe://test/node/1",
+    ) -> None:
+        self.handler = handler
+        self.calls: list[ReceivedRequest] = []
+        self.other_requests: list[ReceivedRequest] = []
+        self.events: list[bytes] = []
+        self.ca = directory / "ca.pem"
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._tls.load_cert_chain(write_certificates(directory, name))
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.url = f"https://127.0.0.1:{self._listener.getsockname()[1]}"
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def stop(self) -> None:
+        self._listener.shutdown(socket.SHUT_RDWR)
+        self._listener.close()
+
+    def _accept(self) -> None:
+        while True:
+            try:
+                tcp, _ = self._listener.accept()
+            except OSError:
+                return
+            threading.Thread(target=self._serve, args=(tcp,), daemon=True).start()
+
+    def _serve(self, tcp: socket.socket) -> None:
+        try:
+            with self._tls.wrap_socket(tcp, server_side=True) as connection:
+                file = connection.makefile("rb")
+                while line := file.readline():
+                    method, path, _ = line.decode().split()
+                    lines = iter(lambda: file.readline().decode().strip(), "")
+                    headers = {
+                        name: text.strip()
+                        for name, _, text in (line.partition(":") for line in lines)
+                    }
+                    body = file.read(int(headers.get("content-length", 0)))
+                    response = self._respond(
+                        ReceivedRequest(method, path, headers, json.loads(body or b"null"))
+                    )
+                    if response is None:
+                        file.read(1)
+                    if not response:
+                        return
+                    connection.sendall(response)
+                    if b"connection: close" in response:
+                        return
+        except OSError:
+            pass
+
+    def _respond(self, request: ReceivedRequest) -> bytes | None:
+        if request.path.endswith("/calls") or request.path.startswith("/v1/approvals"):
+            self.calls.append(request)
+            return self.handler(request)
+        if request.path.endswith("/events"):
+            return b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n" + b"".join(
+                self.events
+            )
+        self.other_requests.append(request)
+        return http_response(
+            b'{"session": "ses_1", "call": "1", "halted": false, "halt_reason": null}'
+        )
+
+
+def write_certificates(directory: Path, name: str) -> Path:
+    """Writes a new CA to `ca.pem`, and returns the path of a node's certificate and key."""
+    now = datetime.datetime.now(datetime.timezone.utc)
+    keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
+    ca_name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "test CA")])
+    node_name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "node")])
+    names: list[x509.GeneralName] = [
+        x509.IPAddress(ipaddress.ip_address("127.0.0.1")),
+        x509.UniformResourceIdentifier(name),
+    ]
+    certificates = []
+    for key, subject, is_ca in (keys[0], ca_name, True), (keys[1], node_name, False):
+        builder = (
+            x509.CertificateBuilder()
+            .subject_name(subject)
+            .issuer_name(ca_name)
+            .public_key(key.public_key())
+        )
+        builder = builder.serial_number(x509.random_serial_number())
+        builder = builder.not_valid_before(now - datetime.timedelta(days=1)).not_valid_after(
+            now + datetime.timedelta(days=1)
+        )
+        builder = builder.add_extension(x509.BasicConstraints(is_ca, None), critical=True)
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(keys[0].public_key())
+        builder = builder.add_extension(issuer, critical=False)
+        if is_ca:
+            key_usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
+            builder = builder.add_extension(key_usage, critical=True)
+            builder = builder.add_extension(
+                x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False
+            )
+        else:
+            builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+        certificates.append(
+            builder.sign(keys[0], hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+        )
+    (directory / "ca.pem").write_bytes(certificates[0])
+    private_key = keys[1].private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    (directory / "node.pem").write_bytes(certificates[1] + private_key)
+    return directory / "node.pem"

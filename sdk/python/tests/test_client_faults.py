@@ -1,0 +1,204 @@
+"""Tests that faults in the agent's process never run a tool, lose a report or cause a hang."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import pickle
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from fake_node import FakeNode, verdict_response
+from test_session import outcomes, until
+
+from haltgate import AsyncHaltgate, Denied, Haltgate, Session, Unavailable
+from haltgate._core import Attempt, Cluster
+from haltgate._http import Request, Response
+
+
+def test_response_older_than_the_attempt_timeout_is_discarded() -> None:
+    steps = Cluster("https://node", timeout=1).send(Request("POST", "/"), lambda body: body)
+    assert isinstance(next(steps), Attempt)
+    assert isinstance(steps.send(Response(200, "application/json", b"{}", elapsed=0.3)), float)
+    assert isinstance(next(steps), Attempt)
+    with pytest.raises(StopIteration):
+        steps.send(Response(200, "application/json", b"{}", elapsed=0.2))
+
+
+def test_internal_client_errors_raise_unavailable(
+    session: Session, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fault(*_: object) -> Any:
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(session._transport._cluster, "timeout", 0.1)
+    for owner, name in (
+        (session._transport._cluster, "decide"),
+        (session, "_open"),
+        (session._transport, "_exchange"),
+    ):
+        with monkeypatch.context() as patched:
+            patched.setattr(owner, name, fault)
+            with pytest.raises(Unavailable), session.call("a", {}):
+                raise AssertionError("the tool ran")
+
+
+@pytest.mark.parametrize("value", [float("nan"), object(), {1}, {(1, 2): 3}])
+def test_non_json_arguments_are_denied(node: FakeNode, session: Session, value: Any) -> None:
+    with pytest.raises(Denied), session.call("a", {"x": value}):
+        raise AssertionError("the tool ran")
+    with pytest.raises(Denied):
+        session.ask("a", {"x": value})
+    assert not node.calls
+
+
+def test_call_object_cannot_be_entered_twice(session: Session) -> None:
+    call = session.call("a", {})
+    with call:
+        pass
+    with pytest.raises(Denied), call:
+        raise AssertionError("the tool ran")
+
+
+def test_guard_rejects_coroutines_and_generators(session: Session) -> None:
+    async def coroutine() -> None: ...
+
+    def generator() -> Any:
+        yield
+
+    for function in coroutine, generator:
+        with pytest.raises(TypeError):
+            session.guard()(function)
+
+
+def test_task_canceled_while_connecting_stays_canceled(
+    node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        connect = asyncio.open_connection
+
+        async def connected(*args: Any, **kwargs: Any) -> Any:
+            streams = await connect(*args, **kwargs)
+            asyncio.get_running_loop().call_soon(task.cancel)
+            return streams
+
+        monkeypatch.setattr(asyncio, "open_connection", connected)
+        async with AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as client:
+            task = asyncio.create_task(client.session().ask("a", {}))
+            await asyncio.wait({task})
+            assert task.cancelled()
+
+    asyncio.run(main())
+
+
+def test_connections_of_closed_event_loops_are_dropped(node: FakeNode) -> None:
+    client = AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8)
+    session = client.session()
+    for _ in range(5):
+        assert asyncio.run(session.ask("a", {})).allowed
+    assert len(client._idle) == 1
+
+
+def test_stale_session_is_registered_again(node: FakeNode, session: Session) -> None:
+    node.handler = lambda request: (
+        verdict_response(request, "DENY", reason="session_stale")
+        if len(node.calls) == 1
+        else verdict_response(request)
+    )
+    assert session.ask("a", {}).allowed
+    assert len({request.headers["idempotency-key"] for request in node.calls}) == 1
+    opened = [request.body for request in node.other_requests if request.path == "/v1/sessions"]
+    assert opened == [{"session_key": "run-1"}] * 2
+
+
+def test_unreferenced_session_stops_its_watcher(node: FakeNode, client: Haltgate) -> None:
+    node.events = [b": comment\n\n"]
+    watcher = client.session().__enter__()._watcher
+    gc.collect()
+    until(lambda: not watcher.is_alive())
+
+
+def test_denied_survives_pickling() -> None:
+    denied = Denied("no", reason="policy:no", model_message="Do not.", verdict=None)
+    copy = pickle.loads(pickle.dumps(denied))
+    assert (str(copy), vars(copy)) == ("no", vars(denied))
+
+
+EXIT_WITH_UNSENT_REPORTS = """
+import sys
+from haltgate import Haltgate
+clients = [Haltgate(sys.argv[1], api_key="hg_test", ca=sys.argv[2]) for _ in range(8)]
+for client in clients:
+    client.session().report("call_1")
+print("exiting", flush=True)
+"""
+
+
+def test_process_exit_is_bounded_when_no_node_responds(node: FakeNode) -> None:
+    process = subprocess.Popen(
+        [sys.executable, "-c", EXIT_WITH_UNSENT_REPORTS, "https://127.0.0.1:1", node.ca],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
+    assert process.stdout and process.stdout.readline() == "exiting\n"
+    start = time.monotonic()
+    _, errors = process.communicate()
+    assert time.monotonic() - start < 10
+    assert errors.count("1 report(s) have not been sent yet") == 8
+
+
+MULTIPROCESSING_AGENT = """
+import multiprocessing, sys
+from haltgate import Haltgate
+
+def agent(url, ca):
+    with Haltgate(url, api_key="hg_test", ca=ca, timeout=8).session() as session:
+        with session.call("a", {}, id="call_child"):
+            pass
+
+if __name__ == "__main__":
+    child = multiprocessing.get_context(sys.argv[3]).Process(target=agent, args=sys.argv[1:3])
+    child.start()
+    child.join()
+"""
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_multiprocessing_child_flushes_reports_on_exit(
+    node: FakeNode, tmp_path: Path, method: str
+) -> None:
+    (tmp_path / "child.py").write_text(MULTIPROCESSING_AGENT)
+    subprocess.run([sys.executable, tmp_path / "child.py", node.url, node.ca, method], check=True)
+    assert "call_child" in outcomes(node)
+    assert any(request.path.endswith("/end") for request in node.other_requests)
+
+
+def test_journal_recovery_skips_truncated_lines(node: FakeNode, tmp_path: Path) -> None:
+    lines = [
+        '["/v1/sessions/ses_1/calls/a/outcome", "{}"]',
+        '["/v1/sess',
+        '["/v1/sessions/ses_1/calls/b/outcome", "{}"]',
+        '["/v',
+    ]
+    (tmp_path / "journal").mkdir()
+    (tmp_path / "journal/old.jsonl").write_text("\n".join(lines))
+    with Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8, journal=tmp_path / "journal"):
+        until(lambda: len(outcomes(node)) == 2)
+    assert not (tmp_path / "journal/old.jsonl").exists()
+
+
+def test_reports_from_many_threads_are_all_sent(node: FakeNode, client: Haltgate) -> None:
+    session = client.session().__enter__()
+    threads = [threading.Thread(target=session.report, args=(f"call_{n}",)) for n in range(50)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    client.close(timeout=30)
+    assert len(outcomes(node)) == 50

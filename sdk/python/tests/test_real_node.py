@@ -1,0 +1,351 @@
+"""Tests the SDK against a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+from test_session import until
+
+from haltgate import ApprovalPending, AsyncHaltgate, Denied, Haltgate, Unavailable
+from haltgate._http import Request
+from haltgate.testing import Node
+
+BINARY = os.environ.get("HALTGATE_BIN") or shutil.which("haltgate")
+pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+
+
+@pytest.fixture(scope="module")
+def real() -> Iterator[Node]:
+    with Node.dev() as node:
+        yield node
+
+
+@pytest.fixture
+def client(real: Node) -> Iterator[Haltgate]:
+    with Haltgate(real.url, api_key=real.api_key, ca=real.ca, timeout=20) as client:
+        yield client
+
+
+def cli(node: Node, *args: str, user: str = "admin") -> Any:
+    """Runs a CLI command as `user` and returns its JSON output."""
+    credentials = [
+        f"--{flag}={node.directory}/clients/{user}.{suffix}"
+        for flag, suffix in [("cert", "crt"), ("key", "key")]
+    ]
+    remote = [f"--endpoints={node.info['grpc']}", f"--ca={node.ca}", *credentials]
+    process = subprocess.run(
+        [node.binary, *args, *remote, "--output=json"], stdout=subprocess.PIPE, check=True
+    )
+    return json.loads(process.stdout)
+
+
+def spent(node: Node) -> Decimal:
+    """Returns the organization's spending, after checking that no budget is on hold."""
+    (account,) = (
+        account for account in cli(node, "budget", "show") if account["scope"] == "org/acme"
+    )
+    assert account["held"] == "0.00"
+    return Decimal(account["spent"])
+
+
+def guard(node: Node, scope: str, text: str) -> None:
+    (node.directory / "guard.toml").write_text(text)
+    cli(node, "guard", "put", scope, str(node.directory / "guard.toml"))
+
+
+def test_call_is_charged_its_reported_cost(real: Node, client: Haltgate) -> None:
+    before = spent(real)
+    with client.session("charged") as session:
+        with session.call("search", {"query": "raft"}, estimate="0.50") as call:
+            call.done(cost="0.008")
+        assert session.ask("search", {"query": "paxos"}, estimate="0.25", id="call_2").allowed
+        session.report("call_2", ok=False, error="timed out", cost="0")
+    client.close(timeout=30)
+    assert spent(real) - before == Decimal("0.008")
+
+
+def test_unix_socket_needs_an_api_key_but_no_ca(real: Node) -> None:
+    with (
+        Haltgate(real.local_url, api_key=real.api_key, timeout=20) as client,
+        client.session("local") as session,
+    ):
+        assert session.ask("search", {}).allowed
+
+    async def ask() -> bool:
+        async with (
+            AsyncHaltgate(real.local_url, api_key=real.api_key, timeout=20) as client,
+            client.session("local") as session,
+        ):
+            return (await session.ask("search", {})).allowed
+
+    assert asyncio.run(ask())
+    with (
+        Haltgate(real.local_url, api_key="hg_unknown", timeout=20) as client,
+        pytest.raises(Unavailable),
+    ):
+        client.session().ask("search", {})
+
+
+def test_client_certificate_authenticates_an_agent(real: Node) -> None:
+    agent = real.directory / "clients/agent"
+    with (
+        Haltgate(
+            real.url, cert=f"{agent}.crt", key=f"{agent}.key", ca=real.ca, timeout=20
+        ) as client,
+        client.session() as session,
+    ):
+        assert session.ask("search", {}).allowed
+
+
+def test_delayed_end_request_does_not_end_the_next_session(
+    real: Node, client: Haltgate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    late: list[Request] = []
+    with Haltgate(real.url, api_key=real.api_key, ca=real.ca, timeout=20) as other:
+        monkeypatch.setattr(other._outbox, "put", late.append)
+        with other.session("again") as first:
+            pass
+        with client.session("again") as second:
+            other._send(*late)
+            assert second.ask("search", {}).allowed and second.id != first.id
+
+
+def test_budgets_and_guards_deny(real: Node, client: Haltgate) -> None:
+    with (
+        client.session() as session,
+        pytest.raises(Denied) as denied,
+        session.call("pay", {}, estimate="100"),
+    ):
+        raise AssertionError("the tool ran")
+    assert (
+        denied.value.reason == "organization_quota_exceeded"
+        and "tell the user" in denied.value.model_message
+    )
+    guard(real, "org/acme/guard/readers", 'agents = ["*"]\nallowed_tools = ["search"]\n')
+    with client.session(guard="readers") as session:
+        assert session.ask("search", {}).allowed
+        assert session.ask("pay", {}).reason == "escalation:tool_not_allowed"
+
+
+def test_reported_labels_apply_to_the_next_call(
+    real: Node, client: Haltgate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guard(
+        real,
+        "org/acme/guard/no-untrusted",
+        """agents = ["*"]
+        rules = [{ id = "no-untrusted", tools = ["send"], given.labels = [{ label = "untrusted" }] }]
+        model_prices = [{ model = "m", price = { input_usd = 1.0, output_usd = 1.0, cached_input_usd = 0.1 } }]""",
+    )
+    # Disable background delivery, to show that the labels do not depend on it.
+    monkeypatch.setattr(client._outbox, "put", lambda *_: None)
+    session = client.session(guard="no-untrusted")
+    with session.call("read", {}) as call:
+        call.done(labels=["untrusted"], model="m", tokens_in=1_000, tokens_cached=1_000)
+    assert session.ask("send", {}).reason == "policy:no-untrusted"
+    assert cli(real, "session", "show", session.id)["budget_spent_usd"] == 0.0001
+    with session.call("read", {}, estimate="0") as call:
+        call.done(labels="misspelled")
+    with pytest.raises(Unavailable, match="misspelled"):
+        session.ask("search", {})
+
+
+CRASHING_AGENT = """
+import os, sys
+from haltgate import Haltgate
+session = Haltgate(sys.argv[1], api_key=sys.argv[2], ca=sys.argv[3], timeout=20, journal=sys.argv[4] or None).session("crashed")
+with session.call("pay", {"amount": 1}, id=sys.argv[5]):
+    os._exit(7)
+"""
+
+
+def test_call_does_not_run_again_after_a_crash(real: Node, tmp_path: Path) -> None:
+    for id, journal in ("without-journal", None), ("with-journal", tmp_path):
+        crash = [
+            sys.executable,
+            "-c",
+            CRASHING_AGENT,
+            real.url,
+            real.api_key,
+            real.ca,
+            str(journal or ""),
+            id,
+        ]
+        assert subprocess.run(crash, check=False).returncode == 7
+        with (
+            Haltgate(
+                real.url, api_key=real.api_key, ca=real.ca, timeout=20, journal=journal
+            ) as client,
+            pytest.raises(Denied),
+            client.session("crashed").call("pay", {"amount": 1}, id=id),
+        ):
+            raise AssertionError("the tool ran again")
+    # An unreported call keeps its budget hold until the session ends, and other tests require that
+    # there are no holds.
+    with Haltgate(real.url, api_key=real.api_key, ca=real.ca, timeout=20) as client:
+        with client.session("crashed"):
+            pass
+        client.close(timeout=60)
+
+
+APPROVAL_GUARD = 'agents = ["*"]\nrules = [{ id = "pay", effect = "ask", tools = ["pay"] }]\n'
+
+
+def decide(node: Node, *command: str) -> None:
+    """Waits for the only pending approval request, and decides it as the approver."""
+
+    def pending() -> list[str]:
+        listed = cli(node, "approvals", "list", user="approver")
+        return [approval["approval"] for approval in listed if approval["status"] == "pending"]
+
+    until(pending)
+    (approval,) = pending()
+    cli(node, "approvals", command[0], approval, *command[1:], user="approver")
+
+
+def test_approved_call_runs_and_rejected_call_does_not(real: Node, client: Haltgate) -> None:
+    guard(real, "org/acme/guard/approvals", APPROVAL_GUARD)
+    with client.session(guard="approvals") as session:
+        with pytest.raises(ApprovalPending), session.call("pay", {"amount": 1}, id="pending"):
+            raise AssertionError("the tool ran")
+        decide(real, "approve")
+        with session.call("pay", {"amount": 1}, id="pending") as call:
+            assert call.verdict is not None and call.verdict.reason == "hitl_transition:approve"
+        approver = threading.Thread(target=decide, args=(real, "reject"))
+        approver.start()
+        with (
+            pytest.raises(Denied, match="hitl_transition:reject"),
+            session.call("pay", {"amount": 2}, wait="2m"),
+        ):
+            raise AssertionError("the tool ran")
+        approver.join()
+
+
+def test_modified_call_runs_with_the_edited_params(real: Node, client: Haltgate) -> None:
+    guard(real, "org/acme/guard/approvals", APPROVAL_GUARD)
+    with client.session(guard="approvals") as session:
+        approver = threading.Thread(target=decide, args=(real, "modify", '--params={"amount": 3}'))
+        approver.start()
+        try:
+            with session.call("pay", {"amount": 500}, wait="2m") as call:
+                assert call.params == {"amount": 3}
+        finally:
+            approver.join()
+
+
+def test_kill_switch_denies_calls_and_notifies_sessions(real: Node, client: Haltgate) -> None:
+    with client.session("killed") as session:
+        assert session.ask("search", {}).allowed
+        reasons: list[str] = []
+        session.on_halt(reasons.append)
+        cli(real, "kill", "engage", "org/acme", "--reason", "drill")
+        with pytest.raises(Denied) as denied, session.call("search", {}):
+            raise AssertionError("the tool ran")
+        assert denied.value.reason == "run_halted:organization"
+        until(lambda: session.halted == "run_halted:organization")
+        # A client that opens the session later also sees the halt.
+        late = client.session("killed").__enter__()
+        until(lambda: late.halted)
+        cli(real, "kill", "release", "org/acme", "--justification", "drill")
+        until(lambda: not session.halted and not late.halted)
+        assert session.ask("search", {}).allowed
+    # Ending the session must not trigger the halt callback.
+    until(lambda: not session._watcher.is_alive())
+    assert reasons == ["run_halted:organization"]
+
+
+@pytest.fixture
+def parallel(real: Node) -> None:
+    """Disables the breaker for unreported calls, which many concurrent calls would trip."""
+    guard(real, "default", "breakers = { unreported_streak_threshold = 0 }")
+
+
+@pytest.mark.usefixtures("parallel")
+def test_fifty_threads_share_a_session(real: Node, client: Haltgate) -> None:
+    before, allowed = spent(real), set()
+    session = client.session()
+
+    def agent(number: int) -> None:
+        for index in range(4):
+            with session.call("search", {"query": f"{number} {index}"}, estimate="0.001") as call:
+                allowed.add(call.id)
+                call.done(cost="0.0001", result=call.id)
+
+    with ThreadPoolExecutor(50) as agents:
+        list(agents.map(agent, range(50)))
+    session.end()
+    client.close(timeout=60)
+    assert len(allowed) == 200
+    assert spent(real) - before == Decimal("0.02")
+
+
+@pytest.mark.usefixtures("parallel")
+def test_two_hundred_tasks_share_a_session(real: Node) -> None:
+    before = spent(real)
+
+    async def main() -> int:
+        async with AsyncHaltgate(real.url, api_key=real.api_key, ca=real.ca, timeout=20) as client:
+            session = client.session()
+
+            @session.guard("search", estimate="0.0001")
+            async def search(query: int) -> int:
+                await asyncio.sleep(0)
+                return query
+
+            total = sum(await asyncio.gather(*(search(query) for query in range(200))))
+            session.end()
+            await client.close(timeout=60)
+            return total
+
+    assert asyncio.run(main()) == sum(range(200))
+    assert spent(real) - before == Decimal("0.02")
+
+
+def test_no_tool_starts_after_the_node_is_killed() -> None:
+    start_times: list[float] = []
+    errors: list[BaseException] = []
+    with Node.dev() as node, Haltgate(node.url, api_key=node.api_key, ca=node.ca) as client:
+        session = client.session()
+
+        def agent(number: int) -> None:
+            try:
+                for index in range(10_000):
+                    with session.call(
+                        "search", {"query": f"{number} {index}"}, estimate="0.0001"
+                    ) as call:
+                        start_times.append(time.monotonic())
+                        call.done(result=call.id)
+                        time.sleep(0.01)
+            except BaseException as error:  # noqa: BLE001 (the test checks the type)
+                errors.append(error)
+
+        threads = [threading.Thread(target=agent, args=(number,)) for number in range(8)]
+        for thread in threads:
+            thread.start()
+        until(lambda: len(start_times) > 20)
+        os.kill(node.pid, signal.SIGKILL)
+        killed = time.monotonic()
+        for thread in threads:
+            thread.join()
+        assert time.monotonic() - killed < 3
+        # An ALLOW that was already in flight may still have started a tool.
+        assert max(start_times) - killed < 0.25
+        assert [type(error) for error in errors] == [Unavailable] * 8
+        shutil.rmtree(
+            Path(f"/dev/shm/haltgate-dev-{node.info['grpc'].rpartition(':')[2]}"),
+            ignore_errors=True,
+        )
