@@ -116,7 +116,7 @@ def test_node_replaces_a_losing_edit_with_the_winning_edit(signed_in: OpenPage) 
             name: page.locator(f"main [name={name}]").first.input_value()
             for name in ["form", "request_id"]
         }
-        lost = fields | {"ruling": "modify", "shown": "01" * 32, "params": '{"edit":"lost"}'}
+        lost = fields | {"decision": "modify", "shown": "01" * 32, "params": '{"edit":"lost"}'}
         assert page.request.post(page.url, form=lost).status == 409
         cluster.kill(0)
         cluster.cli("approvals", "modify", approval, '--params={"edit":"won"}', user="approver")

@@ -88,7 +88,7 @@ def test_other_origins_cannot_submit_frame_or_redirect(
         name: page.locator(f"main [name={name}]").first.input_value()
         for name in ["form", "shown", "request_id"]
     }
-    fields["ruling"] = "approve"
+    fields["decision"] = "approve"
     # The attacker knows every form field, including the CSRF token.
     inputs = "".join(f'<input name="{name}" value="{value}">' for name, value in fields.items())
     page.goto(
