@@ -1,4 +1,4 @@
-//! The places between two writes that belong together, by name. A build with the feature `planted-bugs` dies at the one that
+//! The places between two writes that belong together, by name. A build with the feature `fault-injection` dies at the one that
 //! `HALTGATE_CRASH` names, as by `kill -9`: `BatchWritten`, or `BatchWritten:20` for its twentieth time. Every other build has
 //! none of this code. `chaos/tests/proc/crash.rs` dies at each.
 
@@ -57,7 +57,7 @@ pub(crate) enum Point {
 impl Point {
     #[inline]
     pub fn reached(self) {
-        if cfg!(feature = "planted-bugs") && self.is_named() {
+        if cfg!(feature = "fault-injection") && self.is_named() {
             eprintln!("crash at {self:?}");
             // What ends the process runs nothing of it any more.
             if kill_process(getpid(), Signal::KILL).is_err() {

@@ -1,4 +1,4 @@
-//! Bugs that a build with the feature `planted-bugs` has on demand: a harness that misses them proves nothing
+//! Bugs that a build with the feature `fault-injection` has on demand: a harness that misses them proves nothing
 //! (docs/internals/testing.md). Every other build has none of their code.
 
 use machine::row::Row;
@@ -30,7 +30,7 @@ pub enum Bug {
 impl Bug {
     #[inline]
     pub fn is_planted(self) -> bool {
-        cfg!(feature = "planted-bugs") && std::env::var("HALTGATE_BUG") == Ok(format!("{self:?}"))
+        cfg!(feature = "fault-injection") && std::env::var("HALTGATE_BUG") == Ok(format!("{self:?}"))
     }
 }
 
