@@ -52,7 +52,7 @@ def clock_ahead(seconds: int) -> dict[str, str]:
 
 
 class Cluster(ThreeNodeCluster):
-    """A three-node cluster in which every call needs approval, with helpers that act as an agent."""
+    """A three-node cluster in which every call needs approval, with methods that make calls."""
 
     def __init__(self, settings: str = "") -> None:
         super().__init__(settings)

@@ -207,7 +207,7 @@ def test_verdicts_do_not_wait_for_the_collector(collector: Collector) -> None:
         first, last = (
             int(kib) >> 10 for kib in re.findall(r"VmRSS:\s+(\d+)", before + status.read_text())
         )
-        percentiles = quantiles([call.percentiles * 1_000 for call in calls], n=100)
+        percentiles = quantiles([call.latency * 1_000 for call in calls], n=100)
         print(
             f"{label}: p50 {percentiles[49]:.1f} ms, p99 {percentiles[98]:.1f} ms, {first} to {last} MiB"
         )

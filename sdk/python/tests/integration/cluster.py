@@ -107,7 +107,7 @@ class DevNode(Node, ClusterAdmin):
                 {"authorization": f"Bearer {self.api_key}", **http_headers},
             )
         response = connection.getresponse()
-        data = response.data()
+        data = response.read()
         connection.close()
         return HttpResponse(
             response.status,

@@ -54,9 +54,7 @@ def post_once(cluster: ThreeNodeCluster, node: int, path: str, id: str, body: An
 
 
 def post_with_retries(cluster: ThreeNodeCluster, node: int, path: str, id: str, body: Any) -> Any:
-    """Retries a request until it succeeds, honoring `retry_after_ms` from a busy or leaderless
-    node.
-    """
+    """Retries a request until it succeeds, honoring the node's `retry_after_ms`."""
 
     def attempt() -> Any:
         response = post_once(cluster, node, path, id, body) or {"code": "gone"}
