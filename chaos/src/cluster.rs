@@ -243,7 +243,7 @@ impl Cluster {
 
     /// What a node says of itself; none while it does not answer.
     pub fn status(&self, node: usize, state_hash: bool) -> Option<Value> {
-        let mut args = vec!["status", "--alone", "--output", "json", "--timeout", "2s"];
+        let mut args = vec!["status", "--local", "--output", "json", "--timeout", "2s"];
         if state_hash {
             args.push("--state-hash");
         }

@@ -40,7 +40,7 @@ pub async fn engage(cluster: &Cluster, round: usize) -> Duration {
         scope: format!("org/acme/agent/other-{round}"),
         mode: admin::HaltMode::Halt.into(),
         reason: "test".to_owned(),
-        ticket: String::new(),
+        incident_id: String::new(),
         ttl_seconds: 0,
         two_person: false,
     };

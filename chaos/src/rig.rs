@@ -34,7 +34,7 @@ const STEP: Duration = Duration::from_millis(100);
 pub const ASK: Duration = Duration::from_secs(2);
 
 /// Logs are purged and caches are full within a run, and all agents of a run have one address.
-const SETTINGS: &str = "[raft]\nsnapshot_every = 1000\nlog_kept = 100\n\
+const SETTINGS: &str = "[raft]\nsnapshot_every = 1000\nretained_entries = 100\n\
                         [limits]\ncache_mib = 16\nregisters_per_second_per_address = 0\n";
 
 /// A formed cluster, and the means to harm it.
@@ -111,7 +111,7 @@ impl Rig {
                 let are_whole = status.members.len() == self.hosts.len()
                     && status.members.iter().all(is_whole)
                     && status.members.iter().any(is_own);
-                match status.ready && !status.changing && are_whole {
+                match status.ready && !status.membership_changing && are_whole {
                     true => Ok(()),
                     false => Err(format!("{status:?}")),
                 }

@@ -25,16 +25,16 @@ DASHBOARDS = {
         ("Why not allowed", "ops", {
             "{{reason}}": 'sum by (reason) (rate(haltgate_verdicts_total{verdict!="ALLOW"}[5m])) or vector(0)',
         }),
-        ("Requests without an answer", "ops", {"{{why}}": "sum by (why) (rate(haltgate_unavailable_total[5m])) or vector(0)"}),
+        ("Requests without an answer", "ops", {"{{reason}}": "sum by (reason) (rate(haltgate_unavailable_total[5m])) or vector(0)"}),
         ("Requests by status", "ops", {"{{status}}": "sum by (status) (rate(haltgate_rpc_total[5m]))"}),
         ("Calls under way", "none", {"{{instance}}": "haltgate_calls_in_flight"}),
         ("Connections", "none", {"{{port}}": "sum by (port) (haltgate_connections)"}),
         ("Refused for their rate", "ops", {"{{limit}}": "sum by (limit) (rate(haltgate_rate_limited_total[5m])) or vector(0)"}),
         ("Connections that failed", "ops", {
-            "{{port}} {{why}}": "sum by (port, why) (rate(haltgate_handshake_failures_total[5m])) or vector(0)",
+            "{{port}} {{reason}}": "sum by (port, reason) (rate(haltgate_handshake_failures_total[5m])) or vector(0)",
         }),
         ("Calls by hooks and proxies", "ops", {
-            "{{mapper}} {{answer}}": "sum by (mapper, answer) (rate(haltgate_mapper_answers_total[5m])) or vector(0)",
+            "{{adapter}} {{verdict}}": "sum by (adapter, verdict) (rate(haltgate_adapter_verdicts_total[5m])) or vector(0)",
         }),
         ("Releases", "none", {"{{version}}": "count by (version) (haltgate_build_info)"}),
     ],
@@ -50,7 +50,7 @@ DASHBOARDS = {
         ("Snapshots that failed", "none", {"{{instance}}": "haltgate_snapshot_failures"}),
         ("Room on the disk", "bytes", {
             "{{instance}} free": "haltgate_disk_free_bytes",
-            "{{instance}} refuses calls below": "haltgate_disk_wanted_bytes",
+            "{{instance}} refuses calls below": "haltgate_disk_min_free_bytes",
         }),
         ("Writes that RocksDB holds back", "none", {"{{instance}} {{database}}": "haltgate_storage_stalled"}),
         ("What RocksDB has to rewrite", "bytes", {"{{instance}} {{database}}": "haltgate_storage_compaction_pending_bytes"}),
@@ -78,7 +78,7 @@ DASHBOARDS = {
         ("Nodes stopped on their machine", "none", {"{{instance}}": "haltgate_emergency_stop"}),
         ("Calls that wait for people", "none", {"open": "max(haltgate_approvals_open)"}),
         ("The longest wait for a person", "s", {"oldest": "max(haltgate_approvals_oldest_seconds)"}),
-        ("What people decided", "none", {"{{ruling}}": "sum by (ruling) (increase(haltgate_approvals_decided_total[1h]))"}),
+        ("What people decided", "none", {"{{decision}}": "sum by (decision) (increase(haltgate_approvals_decided_total[1h]))"}),
         ("Browsers at the console", "none", {"signed in": "max(haltgate_console_sessions)"}),
         ("Channels that take nothing", "s", {"{{channel}}": "max by (channel) (haltgate_channel_failing_seconds)"}),
         ("Calls put to people", "ops", {"calls": 'sum(rate(haltgate_verdicts_total{verdict="HITL"}[5m])) or vector(0)'}),
@@ -91,13 +91,13 @@ DASHBOARDS = {
             "reported": "max(increase(haltgate_holds_settled_total[1h]))",
             "never reported": "max(increase(haltgate_holds_expired_total[1h]))",
         }),
-        ("Spent, and not on the accounts", "currencyUSD", {"last day": "max(increase(haltgate_not_booked_usd_total[1d]))"}),
+        ("Spent, and not on the accounts", "currencyUSD", {"last day": "max(increase(haltgate_uncharged_usd_total[1d]))"}),
         ("Audit entries", "ops", {"entries": "max(deriv(haltgate_audit_sequence[5m]))"}),
         ("Audit entries not signed, or missing", "none", {
             "not signed": "max(haltgate_audit_sequence) - max(haltgate_audit_sealed_sequence)",
             "{{instance}} lacks": "haltgate_audit_missing_entries",
         }),
-        ("Refused for who they are", "ops", {"{{why}}": "sum by (why) (rate(haltgate_refused_identities_total[5m])) or vector(0)"}),
+        ("Refused for who they are", "ops", {"{{reason}}": "sum by (reason) (rate(haltgate_auth_failures_total[5m])) or vector(0)"}),
     ],
 }
 

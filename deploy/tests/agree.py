@@ -34,7 +34,7 @@ def documented() -> tuple[dict[str, set[str]], dict[str, set[str]]]:
             series[name] = labels
             if cells[1] == "histogram":
                 series |= {f"{name}_bucket": labels | {"le"}, f"{name}_count": labels, f"{name}_sum": labels}
-        elif len(cells) == 2 and quoted(cells[0]) <= {"port", "why", "limit", "outcome", "kind", "ruling", "mode", "mapper", "answer", "database"}:
+        elif len(cells) == 2 and quoted(cells[0]) <= {"port", "reason", "limit", "outcome", "kind", "decision", "mode", "adapter", "verdict", "database"}:
             values |= {label: quoted(cells[1]) for label in quoted(cells[0])}
     return series, values
 

@@ -202,7 +202,7 @@ def firing() -> dict[str, str]:
 
 def lead_with_3() -> None:
     raft_id = next(member["raft_id"] for member in json.loads(run("haltgate status --output json"))["members"] if member["node"] == 3)
-    run(f"haltgate drain --to {raft_id} || true")
+    run(f"haltgate transfer-leader --to {raft_id} || true")
 
 
 def quorum_lost() -> None:
@@ -236,7 +236,7 @@ def paused_and_halted() -> None:
 
 def stopped_by_hand() -> None:
     run("haltgate kill engage org/acme --reason 'runaway spend'")
-    run(f"haltgate panic --config {hg}/node-3.toml")
+    run(f"haltgate emergency-stop --config {hg}/node-3.toml")
 
 
 def disk_full(times: float = 2) -> None:
@@ -244,7 +244,7 @@ def disk_full(times: float = 2) -> None:
     config = hg / "node-3.toml"
     (hg / "before.toml").write_text(config.read_text())
     free = os.statvfs(hg)
-    config.write_text(config.read_text().replace("[listen]", f"free_disk_mib = {int(free.f_bavail * free.f_frsize * times) >> 20}\n\n[listen]", 1))
+    config.write_text(config.read_text().replace("[listen]", f"min_free_disk_mib = {int(free.f_bavail * free.f_frsize * times) >> 20}\n\n[listen]", 1))
     systemctl("restart")
 
 
@@ -255,7 +255,7 @@ def room_made() -> None:
 
 def certificate_ends() -> None:
     run(f"haltgate pki issue node/3 --dir {hg} --name node-3 --host 127.0.0.1 --days 3 --force")
-    until("the node has read it", 60, lambda: holds(ALERTS["HaltgateCertificateEnds"]["expr"]))
+    until("the node has read it", 60, lambda: holds(ALERTS["HaltgateCertificateExpiring"]["expr"]))
     (hg / "node-3.crt").write_text((hg / "ca.crt").read_text())
 
 
@@ -272,12 +272,12 @@ def unsigned() -> None:
     for key in json.loads(run("haltgate audit key list --output json")):
         if not key["retired_sequence"]:
             run(f"haltgate audit key retire {key['key_id']} --reason lost")
-    until("an entry is five minutes without its seal", 360, lambda: holds(ALERTS["HaltgateRecordUnsigned"]["expr"]))
+    until("an entry is five minutes without its seal", 360, lambda: holds(ALERTS["HaltgateAuditLogUnsigned"]["expr"]))
 
 
 def revoked() -> None:
     """An agent goes on asking with a key, though it was revoked."""
-    key = json.loads(run("haltgate key issue org/acme/agent/bot-2 --output json"))["key"]
+    key = json.loads(run("haltgate api-key issue org/acme/agent/bot-2 --output json"))["key"]
     run("haltgate identity revoke org/acme/agent/bot-2 --reason 'lost laptop'")
     asks = ["curl", "-s", "--rate", "3/s", "--cacert", told["ca"], "-H", f"x-api-key: {key}"]
     running["bot-2"] = subprocess.Popen([*asks, f"https://{nodes[1]['https']}/v1/sessions/[1-9999]"], stdout=subprocess.DEVNULL)
@@ -286,7 +286,7 @@ def revoked() -> None:
 
 def restless() -> None:
     for _ in range(10):
-        run("haltgate drain")
+        run("haltgate transfer-leader")
 
 
 def half_joined() -> None:
@@ -296,12 +296,12 @@ def half_joined() -> None:
     shutil.rmtree(hg / "data-3")
     start(3)
     run(f"haltgate join --config {hg}/node-3.toml --wait 1ms || true")
-    until("it is a learner", 30, lambda: holds(ALERTS["HaltgateLearnerWaits"]["expr"]))
+    until("it is a learner", 30, lambda: holds(ALERTS["HaltgateLearnerNotPromoted"]["expr"]))
 
 
 def unwatched() -> None:
     watch()
-    until("Prometheus has let go of them", 60, lambda: holds(ALERTS["HaltgateNotWatched"]["expr"]))
+    until("Prometheus has let go of them", 60, lambda: holds(ALERTS["HaltgateMetricsAbsent"]["expr"]))
 
 
 def loops() -> None:
@@ -342,17 +342,17 @@ STATES = {
     "halt-not-confirmed": (paused_and_halted, ["HaltgateHaltNotConfirmed"]),
     "disk": (disk_full, ["HaltgateDiskFull"]),
     "disk:nearly": (lambda: disk_full(0.8), ["HaltgateDiskNearlyFull"]),
-    "certificate": (certificate_ends, ["HaltgateCertificateEnds", "HaltgateCertificateIgnored"]),
+    "certificate": (certificate_ends, ["HaltgateCertificateExpiring", "HaltgateCertificateReloadFailed"]),
     "clock": (clock_off, ["HaltgateClockWrong"]),
     "circuits": (loops, ["HaltgateCircuitsTrip"]),
     "costs": (dear_call, ["HaltgateCostsNotBooked"]),
     "approvals": (asked_for, ["HaltgateApprovalsUnanswered"]),
     "channels": (channel_deaf, ["HaltgateChannelFails"]),
     "refused": (revoked, ["HaltgateIdentitiesRefused"]),
-    "slow": (restless, ["HaltgateLeaderRestless"]),
-    "record": (unsigned, ["HaltgateRecordUnsigned"]),
-    "members": (half_joined, ["HaltgateLearnerWaits"]),
-    "not-watched": (unwatched, ["HaltgateNotWatched"]),
+    "slow": (restless, ["HaltgateFrequentLeaderChanges"]),
+    "record": (unsigned, ["HaltgateAuditLogUnsigned"]),
+    "members": (half_joined, ["HaltgateLearnerNotPromoted"]),
+    "not-watched": (unwatched, ["HaltgateMetricsAbsent"]),
 }
 
 # What people mend elsewhere, before they look whether it is.

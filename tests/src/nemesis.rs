@@ -132,7 +132,7 @@ impl Nemesis {
         let is_late = self.rng.random_bool(0.1);
         let is_caught = |node: &&String| {
             sim.status(node)
-                .is_some_and(|it| it.term > term || is_late && it.changing && it.leads())
+                .is_some_and(|it| it.term > term || is_late && it.membership_changing && it.leads())
         };
         self.nodes.iter().find(is_caught).cloned()
     }
@@ -322,7 +322,7 @@ impl Nemesis {
                 scope: scope.clone(),
                 justification: "x".repeat(Options::default().command_bytes - 256),
                 request: request.clone(),
-                ticket: String::new(),
+                incident_id: String::new(),
             })
         };
         sim.on(&node, async move |node| {

@@ -46,7 +46,7 @@ impl Sim {
     pub fn with_spares(seed: u64, nodes: usize, spares: usize) -> Self {
         let options = Options {
             snapshot_every: 500,
-            log_kept: 200,
+            retained_entries: 200,
             ..Options::default()
         };
         Self::with_options(seed, nodes, spares, &options)

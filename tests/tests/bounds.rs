@@ -245,7 +245,7 @@ async fn operator(mut asker: Asker) -> SimResult {
             by: by("cluster/operator/op"),
             scope: Scope::Organization(OrganizationId::parse(&format!("other-{number}"))?),
             reason: "drill".to_owned(),
-            ticket: String::new(),
+            incident_id: String::new(),
             request: request(&mut asker)?,
             mode: HaltMode::Halt,
             ttl: None,

@@ -247,7 +247,7 @@ async fn agent(mut asker: Asker) -> SimResult {
         metadata: BTreeMap::new(),
         guard: None,
         session_key: None,
-        many_runs: None,
+        shared_session: None,
         software: None,
     });
     let Some(Reply::Registered(registered)) = asker.ask(&register, RUN).await else {

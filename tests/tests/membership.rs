@@ -214,7 +214,7 @@ fn a_follower_put_back_to_an_older_copy_catches_up_and_ends_nobody() {
 fn a_snapshot_over_entries_that_wait_ends_nobody() {
     let options = Options {
         snapshot_every: 50,
-        log_kept: 20,
+        retained_entries: 20,
         ..Options::default()
     };
     for seed in 40..52 {
@@ -253,7 +253,7 @@ fn a_snapshot_over_entries_that_wait_ends_nobody() {
 fn a_wiped_node_joins_whenever_its_connections_die_in_silence() {
     let options = Options {
         snapshot_every: 20,
-        log_kept: 10,
+        retained_entries: 10,
         ..Options::default()
     };
     for steps in (0..150).step_by(3) {
@@ -346,7 +346,7 @@ async fn operator(mut asker: Asker) -> SimResult {
                 by: principal(),
                 scope: scope.clone(),
                 reason: "drill".to_owned(),
-                ticket: String::new(),
+                incident_id: String::new(),
                 request,
                 mode: machine::row::HaltMode::Halt,
                 ttl: None,
@@ -357,7 +357,7 @@ async fn operator(mut asker: Asker) -> SimResult {
                 scope: scope.clone(),
                 justification: "drill over".to_owned(),
                 request,
-                ticket: String::new(),
+                incident_id: String::new(),
             }),
         };
         asker.ask(&command, RUN).await;

@@ -72,7 +72,7 @@ pub fn outlive(blow: &mut Blow<'_>) {
             rig.cluster.dir(),
             AGENT,
             "brief",
-            &format!(" --lasts {}s", LASTS.as_secs()),
+            &format!(" --ttl {}s", LASTS.as_secs()),
         );
         // Certificates count in whole seconds.
         let ended = Instant::now() + LASTS + Duration::from_secs(1);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_ops::{put_guard, register};
-use client::{Call, Client, Done, Refused, nonce, request_id};
+use client::{Call, Client, ToolOutput, RunError, nonce, request_id};
 use serde_json::json;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
@@ -262,9 +262,9 @@ fn an_agent_waits_for_people_and_does_what_they_put_in_its_place() {
                 .guarded(&registration)
                 .await
                 .expect("a session");
-            let ran = |asked: serde_json::Value| async move { Ok::<_, std::fmt::Error>(Done::new(asked)) };
+            let ran = |asked: serde_json::Value| async move { Ok::<_, std::fmt::Error>(ToolOutput::new(asked)) };
             let pay = |amount: u64| {
-                Call::new("pay", json!({"amount": amount})).wait_for_people(Duration::from_secs(30))
+                Call::new("pay", json!({"amount": amount})).wait_for_approval(Duration::from_secs(30))
             };
             assert_eq!(
                 guarded.run(pay(10), ran).await.expect("approved"),
@@ -276,7 +276,7 @@ fn an_agent_waits_for_people_and_does_what_they_put_in_its_place() {
             );
             let refused = guarded.run(pay(5), ran).await;
             assert!(
-                matches!(&refused, Err(Refused::Denied { reason }) if reason == "hitl_transition:reject"),
+                matches!(&refused, Err(RunError::Denied { reason }) if reason == "hitl_transition:reject"),
                 "{refused:?}"
             );
         });

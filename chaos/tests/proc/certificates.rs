@@ -76,7 +76,7 @@ fn the_authority_is_replaced_as_its_runbook_says() {
                 renewed.starts_with(&shown(cluster, node)).then_some(())
             });
         }
-        let early = "haltgate authorities set --from new/ca.crt --reason 'with the old pair'";
+        let early = "haltgate command-signing set --from new/ca.crt --reason 'with the old pair'";
         assert!(said(cluster, early, 1).contains("none of the cluster's authorities"));
     });
     said(

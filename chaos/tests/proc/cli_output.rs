@@ -32,13 +32,13 @@ fn operators_are_told_what_is_so() {
     // An organization that nobody has ever seen is stopped, and said to be unknown.
     let engaged = admin(&["kill", "engage", "org/amce", "--reason", "typed in a hurry"]);
     assert_eq!(
-        (&engaged["engaged"], &engaged["nothing_there"]),
+        (&engaged["engaged"], &engaged["scope_not_found"]),
         (&true.into(), &true.into())
     );
     let engaged = admin(&[
-        "kill", "engage", "org/acme", "--reason", HOSTILE, "--ticket", "INC-7",
+        "kill", "engage", "org/acme", "--reason", HOSTILE, "--incident", "INC-7",
     ]);
-    assert_eq!(engaged["nothing_there"], false, "{engaged}");
+    assert_eq!(engaged["scope_not_found"], false, "{engaged}");
     // JSON has it exactly.
     let halts = admin(&["kill", "list"]);
     let reasons: Vec<_> = halts
@@ -117,7 +117,7 @@ fn operators_are_told_what_is_so() {
         "admin",
         &[
             "identity",
-            "restore",
+            "reinstate",
             "org/acme/operator/olga",
             "--justification",
             "found",
@@ -268,7 +268,7 @@ async fn an_agent_outlives_its_certificate() {
         ..Registration::default()
     };
     let bot = |name: &'static str, lasts: &'static str, more: &'static [&'static str]| {
-        let args = ["org/acme/agent/bot-1", "--name", name, "--lasts", lasts];
+        let args = ["org/acme/agent/bot-1", "--name", name, "--ttl", lasts];
         issue(&cluster, &[&args[..], more].concat());
     };
     bot("renewed", "10s", &[]);
@@ -347,7 +347,7 @@ fn the_doctor_is_silent_until_there_is_something_to_see_to() {
     std::fs::write(&guard, "mode = \"observe\"").unwrap();
     let put = ["guard", "put", "org/acme", guard.to_str().unwrap()];
     assert!(cluster.cli("admin", &put).status.success());
-    let issue = ["key", "issue", "org/acme/agent/bot-1", "--ttl", "1h"];
+    let issue = ["api-key", "issue", "org/acme/agent/bot-1", "--ttl", "1h"];
     assert!(cluster.cli("admin", &issue).status.success());
     cluster.kill((cluster.leader() + 1) % 3);
     let wanted = [

@@ -112,11 +112,11 @@ async fn the_guide_s_examples_give_what_it_says() {
 async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
     let mut cluster = Cluster::form(
         3,
-        "[raft]\nsnapshot_every = 100\nlog_kept = 100\n[limits]\ncalls_per_second_per_session = 0\n",
+        "[raft]\nsnapshot_every = 100\nretained_entries = 100\n[limits]\ncalls_per_second_per_session = 0\n",
     );
     put_flow(
         &cluster,
-        "label_hold_seconds = 3600\ntools = [{ tool = 'read', reads = ['untrusted'] }, { tool = 'send', sinks = ['egress'] }]",
+        "label_hold_seconds = 3600\ntools = [{ tool = 'read', adds_labels = ['untrusted'] }, { tool = 'send', sinks = ['egress'] }]",
     );
     let agent = cluster.client("agent").within(PATIENCE);
     let session = register(&cluster, 0, "agent", "bot-1", None).await;

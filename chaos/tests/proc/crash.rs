@@ -48,7 +48,7 @@ const OF_A_FORMER_LEADER: [&str; 2] = ["TruncationComes", "TruncationSynced"];
 const OF_THE_ARCHIVE: [&str; 3] = ["EntriesHalfArchived", "EntriesArchived", "EntriesLeftState"];
 const OF_A_RESTORE: [&str; 3] = ["BackupLoaded", "RestoreHalfDone", "RestoreDone"];
 
-const SNAPSHOTS_OFTEN: &str = "[raft]\nsnapshot_every = 100\nlog_kept = 100\n";
+const SNAPSHOTS_OFTEN: &str = "[raft]\nsnapshot_every = 100\nretained_entries = 100\n";
 const PACE: Pace = Pace {
     agents: 4,
     pause: Duration::from_millis(2),
@@ -247,5 +247,5 @@ fn half_a_restore_starts_no_node_and_is_done_again() {
     cluster.leader();
     let chain = cluster.chain(0);
     let kinds = Vec::from_iter(chain.iter().map(|entry| entry["kind"].as_str().unwrap()));
-    assert_eq!(kinds, ["genesis", "key_registered", "halt_engaged", "guard_kept"]);
+    assert_eq!(kinds, ["genesis", "key_registered", "halt_engaged", "guard_recorded"]);
 }

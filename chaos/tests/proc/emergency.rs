@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chaos::cluster::{Cluster, haltgate};
 use chaos::grpc_ops::register;
-use client::{Call, Done, Refused, nonce, request_id};
+use client::{Call, ToolOutput, RunError, nonce, request_id};
 use serde_json::json;
 use wire::proto::shackle::v1 as sp;
 
@@ -28,7 +28,7 @@ async fn a_node_in_panic_allows_nothing_also_after_a_restart_and_without_a_leade
     };
     let panic = |cluster: &Cluster, node: usize, args: &[&str]| {
         let output = haltgate()
-            .args(["--output", "json", "panic", "--config"])
+            .args(["--output", "json", "emergency-stop", "--config"])
             .arg(cluster.config(node))
             .args(args)
             .output()
@@ -101,7 +101,7 @@ async fn a_running_tool_is_dropped_when_its_organization_is_halted_and_that_is_r
     let (running, runs) = tokio::sync::oneshot::channel();
     let tool = |_params| async move {
         running.send(()).expect("somebody waits");
-        std::future::pending::<Result<Done<()>, std::fmt::Error>>().await
+        std::future::pending::<Result<ToolOutput<()>, std::fmt::Error>>().await
     };
     let call = guarded.run(Call::new("crawl", json!({})), tool);
     let halt = async {
@@ -112,7 +112,7 @@ async fn a_running_tool_is_dropped_when_its_organization_is_halted_and_that_is_r
     };
     let (outcome, _engaged) = tokio::join!(call, halt);
     assert!(
-        matches!(&outcome, Err(Refused::Aborted { reason }) if reason == "run_halted:organization"),
+        matches!(&outcome, Err(RunError::Aborted { reason }) if reason == "run_halted:organization"),
         "{outcome:?}"
     );
     let chain = cluster.even_chains().remove(0);

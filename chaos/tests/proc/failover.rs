@@ -147,7 +147,7 @@ fn leadership_finds_the_one_node_that_can_sign() {
         .min_by_key(|node| cluster.status(*node, false).unwrap()["raft_id"].as_u64())
         .unwrap();
     if cluster.leader() == able {
-        assert!(cluster.cli_of(able, "admin", &["drain"]).status.success());
+        assert!(cluster.cli_of(able, "admin", &["transfer-leader"]).status.success());
     }
     for key in cluster
         .json("admin", &["audit", "key", "list"])
@@ -183,7 +183,7 @@ async fn leadership_is_handed_past_a_dead_voter() {
         moves.push(Instant::now());
         // Once because somebody says so, once because the leader is told to end.
         if other == 1 {
-            let drained = cluster.cli_of(leader, "cluster_operator", &["drain"]);
+            let drained = cluster.cli_of(leader, "cluster_operator", &["transfer-leader"]);
             let said = String::from_utf8_lossy(&drained.stderr).into_owned();
             assert!(drained.status.success(), "{said}");
         } else {

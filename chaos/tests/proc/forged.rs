@@ -105,7 +105,7 @@ fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::TrustS
             scope: "org/globex".parse().unwrap(),
             justification: why(),
             request: request(),
-            ticket: String::new(),
+            incident_id: String::new(),
         }),
         Command::SetBudget(SetBudget {
             by: root(),
@@ -117,7 +117,7 @@ fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::TrustS
         Command::Decide(Decide {
             by: ada,
             approval: decision::ApprovalId::parse(held).unwrap(),
-            ruling: ApprovalDecision::Approve,
+            decision: ApprovalDecision::Approve,
             info_digest: Digest::from_slice(&shown).unwrap(),
             note: why(),
             request: request(),
@@ -165,8 +165,8 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
     let before = cluster.chain(0);
 
     // It reads the log: it has the admin's certificate, and a signature of a moment ago.
-    let seen = Proof::parse(last(&before, "budget_set")["order"].as_str().unwrap()).unwrap();
-    let first = audit::signed_command::AdminCommand::parse(before[0]["order"].as_str().unwrap()).unwrap();
+    let seen = Proof::parse(last(&before, "budget_set")["signed_command"].as_str().unwrap()).unwrap();
+    let first = audit::signed_command::AdminCommand::parse(before[0]["signed_command"].as_str().unwrap()).unwrap();
     let off = audit::signed_command::TrustStore {
         required: false,
         ..audit::signed_command::TrustStore::of(&first).unwrap()
@@ -203,7 +203,7 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
         by: Principal::of_cluster(ROOT),
         scope: "global".parse().unwrap(),
         reason: "forged".to_owned(),
-        ticket: String::new(),
+        incident_id: String::new(),
         request: request(),
         mode: HaltMode::Halt,
         ttl: None,
@@ -242,20 +242,20 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
     cluster.wait_quiet();
     let after = cluster.chain(0).split_off(before.len());
     let kinds = Vec::from_iter(after.iter().map(|entry| entry["kind"].as_str().unwrap()));
-    assert_eq!(kinds, [&["refused"; 15][..], &["halt_engaged"]].concat());
+    assert_eq!(kinds, [&["access_denied"; 15][..], &["halt_engaged"]].concat());
     assert!(
         after
             .iter()
-            .all(|entry| entry["vouched_by"] == *thief.sender.node)
+            .all(|entry| entry["authenticated_by_node"] == *thief.sender.node)
     );
 
     // Nothing else was wrong with them.
     cluster.json(
         "admin",
         &[
-            "authorities",
+            "command-signing",
             "set",
-            "--require-signed-orders",
+            "--require-signed-commands",
             "false",
             "--reason",
             "test",

@@ -222,7 +222,7 @@ async fn what_others_wrote_reaches_no_terminal_as_it_is() {
         };
         held.push(agent.pre_exec(call).await.unwrap().into_inner().approval_id);
     }
-    let issued = cluster.json("admin", &["key", "issue", "org/acme/agent/bot-1"]);
+    let issued = cluster.json("admin", &["api-key", "issue", "org/acme/agent/bot-1"]);
     let key = issued["id"].as_str().unwrap();
     let file = cluster.dir().join("guard.toml");
     std::fs::write(&file, "max_total_calls = 9\n").unwrap();
@@ -237,7 +237,7 @@ async fn what_others_wrote_reaches_no_terminal_as_it_is() {
         ("operator", &["session", "pause", &session]),
         ("approver", &["approvals", "reject", &held[0]]),
         ("admin", &["identity", "revoke", "org/acme/agent/bot-3"]),
-        ("admin", &["key", "revoke", key]),
+        ("admin", &["api-key", "revoke", key]),
     ];
     for (who, order) in orders {
         prints(&cluster, who, &[order, &["--reason", TEXT]].concat());
@@ -248,7 +248,7 @@ async fn what_others_wrote_reaches_no_terminal_as_it_is() {
         ("admin", &["members"]),
         ("admin", &["kill", "list"]),
         ("admin", &["identity", "list"]),
-        ("admin", &["key", "list"]),
+        ("admin", &["api-key", "list"]),
         ("admin", &["guard", "list"]),
         ("admin", &["guard", "show", "org/acme"]),
         ("admin", &["budget", "show"]),
@@ -300,7 +300,7 @@ async fn a_node_certificate_that_is_no_members_forwards_nothing() {
             id: decision::RequestId::parse("forged").unwrap(),
             payload: decision::Digest::of(b"forged"),
         },
-        ticket: String::new(),
+        incident_id: String::new(),
     });
     for node in 0..3 {
         let mut client = PeerClient::new(channel(&cluster.peer(node), &stranger));
@@ -440,7 +440,7 @@ async fn a_forwarded_command_goes_no_further() {
         .iter()
         .find(|entry| entry["kind"] == "halt_engaged")
         .unwrap();
-    assert_eq!(engaged["vouched_by"], (member + 1).to_string(), "{engaged}");
+    assert_eq!(engaged["authenticated_by_node"], (member + 1).to_string(), "{engaged}");
 
     let mut client = PeerClient::new(channel(&cluster.peer(follower), &certificate));
     let answer = client.forward(request).await.unwrap().into_inner();

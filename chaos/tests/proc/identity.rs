@@ -313,7 +313,7 @@ async fn a_revoked_node_neither_leads_nor_forwards() {
     }
     decides_soon(&cluster, others[0], &session).await;
     assert!(decides(&cluster, lost, &session).await.is_err());
-    order(&cluster, "restore", "--justification");
+    order(&cluster, "reinstate", "--justification");
     decides_soon(&cluster, lost, &session).await;
     cluster.wait_even();
 }
@@ -397,7 +397,7 @@ async fn attempt(rpc: &str, channel: Channel, session: &str) -> Result<(), Statu
                 scope: "org/acme".to_owned(),
                 mode: admin::HaltMode::Halt.into(),
                 reason: justification,
-                ticket: String::new(),
+                incident_id: String::new(),
                 ..Default::default()
             };
             halts.engage(engage).await.map(drop)
@@ -408,7 +408,7 @@ async fn attempt(rpc: &str, channel: Channel, session: &str) -> Result<(), Statu
                 request_id,
                 scope,
                 justification,
-                ticket: String::new(),
+                incident_id: String::new(),
             };
             halts.release(release).await.map(drop)
         }
@@ -560,7 +560,7 @@ async fn a_revoked_follower_forwards_nothing_on_a_stream_that_is_open() {
     cluster.json_of(
         leader,
         "admin",
-        &["identity", "restore", &identity, "--justification", "found"],
+        &["identity", "reinstate", &identity, "--justification", "found"],
     );
     let certificate = cluster.dir().join(format!("node-{}.crt", spare + 1));
     let shown = haltgate()

@@ -31,7 +31,7 @@ fn pace() -> Pace {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_allowed_after_the_kill_switch_answered() {
-    let mut cluster = Cluster::form(3, "[raft]\nsnapshot_every = 500\nlog_kept = 200\n");
+    let mut cluster = Cluster::form(3, "[raft]\nsnapshot_every = 500\nretained_entries = 200\n");
     cluster.fund("org/acme", "1000.00");
     let load = Load::start(&cluster, pace());
     cluster.wait_for("some verdicts", || {

@@ -26,7 +26,7 @@ async fn the_largest_calls_and_guards_at_once_stop_nobody() {
     // The guards are sent once each, by a generated client.
     let cluster = Cluster::form(
         3,
-        "[cluster]\nrequire_signed_orders = false\n\
+        "[cluster]\nrequire_signed_commands = false\n\
          [limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\n",
     );
     cluster.fund("org/acme", "1000000.00");

@@ -116,7 +116,7 @@ async fn measure_a_million_sessions_at_rest() {
 }
 
 /// No snapshot comes by itself, and the log behind one goes: who joins needs one.
-pub const SNAPSHOTS_BY_HAND: &str = "[raft]\nsnapshot_every = 1000000000\nlog_kept = 100\n";
+pub const SNAPSHOTS_BY_HAND: &str = "[raft]\nsnapshot_every = 1000000000\nretained_entries = 100\n";
 
 /// Prints what calls feel of a snapshot on each node, and when a node that lost its disk serves again.
 pub async fn snapshots_and_a_join(cluster: &mut Cluster) {

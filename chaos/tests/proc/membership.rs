@@ -103,7 +103,7 @@ async fn a_fourth_node_joins_and_the_first_leaves_under_load() {
     let raft_id = cluster.status(leader, false).unwrap()["raft_id"]
         .as_u64()
         .unwrap();
-    let drained = cluster.cli_of(leader, "cluster_operator", &["drain", "--output", "json"]);
+    let drained = cluster.cli_of(leader, "cluster_operator", &["transfer-leader", "--output", "json"]);
     assert!(
         drained.status.success(),
         "{}",
@@ -221,7 +221,7 @@ fn a_second_node_of_the_same_name_does_not_push_the_first_out() {
 async fn a_change_that_was_cut_short_is_finished_by_whoever_leads() {
     for leader_dies in [false, true] {
         // It is asked once, by a generated client.
-        let mut cluster = Cluster::form(3, "[cluster]\nrequire_signed_orders = false\n");
+        let mut cluster = Cluster::form(3, "[cluster]\nrequire_signed_commands = false\n");
         cluster.fund("org/acme", "5.00");
         let leader = cluster.leader();
         let (dead, removed) = ((leader + 1) % 3, (leader + 2) % 3);

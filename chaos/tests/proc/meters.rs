@@ -242,7 +242,7 @@ async fn sixteen_slices_are_spent_to_the_nano_and_add_up() {
     for slice in 0..16 {
         let id = format!("g{slice}");
         guard_for_bots(&cluster, &id).await;
-        order(&cluster, &format!("budget carve org/acme {id} 0.05"));
+        order(&cluster, &format!("budget allocate org/acme {id} 0.05"));
         for node in [0, 1, 2, 0] {
             sessions.push(register(&cluster, node, "agent", "bot-1", Some(&id)).await);
         }
@@ -268,7 +268,7 @@ async fn sixteen_slices_are_spent_to_the_nano_and_add_up() {
     }
     let figures = || {
         let account = order(&cluster, "budget show org/acme");
-        ["spent", "held", "carved"].map(|figure| account[figure].clone())
+        ["spent", "held", "allocated"].map(|figure| account[figure].clone())
     };
     assert_eq!(figures(), ["0.15", "0.650000007", "0.650000007"]);
     (3..16).for_each(|slice| drop(end(slice)));
@@ -356,7 +356,7 @@ async fn an_approver_is_shown_the_meter_the_model_and_the_tokens() {
         &format!("approvals show {}", listed[0]["approval"].as_str().unwrap()),
     );
     assert_eq!(
-        shown["short_meter"],
+        shown["exceeded_meter"],
         format!("session/{session}#words spent 0 held 0 of 100 tokens in all")
     );
     assert_eq!(

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use chaos::cluster::Cluster;
 use chaos::grpc_ops::put_guard;
-use client::{Call, Done, Refused, Registration, request_id};
+use client::{Call, ToolOutput, RunError, Registration, request_id};
 use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
@@ -58,7 +58,7 @@ async fn snapshot(cluster: &Cluster, node: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_people_decided_about_is_in_no_file_afterwards() {
-    let mut cluster = Cluster::form(3, "[raft]\nsnapshot_every = 100000\nlog_kept = 100\n");
+    let mut cluster = Cluster::form(3, "[raft]\nsnapshot_every = 100000\nretained_entries = 100\n");
     cluster.fund("org/acme", "1000.00");
     let always = sp::GuardConfig {
         hitl_mode: sp::HitlMode::HitlAlways.into(),
@@ -72,9 +72,9 @@ async fn what_people_decided_about_is_in_no_file_afterwards() {
         let (held, successor) = (mark(), mark());
         let agent = cluster.client_of(round, "agent").within(PATIENCE);
         let guarded = agent.guarded(&bot()).await.expect("a session");
-        let call = Call::new(&tool, json!({ "iban": held })).wait_for_people(PATIENCE);
+        let call = Call::new(&tool, json!({ "iban": held })).wait_for_approval(PATIENCE);
         let running = tokio::spawn(async move {
-            let ran = |params: Value| async move { Ok::<_, std::fmt::Error>(Done::new(params)) };
+            let ran = |params: Value| async move { Ok::<_, std::fmt::Error>(ToolOutput::new(params)) };
             guarded.run(call, ran).await
         });
         let approval = cluster.wait_for("an open approval", || {
@@ -102,7 +102,7 @@ async fn what_people_decided_about_is_in_no_file_afterwards() {
         match act {
             "approve" => assert_eq!(ran.expect("approved"), json!({ "iban": held })),
             "modify" => assert_eq!(ran.expect("put right"), json!({ "iban": successor })),
-            _ => assert!(matches!(&ran, Err(Refused::Denied { .. })), "{ran:?}"),
+            _ => assert!(matches!(&ran, Err(RunError::Denied { .. })), "{ran:?}"),
         }
         cluster.start(away);
         for letters in [&held, &successor] {

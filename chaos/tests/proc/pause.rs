@@ -22,7 +22,7 @@ use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 async fn purges_at_full_rate_and_paused_leaders_leave_every_node_alive() {
     let cluster = Cluster::form(
         3,
-        "[raft]\nsnapshot_every = 200\nlog_kept = 100\n[limits]\nregisters_per_second_per_address = 0\n",
+        "[raft]\nsnapshot_every = 200\nretained_entries = 100\n[limits]\nregisters_per_second_per_address = 0\n",
     );
     cluster.fund("org/acme", "1000.00");
     let pace = Pace {
@@ -134,7 +134,7 @@ async fn no_read_is_stale_while_leadership_moves() {
         let limit = format!("{round}.00");
         cluster.fund("org/acme", &limit);
         std::thread::scope(|scope| {
-            scope.spawn(|| cluster.cli_of(leader, "admin", &["drain", "--timeout", "5s"]));
+            scope.spawn(|| cluster.cli_of(leader, "admin", &["transfer-leader", "--timeout", "5s"]));
             for node in 0..3 {
                 let shown = cluster.cli_of(
                     node,

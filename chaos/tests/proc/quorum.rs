@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
 use chaos::grpc_ops::search;
-use client::{Call, Done, Refused, Registration, UNAVAILABLE};
+use client::{Call, ToolOutput, RunError, Registration, UNAVAILABLE};
 use tonic::Code;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
@@ -59,11 +59,11 @@ async fn a_lone_node_says_unavailable_quickly_and_nothing_is_tripped() {
 
         let ran = guarded
             .run(Call::new("search", serde_json::json!({})), |_| async {
-                Ok::<_, std::fmt::Error>(Done::new(()))
+                Ok::<_, std::fmt::Error>(ToolOutput::new(()))
             })
             .await;
         match ran {
-            Err(Refused::Denied { reason }) => assert_eq!(reason, UNAVAILABLE),
+            Err(RunError::Denied { reason }) => assert_eq!(reason, UNAVAILABLE),
             other => panic!("{other:?}"),
         }
         for node in (0..3).filter(|node| *node != lone) {
@@ -77,7 +77,7 @@ async fn a_lone_node_says_unavailable_quickly_and_nothing_is_tripped() {
     assert_eq!(state["status"], "active", "{state}");
     let ran = guarded
         .run(Call::new("search", serde_json::json!({})), |_| async {
-            Ok::<_, std::fmt::Error>(Done::new(()))
+            Ok::<_, std::fmt::Error>(ToolOutput::new(()))
         })
         .await;
     assert!(ran.is_ok(), "{ran:?}");

@@ -11,7 +11,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_follower_comes_back_by_snapshot_and_serves() {
-    let mut cluster = Cluster::form(3, "[raft]\nsnapshot_every = 500\nlog_kept = 200\n");
+    let mut cluster = Cluster::form(3, "[raft]\nsnapshot_every = 500\nretained_entries = 200\n");
     cluster.fund("org/acme", "1000.00");
     let pace = Pace {
         agents: 8,
@@ -98,7 +98,7 @@ async fn an_idle_log_loses_its_old_entries() {
 /// A start builds none: there may be no room for it, and orders must not wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_does_not_reach_the_log_is_built_anew_after_the_start() {
-    let mut cluster = Cluster::form(1, "[raft]\nlog_kept = 100\n");
+    let mut cluster = Cluster::form(1, "[raft]\nretained_entries = 100\n");
     let (folder, older) = (cluster.dir().join("data-1/snapshot"), cluster.dir().join("older"));
     let snapshots = || {
         let files = read_dir(&folder).expect("a folder");

@@ -27,7 +27,7 @@ fn rule(id: &str, effect: sp::RuleEffect) -> Vec<sp::Rule> {
         tools: vec!["pay".to_owned()],
         when: vec![sp::Predicate {
             path: vec!["amount".to_owned()],
-            op: sp::PredicateOp::More.into(),
+            op: sp::PredicateOp::GreaterThan.into(),
             values: vec!["100".to_owned()],
         }],
         effect: effect.into(),

@@ -71,7 +71,7 @@ fn denying(round: u64) -> sp::GuardConfig {
             id: format!("round-{round}"),
             when: vec![sp::Predicate {
                 path: vec!["amount".to_owned()],
-                op: sp::PredicateOp::More.into(),
+                op: sp::PredicateOp::GreaterThan.into(),
                 values: vec!["0".to_owned()],
             }],
             ..sp::Rule::default()

@@ -76,7 +76,7 @@ impl Drop for Mounted<'_> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_on_full_disks_of_their_own_go_on() {
-    let mut cluster = Cluster::lay_out(3, "[raft]\nsnapshot_every = 2000\nlog_kept = 1000000\n");
+    let mut cluster = Cluster::lay_out(3, "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n");
     let dir = cluster.dir().to_owned();
     let paths: Vec<_> = (1..=3).map(|node| dir.join(format!("data-{node}"))).collect();
     let disks: Vec<_> = paths.iter().map(|path| Mounted::at(path)).collect();
@@ -92,7 +92,7 @@ async fn nodes_on_full_disks_of_their_own_go_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_on_one_full_disk_go_on() {
-    let mut cluster = Cluster::lay_out(3, "[raft]\nsnapshot_every = 2000\nlog_kept = 1000000\n");
+    let mut cluster = Cluster::lay_out(3, "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n");
     let shared = cluster.dir().join("disk");
     let disk = Mounted::at(&shared);
     for node in 0..3 {

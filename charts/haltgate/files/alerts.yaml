@@ -70,7 +70,7 @@ groups:
           summary: "Verdicts are slow: one in a hundred takes {{ $value | humanizeDuration }} or longer, 25 ms are promised."
           runbook_url: docs/runbooks/slow.md
       # A rolling restart of five nodes makes at most five.
-      - alert: HaltgateLeaderRestless
+      - alert: HaltgateFrequentLeaderChanges
         expr: max by (cluster) (increase(haltgate_raft_leader_changes_total[30m])) > 8
         labels: {severity: ticket}
         annotations:
@@ -88,14 +88,14 @@ groups:
           runbook_url: docs/runbooks/node-down.md
       # What has an alert of its own is left out.
       - alert: HaltgateNodeNotReady
-        expr: haltgate_ready == 0 unless haltgate_emergency_stop == 1 unless haltgate_storage_short == 1
+        expr: haltgate_ready == 0 unless haltgate_emergency_stop == 1 unless haltgate_disk_space_low == 1
         for: 2m
         labels: {severity: ticket}
         annotations:
           summary: Node {{ $labels.instance }} runs, and decides nothing.
           runbook_url: docs/runbooks/node-down.md
       # Of three voters two are left, of five three. Fewer than three have no margin to lose.
-      - alert: HaltgateNoMargin
+      - alert: HaltgateQuorumAtRisk
         expr: |
           (sum by (cluster) (haltgate_raft_has_leader) > 0) <= floor(max by (cluster) (haltgate_raft_members{kind="voter"}) / 2) + 1
           and max by (cluster) (haltgate_raft_members{kind="voter"}) > 2
@@ -106,13 +106,13 @@ groups:
           runbook_url: docs/runbooks/node-down.md
       # A node that was removed says so too; somebody wanted that.
       - alert: HaltgateNodeDiverged
-        expr: haltgate_out_of_service{why!="removed"} == 1
+        expr: haltgate_out_of_service{reason!="removed"} == 1
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "The data of node {{ $labels.instance }} is not its cluster's: {{ $labels.why }}."
+          summary: "The data of node {{ $labels.instance }} is not its cluster's: {{ $labels.reason }}."
           runbook_url: docs/runbooks/diverged.md
-      - alert: HaltgateLearnerWaits
+      - alert: HaltgateLearnerNotPromoted
         expr: max by (cluster) (haltgate_raft_members{kind="learner"}) > 0
         for: 1h
         labels: {severity: ticket}
@@ -126,14 +126,14 @@ groups:
         annotations:
           summary: Nodes have run different releases for a day. An upgrade was not finished.
           runbook_url: docs/runbooks/members.md
-      - alert: HaltgateNotWatched
+      - alert: HaltgateMetricsAbsent
         expr: absent(up{job="haltgate"})
         for: 10m
         labels: {severity: page}
         annotations:
           summary: Prometheus knows no node of Haltgate. None of the other alerts can fire.
           runbook_url: docs/runbooks/metrics-absent.md
-      - alert: HaltgateNodeNotWatched
+      - alert: HaltgateNodeMetricsAbsent
         expr: max by (cluster) (sum by (cluster, instance) (haltgate_raft_members)) > count by (cluster) (up{job="haltgate"})
         for: 15m
         labels: {severity: ticket}
@@ -182,14 +182,14 @@ groups:
   - name: haltgate-storage
     rules:
       - alert: HaltgateDiskFull
-        expr: haltgate_storage_short == 1
+        expr: haltgate_disk_space_low == 1
         for: 1m
         labels: {severity: page}
         annotations:
           summary: Node {{ $labels.instance }} refuses agents' calls, because disks have too little room.
           runbook_url: docs/runbooks/disk.md
       - alert: HaltgateDiskNearlyFull
-        expr: haltgate_disk_free_bytes < 1.5 * haltgate_disk_wanted_bytes
+        expr: haltgate_disk_free_bytes < 1.5 * haltgate_disk_min_free_bytes
         for: 10m
         labels: {severity: ticket}
         annotations:
@@ -209,14 +209,14 @@ groups:
           summary: Node {{ $labels.instance }} could not write a snapshot. Its log grows until it can.
           runbook_url: docs/runbooks/disk.md
       # What was there five minutes ago is signed by now.
-      - alert: HaltgateRecordUnsigned
+      - alert: HaltgateAuditLogUnsigned
         expr: max by (cluster) (haltgate_audit_sealed_sequence) < max by (cluster) (haltgate_audit_sequence offset 5m)
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: Nobody signs the audit record.
           runbook_url: docs/runbooks/audit-log.md
-      - alert: HaltgateRecordIncomplete
+      - alert: HaltgateAuditLogIncomplete
         expr: haltgate_audit_missing_entries > 0
         for: 1h
         labels: {severity: ticket}
@@ -227,20 +227,20 @@ groups:
   - name: haltgate-trust
     rules:
       # Certificates that are meant to last less than two weeks need other numbers here. A node that just started shows 0.
-      - alert: HaltgateCertificateEnds
+      - alert: HaltgateCertificateExpiring
         expr: (haltgate_certificate_expiry_seconds > 0) - time() < 7 * 86400
         labels: {severity: ticket}
         annotations:
           summary: The certificate of node {{ $labels.instance }} ends in {{ $value | humanizeDuration }}.
           runbook_url: docs/runbooks/certificate.md
-      - alert: HaltgateCertificateEndsToday
+      - alert: HaltgateCertificateExpiresToday
         expr: (haltgate_certificate_expiry_seconds > 0) - time() < 86400
         labels: {severity: page}
         annotations:
           summary: The certificate of node {{ $labels.instance }} ends in {{ $value | humanizeDuration }}. Then the node is out.
           runbook_url: docs/runbooks/certificate.md
       # The series begins with its first event, which `increase` would not see.
-      - alert: HaltgateCertificateIgnored
+      - alert: HaltgateCertificateReloadFailed
         expr: |
           haltgate_certificate_reloads_total{outcome="ignored"}
           > (haltgate_certificate_reloads_total{outcome="ignored"} offset 1h or 0 * haltgate_certificate_reloads_total{outcome="ignored"})
@@ -249,18 +249,18 @@ groups:
           summary: Node {{ $labels.instance }} cannot use its new certificate, and goes on with the old one.
           runbook_url: docs/runbooks/certificate.md
       - alert: HaltgateHandshakesFail
-        expr: sum by (cluster, port, why) (rate(haltgate_handshake_failures_total[5m])) > 1
+        expr: sum by (cluster, port, reason) (rate(haltgate_handshake_failures_total[5m])) > 1
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "Connections to the port `{{ $labels.port }}` fail before their first request: {{ $labels.why }}."
+          summary: "Connections to the port `{{ $labels.port }}` fail before their first request: {{ $labels.reason }}."
           runbook_url: docs/runbooks/auth-failures.md
       - alert: HaltgateIdentitiesRefused
-        expr: sum by (cluster, why) (rate(haltgate_refused_identities_total[5m])) > 1
+        expr: sum by (cluster, reason) (rate(haltgate_auth_failures_total[5m])) > 1
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "Somebody is refused again and again for who they are: {{ $labels.why }}."
+          summary: "Somebody is refused again and again for who they are: {{ $labels.reason }}."
           runbook_url: docs/runbooks/auth-failures.md
       # A slow network hides a part of the difference, and never adds to it: what was seen within two minutes counts.
       - alert: HaltgateClockWrong
@@ -301,7 +301,7 @@ groups:
           summary: The approval channel `{{ $labels.channel }}` has taken no message for {{ $value | humanizeDuration }}. People do not hear of calls that wait.
           runbook_url: docs/runbooks/channels.md
       - alert: HaltgateCostsNotBooked
-        expr: max by (cluster) (increase(haltgate_not_booked_usd_total[1h])) > 0
+        expr: max by (cluster) (increase(haltgate_uncharged_usd_total[1h])) > 0
         labels: {severity: ticket}
         annotations:
           summary: Within the last hour, agents say they spent about {{ printf "%.0f" $value }} USD more than accounts show.

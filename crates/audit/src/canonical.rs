@@ -51,10 +51,10 @@ pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
         request_id,
         chain_id,
         detail,
-        vouched_by,
+        authenticated_by_node,
         credential_id,
         facts,
-        order,
+        signed_command,
     } = entry;
     let mut fields = Fields::starting_with(ENTRY_LABEL);
     fields.one_to_thirteen(entry);
@@ -80,14 +80,14 @@ pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
     if let Some(facts) = facts {
         fields.bytes(117, facts);
     }
-    if !vouched_by.is_empty() {
-        fields.bytes(120, vouched_by.as_bytes());
+    if !authenticated_by_node.is_empty() {
+        fields.bytes(120, authenticated_by_node.as_bytes());
     }
     if !credential_id.is_empty() {
         fields.bytes(121, credential_id.as_bytes());
     }
-    if let Some(order) = order {
-        fields.bytes(122, order.as_bytes());
+    if let Some(signed_command) = signed_command {
+        fields.bytes(122, signed_command.as_bytes());
     }
     fields.0
 }

@@ -22,25 +22,25 @@ pub enum Detail {
         mode: HaltMode,
         stays: Option<HaltMode>,
         epoch: u64,
-        ticket: String,
+        incident_id: String,
     },
     /// A halt's release was asked for, the first time of two.
     Asked {
         scope: String,
-        ticket: String,
+        incident_id: String,
     },
     /// A halt was released, or its time was over.
     Lifted {
         scope: String,
         epoch: u64,
-        ticket: String,
+        incident_id: String,
     },
     /// A hold was settled; `not_booked` and `overdraft` are zero where there is none.
     Settled {
         held: NanoUsd,
         charged: NanoUsd,
         success: bool,
-        not_booked: NanoUsd,
+        uncharged: NanoUsd,
         overdraft: NanoUsd,
     },
     /// A hold was closed by time, or by its session's end.
@@ -51,7 +51,7 @@ pub enum Detail {
     /// A session was opened: under which guard, where it named one, and whether it stands for many runs.
     Opened {
         guard: String,
-        many_runs: bool,
+        shared_session: bool,
     },
     /// An account's limit as it is now.
     Limited {
@@ -89,26 +89,26 @@ impl fmt::Display for Detail {
                 mode,
                 stays,
                 epoch,
-                ticket,
+                incident_id,
             } => {
                 write!(f, "{scope} {}", mode.as_str())?;
                 if let Some(stays) = stays {
                     write!(f, " (stays {})", stays.as_str())?;
                 }
-                write!(f, " epoch {epoch}{}", Ticket(ticket))
+                write!(f, " epoch {epoch}{}", IncidentId(incident_id))
             }
-            Self::Asked { scope, ticket } => write!(f, "{scope}{}", Ticket(ticket)),
-            Self::Lifted { scope, epoch, ticket } => write!(f, "{scope} epoch {epoch}{}", Ticket(ticket)),
+            Self::Asked { scope, incident_id } => write!(f, "{scope}{}", IncidentId(incident_id)),
+            Self::Lifted { scope, epoch, incident_id } => write!(f, "{scope} epoch {epoch}{}", IncidentId(incident_id)),
             Self::Settled {
                 held,
                 charged,
                 success,
-                not_booked,
+                uncharged,
                 overdraft,
             } => {
                 write!(f, "held {held} charged {charged} success {success}")?;
-                if *not_booked > NanoUsd::ZERO {
-                    write!(f, " not_booked {not_booked}")?;
+                if *uncharged > NanoUsd::ZERO {
+                    write!(f, " uncharged {uncharged}")?;
                 }
                 if *overdraft > NanoUsd::ZERO {
                     write!(f, " overdraft {overdraft}")?;
@@ -116,11 +116,11 @@ impl fmt::Display for Detail {
                 Ok(())
             }
             Self::Expired { held, charged } => write!(f, "held {held} charged {charged}"),
-            Self::Opened { guard, many_runs } => {
-                let many = if *many_runs { "many_runs" } else { "" };
+            Self::Opened { guard, shared_session } => {
+                let many = if *shared_session { "shared_session" } else { "" };
                 match guard.as_str() {
                     "" => f.write_str(many),
-                    guard if *many_runs => write!(f, "guard {guard} {many}"),
+                    guard if *shared_session => write!(f, "guard {guard} {many}"),
                     guard => write!(f, "guard {guard}"),
                 }
             }
@@ -145,13 +145,13 @@ impl fmt::Display for Detail {
 }
 
 /// The end of a halt's text, where it has a ticket.
-struct Ticket<'t>(&'t str);
+struct IncidentId<'t>(&'t str);
 
-impl fmt::Display for Ticket<'_> {
+impl fmt::Display for IncidentId<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             "" => Ok(()),
-            ticket => write!(f, " ticket {ticket}"),
+            incident_id => write!(f, " incident_id {incident_id}"),
         }
     }
 }
@@ -179,18 +179,18 @@ impl Detail {
     fn read(kind: Kind, text: &str) -> Option<Self> {
         let mut words = Words(text);
         let detail = match kind {
-            Kind::Refused | Kind::MembershipChanged | Kind::ApprovalDecided => Self::Words(words.rest()),
-            Kind::KeyRetired | Kind::LatchReset | Kind::IdentityRevoked | Kind::IdentityRestored => {
+            Kind::AccessDenied | Kind::MembershipChanged | Kind::ApprovalDecided => Self::Words(words.rest()),
+            Kind::KeyRetired | Kind::LatchReset | Kind::IdentityRevoked | Kind::IdentityReinstated => {
                 Self::Words(words.rest())
             }
-            Kind::RestoreAsked
+            Kind::ReinstateRequested
             | Kind::CredentialIssued
             | Kind::CredentialRevoked
             | Kind::ConsoleSignedIn
             | Kind::AuthoritiesSet
             | Kind::LabelsCleared
             | Kind::ConsoleEnded => Self::Words(words.rest()),
-            Kind::BudgetAlert | Kind::PeriodClosed | Kind::Carved => Self::Words(words.rest()),
+            Kind::BudgetAlert | Kind::PeriodClosed | Kind::Allocation => Self::Words(words.rest()),
             // Of a meter.
             Kind::BudgetSet if text.contains('#') => Self::Words(words.rest()),
             Kind::HaltEngaged => {
@@ -204,30 +204,30 @@ impl Detail {
                     mode,
                     stays,
                     epoch: words.value("epoch")?,
-                    ticket: words.ticket()?,
+                    incident_id: words.incident_id()?,
                 }
             }
-            Kind::ReleaseAsked => Self::Asked {
+            Kind::ReleaseRequested => Self::Asked {
                 scope: words.next()?.to_owned(),
-                ticket: words.ticket()?,
+                incident_id: words.incident_id()?,
             },
             Kind::HaltReleased | Kind::HaltExpired => Self::Lifted {
                 scope: words.next()?.to_owned(),
                 epoch: words.value("epoch")?,
-                ticket: words.ticket()?,
+                incident_id: words.incident_id()?,
             },
             Kind::Settlement => Self::Settled {
                 held: words.value("held")?,
                 charged: words.value("charged")?,
                 success: words.value("success")?,
-                not_booked: words.value_or("not_booked", NanoUsd::ZERO)?,
+                uncharged: words.value_or("uncharged", NanoUsd::ZERO)?,
                 overdraft: words.value_or("overdraft", NanoUsd::ZERO)?,
             },
             Kind::HoldExpired => Self::Expired {
                 held: words.value("held")?,
                 charged: words.value("charged")?,
             },
-            Kind::BudgetSet | Kind::BudgetGranted | Kind::Correction => Self::Limited {
+            Kind::BudgetSet | Kind::BudgetGranted | Kind::Adjustment => Self::Limited {
                 account: words.next()?.to_owned(),
                 limit: match words.next()? {
                     "unlimited" => Limit::Unlimited,
@@ -235,7 +235,7 @@ impl Detail {
                     amount => Limit::Amount(amount.parse().ok()?),
                 },
             },
-            Kind::GuardPut | Kind::GuardKept => Self::Version {
+            Kind::GuardPut | Kind::GuardRecorded => Self::Version {
                 guard: words.next()?.to_owned(),
                 version: words.value("version")?,
             },
@@ -249,7 +249,7 @@ impl Detail {
             },
             Kind::SessionRegistered if !text.is_empty() => Self::Opened {
                 guard: words.value_or("guard", String::new())?,
-                many_runs: words.after("many_runs").is_some(),
+                shared_session: words.after("shared_session").is_some(),
             },
             Kind::Genesis if !text.is_empty() => Self::Restored {
                 head: ChainHead {
@@ -305,9 +305,9 @@ impl<'t> Words<'t> {
         }
     }
 
-    fn ticket(&mut self) -> Option<String> {
+    fn incident_id(&mut self) -> Option<String> {
         if !self.0.is_empty() {
-            self.after("ticket")?;
+            self.after("incident_id")?;
         }
         Some(self.rest())
     }
@@ -334,9 +334,9 @@ mod tests {
                     mode: HaltMode::Drain,
                     stays: Some(HaltMode::Halt),
                     epoch: 7,
-                    ticket: "INC 4 epoch".to_owned(),
+                    incident_id: "INC 4 epoch".to_owned(),
                 },
-                "org/acme drain (stays halt) epoch 7 ticket INC 4 epoch",
+                "org/acme drain (stays halt) epoch 7 incident_id INC 4 epoch",
             ),
             (
                 Kind::HaltEngaged,
@@ -345,24 +345,24 @@ mod tests {
                     mode: HaltMode::Pause,
                     stays: None,
                     epoch: 1,
-                    ticket: String::new(),
+                    incident_id: String::new(),
                 },
                 "global pause epoch 1",
             ),
             (
-                Kind::ReleaseAsked,
+                Kind::ReleaseRequested,
                 Detail::Asked {
                     scope: scope(),
-                    ticket: "T".to_owned(),
+                    incident_id: "T".to_owned(),
                 },
-                "org/acme ticket T",
+                "org/acme incident_id T",
             ),
             (
                 Kind::HaltReleased,
                 Detail::Lifted {
                     scope: scope(),
                     epoch: 8,
-                    ticket: String::new(),
+                    incident_id: String::new(),
                 },
                 "org/acme epoch 8",
             ),
@@ -372,7 +372,7 @@ mod tests {
                     held: amount,
                     charged: amount,
                     success: false,
-                    not_booked: NanoUsd::ZERO,
+                    uncharged: NanoUsd::ZERO,
                     overdraft: NanoUsd::new(1),
                 },
                 "held 1.50 charged 1.50 success false overdraft 0.000000001",
@@ -389,7 +389,7 @@ mod tests {
                 Kind::SessionRegistered,
                 Detail::Opened {
                     guard: "research".to_owned(),
-                    many_runs: false,
+                    shared_session: false,
                 },
                 "guard research",
             ),
@@ -403,7 +403,7 @@ mod tests {
                 "org/acme suspended",
             ),
             (
-                Kind::Correction,
+                Kind::Adjustment,
                 Detail::Limited {
                     account: scope(),
                     limit: Limit::Amount(amount),
@@ -433,7 +433,7 @@ mod tests {
                 "version 4 members 7,11",
             ),
             (
-                Kind::Refused,
+                Kind::AccessDenied,
                 Detail::Words("session/x: no".to_owned()),
                 "session/x: no",
             ),

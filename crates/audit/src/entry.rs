@@ -64,14 +64,14 @@ decision::stored! {
         /// The node that vouches for what was asked: it saw the certificate, or made the command itself. Empty where
         /// nobody does.
         #[cbor(default)]
-        27 vouched_by: String,
+        27 authenticated_by_node: String,
         /// The key that who asked has shown; empty where it was a certificate.
         #[cbor(default)]
         28 credential_id: String,
         /// What the entry was made from ([`facts`](crate::facts)), or the body of its guard.
         29 facts: Option<ByteVec>,
         /// What its person signed ([`Proof`](crate::signed_command::Proof)); of the first entry, the authorities that it begins with.
-        30 order: Option<String>,
+        30 signed_command: Option<String>,
     }
 }
 
@@ -106,10 +106,10 @@ impl Entry {
             request_id: String::new(),
             chain_id: String::new(),
             detail: String::new(),
-            vouched_by: String::new(),
+            authenticated_by_node: String::new(),
             credential_id: String::new(),
             facts: None,
-            order: None,
+            signed_command: None,
         }
     }
 
@@ -134,7 +134,7 @@ impl Entry {
 
     /// The bytes that `policy_digest` is the SHA-256 of, where the entry puts a guard on record.
     pub fn guard_body(&self) -> Option<&[u8]> {
-        let is_of_guard = matches!(self.kind, Kind::Genesis | Kind::GuardPut | Kind::GuardKept);
+        let is_of_guard = matches!(self.kind, Kind::Genesis | Kind::GuardPut | Kind::GuardRecorded);
         (is_of_guard && self.facts.is_some()).then(|| self.facts())
     }
 }
@@ -143,8 +143,8 @@ impl Entry {
 pub fn up_to_bytes(mut entries: Vec<Entry>, mut left: usize) -> Vec<Entry> {
     entries.retain(|entry| {
         let fits = left > 0;
-        let order = entry.order.as_ref().map_or(0, String::len);
-        left = left.saturating_sub(entry.facts().len()).saturating_sub(order);
+        let signed_command = entry.signed_command.as_ref().map_or(0, String::len);
+        left = left.saturating_sub(entry.facts().len()).saturating_sub(signed_command);
         fits
     });
     entries
@@ -176,7 +176,7 @@ decision::string_enum! {
         18 KeyRotated "key_rotated",
         19 MembershipChanged "membership_changed",
         /// An authentication that was refused and is kept on record.
-        20 Refused "refused",
+        20 AccessDenied "access_denied",
         /// Made by a test or a demonstration, never by a call.
         21 Fixture "fixture",
         /// From here on the rules are those of another version.
@@ -186,18 +186,18 @@ decision::string_enum! {
         /// An agent, or what runs below a guard, goes on after a trip; `detail` is the scope.
         24 LatchReset "latch_reset",
         /// The body of a guard that was put before entries had bodies.
-        25 GuardKept "guard_kept",
+        25 GuardRecorded "guard_recorded",
         /// The parameters of a held call were put before its approvers.
         32 ApprovalShown "approval_shown",
         33 ApprovalDecided "approval_decided",
         34 ApprovalExpired "approval_expired",
         // 35–47 are kept free for approvals.
         /// The first of two people asked for a halt's release.
-        48 ReleaseAsked "release_asked",
+        48 ReleaseRequested "release_requested",
         /// A drain's time was over.
         49 HaltExpired "halt_expired",
         /// An operator corrected what a call was charged.
-        50 Correction "correction",
+        50 Adjustment "adjustment",
         /// A single-use authorization was used.
         51 TicketRedeemed "ticket_redeemed",
         /// A key was made for callers without a certificate; `detail` is its id, whose it is, and its end.
@@ -205,9 +205,9 @@ decision::string_enum! {
         53 CredentialRevoked "credential_revoked",
         /// A certificate no longer counts; `detail` is the mark that names it.
         54 IdentityRevoked "identity_revoked",
-        55 IdentityRestored "identity_restored",
+        55 IdentityReinstated "identity_reinstated",
         /// The first of two people asked for it.
-        56 RestoreAsked "restore_asked",
+        56 ReinstateRequested "reinstate_requested",
         /// A person opened the console in a browser; `detail` is the session's id and its latest end.
         57 ConsoleSignedIn "console_signed_in",
         /// Browser sessions of a person ended; `detail` is whose, and how many.
@@ -221,7 +221,7 @@ decision::string_enum! {
         /// A period in which a meter was used is over; `detail` is the same.
         70 PeriodClosed "period_closed",
         /// A slice was carved from an account, or returned to it.
-        71 Carved "carved",
+        71 Allocation "allocation",
         /// A session's circuit opened; `reason` is why.
         76 CircuitTripped "circuit_tripped",
     }

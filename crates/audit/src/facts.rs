@@ -49,7 +49,7 @@ pub struct CallMetadata<'f> {
     pub points: u32,
     pub level: u32,
     /// The first meter on the path that does not bear the call, and its figures.
-    pub short_meter: Option<&'f str>,
+    pub exceeded_meter: Option<&'f str>,
 }
 
 /// What a call used, as its settlement has it.
@@ -156,7 +156,7 @@ macro_rules! maps {
 maps! {
     CallMetadata<'f> {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
-        16 short_meter,
+        16 exceeded_meter,
     }
     // What most calls have comes first: numbers below 24 take one byte.
     Facts<'f> {

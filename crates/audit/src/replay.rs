@@ -58,7 +58,7 @@ impl Replayer {
             _ if entry.facts.is_some() && !self.has_facts => {
                 Err("it has facts, and the entries before it lack theirs".to_owned())
             }
-            Kind::Genesis | Kind::GuardPut | Kind::GuardKept if self.has_facts => self.guard(entry),
+            Kind::Genesis | Kind::GuardPut | Kind::GuardRecorded if self.has_facts => self.guard(entry),
             Kind::Verdict => self.verdict(entry),
             _ => Ok(()),
         };
@@ -89,7 +89,7 @@ impl Replayer {
         if entry.policy_digest != digest.as_bytes() {
             return Err("the guard's body is not the one that its digest names".to_owned());
         }
-        if entry.kind == Kind::GuardKept {
+        if entry.kind == Kind::GuardRecorded {
             self.awaited.remove(&digest);
         }
         self.guards.insert(digest);

@@ -15,9 +15,9 @@ use std::fmt::{self, Write as _};
 use decision::Timestamp;
 
 pub use proof::{CHAIN_BYTES_MAX, Proof, Signature, browser_key};
-pub use trust_store::{AUTHORITIES_BYTES_MAX, SignatureError, TrustStore, UNSIGNED_MAX, marks, serial_mark};
+pub use trust_store::{AUTHORITIES_BYTES_MAX, SignatureError, TrustStore, SIGNING_EXEMPT_MAX, marks, serial_mark};
 
-const LABEL: &str = "haltgate order v1\n";
+const LABEL: &str = "haltgate command v1\n";
 
 decision::string_enum! {
     /// What can be ordered that lets something go on, gives more, or changes who is believed. What only stops needs no signature.
@@ -25,10 +25,10 @@ decision::string_enum! {
         1 Release "release",
         2 SetBudget "set_budget",
         3 Grant "grant",
-        4 Correct "correct",
+        4 Adjust "adjust",
         5 SetMeter "set_meter",
         6 RemoveMeter "remove_meter",
-        7 Carve "carve",
+        7 Allocate "allocate",
         8 Return "return",
         9 PutGuards "put_guards",
         10 Decide "decide",
@@ -37,7 +37,7 @@ decision::string_enum! {
         13 Resume "resume",
         14 ClearLabels "clear_labels",
         15 IssueKey "issue_key",
-        16 RestoreIdentity "restore_identity",
+        16 ReinstateIdentity "reinstate_identity",
         17 RetireKey "retire_key",
         18 ActivateVersion "activate_version",
         19 ChangeMembers "change_members",
@@ -57,15 +57,15 @@ impl CommandKind {
         match self {
             Self::OpenConsole => true,
             Self::Decide => role == "approver",
-            Self::Release | Self::RestoreIdentity => role == "admin",
+            Self::Release | Self::ReinstateIdentity => role == "admin",
             Self::RetireKey | Self::SetAuthorities => role == "admin" && organization.is_none(),
             Self::ActivateVersion | Self::ChangeMembers => operates && organization.is_none(),
             Self::SetBudget
             | Self::Grant
-            | Self::Correct
+            | Self::Adjust
             | Self::SetMeter
             | Self::RemoveMeter
-            | Self::Carve
+            | Self::Allocate
             | Self::Return
             | Self::PutGuards
             | Self::ResetCircuit
@@ -127,7 +127,7 @@ impl AdminCommand {
     /// Reads what `Display` wrote.
     pub fn parse(text: &str) -> Option<Self> {
         let mut lines = text.split_terminator('\n').map(|line| line.split_once(' '));
-        let ("order", verb) = lines.next()?? else {
+        let ("command", verb) = lines.next()?? else {
             return None;
         };
         let order = Self::new(CommandKind::from_word(verb)?);
@@ -138,7 +138,7 @@ impl AdminCommand {
 
 impl fmt::Display for AdminCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        line(f, "order", self.verb.as_str())?;
+        line(f, "command", self.verb.as_str())?;
         self.fields
             .iter()
             .try_for_each(|(name, value)| line(f, name, value))

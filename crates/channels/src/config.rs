@@ -28,10 +28,10 @@ pub struct ChannelConfig {
     tools: Option<Vec<String>>,
     /// Calls alone that would cost this much or more, such as `"100.00"`. Default: all.
     #[serde(default)]
-    from_usd: Option<String>,
+    min_cost_usd: Option<String>,
     /// Calls alone that nobody has answered for so many seconds. 0: at once.
     #[serde(default)]
-    unanswered_s: u64,
+    notify_after_seconds: u64,
     /// Whether it hears of the kill switch. Default: yes.
     #[serde(default = "yes")]
     halts: bool,
@@ -70,7 +70,7 @@ pub struct Webhook {
     pub ca: Option<PathBuf>,
     /// Whether the receiver is in a private network; `http://` may be asked, too, then.
     #[serde(default)]
-    pub private: bool,
+    pub allow_private_addresses: bool,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -84,7 +84,7 @@ pub struct Slack {
     #[serde(default = "slack")]
     pub url: String,
     #[serde(default)]
-    pub private: bool,
+    pub allow_private_addresses: bool,
     /// Buttons that decide. Default: none; a message has a link alone.
     #[serde(default)]
     pub decide: Option<Decide>,
@@ -94,8 +94,8 @@ fn slack() -> String {
     "https://slack.com/api".to_owned()
 }
 
-fn is_address(url: &str, private: bool) -> bool {
-    let may_be_asked = url.starts_with("https://") || (private && url.starts_with("http://"));
+fn is_address(url: &str, allow_private_addresses: bool) -> bool {
+    let may_be_asked = url.starts_with("https://") || (allow_private_addresses && url.starts_with("http://"));
     may_be_asked && url.parse::<hyper::Uri>().is_ok()
 }
 
@@ -131,7 +131,7 @@ impl ChannelConfig {
             let name = setting.name.as_str();
             let is_name = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
             let prices = setting
-                .from_usd
+                .min_cost_usd
                 .as_ref()
                 .is_none_or(|usd| usd.parse::<NanoUsd>().is_ok());
             let mut tools = setting.tools.iter().flatten();
@@ -140,18 +140,18 @@ impl ChannelConfig {
                     "name must be 1 to 64 letters, digits, `-` and `_`"
                 }
                 _ if !names.insert(name) => "two channels have this name",
-                _ if !prices => "from_usd must be USD, such as \"100.00\"",
+                _ if !prices => "min_cost_usd must be USD, such as \"100.00\"",
                 _ if !tools.all(|tool| Pattern::parse(tool).is_ok()) => {
                     "tools must be names, in which * stands for anything"
                 }
                 Transport::Webhook(webhook) if webhook.secrets.is_empty() => {
                     "to.webhook.secrets must name a file: whoever gets messages has to know that they are yours"
                 }
-                Transport::Webhook(Webhook { url, private, .. })
-                | Transport::Slack(Slack { url, private, .. })
-                    if !is_address(url, *private) =>
+                Transport::Webhook(Webhook { url, allow_private_addresses, .. })
+                | Transport::Slack(Slack { url, allow_private_addresses, .. })
+                    if !is_address(url, *allow_private_addresses) =>
                 {
-                    "url must be https://HOST/PATH; http:// needs private = true"
+                    "url must be https://HOST/PATH; http:// needs allow_private_addresses = true"
                 }
                 Transport::Slack(slack) if slack.decide.is_some() && !setting.show_params => {
                     "to.slack.decide needs show_params = true: nobody decides about what they are not shown"
@@ -177,7 +177,7 @@ impl ChannelConfig {
                 for file in &webhook.secrets {
                     key(&read(file)?).map_err(|why| format!("{}: {why}", file.display()))?;
                 }
-                HttpClient::new(webhook.ca.as_deref(), webhook.private).map_err(|error| error.to_string())?;
+                HttpClient::new(webhook.ca.as_deref(), webhook.allow_private_addresses).map_err(|error| error.to_string())?;
             }
             Transport::Slack(slack) => {
                 read(&slack.token)?;
@@ -216,7 +216,7 @@ impl ChannelConfig {
             false => self.halts && entry.organization_id != cluster::PROBE_ORGANIZATION,
         };
         let waits = match entry.kind {
-            Kind::Verdict => Duration::from_secs(self.unanswered_s),
+            Kind::Verdict => Duration::from_secs(self.notify_after_seconds),
             _ => Duration::ZERO,
         };
         (is_theirs && is_wanted).then_some(waits)
@@ -224,13 +224,13 @@ impl ChannelConfig {
 
     /// Calls that cost less are not told.
     pub fn is_dear(&self, estimate: NanoUsd) -> bool {
-        let from = self.from_usd.as_ref().and_then(|usd| usd.parse().ok());
+        let from = self.min_cost_usd.as_ref().and_then(|usd| usd.parse().ok());
         from.is_none_or(|from: NanoUsd| estimate >= from)
     }
 
     /// How long a call must have waited for an answer.
     pub const fn patience(&self) -> Duration {
-        Duration::from_secs(self.unanswered_s)
+        Duration::from_secs(self.notify_after_seconds)
     }
 }
 
@@ -271,14 +271,14 @@ mod tests {
 
     #[test]
     fn what_could_never_be_sent_is_refused_at_the_start() {
-        for (url, private, is_taken) in [
+        for (url, allow_private_addresses, is_taken) in [
             ("https://a.example/hook", false, true),
             ("http://a.example/hook", true, true),
             ("http://a.example/hook", false, false),
             ("a.example", true, false),
         ] {
             let setting =
-                channel(&json!({ "webhook": { "url": url, "private": private, "secrets": ["/dev/null"] } }));
+                channel(&json!({ "webhook": { "url": url, "allow_private_addresses": allow_private_addresses, "secrets": ["/dev/null"] } }));
             assert_eq!(setting.check_files().unwrap_err(), "/dev/null: holds no secret");
             assert_eq!(ChannelConfig::check(&[setting]).is_ok(), is_taken, "{url}");
         }

@@ -120,7 +120,7 @@ impl Message {
             data.insert("params_json".to_owned(), params.as_str().into());
         }
         if let (Kind::ApprovalDecided, Some(data)) = (entry.kind, data.as_object_mut()) {
-            data.insert("ruling".to_owned(), entry.reason.as_str().into());
+            data.insert("decision".to_owned(), entry.reason.as_str().into());
             data.insert("note".to_owned(), entry.detail.as_str().into());
         }
         let is_question = entry.kind == Kind::Verdict && approval.status.is_open();
@@ -198,7 +198,7 @@ fn grounds(approval: &Approval) -> String {
         approval.noticed.as_ref().map(ToString::to_string),
         (!it.model.is_empty()).then(|| format!("It is for the model {}.", it.model)),
         (it.tokens > 0).then(|| format!("It holds {} tokens.", it.tokens)),
-        (!it.short_meter.is_empty()).then(|| format!("Too little is left: {}.", it.short_meter)),
+        (!it.exceeded_meter.is_empty()).then(|| format!("Too little is left: {}.", it.exceeded_meter)),
     ];
     let said = Vec::from_iter(sentences.into_iter().flatten()).join(" ");
     if said.is_empty() {

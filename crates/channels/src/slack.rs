@@ -28,7 +28,7 @@ pub struct ButtonAction {
     pub user: String,
     pub person: Option<String>,
     /// `approve` or `reject`.
-    pub ruling: String,
+    pub decision: String,
     pub approval: String,
     /// Digest of what the message showed.
     pub shown: Vec<u8>,
@@ -84,7 +84,7 @@ impl Slack {
             .header(CONTENT_TYPE, "application/json; charset=utf-8")
             .header(USER_AGENT, AGENT)
             .body(body.to_string().into_bytes());
-        let outbound = HttpClient::new(None, self.private).map_err(|error| error.to_string())?;
+        let outbound = HttpClient::new(None, self.allow_private_addresses).map_err(|error| error.to_string())?;
         let answer = outbound.send(request.map_err(|error| error.to_string())?).await;
         let answer = answer.map_err(|error| error.to_string())?;
         match answer.status().is_success() {
@@ -110,9 +110,9 @@ impl Slack {
         let (approval, digest) = message.question.as_ref().filter(|_| self.decide.is_some())?;
         let params = arguments(message).unwrap_or_default();
         let is_whole = !params.is_empty() && params.chars().count() <= CHARS_MAX;
-        let button = |ruling: &str, label: &str, style: &str| {
+        let button = |decision: &str, label: &str, style: &str| {
             json!({
-                "type": "button", "style": style, "value": format!("{ruling} {approval} {digest}"), "action_id": ruling,
+                "type": "button", "style": style, "value": format!("{decision} {approval} {digest}"), "action_id": decision,
                 "text": { "type": "plain_text", "text": label },
             })
         };
@@ -138,15 +138,15 @@ impl Slack {
         let payload: Payload = serde_json::from_str(&payload).ok()?;
         let action = payload.actions.into_iter().next()?;
         let mut words = action.value.split(' ').map(str::to_owned);
-        let (ruling, approval, shown) = (words.next()?, words.next()?, words.next()?);
+        let (decision, approval, shown) = (words.next()?, words.next()?, words.next()?);
         let request = Sha256::digest(format!(
             "{} {} {}",
             payload.user.id, action.action_ts, action.value
         ));
         (now.abs_diff(signed_at) <= OLD).then(|| ButtonAction {
-            person: decide.people.get(&payload.user.id).cloned(),
+            person: decide.users.get(&payload.user.id).cloned(),
             user: payload.user.id,
-            ruling,
+            decision,
             approval,
             shown: unhex(&shown).unwrap_or_default(),
             request: hex(&request),
@@ -202,7 +202,7 @@ pub struct Decide {
     /// File of the app's signing secret.
     pub signing_secret: std::path::PathBuf,
     /// Slack's user ids, and which person each is: `org/acme/approver/ada`.
-    pub people: BTreeMap<String, String>,
+    pub users: BTreeMap<String, String>,
 }
 
 #[cfg(test)]
@@ -224,10 +224,10 @@ mod tests {
             token: file.clone(),
             channel: "C1".to_owned(),
             url: String::new(),
-            private: false,
+            allow_private_addresses: false,
             decide: Some(Decide {
                 signing_secret: file,
-                people: [("U1".to_owned(), "org/acme/approver/ada".to_owned())].into(),
+                users: [("U1".to_owned(), "org/acme/approver/ada".to_owned())].into(),
             }),
         }
     }
@@ -299,14 +299,14 @@ mod tests {
             .pressed("1531420618", &signature, posted.as_bytes(), now)
             .unwrap();
         let ButtonAction {
-            ruling,
+            decision,
             approval,
             shown,
             person,
             ..
         } = &pressed;
         assert_eq!(
-            (ruling.as_str(), approval.as_str(), shown.as_slice()),
+            (decision.as_str(), approval.as_str(), shown.as_slice()),
             ("approve", "apr_1", &[1, 1][..])
         );
         assert_eq!(person.as_deref(), Some("org/acme/approver/ada"));

@@ -50,7 +50,7 @@ impl Webhook {
             .header("webhook-signature", signed?.join(" "))
             .body(body.into_bytes());
         let outbound =
-            HttpClient::new(self.ca.as_deref(), self.private).map_err(|error| error.to_string())?;
+            HttpClient::new(self.ca.as_deref(), self.allow_private_addresses).map_err(|error| error.to_string())?;
         let answer = outbound.send(request.map_err(|error| error.to_string())?).await;
         let status = answer.map_err(|error| error.to_string())?.status();
         match status.is_success() {

@@ -89,11 +89,11 @@ entry_line! {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     facts: String = facts;
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    vouched_by: String = vouched_by;
+    authenticated_by_node: String = authenticated_by_node;
     #[serde(default, skip_serializing_if = "String::is_empty")]
     credential_id: String = credential_id;
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    order: Option<String> = order;
+    signed_command: Option<String> = signed_command;
 }
 
 /// What a field of an entry is in a line: most are the same there.
@@ -288,7 +288,7 @@ mod tests {
             tool_params_hash: vec![0xab; 32],
             all_reasons: vec!["a".to_owned(), "b".to_owned()],
             detail: "x \" y\n".to_owned(),
-            vouched_by: "n2".to_owned(),
+            authenticated_by_node: "n2".to_owned(),
             facts: Some(vec![1, 2].into()),
             ..Entry::blank(Kind::Verdict, Timestamp::from_nanos(u64::MAX))
         };

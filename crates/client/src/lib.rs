@@ -21,6 +21,6 @@ mod watch;
 pub use client::{Client, Registration};
 pub use id::{nonce, request_id};
 pub use pool::{Pool, error_detail};
-pub use session::{Call, Done, Guarded, Refused, UNAVAILABLE};
+pub use session::{Call, ToolOutput, GuardedSession, RunError, UNAVAILABLE};
 pub use tls::{Credentials, OpenError};
 pub use wire::agent::ticket::{Ticket, origin as ticket_origin};

@@ -23,7 +23,7 @@ const HEARTBEAT: Duration = Duration::from_secs(30);
 
 /// A session whose calls ask first. As long as it lives it sends heartbeats, and follows what stops it.
 #[derive(Debug)]
-pub struct Guarded {
+pub struct GuardedSession {
     client: Arc<Client>,
     session: String,
     calls: AtomicU64,
@@ -33,7 +33,7 @@ pub struct Guarded {
     stop: watch::Receiver<Option<String>>,
 }
 
-impl Drop for Guarded {
+impl Drop for GuardedSession {
     fn drop(&mut self) {
         self.beating.abort();
         self.watching.abort();
@@ -74,7 +74,7 @@ impl Call {
 
     /// Waits so long for people where they are asked, and goes on as they decide.
     #[must_use]
-    pub fn wait_for_people(self, within: Duration) -> Self {
+    pub fn wait_for_approval(self, within: Duration) -> Self {
         Self {
             patience: Some(within),
             ..self
@@ -93,7 +93,7 @@ impl Call {
 
 /// Why a call did not run, or that it ran and failed by itself.
 #[derive(Debug, thiserror::Error)]
-pub enum Refused<E> {
+pub enum RunError<E> {
     /// Denied by the cluster, or here because none answered (`daemon_unavailable`).
     #[error("denied: {reason}")]
     Denied { reason: String },
@@ -108,7 +108,7 @@ pub enum Refused<E> {
     Tool(E),
 }
 
-impl<E> Refused<E> {
+impl<E> RunError<E> {
     /// The normative reason, where the call did not run, or not to its end.
     pub fn reason(&self) -> Option<&str> {
         match self {
@@ -120,12 +120,12 @@ impl<E> Refused<E> {
 
 /// What a tool gives back when it has run: its value, and what it cost where that is known.
 #[derive(Debug, Clone)]
-pub struct Done<T> {
+pub struct ToolOutput<T> {
     value: T,
     cost: Option<NanoUsd>,
 }
 
-impl<T> Done<T> {
+impl<T> ToolOutput<T> {
     /// A value whose cost is not known: the call is charged at its estimate.
     pub fn new(value: T) -> Self {
         Self { value, cost: None }
@@ -143,13 +143,13 @@ impl<T> Done<T> {
 
 impl Client {
     /// Opens a session whose calls are guarded.
-    pub async fn guarded(self, registration: &Registration) -> Result<Guarded, tonic::Status> {
+    pub async fn guarded(self, registration: &Registration) -> Result<GuardedSession, tonic::Status> {
         let session = self.register(registration).await?;
-        Ok(Guarded::new(self, session.session_id))
+        Ok(GuardedSession::new(self, session.session_id))
     }
 }
 
-impl Guarded {
+impl GuardedSession {
     pub(crate) fn new(client: Client, session: String) -> Self {
         let client = Arc::new(client);
         let beating = tokio::spawn(beat(Arc::clone(&client), session.clone()));
@@ -180,11 +180,11 @@ impl Guarded {
     ///
     /// # Errors
     /// The call was not allowed, and did not run; or it ran and failed.
-    pub async fn run<T, E, F, Fut>(&self, call: Call, tool: F) -> Result<T, Refused<E>>
+    pub async fn run<T, E, F, Fut>(&self, call: Call, tool: F) -> Result<T, RunError<E>>
     where
         E: Error,
         F: FnOnce(Value) -> Fut,
-        Fut: Future<Output = Result<Done<T>, E>>,
+        Fut: Future<Output = Result<ToolOutput<T>, E>>,
     {
         let patience = call.patience;
         let question = Question {
@@ -204,8 +204,8 @@ impl Guarded {
         let number = request.call_number;
         let mut stop = self.stop.clone();
         let outcome = tokio::select! {
-            outcome = tool(params) => outcome.map_err(Refused::Tool),
-            reason = stopped(&mut stop) => Err(Refused::Aborted { reason }),
+            outcome = tool(params) => outcome.map_err(RunError::Tool),
+            reason = stopped(&mut stop) => Err(RunError::Aborted { reason }),
         };
         let (cost, error) = match &outcome {
             Ok(done) => (done.cost, String::new()),
@@ -240,12 +240,12 @@ impl Guarded {
         &self,
         mut question: Question,
         patience: Option<Duration>,
-    ) -> Result<Question, Refused<E>> {
+    ) -> Result<Question, RunError<E>> {
         loop {
             let answer = match self.client.pre_exec(question.request.clone()).await {
                 Ok(answer) => answer,
                 Err(status) => {
-                    return Err(Refused::Denied {
+                    return Err(RunError::Denied {
                         reason: local_reason(&status),
                     });
                 }
@@ -256,14 +256,14 @@ impl Guarded {
                     question = self.decided(question, &answer, within).await?;
                 }
                 (sp::Verdict::Hitl, None) => {
-                    return Err(Refused::Hitl {
+                    return Err(RunError::Hitl {
                         reason: answer.reason,
                         approval_id: answer.approval_id,
                     });
                 }
                 // No verdict is not a permission.
                 (sp::Verdict::Deny | sp::Verdict::Unspecified, _) => {
-                    return Err(Refused::Denied {
+                    return Err(RunError::Denied {
                         reason: answer.reason,
                     });
                 }
@@ -277,10 +277,10 @@ impl Guarded {
         question: Question,
         held: &sp::PreExecResponse,
         within: Duration,
-    ) -> Result<Question, Refused<E>> {
+    ) -> Result<Question, RunError<E>> {
         let approval = held.approval_id.as_str();
         let Ok(decided) = self.client.wait_approval(&self.session, approval, within).await else {
-            return Err(Refused::Hitl {
+            return Err(RunError::Hitl {
                 reason: held.reason.clone(),
                 approval_id: approval.to_owned(),
             });
@@ -291,7 +291,7 @@ impl Guarded {
         };
         match decided.successor {
             Some(successor) if decided.status == i32::from(sp::ApprovalStatus::Modified) => {
-                let params = serde_json::from_slice(&successor.params_json).map_err(|_| Refused::Denied {
+                let params = serde_json::from_slice(&successor.params_json).map_err(|_| RunError::Denied {
                     reason: UNAVAILABLE.to_owned(),
                 })?;
                 let request = sp::PreExecRequest {

@@ -26,7 +26,7 @@ const SWEEP_EVERY: Duration = Duration::from_secs(60);
 impl Node {
     /// Keeps arguments here and at the other members. Returns once one of them has them, or soon after; they are told
     /// all the same. Says whether there was room for them here.
-    pub async fn hold_arguments(
+    pub async fn put_pending_params(
         &self,
         organization: OrganizationId,
         approval: ApprovalId,
@@ -37,7 +37,7 @@ impl Node {
         if let Err(error) = &kept {
             tracing::warn!(%error, %approval, "approvers at this node may not see a held call's arguments");
         }
-        let request = peer::HoldArgumentsRequest {
+        let request = peer::PutPendingParamsRequest {
             sender: None,
             organization_id: organization.as_str().to_owned(),
             approval_id: approval.as_str().to_owned(),
@@ -69,13 +69,13 @@ impl Node {
         self.held().get(approval, ParamsKind::Call).is_some()
     }
 
-    async fn tell_to_hold(&self, raft_id: u64, member: &Member, request: peer::HoldArgumentsRequest) -> bool {
-        let request = peer::HoldArgumentsRequest {
+    async fn tell_to_hold(&self, raft_id: u64, member: &Member, request: peer::PutPendingParamsRequest) -> bool {
+        let request = peer::PutPendingParamsRequest {
             sender: Some(self.whoami().sender(raft_id)),
             ..request
         };
         let mut client = self.peers().client(member, TrafficClass::Calls);
-        let told = tokio::time::timeout(ASK, client.hold_arguments(request)).await;
+        let told = tokio::time::timeout(ASK, client.put_pending_params(request)).await;
         told.is_ok_and(|told| told.is_ok_and(|told| told.into_inner().held))
     }
 
@@ -111,7 +111,7 @@ impl Node {
         approval: &ApprovalId,
         part: ParamsKind,
     ) -> Option<Vec<u8>> {
-        let request = peer::GetArgumentsRequest {
+        let request = peer::GetPendingParamsRequest {
             sender: Some(self.whoami().sender(raft_id)),
             approval_id: approval.as_str().to_owned(),
             successor: part != ParamsKind::Call,
@@ -122,7 +122,7 @@ impl Node {
             .into(),
         };
         let mut client = self.peers().client(member, TrafficClass::Calls);
-        let answer = tokio::time::timeout(ASK, client.get_arguments(request))
+        let answer = tokio::time::timeout(ASK, client.get_pending_params(request))
             .await
             .ok()?;
         let answer = answer.ok()?.into_inner();
@@ -135,7 +135,7 @@ impl Node {
     pub(crate) fn give_held(
         &self,
         approval: &ApprovalId,
-        asked: &peer::GetArgumentsRequest,
+        asked: &peer::GetPendingParamsRequest,
     ) -> Option<Vec<u8>> {
         let decided = || Some(self.approval(approval)?.successor?.digest);
         let part = match asked.successor {

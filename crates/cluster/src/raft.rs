@@ -29,7 +29,7 @@ pub struct Options {
     pub snapshot_every: u64,
     /// Applied entries that stay in the log behind a snapshot: what is purged must be far behind what is
     /// applied (openraft issue 2116), and a follower that is less far behind needs no snapshot.
-    pub log_kept: u64,
+    pub retained_entries: u64,
     /// Bytes of the log, and the age of its entries, beyond which they are only in snapshots, however few there are.
     pub log_bytes: u64,
     pub log_age: Duration,
@@ -48,7 +48,7 @@ impl Default for Options {
             election_min: Duration::from_millis(1_000),
             election_max: Duration::from_millis(1_200),
             snapshot_every: 100_000,
-            log_kept: 100_000,
+            retained_entries: 100_000,
             log_bytes: 1 << 30,
             log_age: Duration::from_hours(24),
             entry_bytes: 256 << 10,
@@ -77,10 +77,10 @@ impl Options {
             max_append_entries: Some(4_096),
             max_payload_entries: 512,
             // A follower that is further behind gets a snapshot, and is then less far behind than this.
-            replication_lag_threshold: self.snapshot_every.saturating_add(self.log_kept),
+            replication_lag_threshold: self.snapshot_every.saturating_add(self.retained_entries),
             // We build snapshots ourselves (`snapshots`); what is behind them is purged up to the margin.
             snapshot_policy: SnapshotPolicy::Never,
-            max_in_snapshot_log_to_keep: self.log_kept,
+            max_in_snapshot_log_to_keep: self.retained_entries,
             install_snapshot_timeout: 600_000,
             enable_pre_vote: Some(true),
             // A follower that lost its log refuses to start where it can see that (`store`). One that was put back to
@@ -270,7 +270,7 @@ fn status(metrics: &Metrics, owner: &IdentityHandle, options: &Options, heard: &
                 matched: matched(*id),
             })
             .collect(),
-        changing: membership.get_joint_config().len() > 1,
+        membership_changing: membership.get_joint_config().len() > 1,
         last_log: metrics.last_log_index.unwrap_or(0),
         committed: index(&metrics.local_committed),
         applied: index(&metrics.last_applied),

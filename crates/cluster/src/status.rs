@@ -14,7 +14,7 @@ pub struct Status {
     pub leader: Option<(u64, Member)>,
     pub members: Vec<MemberStatus>,
     /// A change of the voters is under way: both the old set and the new one are needed for every decision.
-    pub changing: bool,
+    pub membership_changing: bool,
     pub last_log: u64,
     pub committed: u64,
     pub applied: u64,

@@ -85,7 +85,7 @@ async function look() {
   if (looking) return;
   looking = true;
   try {
-    const answer = await fetch(location.href, { cache: "no-store", headers: { "X-Haltgate-Look": "1" } });
+    const answer = await fetch(location.href, { cache: "no-store", headers: { "X-Haltgate-Poll": "1" } });
     // Signed out meanwhile: the page says how to come back.
     if (answer.status === 401) return location.reload();
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");

@@ -118,7 +118,7 @@ section! { "node" NodeSection
     /// MiB that must be free on its disk, or agents' calls are refused; operators' orders are not. Left out: a fifth of
     /// the disk, at most 2,048.
     #[serde(default)]
-    free_disk_mib: Option<u32>;
+    min_free_disk_mib: Option<u32>;
 }
 
 section! { "listen" ListenSection
@@ -163,12 +163,12 @@ section! { "cluster" ClusterSection
     bootstrap: bool = false;
     /// Whether an organization without an account may spend without limit; read when the cluster is formed.
     /// Off: forgetting a budget shows at the first call instead of on the bill.
-    unfunded_organizations: bool = false;
+    allow_unbudgeted_organizations: bool = false;
     /// Whether what lets something go on needs its person's signature; read when the cluster is formed. On: a node's key is not
     /// everybody's.
-    require_signed_orders: bool = true;
+    require_signed_commands: bool = true;
     /// People who cannot sign, and for whom a node's word is enough; read when the cluster is formed.
-    unsigned: Vec<String> = Vec::new();
+    signing_exempt: Vec<String> = Vec::new();
 }
 
 section! { "limits" LimitsSection
@@ -224,7 +224,7 @@ section! { "raft" RaftSection
     snapshot_every: u64 = 100_000;
     /// Applied log entries kept behind a snapshot. 100,000: a follower that is less far behind needs no
     /// snapshot, and what is purged is far from what is applied.
-    log_kept: u64 = 100_000;
+    retained_entries: u64 = 100_000;
     /// MiB of the log, beyond which entries are only in snapshots. 1,024: a tenth of a small disk; half of it is what a
     /// restart may have to read. Held where `raft.log_kept` is not above `raft.snapshot_every`.
     log_mib: u64 = 1_024;
@@ -271,7 +271,7 @@ section! { "console.oidc" OidcSection
     claims: ClaimNames;
     /// Who people are of whom those claims say nothing. The first row that fits, and before the claims.
     #[serde(default)]
-    people: Vec<ClaimMapping>;
+    role_mappings: Vec<ClaimMapping>;
     /// What the provider is asked to say of people. `openid` has to be among it.
     #[serde(default = "scopes")]
     scopes: String;
@@ -280,7 +280,7 @@ section! { "console.oidc" OidcSection
     ca: Option<PathBuf>;
     /// Whether the provider may have a private address, and `http://`.
     #[serde(default)]
-    private: bool;
+    allow_private_addresses: bool;
 }
 
 const fn any(port: u16) -> SocketAddr {
@@ -414,8 +414,8 @@ impl Config {
             (election_min_ms < election_max_ms), "timing.election_max_ms" "must be above timing.election_min_ms";
             (election_min_ms.saturating_sub(election_max_ms / 2) > heartbeat_ms),
                 "timing.election_max_ms" "half of it and timing.heartbeat_ms must be below timing.election_min_ms";
-            (raft.snapshot_every > 0 && raft.log_kept >= 100),
-                "raft" "snapshot_every must be above 0, log_kept at least 100";
+            (raft.snapshot_every > 0 && raft.retained_entries >= 100),
+                "raft" "snapshot_every must be above 0, retained_entries at least 100";
             (raft.log_mib > 0 && raft.log_hours > 0), "raft" "log_mib and log_hours must be 1 or more";
             !rooms.contains(&0), "limits" "in_flight, stream_in_flight and connections must be 1 or more";
             (16..=1 << 20).contains(&limits.cache_mib), "limits.cache_mib" "must be 16 to 1,048,576";
@@ -436,16 +436,16 @@ impl Config {
                 organization, role, ..
             } = &oidc.claims;
             bounds! {
-                (oidc.issuer.starts_with("https://") || oidc.private && oidc.issuer.starts_with("http://")),
+                (oidc.issuer.starts_with("https://") || oidc.allow_private_addresses && oidc.issuer.starts_with("http://")),
                     "console.oidc.issuer" "must begin with https://";
                 !oidc.client_id.is_empty(), "console.oidc.client_id" "is empty: what does the provider call you?";
                 oidc.scopes.split(' ').any(|scope| scope == "openid"), "console.oidc.scopes" "must have openid";
                 (organization.is_some() == role.is_some()),
-                    "console.oidc.claims" "needs organization and role, or neither: console.oidc.people names those of the whole cluster";
-                (role.is_some() || !oidc.people.is_empty()),
-                    "console.oidc" "lets nobody in: name the claims organization and role, or people";
-                oidc.people.iter().all(ClaimMapping::names_people),
-                    "console.oidc.people" "each identity must be as on a person's certificate, such as org/acme/approver/ada, or have * as its name";
+                    "console.oidc.claims" "needs organization and role, or neither: console.oidc.role_mappings names those of the whole cluster";
+                (role.is_some() || !oidc.role_mappings.is_empty()),
+                    "console.oidc" "lets nobody in: name the claims organization and role, or role_mappings";
+                oidc.role_mappings.iter().all(ClaimMapping::names_people),
+                    "console.oidc.role_mappings" "each identity must be as on a person's certificate, such as org/acme/approver/ada, or have * as its name";
             }
         }
         channels::ChannelConfig::check(&self.channel).map_err(|wrong| ConfigError::Wrong {
@@ -536,7 +536,7 @@ impl Config {
             election_min: Duration::from_millis(self.timing.election_min_ms),
             election_max: Duration::from_millis(self.timing.election_max_ms),
             snapshot_every: self.raft.snapshot_every,
-            log_kept: self.raft.log_kept,
+            retained_entries: self.raft.retained_entries,
             log_bytes: self.raft.log_mib.saturating_mul(1 << 20),
             log_age: Duration::from_secs(self.raft.log_hours.saturating_mul(3_600)),
             ..cluster::Options::default()

@@ -159,7 +159,7 @@ impl Running {
         keep_private(&config.node.data_dir);
         // The store first: it knows by what is in the directory whether it is new.
         let options = store::Options {
-            room_wanted: config.node.free_disk_mib.map(|mib| u64::from(mib) << 20),
+            room_wanted: config.node.min_free_disk_mib.map(|mib| u64::from(mib) << 20),
             ..store::Options::with_cache(config.limits.cache_mib << 20)
         };
         let store = Store::open(&config.node.data_dir, options)?;

@@ -215,7 +215,7 @@ impl ServerState {
         let reply = proposed.await.map_err(|why| self.unavailable(&why))?;
         if let Reply::Refused(Refusal::PermissionDenied(_)) = reply {
             // The machine has recorded this one.
-            let refused = &self.metrics.refused_identities_total;
+            let refused = &self.metrics.auth_failures_total;
             refused.with_label_values(&["session"]).inc();
         }
         answer_to::<O>(Some(reply))
@@ -227,7 +227,7 @@ impl ServerState {
         let certificates = ask.signature.iter().flat_map(|signature| &signature.certificates);
         let bytes = certificates.map(|der| der.len()).sum();
         let turn = self.pace.order(person, ask.rpc, bytes, ask.time_left(), now);
-        let limit = if ask.rpc.stops() { "stops" } else { "orders" };
+        let limit = if ask.rpc.stops() { "admin_stop" } else { "admin" };
         let refused = &self.metrics.rate_limited_total;
         let wait = turn.inspect_err(|_| refused.with_label_values(&[limit]).inc())?;
         if !wait.is_zero() {

@@ -63,9 +63,9 @@ crate::stored! {
         /// The keys of the argument that names what it acts on; empty for none.
         3 target: Vec<String>,
         /// Labels that a call brings into its session.
-        4 reads: Vec<Word>,
+        4 adds_labels: Vec<Word>,
         5 sinks: Vec<Sink>,
-        6 radius: Option<BlastRadius>,
+        6 blast_radius: Option<BlastRadius>,
         7 irreversible: bool,
         8 level: u32,
         9 inspect: Vec<Inspect>,
@@ -78,7 +78,7 @@ crate::stored! {
         0 path: Vec<String>,
         1 kind: Kind,
         /// Commands, SQL functions, folders, hosts or addresses that are in order.
-        2 known: Vec<Pattern>,
+        2 allowlist: Vec<Pattern>,
         3 dialect: Dialect,
         /// A call may leave it out.
         4 optional: bool,
@@ -99,9 +99,9 @@ impl ToolFact {
             of_type: None,
             operation: None,
             target: Vec::new(),
-            reads: Vec::new(),
+            adds_labels: Vec::new(),
             sinks: Vec::new(),
-            radius: None,
+            blast_radius: None,
             irreversible: false,
             level: 0,
             inspect: Vec::new(),
@@ -141,9 +141,9 @@ pub struct Tool<'c> {
     pub operations: BTreeSet<&'c Word>,
     /// As the first row has it that names one.
     pub target: Option<&'c [String]>,
-    pub reads: BTreeSet<Word>,
+    pub adds_labels: BTreeSet<Word>,
     pub sinks: BTreeSet<Sink>,
-    pub radius: Option<BlastRadius>,
+    pub blast_radius: Option<BlastRadius>,
     pub irreversible: bool,
     pub level: u32,
     pub inspect: Vec<&'c Inspect>,
@@ -160,9 +160,9 @@ impl<'c> Tool<'c> {
             self.types.extend(&row.of_type);
             self.operations.extend(&row.operation);
             self.target = self.target.or((!row.target.is_empty()).then_some(&row.target));
-            self.reads.extend(row.reads.iter().cloned());
+            self.adds_labels.extend(row.adds_labels.iter().cloned());
             self.sinks.extend(&row.sinks);
-            self.radius = self.radius.max(row.radius);
+            self.blast_radius = self.blast_radius.max(row.blast_radius);
             self.irreversible |= row.irreversible;
             self.level = self.level.max(row.level);
             self.inspect.extend(&row.inspect);

@@ -187,7 +187,7 @@ crate::stored! {
         0 key: String,
         1 pattern: Pattern,
         /// A call without the tag matches too, so that nobody escapes the rule by leaving the tag out.
-        2 or_absent: bool,
+        2 match_if_missing: bool,
     }
 
     /// Says what follows where a rule matches.
@@ -349,7 +349,7 @@ impl TagTest {
     fn holds(&self, tags: &BTreeMap<String, String>) -> bool {
         match tags.get(&self.key) {
             Some(value) => self.pattern.matches(value),
-            None => self.or_absent,
+            None => self.match_if_missing,
         }
     }
 }

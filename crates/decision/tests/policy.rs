@@ -29,9 +29,9 @@ fn predicate(text: &str) -> Predicate {
         "!=" => Test::NotEquals(scalar(&value)),
         "in" => Test::OneOf(scalars()),
         "not-in" => Test::NoneOf(scalars()),
-        "<" => Test::Less(decimal(&value)),
+        "<" => Test::LessThan(decimal(&value)),
         "<=" => Test::AtMost(decimal(&value)),
-        ">" => Test::More(decimal(&value)),
+        ">" => Test::GreaterThan(decimal(&value)),
         ">=" => Test::AtLeast(decimal(&value)),
         "like" => Test::Matches(Pattern::parse(value.as_str().unwrap()).unwrap()),
         "unlike" => Test::NotMatches(Pattern::parse(value.as_str().unwrap()).unwrap()),
@@ -277,11 +277,11 @@ fn rule_about_arguments_needs_them_where_its_tool_and_tags_match() {
     }
 }
 
-fn tag(key: &str, pattern: &str, or_absent: bool) -> TagTest {
+fn tag(key: &str, pattern: &str, match_if_missing: bool) -> TagTest {
     TagTest {
         key: key.to_owned(),
         pattern: Pattern::parse(pattern).unwrap(),
-        or_absent,
+        match_if_missing,
     }
 }
 
@@ -610,7 +610,7 @@ fn any_rule() -> impl Strategy<Value = Rule> {
                 .collect(),
             tags: tags
                 .iter()
-                .map(|(key, pattern, or_absent)| tag(key, pattern, *or_absent))
+                .map(|(key, pattern, match_if_missing)| tag(key, pattern, *match_if_missing))
                 .collect(),
             ..rule(&id, &when, effect)
         })

@@ -22,7 +22,7 @@ use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError};
 
 use crate::extract::RequestMeta;
-use crate::routes::calls::{self, Answer};
+use crate::routes::calls::{self, Decision};
 use crate::routes::sessions;
 use crate::rpc_client::RpcClient;
 
@@ -93,7 +93,7 @@ async fn ask(
     asked: &RequestMeta,
     wait: Duration,
     question: ToolCall,
-) -> Result<Answer, RpcError> {
+) -> Result<Decision, RpcError> {
     let mapper = question.framework;
     let answer = decide(cluster, asked, wait, question).await;
     let verdict = answer.as_ref().map_or("none", |answer| answer.verdict);
@@ -107,8 +107,8 @@ async fn decide(
     asked: &RequestMeta,
     wait: Duration,
     question: ToolCall,
-) -> Result<Answer, RpcError> {
-    let many_runs = matches!(question.run, Run::OfMany(_));
+) -> Result<Decision, RpcError> {
+    let shared_session = matches!(question.run, Run::OfMany(_));
     let session_key = match question.run {
         Run::Named(name) => name,
         Run::OfMany(prefix) => format!("{prefix}:{}", OffsetDateTime::now_utc().date()),
@@ -116,7 +116,7 @@ async fn decide(
     let run = sessions::Run {
         agent: question.agent,
         session_key,
-        many_runs,
+        shared_session,
         framework: question.framework.to_owned(),
         ..sessions::Run::default()
     };
@@ -165,7 +165,7 @@ enum End {
     NotRun,
 }
 
-async fn settle(cluster: &RpcClient, asked: &RequestMeta, call: &Answer, end: End) -> Result<(), RpcError> {
+async fn settle(cluster: &RpcClient, asked: &RequestMeta, call: &Decision, end: End) -> Result<(), RpcError> {
     let report = proto::PostExecNotification {
         session_id: call.session.clone(),
         call_request_id: call.request_id.clone(),
@@ -185,7 +185,7 @@ fn undecided(code: &str, detail: &str) -> String {
 }
 
 /// What an answer says to a model; none where the call may run.
-fn refusal(answer: &Answer) -> Option<String> {
+fn refusal(answer: &Decision) -> Option<String> {
     match (answer.verdict, &answer.model_message) {
         ("ALLOW", _) => None,
         (_, Some(message)) => Some(message.clone()),

@@ -37,9 +37,9 @@ impl<'de> Deserialize<'de> for Price {
 /// A number of 64 bits, written as text.
 #[derive(Debug, Clone, Copy, ToSchema)]
 #[schema(value_type = String, pattern = "^[0-9]{1,20}$", example = "7")]
-pub struct Whole(pub u64);
+pub struct Uint64String(pub u64);
 
-impl Serialize for Whole {
+impl Serialize for Uint64String {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&self.0)
     }

@@ -50,7 +50,7 @@ struct Taken {
 
 const RUN: &[&str] = &[
     "session_key",
-    "many_runs",
+    "shared_session",
     "agent",
     "guard",
     "framework",

@@ -46,7 +46,7 @@ const fn row(code: Code) -> (StatusCode, &'static str, &'static str) {
         Code::Unauthenticated => (
             StatusCode::UNAUTHORIZED,
             "Nobody is known by this key or certificate",
-            "Send `Authorization: Bearer hg_…` with a key that holds (`haltgate key issue`), or show a client certificate.",
+            "Send `Authorization: Bearer hg_…` with a key that holds (`haltgate api-key issue`), or show a client certificate.",
         ),
         Code::PermissionDenied => (
             StatusCode::FORBIDDEN,

@@ -39,7 +39,7 @@ decision::stored! {
         3 commands: Vec<Command>,
         /// The node that vouches for each command, in their order: the leader takes the name from the certificate of
         /// the peer that sent it. Shorter where the rest have none.
-        4 vouched_by: Vec<Option<String>>,
+        4 authenticated_by_node: Vec<Option<String>>,
         /// What the voters' clocks say, while log time is ahead of them: people sign by clocks.
         5 clock: Option<Timestamp>,
     }
@@ -117,7 +117,7 @@ decision::stored! {
         /// Carves a slice from an account for a guard below it.
         37 AllocateBudget(AllocateBudget),
         /// Ends a slice.
-        38 ReturnSlice(ReturnSlice),
+        38 ReturnAllocation(ReturnAllocation),
         /// Replaces the authorities whose people sign orders.
         42 SetAuthorities(SetAuthorities),
     }
@@ -146,7 +146,7 @@ macro_rules! whose {
 }
 
 whose! {
-    Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnSlice AdjustSpend PutGuard
+    Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation AdjustSpend PutGuard
     PutBundle ClearLabels Engage Release Session Decide Redeem Members ActivateVersion ResetLatch
     RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole EndConsole SetAuthorities;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::ConsoleUsed(_) | Self::AdvanceChannelCursor(_) | Self::Due | Self::RegisterKey(_)
@@ -160,7 +160,7 @@ decision::stored! {
         1 by: Principal,
         2 default_guard: Guard,
         /// Whether an organization without an account may spend without limit.
-        3 unfunded_organizations: bool,
+        3 allow_unbudgeted_organizations: bool,
         4 was_fixtures: AlwaysFalse,
         5 authorities: Option<TrustStore>,
     }
@@ -179,7 +179,7 @@ decision::stored! {
         /// The agent's own name of the run: whoever names it again finds its session.
         7 session_key: Option<SessionKey>,
         /// It stands for many runs that nobody tells apart.
-        8 many_runs: Option<bool>,
+        8 shared_session: Option<bool>,
         9 software: Option<Software>,
     }
 
@@ -382,7 +382,7 @@ decision::stored! {
         5 justification: String,
     }
 
-    pub struct ReturnSlice {
+    pub struct ReturnAllocation {
         0 by: Principal,
         /// The slice.
         1 account: AccountId,
@@ -432,7 +432,7 @@ decision::stored! {
         0 by: Principal,
         1 scope: Scope,
         2 reason: String,
-        3 ticket: String,
+        3 incident_id: String,
         4 request: Request,
         5 mode: HaltMode,
         /// How long a drain lasts; only a drain may end by itself.
@@ -446,7 +446,7 @@ decision::stored! {
         1 scope: Scope,
         2 justification: String,
         3 request: Request,
-        4 ticket: String,
+        4 incident_id: String,
     }
 
     pub struct SessionAct {
@@ -469,7 +469,7 @@ decision::stored! {
     pub struct Decide {
         0 by: Principal,
         1 approval: ApprovalId,
-        2 ruling: ApprovalDecision,
+        2 decision: ApprovalDecision,
         /// Of what the approver was shown.
         3 info_digest: Digest,
         4 note: String,

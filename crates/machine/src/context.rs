@@ -112,7 +112,7 @@ pub(crate) struct ApplyContext<'t> {
     context: ApplyInput<'t>,
     /// Of the command that is carried out.
     seed: Digest,
-    vouched_by: Option<&'t String>,
+    authenticated_by_node: Option<&'t String>,
     credential: Option<&'t CredentialId>,
     /// That a person signed it.
     pub proof: Option<String>,
@@ -141,7 +141,7 @@ impl<'t> ApplyContext<'t> {
             chain,
             context,
             seed: Digest::of(&[]),
-            vouched_by: None,
+            authenticated_by_node: None,
             credential: None,
             proof: None,
             clock: None,
@@ -165,7 +165,7 @@ impl<'t> ApplyContext<'t> {
         self.minted = 0;
         (self.proof, self.clock) = (None, batch.clock);
         let place = usize::try_from(ordinal).unwrap_or(usize::MAX);
-        self.vouched_by = batch.vouched_by.get(place).and_then(Option::as_ref);
+        self.authenticated_by_node = batch.authenticated_by_node.get(place).and_then(Option::as_ref);
         let by = batch.commands.get(place).and_then(Command::by);
         self.credential = by.and_then(|by| by.credential.as_ref());
     }
@@ -341,7 +341,7 @@ impl<'t> ApplyContext<'t> {
 
     /// Records a refusal of an identity: the victim's rows stay as they are.
     pub fn permission_denied(&mut self, by: &Principal, what: String) -> ApplyError {
-        let mut entry = self.entry(Kind::Refused);
+        let mut entry = self.entry(Kind::AccessDenied);
         entry.operator_id.clone_from(&by.name);
         entry.detail.clone_from(&what);
         entry.deny_reason = DenyReason::AuthFailed;
@@ -425,14 +425,14 @@ impl<'t> ApplyContext<'t> {
     pub fn record(&mut self, mut entry: Entry) -> u64 {
         entry.log_term = self.context.at.term;
         entry.log_index = self.context.at.index;
-        self.vouched_by
+        self.authenticated_by_node
             .map_or(&String::new(), |name| name)
-            .clone_into(&mut entry.vouched_by);
+            .clone_into(&mut entry.authenticated_by_node);
         if let Some(credential) = self.credential {
             credential.as_str().clone_into(&mut entry.credential_id);
         }
         if self.proof.is_some() && signed_command::told(&entry).is_some() {
-            entry.order.clone_from(&self.proof);
+            entry.signed_command.clone_from(&self.proof);
         }
         let Linked { entry, head } = link(&self.chain.head, entry);
         self.chain.frontier.push(&head.hash);

@@ -9,7 +9,7 @@ pub enum Event {
     /// A hold was settled by its agent.
     Settled {
         /// What was reported beyond what the guard lets one call go.
-        not_booked: NanoUsd,
+        uncharged: NanoUsd,
     },
     /// A hold was settled by time or by the session's end.
     HoldExpired,

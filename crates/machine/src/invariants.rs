@@ -126,7 +126,7 @@ pub fn broken(rows: &BTreeMap<Key, Row>) -> Vec<String> {
             _ => {}
         }
     }
-    check.slices();
+    check.allocations();
     check.meters();
     check.accounts();
     check.tallies();

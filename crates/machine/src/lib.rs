@@ -43,7 +43,7 @@ pub use breaker_sim::Replay;
 pub use command::{Batch, Command};
 pub use context::{ApplyInput, Entries, Position};
 pub use event::Event;
-pub use guard::ancestors::ineffective;
+pub use guard::ancestors::lint_warnings;
 pub use guard::path::GuardPath;
 pub use overlay::{Change, Overlay};
 pub use query::is_due;

@@ -71,7 +71,7 @@ impl Restore {
             seed: [0; 16],
             version: turn.version(),
             commands: Vec::new(),
-            vouched_by: vec![Some(self.founder.node.clone())],
+            authenticated_by_node: vec![Some(self.founder.node.clone())],
             clock: None,
         };
         turn.begin(&stamp, 0);
@@ -126,7 +126,7 @@ impl Restore {
             detail: Detail::Restored { head, backup }.to_string(),
             policy_digest: guard.digest().as_bytes().to_vec(),
             facts: turn.facts(|| guard.body().into()),
-            order: self.authorities.as_ref().map(|first| first.order().to_string()),
+            signed_command: self.authorities.as_ref().map(|first| first.order().to_string()),
             ..turn.entry(Kind::Genesis)
         });
         match &self.authorities {
@@ -142,7 +142,7 @@ impl Restore {
             by: self.by.clone(),
             scope: Scope::Global,
             reason: WHY.to_owned(),
-            ticket: String::new(),
+            incident_id: String::new(),
             request: Request {
                 id,
                 payload: self.backup,

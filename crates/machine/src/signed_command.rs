@@ -23,7 +23,7 @@ pub fn of(command: &Command) -> Option<AdminCommand> {
         }
         Command::Release(it) => asked(CommandKind::Release, &it.request, &it.justification)
             .with("scope", &it.scope)
-            .with("ticket", &it.ticket),
+            .with("incident_id", &it.incident_id),
         Command::SetBudget(it) => of_account(
             CommandKind::SetBudget,
             &it.request,
@@ -39,21 +39,21 @@ pub fn of(command: &Command) -> Option<AdminCommand> {
             it.amount,
         ),
         Command::AdjustSpend(it) => of_amount(
-            CommandKind::Correct,
+            CommandKind::Adjust,
             &it.request,
             &it.justification,
             &it.account,
             it.amount,
         ),
         Command::AllocateBudget(it) => of_amount(
-            CommandKind::Carve,
+            CommandKind::Allocate,
             &it.request,
             &it.justification,
             &it.account,
             it.amount,
         )
         .with("guard", &it.guard),
-        Command::ReturnSlice(it) => {
+        Command::ReturnAllocation(it) => {
             of_account(CommandKind::Return, &it.request, &it.justification, &it.account)
         }
         Command::SetMeter(it) => {
@@ -106,7 +106,7 @@ pub fn of(command: &Command) -> Option<AdminCommand> {
             issue_key(it.request.id.as_str(), &it.holder.name, agents, it.valid_for)
         }
         Command::SetRevocation(it) if !it.revoke => {
-            asked(CommandKind::RestoreIdentity, &it.request, &it.reason).with("identity", &it.mark)
+            asked(CommandKind::ReinstateIdentity, &it.request, &it.reason).with("identity", &it.mark)
         }
         Command::RetireKey(it) => {
             asked(CommandKind::RetireKey, &it.request, &it.justification).with("key", &it.key_id)
@@ -198,9 +198,9 @@ fn with_guard(order: AdminCommand, scope: &GuardScope, guard: &Guard) -> AdminCo
 fn decision(decide: &Decide) -> Option<AdminCommand> {
     let order = asked(CommandKind::Decide, &decide.request, &decide.note)
         .with("approval", &decide.approval)
-        .with("ruling", decide.ruling.word())
+        .with("decision", decide.decision.word())
         .with("shown", decide.info_digest);
-    match &decide.ruling {
+    match &decide.decision {
         ApprovalDecision::Reject => None,
         ApprovalDecision::Approve | ApprovalDecision::Defer | ApprovalDecision::Escalate => Some(order),
         ApprovalDecision::Modify(successor) => Some(

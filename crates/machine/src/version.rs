@@ -152,10 +152,10 @@ pub fn is_known(command: &Command, active: u32) -> Result<(), Refusal> {
             Err(too_new("labels", active))
         }
         Command::PutBundle(_) if active < 10 => Err(too_new("a bundle", active)),
-        Command::SetMeter(_) | Command::AllocateBudget(_) | Command::ReturnSlice(_)
+        Command::SetMeter(_) | Command::AllocateBudget(_) | Command::ReturnAllocation(_)
             if !Feature::Meters.is_in(active) =>
         {
-            Err(too_new("meters and slices", active))
+            Err(too_new("meters and allocations", active))
         }
         Command::AdvanceChannelCursor(_) if active < 9 => Err(too_new("approval channels", active)),
         Command::SetAuthorities(_) if !Feature::OrdersAreSigned.is_in(active) => {
@@ -236,7 +236,7 @@ pub fn suited(mut command: Command, active: u32) -> Result<Command, Refusal> {
 fn of_stateless_callers(command: &Command) -> Option<&'static str> {
     match command {
         Command::Register(it) if it.session_key.is_some() => Some("a session_key"),
-        Command::Register(it) if it.many_runs.is_some() => Some("many_runs"),
+        Command::Register(it) if it.shared_session.is_some() => Some("shared_session"),
         Command::PreExec(it) if it.call_number == 0 || it.nonce == 0 => Some("a call without a number"),
         Command::PreExec(it) if it.follows.is_some() => Some("follow_approval"),
         Command::PostExec(it) if it.call.is_some() => Some("call_request_id"),

@@ -460,7 +460,7 @@ fn run(rows: &Rows, command: Command) -> (Reply, Vec<Change>) {
         proposed: Timestamp::from_nanos(1),
         seed: [0; 16],
         version: VERSION,
-        vouched_by: Vec::new(),
+        authenticated_by_node: Vec::new(),
         clock: None,
         commands: vec![command],
     };
@@ -475,7 +475,7 @@ fn cluster() -> Rows {
         chain_id: "chain".into(),
         by: bot(),
         default_guard: Guard::unlimited(),
-        unfunded_organizations: true,
+        allow_unbudgeted_organizations: true,
         was_fixtures: Default::default(),
         authorities: None,
     });

@@ -52,7 +52,7 @@ impl Counted {
             proposed: Timestamp::from_nanos(1_000),
             seed: u128::from(self.index).to_be_bytes(),
             version: self.version.unwrap_or(VERSION),
-            vouched_by: Vec::new(),
+            authenticated_by_node: Vec::new(),
             clock: None,
             commands,
         };
@@ -101,7 +101,7 @@ impl Counted {
             metadata: BTreeMap::new(),
             guard: None,
             session_key: None,
-            many_runs: None,
+            shared_session: None,
             software: None,
         })]);
         let Reply::Registered(registered) = reply else {
@@ -185,7 +185,7 @@ fn ready_under(version: Option<u32>) -> Counted {
         chain_id: "chain".into(),
         by: root(),
         default_guard: Guard::default(),
-        unfunded_organizations: false,
+        allow_unbudgeted_organizations: false,
         was_fixtures: Default::default(),
         authorities: None,
     })]);

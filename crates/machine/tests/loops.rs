@@ -80,13 +80,13 @@ fn guard(from: &str, set: &Value<'_>) -> Guard {
                     .map(|tool| ToolPattern::parse(tool.as_str().unwrap()).unwrap())
                     .collect();
             }
-            "warnings" => loops.warnings = number(),
+            "warnings_before_trip" => loops.warnings_before_trip = number(),
             "loop_repeats" => loops.repeats = limit(),
-            "known_calls" => loops.known = limit(),
-            "changing_calls" => loops.changing = limit(),
-            "polling_calls" => loops.polling = limit(),
-            "unreported_calls" => loops.unreported = limit(),
-            "failures_ahead" => loops.failures_ahead = limit(),
+            "max_repeats_same_result" => loops.max_repeats_same_result = limit(),
+            "max_repeats_any_result" => loops.max_repeats_any_result = limit(),
+            "max_polling_repeats" => loops.max_polling_repeats = limit(),
+            "unreported_streak_threshold" => loops.unreported_streak_threshold = limit(),
+            "failure_excess_threshold" => loops.failure_excess_threshold = limit(),
             other => panic!("no setting {other}"),
         }
     }

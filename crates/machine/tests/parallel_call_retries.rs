@@ -58,7 +58,7 @@ impl World {
             by: by("org/acme/approver/ada", &[]),
             request: request(&format!("decide-{approval}")),
             approval,
-            ruling: ApprovalDecision::Approve,
+            decision: ApprovalDecision::Approve,
             info_digest,
             note: String::new(),
         });
@@ -108,7 +108,7 @@ fn begin() -> (World, SessionId) {
             }],
             ..Guard::default()
         },
-        unfunded_organizations: true,
+        allow_unbudgeted_organizations: true,
         was_fixtures: Default::default(),
         authorities: None,
     }));
@@ -121,7 +121,7 @@ fn begin() -> (World, SessionId) {
         metadata: BTreeMap::new(),
         guard: None,
         session_key: None,
-        many_runs: None,
+        shared_session: None,
         software: None,
     }));
     let Reply::Registered(registered) = registered else {

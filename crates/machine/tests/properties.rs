@@ -73,7 +73,7 @@ proptest! {
                 (_, Some(Row::Credential(credential))) => prop_assert!(credential.console.is_none()),
                 (Row::Seal(_) | Row::Channel(_), after) => prop_assert_eq!(after, None),
                 (Row::Account(before), Some(Row::Account(after))) => {
-                    prop_assert_eq!(after.held, after.carved.unwrap_or_default());
+                    prop_assert_eq!(after.held, after.allocated.unwrap_or_default());
                     prop_assert!(after.spent >= before.spent);
                 }
                 (Row::Hold(before), Some(Row::Hold(after))) => {
@@ -123,7 +123,7 @@ const EXPECTED: [&str; 52] = [
     "session_resumed ",
     "session_ended ",
     "circuit_reset ",
-    "refused ",
+    "access_denied ",
     "session_ended ",
     "session_unpaused ",
     "fail_closed",
@@ -142,15 +142,15 @@ const EXPECTED: [&str; 52] = [
     "approval_decided ",
     "approval_expired ",
     "halt_engaged ",
-    "release_asked ",
+    "release_requested ",
     "halt_released ",
     "halt_expired ",
     "ticket_redeemed ",
-    "correction ",
+    "adjustment ",
     "circuit_tripped ",
     "budget_alert ",
     "period_closed ",
-    "carved ",
+    "allocation ",
     "key_registered ",
 ];
 

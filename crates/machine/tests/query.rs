@@ -62,7 +62,7 @@ fn halt(engaged: bool) -> Row {
     Row::Halt(Halt {
         engaged,
         reason: "r".to_owned(),
-        ticket: String::new(),
+        incident_id: String::new(),
         by: "b".to_owned(),
         at: Timestamp::ZERO,
         epoch: 1,
@@ -70,7 +70,7 @@ fn halt(engaged: bool) -> Row {
         mode: HaltMode::Halt,
         until: None,
         two_person: false,
-        release_asked: None,
+        release_requested: None,
         drains: false,
         provider: None,
     })
@@ -375,7 +375,7 @@ fn what_meters_count_is_shown_as_these_bytes() {
     approval.metering = Some(Box::default());
     assert_eq!(approval.shown(&id), before);
     let metering = approval.metering.as_mut().unwrap();
-    (metering.model, metering.tokens, metering.short_meter) = ("m".to_owned(), 7, "s".to_owned());
+    (metering.model, metering.tokens, metering.exceeded_meter) = ("m".to_owned(), 7, "s".to_owned());
     assert_eq!(
         decision::hex(&minicbor::to_vec(metering).unwrap()),
         "83616d076173"
@@ -404,7 +404,7 @@ fn no_byte_of_a_list_changes_when_others_rows_do() {
             at: Timestamp::ZERO,
             reason: String::new(),
             two_person: None,
-            restore_asked: None,
+            reinstate_requested: None,
         })
     };
     let mut shared = table();
@@ -531,7 +531,7 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
             unsettled: Unsettled::Charge,
             at_least: false,
             metered: None,
-            slices: None,
+            allocations: None,
         })
     };
     rows.insert(Key::Hold(id("s1"), 1), hold(3));

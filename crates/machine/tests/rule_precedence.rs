@@ -98,7 +98,7 @@ const X: Cause = Cause {
     liftable: false,
     before: |world| {
         world.fund(&world.own(), Limit::Amount(NanoUsd::new(1_000_000_003)));
-        world.correct(999_999_999);
+        world.adjust(999_999_999);
     },
     guard: |guard| guard.probabilistic = Some(PerBillion::ONE),
     call: |call| call.estimate = Some(NanoUsd::ZERO),

@@ -132,7 +132,7 @@ impl Script {
             "init" => Command::Init(Init {
                 chain_id: "chain".to_owned(),
                 by: root(),
-                unfunded_organizations: flag(args, "unfunded")?,
+                allow_unbudgeted_organizations: flag(args, "unfunded")?,
                 was_fixtures: Default::default(),
                 authorities: None,
                 default_guard: guard(args)?,
@@ -152,7 +152,7 @@ impl Script {
                     organization,
                     agent,
                     session_key: args.take_key("run").map(SessionKey::parse).transpose()?,
-                    many_runs: flag(args, "many")?.then_some(true),
+                    shared_session: flag(args, "many")?.then_some(true),
                     software: None,
                 })
             }
@@ -168,7 +168,7 @@ impl Script {
                 Command::EndSession(EndSession { by, session })
             }
             "due" => Command::Due,
-            "budget" | "grant" | "correct" | "meter" | "carve" | "return" => self.money(name, args)?,
+            "budget" | "grant" | "adjust" | "meter" | "allocate" | "return" => self.money(name, args)?,
             "guard" => {
                 let by = operator(args)?;
                 let scope = args.next_pos().ok_or("which guard?")?.parse()?;
@@ -221,7 +221,7 @@ impl Script {
                 justification: "looked at".to_owned(),
                 request: required(request(args)?, &format!("unlatch{}", self.index)),
             }),
-            "revoke" | "restore" => Command::SetRevocation(SetRevocation {
+            "revoke" | "reinstate" => Command::SetRevocation(SetRevocation {
                 by: operator(args)?,
                 mark: args.next_pos().ok_or("which identity?")?.to_owned(),
                 revoke: name == "revoke",
@@ -357,12 +357,12 @@ impl Script {
         let reason = args.take_key("why").unwrap_or("runaway").to_owned();
         let request = required(request(args)?, &format!("{name}{}", self.index));
         Ok(if name == "engage" {
-            let ticket = String::new();
+            let incident_id = String::new();
             Command::Engage(Engage {
                 by,
                 scope,
                 reason,
-                ticket,
+                incident_id,
                 request,
                 mode: match args.take_key("mode").unwrap_or("halt") {
                     "halt" => HaltMode::Halt,
@@ -379,7 +379,7 @@ impl Script {
                 scope,
                 justification: reason,
                 request,
-                ticket: String::new(),
+                incident_id: String::new(),
             })
         })
     }
@@ -473,7 +473,7 @@ impl Script {
             proposed: self.now,
             seed: u128::from(self.index).to_be_bytes(),
             version: self.version,
-            vouched_by: Vec::new(),
+            authenticated_by_node: Vec::new(),
             clock: None,
             commands,
         };

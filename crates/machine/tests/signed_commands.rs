@@ -151,7 +151,7 @@ fn signed_at_random(authority: &Authority) -> (World, BTreeMap<CommandKind, (Wor
             let (entries, reply) = (world.chain.len(), world.send(signed.clone()));
             assert!(!format!("{reply:?}").contains("signature is"), "{reply:?}");
             if let Some((verb, before)) =
-                before.filter(|_| world.chain[entries..].iter().any(|it| it.order.is_some()))
+                before.filter(|_| world.chain[entries..].iter().any(|it| it.signed_command.is_some()))
             {
                 firsts.insert(verb, (before, signed));
             }
@@ -173,7 +173,7 @@ fn what_people_sign_is_carried_out_and_no_bit_of_it_can_be_changed_on_the_way() 
         let entries = |command: Command| {
             let mut world = before.clone();
             world.send(command);
-            world.chain.retain(|entry| entry.kind != Kind::Refused);
+            world.chain.retain(|entry| entry.kind != Kind::AccessDenied);
             world.chain
         };
         let (meant, mut unsigned) = (entries(honest.clone()), honest.clone());
@@ -199,13 +199,13 @@ fn what_people_sign_is_carried_out_and_no_bit_of_it_can_be_changed_on_the_way() 
 fn whoever_has_all_signing_keys_changes_no_order_in_an_export() {
     let (world, firsts) = signed_at_random(&Authority::new());
     let forgeries: [fn(&mut Entry); 6] = [
-        |entry| entry.order = None,
+        |entry| entry.signed_command = None,
         |entry| entry.operator_id.push('x'),
         |entry| entry.request_id.push('x'),
         |entry| entry.chain_id.push('x'),
         |entry| {
-            entry.order = entry
-                .order
+            entry.signed_command = entry
+                .signed_command
                 .as_ref()
                 .map(|text| text.replacen("\nat ", "\nat 1", 1))
         },
@@ -220,7 +220,7 @@ fn whoever_has_all_signing_keys_changes_no_order_in_an_export() {
         before.chain.iter().for_each(|entry| orders.push(entry).unwrap());
         let honest = world.chain[before.chain.len()..]
             .iter()
-            .find(|it| it.order.is_some())
+            .find(|it| it.signed_command.is_some())
             .unwrap();
         for (number, forge) in forgeries.iter().enumerate() {
             let mut forged = honest.clone();
@@ -334,7 +334,7 @@ fn authorities_change_by_who_counts_before_and_after() {
     }
     let mut both = old.alone();
     both.certificates.push(new.certificate.clone().into());
-    both.unsigned = vec!["cluster/admin/r*".into(), "org/acme/approver/*".into()];
+    both.signing_exempt = vec!["cluster/admin/r*".into(), "org/acme/approver/*".into()];
     assert_eq!(world.refusal(world.signed(&old, set(both, "b"))), None);
 
     assert_eq!(world.refusal(grant(named(ROOT), "c")), None, "who need not sign");
@@ -442,7 +442,7 @@ fn no_unsigned_command_spoils_the_export_or_takes_a_second_person_away() {
             assert_eq!(world.refusal(order(by, mark, true, two_person, "revoke")), None);
         }
         let restore = world.signed(&authority, order(ann(), mark, false, None, "restore"));
-        assert!(matches!(world.send(restore), Reply::NeedsSecond(_)), "{mark}");
+        assert!(matches!(world.send(restore), Reply::NeedsSecondApprover(_)), "{mark}");
     }
     assert!(checked(&world.chain).is_ok());
 }

@@ -36,7 +36,7 @@ impl World {
             chain_id: "chain".into(),
             by: root(),
             default_guard: guard,
-            unfunded_organizations: true,
+            allow_unbudgeted_organizations: true,
             was_fixtures: Default::default(),
             authorities: None,
         }));
@@ -135,7 +135,7 @@ fn register() -> Command {
         metadata: BTreeMap::new(),
         guard: None,
         session_key: None,
-        many_runs: None,
+        shared_session: None,
         software: None,
     })
 }
@@ -350,7 +350,7 @@ fn each_policy_trips_on_the_rules_it_names_and_on_no_other() {
     for (rule, reason, behaviour, seed, guard, before, call) in cases {
         for (policy, trips) in [
             (TripPolicy::Behaviour, behaviour),
-            (TripPolicy::Seed, seed),
+            (TripPolicy::EveryDenial, seed),
             (TripPolicy::Never, false),
         ] {
             let mut world = World::under(Guard {
@@ -378,7 +378,7 @@ fn halted(world: &mut World) {
         by: root(),
         scope: Scope::Global,
         reason: "stop".into(),
-        ticket: String::new(),
+        incident_id: String::new(),
         request: request("engage"),
         mode: machine::row::HaltMode::Halt,
         ttl: None,
@@ -417,7 +417,7 @@ fn suspend(world: &mut World, account: &str) {
 
 #[test]
 fn a_question_and_a_denial_by_chance_never_trip() {
-    for policy in [TripPolicy::Behaviour, TripPolicy::Seed, TripPolicy::Never] {
+    for policy in [TripPolicy::Behaviour, TripPolicy::EveryDenial, TripPolicy::Never] {
         let mut world = World::under(Guard {
             hitl: HitlRule::Always,
             trip_policy: policy,

@@ -40,7 +40,7 @@ impl World {
         &mut self,
         version: u32,
         commands: Vec<Command>,
-        vouched_by: Vec<Option<String>>,
+        authenticated_by_node: Vec<Option<String>>,
     ) -> Result<Vec<Reply>, Fault> {
         self.index += 1;
         let context = ApplyInput {
@@ -56,7 +56,7 @@ impl World {
             seed: u128::from(self.index).to_be_bytes(),
             version,
             commands,
-            vouched_by,
+            authenticated_by_node,
             clock: None,
         };
         let mut working = Overlay::over(&self.rows);
@@ -91,7 +91,7 @@ fn init() -> Command {
         chain_id: "chain".into(),
         by: root(),
         default_guard: Guard::default(),
-        unfunded_organizations: false,
+        allow_unbudgeted_organizations: false,
         was_fixtures: Default::default(),
         authorities: None,
     })
@@ -230,7 +230,7 @@ fn entries_name_the_node_that_vouches_for_their_command() {
     let names: Vec<_> = world
         .entries
         .iter()
-        .map(|entry| entry.vouched_by.as_str())
+        .map(|entry| entry.authenticated_by_node.as_str())
         .collect();
     assert_eq!(names, ["", "n2", "", ""]);
 }
@@ -276,7 +276,7 @@ fn the_digest_of_changes_is_of_batches_however_they_are_run() {
                     seed: [0; 16],
                     version: OLDEST,
                     commands: vec![members(change), register(index)],
-                    vouched_by: Vec::new(),
+                    authenticated_by_node: Vec::new(),
                     clock: None,
                 };
                 apply(&mut working, Position { term: 1, index }, &batch).unwrap();
@@ -340,7 +340,7 @@ fn an_engagement_brings_its_halt_and_the_retry_memory_keeps_none() {
             by: root(),
             scope: Scope::Global,
             reason: "drill".into(),
-            ticket: String::new(),
+            incident_id: String::new(),
             request: Request {
                 id: decision::RequestId::parse(id).unwrap(),
                 payload: decision::Digest::of(b""),

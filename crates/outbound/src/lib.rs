@@ -35,7 +35,7 @@ const ANSWER_BYTES_MAX: usize = 256 * 1024;
 pub struct HttpClient {
     tls: TlsConnector,
     /// Private addresses may be asked, too, and without TLS.
-    private: bool,
+    allow_private_addresses: bool,
 }
 
 /// Why there is no answer.
@@ -43,7 +43,7 @@ pub struct HttpClient {
 pub enum HttpError {
     #[error("{0} is no address to ask: https://HOST/PATH is")]
     Address(String),
-    #[error("{0} leads to a private address, and `private` is not set")]
+    #[error("{0} leads to a private address, and `allow_private_addresses` is not set")]
     Private(String),
     #[error("no answer within {} s", PATIENCE.as_secs())]
     Slow,
@@ -66,7 +66,7 @@ pub struct NoAuthority {
 impl fmt::Debug for HttpClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Outbound")
-            .field("private", &self.private)
+            .field("allow_private_addresses", &self.allow_private_addresses)
             .finish_non_exhaustive()
     }
 }
@@ -76,7 +76,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// The file cannot be read, or holds no certificate.
-    pub fn new(ca: Option<&Path>, private: bool) -> Result<Self, NoAuthority> {
+    pub fn new(ca: Option<&Path>, allow_private_addresses: bool) -> Result<Self, NoAuthority> {
         let mut roots = RootCertStore::empty();
         match ca {
             Some(file) => {
@@ -110,7 +110,7 @@ impl HttpClient {
             })?;
         Ok(Self {
             tls: TlsConnector::from(Arc::new(config)),
-            private,
+            allow_private_addresses,
         })
     }
 
@@ -128,7 +128,7 @@ impl HttpClient {
         let wrong = || HttpError::Address(parts.uri.to_string());
         let is_tls = match parts.uri.scheme_str() {
             Some("https") => true,
-            Some("http") if self.private => false,
+            Some("http") if self.allow_private_addresses => false,
             _ => return Err(wrong()),
         };
         let authority = parts.uri.authority().cloned().ok_or_else(wrong)?;
@@ -160,7 +160,7 @@ impl HttpClient {
         // What is connected to is what was looked at: the name is not asked again.
         let may: Vec<SocketAddr> = found
             .into_iter()
-            .filter(|address| self.private || is_public(address.ip()))
+            .filter(|address| self.allow_private_addresses || is_public(address.ip()))
             .collect();
         if may.is_empty() {
             return Err(HttpError::Private(host.to_owned()));

@@ -14,7 +14,7 @@ use decision::{
 };
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, EndConsole, Engage, GrantBudget, IssueCredential, Limit,
-    MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey, ReturnSlice, RevokeCredential,
+    MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey, ReturnAllocation, RevokeCredential,
     SessionAct, SessionAction, SetBudget, SetMeter, SetRevocation,
 };
 use machine::query::{AccountsWanted, CredentialPlace, SessionFilter};
@@ -35,7 +35,7 @@ use crate::validate::{ValidationError, bounded, id, known, label};
 /// Longest reason or justification, bytes: a sentence for whoever reads the audit chain.
 pub const REASON_BYTES_MAX: usize = 1_024;
 /// Longest ticket, bytes: a number or an address.
-pub const TICKET_BYTES_MAX: usize = 256;
+pub const INCIDENT_ID_BYTES_MAX: usize = 256;
 
 // --- the kill switch --------------------------------------------------------------------------------
 
@@ -54,12 +54,12 @@ pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Enga
         ));
     }
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
-    label("ticket", &message.ticket, 0, TICKET_BYTES_MAX)?;
+    label("incident_id", &message.incident_id, 0, INCIDENT_ID_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
         Fingerprint::of("engage")
             .text(&scope.to_string())
             .text(&message.reason)
-            .text(&message.ticket)
+            .text(&message.incident_id)
             .number(u64::from(i32::from(halt_mode(mode)).unsigned_abs()))
             .number(u64::from(message.ttl_seconds))
             .flag(message.two_person)
@@ -68,7 +68,7 @@ pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Enga
         by,
         scope,
         reason: message.reason.clone(),
-        ticket: message.ticket.clone(),
+        incident_id: message.incident_id.clone(),
         request,
         mode,
         ttl: (message.ttl_seconds > 0).then(|| DurationNs::from_secs(u64::from(message.ttl_seconds))),
@@ -80,19 +80,19 @@ pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Enga
 pub fn release(message: &proto::HaltsReleaseRequest, by: Principal) -> Result<Release, ValidationError> {
     let scope = scope("scope", &message.scope)?;
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
-    label("ticket", &message.ticket, 0, TICKET_BYTES_MAX)?;
+    label("incident_id", &message.incident_id, 0, INCIDENT_ID_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
         Fingerprint::of("release")
             .text(&scope.to_string())
             .text(&message.justification)
-            .text(&message.ticket)
+            .text(&message.incident_id)
     })?;
     Ok(Release {
         by,
         scope,
         justification: message.justification.clone(),
         request,
-        ticket: message.ticket.clone(),
+        incident_id: message.incident_id.clone(),
     })
 }
 
@@ -101,7 +101,7 @@ pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
         scope: scope.to_string(),
         mode: halt_mode(halt.mode).into(),
         reason: halt.reason.clone(),
-        ticket: halt.ticket.clone(),
+        incident_id: halt.incident_id.clone(),
         engaged_by: halt.by.clone(),
         engaged_at_ns: nanoseconds(halt.at),
         // The first engagement's: `halt.epoch` is the newest change's.
@@ -117,7 +117,7 @@ pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
             .iter()
             .map(|change| proto::HaltEvent {
                 reason: change.reason.clone(),
-                ticket: change.ticket.clone(),
+                incident_id: change.incident_id.clone(),
                 by: change.by.clone(),
                 at_ns: nanoseconds(change.at),
                 engaged: change.engaged,
@@ -126,8 +126,8 @@ pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
             .collect(),
         until_ns: halt.until.map_or(0, nanoseconds),
         two_person: halt.two_person,
-        release_asked_by: halt
-            .release_asked
+        release_requested_by: halt
+            .release_requested
             .as_ref()
             .map_or(String::new(), |asked| asked.by.clone()),
     }
@@ -204,8 +204,8 @@ pub fn grant_budget(
 }
 
 /// Reads an order to correct what an account was charged, by an entry of its own.
-pub fn correct_budget(
-    message: &proto::BudgetsCorrectRequest,
+pub fn adjust_budget(
+    message: &proto::BudgetsAdjustRequest,
     by: Principal,
 ) -> Result<AdjustSpend, ValidationError> {
     let account = account_id("scope", &message.scope)?;
@@ -216,7 +216,7 @@ pub fn correct_budget(
     }
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        Fingerprint::of("correct_budget")
+        Fingerprint::of("adjust_budget")
             .text(&account.to_string())
             .text(&message.amount_nanos.to_string())
             .text(&message.justification)
@@ -255,8 +255,8 @@ pub fn set_meter(
     }))
 }
 
-pub fn carve(message: &proto::BudgetsCarveRequest, by: Principal) -> Result<AllocateBudget, ValidationError> {
-    let (account, justification, payload) = about_account("carve", &message.scope, &message.justification)?;
+pub fn allocate(message: &proto::BudgetsAllocateRequest, by: Principal) -> Result<AllocateBudget, ValidationError> {
+    let (account, justification, payload) = about_account("allocate", &message.scope, &message.justification)?;
     let guard = id("guard_id", GuardId::parse(&message.guard_id))?;
     let amount = above_zero("amount_nanos", message.amount_nanos)
         .map_err(|_| ValidationError::new("amount_nanos", "must be above 0, and at most 9.2e9 USD"))?;
@@ -273,13 +273,13 @@ pub fn carve(message: &proto::BudgetsCarveRequest, by: Principal) -> Result<Allo
     })
 }
 
-pub fn return_slice(
+pub fn return_allocation(
     message: &proto::BudgetsReturnRequest,
     by: Principal,
-) -> Result<ReturnSlice, ValidationError> {
+) -> Result<ReturnAllocation, ValidationError> {
     let (account, justification, payload) = about_account("return", &message.scope, &message.justification)?;
     let request = required_request(&message.request_id, || payload)?;
-    Ok(ReturnSlice {
+    Ok(ReturnAllocation {
         by,
         account,
         request,
@@ -336,11 +336,11 @@ pub fn account(id: &AccountId, account: &Account, open_holds: u64, now: Timestam
             .map(|state| meter::state(state, now))
             .collect(),
         estimated_nanos: account.estimated.map_or(0, NanoUsd::nanos),
-        carved_nanos: account.carved.map_or(0, NanoUsd::nanos),
-        slice_of: account
-            .slice
+        allocated_nanos: account.allocated.map_or(0, NanoUsd::nanos),
+        allocated_from: account
+            .allocation
             .as_ref()
-            .map_or(String::new(), |slice| slice.of.to_string()),
+            .map_or(String::new(), |allocation| allocation.of.to_string()),
     }
 }
 
@@ -526,8 +526,8 @@ pub fn revoke(
 }
 
 /// Reads an order to take a revoked certificate back in.
-pub fn restore(
-    message: &proto::IdentitiesRestoreRequest,
+pub fn reinstate(
+    message: &proto::IdentitiesReinstateRequest,
     by: Principal,
 ) -> Result<SetRevocation, ValidationError> {
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
@@ -587,8 +587,8 @@ pub fn revoked(mark: &str, revoked: &Revoked) -> proto::RevokedIdentity {
         revoked_at_ns: nanoseconds(revoked.at),
         reason: revoked.reason.clone(),
         two_person: revoked.two_person == Some(true),
-        restore_asked_by: revoked
-            .restore_asked
+        reinstate_requested_by: revoked
+            .reinstate_requested
             .as_ref()
             .map_or(String::new(), |asked| asked.by.clone()),
     }
@@ -693,7 +693,7 @@ pub fn retire_key(
     message: &proto::ClusterRetireKeyRequest,
     by: Principal,
 ) -> Result<RetireKey, ValidationError> {
-    label("key_id", &message.key_id, 1, TICKET_BYTES_MAX)?;
+    label("key_id", &message.key_id, 1, INCIDENT_ID_BYTES_MAX)?;
     justification(&message.justification)?;
     let request = required_request(&message.request_id, || {
         Fingerprint::of("retire_key")

@@ -55,8 +55,8 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
     if resume.is_some() && session_key.is_some() {
         return Err(ValidationError::new("session_key", "must be empty where a session_id is named").into());
     }
-    if resume.is_some() && message.many_runs {
-        return Err(ValidationError::new("many_runs", "must be false where a session_id is named").into());
+    if resume.is_some() && message.shared_session {
+        return Err(ValidationError::new("shared_session", "must be false where a session_id is named").into());
     }
     let software = software(message)?;
     bounded_pairs("metadata", message.metadata.iter())?;
@@ -77,7 +77,7 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
             Some(key) => payload.text(key.as_str()),
             None => payload,
         };
-        match message.many_runs {
+        match message.shared_session {
             true => payload.flag(true),
             false => payload,
         }
@@ -97,7 +97,7 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
             metadata,
             guard,
             session_key,
-            many_runs: message.many_runs.then_some(true),
+            shared_session: message.shared_session.then_some(true),
             software,
         },
         version,

@@ -88,9 +88,9 @@ pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry 
         request_id: entry.request_id.clone(),
         detail: entry.detail.clone(),
         facts: entry.facts().to_vec(),
-        vouched_by: entry.vouched_by.clone(),
+        authenticated_by_node: entry.authenticated_by_node.clone(),
         credential_id: entry.credential_id.clone(),
-        order: entry.order.clone().unwrap_or_default(),
+        signed_command: entry.signed_command.clone().unwrap_or_default(),
     }
 }
 
@@ -134,9 +134,9 @@ pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, ValidationError> {
         chain_id: message.chain_id.clone(),
         detail: message.detail.clone(),
         facts: (!message.facts.is_empty()).then(|| message.facts.clone().into()),
-        vouched_by: message.vouched_by.clone(),
+        authenticated_by_node: message.authenticated_by_node.clone(),
         credential_id: message.credential_id.clone(),
-        order: (!message.order.is_empty()).then(|| message.order.clone()),
+        signed_command: (!message.signed_command.is_empty()).then(|| message.signed_command.clone()),
     })
 }
 

@@ -47,7 +47,7 @@ same! {
         Session = PerSession, Agent = PerAgent, Organization = PerOrganization
     }
     unsettled read_unsettled Unsettled UnsettledPolicy { Charge = Charge, Release = Release }
-    trip_policy read_trip_policy TripPolicy TripPolicy { Behaviour = Behaviour, Seed = Seed, Never = Never }
+    trip_policy read_trip_policy TripPolicy TripPolicy { Behaviour = Behaviour, EveryDenial = EveryDenial, Never = Never }
     pause_scope read_pause_scope PauseScope PauseScope { Session = Session, Call = Call }
     latch_scope read_latch_scope LatchScope LatchScope { Session = Session, Agent = Agent }
     guard_mode read_guard_mode Mode GuardMode { Enforce = Enforce, Observe = Observe }

@@ -100,7 +100,7 @@ settings! {
     max_call = max_call_usd;
     required_guard = required_guard;
     follow_approvals = follow_approvals;
-    many_runs = many_runs;
+    shared_session = shared_session;
     tools = tools;
     types = types;
     allowed_types = allowed_types;

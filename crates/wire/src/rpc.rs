@@ -42,8 +42,8 @@ macro_rules! rpcs {
                 BudgetsGrant          Grant               grant(BudgetsGrantRequest)                       BudgetsGrantResponse          OPERATE         one
                 BudgetsGet            Get                 get(BudgetsGetRequest)                           BudgetsGetResponse            LOOK            one
                 BudgetsList           List                list(BudgetsListRequest)                         BudgetsListResponse           LOOK            one
-                BudgetsCorrect        Correct             correct(BudgetsCorrectRequest)                   BudgetsCorrectResponse        OPERATE         one
-                BudgetsCarve          Carve               carve(BudgetsCarveRequest)                       BudgetsCarveResponse          OPERATE         one
+                BudgetsAdjust        Adjust              adjust(BudgetsAdjustRequest)                   BudgetsAdjustResponse        OPERATE         one
+                BudgetsAllocate          Allocate            allocate(BudgetsAllocateRequest)                       BudgetsAllocateResponse          OPERATE         one
                 BudgetsReturn         Return              r#return(BudgetsReturnRequest)                   BudgetsReturnResponse         OPERATE         one
             }
             "haltgate.admin.v1.Guards" = admin_v1::guards_server::{Guards, GuardsServer}, guards, Urgent {
@@ -83,7 +83,7 @@ macro_rules! rpcs {
             }
             "haltgate.admin.v1.Identities" = admin_v1::identities_server::{Identities, IdentitiesServer}, identities, Urgent {
                 IdentitiesRevoke      Revoke              revoke(IdentitiesRevokeRequest)                  IdentitiesRevokeResponse      RELEASE         one
-                IdentitiesRestore     Restore             restore(IdentitiesRestoreRequest)                IdentitiesRestoreResponse     RELEASE         one
+                IdentitiesReinstate     Reinstate           reinstate(IdentitiesReinstateRequest)                IdentitiesReinstateResponse     RELEASE         one
                 IdentitiesList        List                list(IdentitiesListRequest)                      IdentitiesListResponse        LOOK            one
                 IdentitiesGetAuthorities GetAuthorities   get_authorities(IdentitiesGetAuthoritiesRequest) IdentitiesGetAuthoritiesResponse LOOK         one
                 IdentitiesSetAuthorities SetAuthorities   set_authorities(IdentitiesSetAuthoritiesRequest) IdentitiesSetAuthoritiesResponse CLUSTER_ADMIN one

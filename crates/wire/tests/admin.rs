@@ -29,7 +29,7 @@ fn engage() -> proto::HaltsEngageRequest {
         scope: "org/acme".to_owned(),
         mode: proto::HaltMode::Halt.into(),
         reason: "runaway".to_owned(),
-        ticket: String::new(),
+        incident_id: String::new(),
         ttl_seconds: 0,
         two_person: false,
     }
@@ -51,8 +51,8 @@ fn an_order_to_halt_is_read_or_says_what_is_wrong() {
         (Some("mode"), |engage| engage.mode = 9),
         (Some("reason"), |engage| engage.reason = String::new()),
         (Some("reason"), |engage| engage.reason = "r".repeat(1_025)),
-        (Some("ticket"), |engage| engage.ticket = "t".repeat(257)),
-        (Some("ticket"), |engage| engage.ticket = "INC\n7".to_owned()),
+        (Some("incident_id"), |engage| engage.incident_id = "t".repeat(257)),
+        (Some("incident_id"), |engage| engage.incident_id = "INC\n7".to_owned()),
         (Some("request_id"), |engage| engage.request_id = String::new()),
     ];
     for (field, change) in rows {
@@ -250,12 +250,12 @@ fn a_halt_keeps_the_epoch_of_its_first_engagement() {
         by: "b".to_owned(),
         at: Timestamp::from_nanos(at),
         epoch,
-        ticket: String::new(),
+        incident_id: String::new(),
     };
     let halt = Halt {
         engaged: true,
         reason: "r".to_owned(),
-        ticket: "t".to_owned(),
+        incident_id: "t".to_owned(),
         by: "b".to_owned(),
         at: Timestamp::from_nanos(30),
         epoch: 6,
@@ -268,7 +268,7 @@ fn a_halt_keeps_the_epoch_of_its_first_engagement() {
         mode: HaltMode::Halt,
         until: None,
         two_person: false,
-        release_asked: None,
+        release_requested: None,
         drains: false,
         provider: None,
     };

@@ -47,9 +47,9 @@ fn every_test() -> Vec<Predicate> {
         Test::NotEquals(Scalar::Null),
         Test::OneOf(vec![Scalar::Bool(true), Scalar::Number(number("-2.5e3"))]),
         Test::NoneOf(vec![Scalar::Text(String::new())]),
-        Test::Less(number("1")),
+        Test::LessThan(number("1")),
         Test::AtMost(number("0.1")),
-        Test::More(number("100")),
+        Test::GreaterThan(number("100")),
         Test::AtLeast(number("100.0")),
         Test::Matches(pattern("eu-*")),
         Test::NotMatches(pattern("*")),
@@ -72,7 +72,7 @@ fn rules() -> Vec<Rule> {
             tags: vec![TagTest {
                 key: "env".to_owned(),
                 pattern: pattern("prod*"),
-                or_absent: true,
+                match_if_missing: true,
             }],
             when: every_test(),
             ..rule("deny", Effect::Deny { trips: true })
@@ -106,7 +106,7 @@ fn full() -> Guard {
         hitl: HitlRule::OnThreshold(percent(20)),
         hold_ttl: DurationNs::from_secs(30),
         unsettled: Unsettled::Release,
-        trip_policy: TripPolicy::Seed,
+        trip_policy: TripPolicy::EveryDenial,
         default_cost: NanoUsd::ZERO,
         settle_at_least_hold: true,
         require_params: true,
@@ -145,13 +145,13 @@ fn full() -> Guard {
             result_aware: false,
             polling_tools: vec![tool("poll.*")],
             loops: Some(decision::Loops {
-                warnings: 1,
+                warnings_before_trip: 1,
                 repeats: Some(5),
-                known: Some(9),
-                changing: Some(30),
-                polling: Some(40),
-                unreported: Some(20),
-                failures_ahead: None,
+                max_repeats_same_result: Some(9),
+                max_repeats_any_result: Some(30),
+                max_polling_repeats: Some(40),
+                unreported_streak_threshold: Some(20),
+                failure_excess_threshold: None,
             }),
         },
         max_tokens: Some(1_000_000),
@@ -186,7 +186,7 @@ fn full() -> Guard {
         max_call: Some(usd(5)),
         required_guard: GuardId::parse("root").ok(),
         follow_approvals: Some(false),
-        many_runs: Some(false),
+        shared_session: Some(false),
         // These are in `settings.rs`.
         tools: None,
         types: None,
@@ -247,11 +247,11 @@ fn keys_that_a_file_leaves_out_are_the_shipped_guards() {
     assert_eq!(read("breakers = { storm_calls = 0 }").breakers.storm, None);
     assert_eq!(read("allowed_tools = []").allowed_tools, Some(Vec::new()));
     let rule = "[[rules]]\nid = \"big\"\neffect = \"ask\"\n\
-                when = [{ path = [\"amount\"], op = \"more\", values = [\"100\"] }]";
+                when = [{ path = [\"amount\"], op = \"greater_than\", values = [\"100\"] }]";
     let big = Rule {
         when: vec![Predicate {
             path: vec!["amount".to_owned()],
-            test: Test::More(number("100")),
+            test: Test::GreaterThan(number("100")),
         }],
         ..Rule::new(RuleId::parse("big").unwrap(), Effect::Ask)
     };
@@ -498,8 +498,8 @@ fn each_op_takes_its_own_values() {
         (Op::NotEquals, &["{\"a\":1}"]),
         (Op::OneOf, &[]),
         (Op::NoneOf, &["1", "x"]),
-        (Op::Less, &["\"1\""]),
-        (Op::More, &["NaN"]),
+        (Op::LessThan, &["\"1\""]),
+        (Op::GreaterThan, &["NaN"]),
         (Op::AtLeast, &["1e"]),
         (Op::Matches, &[""]),
         (Op::LongerThan, &["-1"]),
@@ -554,7 +554,7 @@ fn tag(key: &str, matches: &str) -> proto::TagTest {
     proto::TagTest {
         key: key.to_owned(),
         matches: matches.to_owned(),
-        or_absent: false,
+        match_if_missing: false,
     }
 }
 

@@ -140,7 +140,7 @@ fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
                 it.protocol_version = text("1.0.1")
             }),
             ("session_key", Other, |it| it.session_key = text("run")),
-            ("many_runs", Other, |it| it.many_runs = true),
+            ("shared_session", Other, |it| it.shared_session = true),
         ],
     );
 
@@ -329,21 +329,21 @@ fn meter(amount: i64) -> admin::Meter {
 }
 
 fn of_slices(left: &mut BTreeMap<String, BTreeSet<String>>) {
-    let first = admin::BudgetsCarveRequest {
+    let first = admin::BudgetsAllocateRequest {
         request_id: text("r"),
         scope: text("org/acme"),
         guard_id: text("a"),
         amount_nanos: 1,
         justification: text("so"),
     };
-    let rows: [Row<admin::BudgetsCarveRequest>; 4] = [
+    let rows: [Row<admin::BudgetsAllocateRequest>; 4] = [
         ("scope", Other, |it| it.scope = text("org/globex")),
         ("guard_id", Other, |it| it.guard_id = text("b")),
         ("amount_nanos", Other, |it| it.amount_nanos = 2),
         ("justification", Other, |it| it.justification = text("other")),
     ];
-    let request = |message: &_| wire::admin::carve(message, by()).unwrap().request;
-    look(left, "BudgetsCarveRequest", &first, request, &rows);
+    let request = |message: &_| wire::admin::allocate(message, by()).unwrap().request;
+    look(left, "BudgetsAllocateRequest", &first, request, &rows);
     let first = admin::BudgetsReturnRequest {
         request_id: text("r"),
         scope: text("org/acme/guard/a"),
@@ -353,7 +353,7 @@ fn of_slices(left: &mut BTreeMap<String, BTreeSet<String>>) {
         ("scope", Other, |it| it.scope = text("org/acme/guard/b")),
         ("justification", Other, |it| it.justification = text("other")),
     ];
-    let request = |message: &_| wire::admin::return_slice(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::return_allocation(message, by()).unwrap().request;
     look(left, "BudgetsReturnRequest", &first, request, &rows);
 }
 
@@ -407,16 +407,16 @@ fn of_money(left: &mut BTreeMap<String, BTreeSet<String>>) {
         ],
     );
 
-    let first = admin::BudgetsCorrectRequest {
+    let first = admin::BudgetsAdjustRequest {
         request_id: text("r"),
         scope: text("org/acme"),
         amount_nanos: 1,
         justification: text("so"),
     };
-    let request = |message: &_| wire::admin::correct_budget(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::adjust_budget(message, by()).unwrap().request;
     look(
         left,
-        "BudgetsCorrectRequest",
+        "BudgetsAdjustRequest",
         &first,
         request,
         &[
@@ -489,7 +489,7 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
             ("scope", Other, |it| it.scope = text("global")),
             ("mode", Other, |it| it.mode = admin::HaltMode::Pause.into()),
             ("reason", Other, |it| it.reason = text("other")),
-            ("ticket", Other, |it| it.ticket = text("other")),
+            ("incident_id", Other, |it| it.incident_id = text("other")),
             ("ttl_seconds", Other, |it| it.ttl_seconds = 1),
             ("two_person", Other, |it| it.two_person = true),
         ],
@@ -499,7 +499,7 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
         scope: text("org/acme"),
         justification: text("so"),
-        ticket: String::new(),
+        incident_id: String::new(),
     };
     let request = |message: &_| wire::admin::release(message, by()).unwrap().request;
     look(
@@ -510,7 +510,7 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         &[
             ("scope", Other, |it| it.scope = text("global")),
             ("justification", Other, |it| it.justification = text("other")),
-            ("ticket", Other, |it| it.ticket = text("other")),
+            ("incident_id", Other, |it| it.incident_id = text("other")),
         ],
     );
 
@@ -533,15 +533,15 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         ],
     );
 
-    let back = admin::IdentitiesRestoreRequest {
+    let back = admin::IdentitiesReinstateRequest {
         request_id: text("r"),
         identity: text("org/acme/agent/a"),
         justification: text("so"),
     };
-    let request = |message: &_| wire::admin::restore(message, by()).unwrap().request;
+    let request = |message: &_| wire::admin::reinstate(message, by()).unwrap().request;
     look(
         left,
-        "IdentitiesRestoreRequest",
+        "IdentitiesReinstateRequest",
         &back,
         request,
         &[
@@ -572,7 +572,7 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         request,
         &[
             ("authorities", Other, |it| {
-                it.authorities.as_mut().unwrap().require_signed_orders = false
+                it.authorities.as_mut().unwrap().require_signed_commands = false
             }),
             ("justification", Other, |it| it.justification = text("other")),
         ],
@@ -657,13 +657,13 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
     let first = admin::ApprovalsDecideRequest {
         request_id: text("r"),
         approval_id: text("apr_1"),
-        ruling: admin::Ruling::Approve.into(),
+        decision: admin::ApprovalDecision::Approve.into(),
         info_digest: vec![1; 32],
         ..Default::default()
     };
     let request = |message: &_| wire::admin::approval::decide(message, by()).unwrap().request;
     fn modified(it: &mut admin::ApprovalsDecideRequest, nonce: u64, params_json: &[u8]) {
-        it.ruling = admin::Ruling::Modify.into();
+        it.decision = admin::ApprovalDecision::Modify.into();
         it.successor = Some(proto::Successor {
             call_number: 2,
             nonce,
@@ -678,14 +678,14 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         request,
         &[
             ("approval_id", Other, |it| it.approval_id = text("apr_2")),
-            ("ruling", Other, |it| it.ruling = admin::Ruling::Reject.into()),
+            ("decision", Other, |it| it.decision = admin::ApprovalDecision::Reject.into()),
             ("info_digest", Other, |it| it.info_digest = vec![2; 32]),
             ("note", Other, |it| it.note = text("other")),
             ("successor", Other, |it| modified(it, 1, b"{}")),
             ("successor", Other, |it| modified(it, 2, b"{}")),
             ("successor", Other, |it| modified(it, 1, b"{\"a\":1}")),
             // Looked at before anything is proposed.
-            ("unseen", Same, |it| it.unseen = true),
+            ("without_params", Same, |it| it.without_params = true),
         ],
     );
 }

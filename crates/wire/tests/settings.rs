@@ -31,7 +31,7 @@ fn base() -> Map<String, Value> {
         "hitl_mode": "on_budget_threshold", "hitl_budget_threshold": 0.1,
         "breakers": {
             "storm_calls": 5, "storm_window": 40, "cycle_longest": 3, "cycle_rounds": 4,
-            "error_outcomes": 30, "error_ratio": 0.9, "loop_repeats": 7, "known_calls": 32,
+            "error_outcomes": 30, "error_ratio": 0.9, "loop_repeats": 7, "max_repeats_same_result": 32,
         },
     });
     base.as_object().unwrap().clone()
@@ -47,7 +47,7 @@ fn values(key: &str) -> (Together, Value) {
         "required_guard" => (Own, json!(["", "root", "other"])),
         "agents" => (Own, json!([[], ["bot-1"], ["bot-*"]])),
         "default_tokens" => (Tighter, json!([0, 10, 500])),
-        "follow_approvals" | "many_runs" => (Tighter, json!([null, true, false])),
+        "follow_approvals" | "shared_session" => (Tighter, json!([null, true, false])),
         "budget_usd" => (Own, json!([0.0, 1.0, 2.0])),
         "budget_scope" => (Own, json!(["per_session", "per_agent", "per_organization"])),
         "mode" => (Own, json!(["enforce", "observe"])),
@@ -58,7 +58,7 @@ fn values(key: &str) -> (Together, Value) {
         "rules" => {
             let given = json!({
                 "labels": [{ "label": "l", "at_least": 2 }], "sinks": ["write"], "types": ["t"],
-                "radius_at_least": "critical", "irreversible": true,
+                "blast_radius_at_least": "critical", "irreversible": true,
             });
             let whole = json!({
                 "id": "a", "effect": "note", "signals": ["sql.*"], "expr": "args.a > 1", "given": given,
@@ -68,10 +68,10 @@ fn values(key: &str) -> (Together, Value) {
         }
         "tools" => {
             let inspect =
-                json!({ "path": ["q"], "as": "sql", "known": ["f"], "dialect": "mysql", "optional": true });
+                json!({ "path": ["q"], "as": "sql", "allowlist": ["f"], "dialect": "mysql", "optional": true });
             let row = json!({
-                "tool": "a", "type": "t", "operation": "o", "target": ["x"], "reads": ["l"], "sinks": ["spend"],
-                "radius": "limited", "irreversible": true, "level": 2, "inspect": [inspect], "read_only": true,
+                "tool": "a", "type": "t", "operation": "o", "target": ["x"], "adds_labels": ["l"], "sinks": ["spend"],
+                "blast_radius": "limited", "irreversible": true, "level": 2, "inspect": [inspect], "read_only": true,
             });
             (Own, json!([[], [{ "tool": "a" }], [row]]))
         }
@@ -97,7 +97,7 @@ fn values(key: &str) -> (Together, Value) {
             json!(["on_deny", "never", "on_budget_threshold", "always"]),
         ),
         "unsettled_policy" => (Tighter, json!(["release", "charge"])),
-        "trip_policy" => (Tighter, json!(["never", "behaviour", "seed"])),
+        "trip_policy" => (Tighter, json!(["never", "behaviour", "every_denial"])),
         "pause_scope" => (Tighter, json!(["call", "session"])),
         "latch_scope" => (Tighter, json!(["session", "agent"])),
         "on_deny_rules" => (Tighter, json!([["R5", "R6"], ["R6"], []])),
@@ -110,7 +110,7 @@ fn values(key: &str) -> (Together, Value) {
         }
         "breakers.loop_repeats" => (Tighter, json!([0, 7, 5, 3])),
         // The circuit opens after fewer of them.
-        "breakers.warnings" => (Tighter, json!([3, 2, 1, 0])),
+        "breakers.warnings_before_trip" => (Tighter, json!([3, 2, 1, 0])),
         "breakers.storm_window" => (Tighter, json!([10, 20, 30])),
         "breakers.storm_successes" => (Tighter, json!([1, 2, 3])),
         "breakers.cycle_longest" => (Tighter, json!([0, 2, 3, 4])),
@@ -224,16 +224,16 @@ fn no_guard_of_a_path_loosens_another() {
 
 /// The field that is named | a guard's file.
 const REFUSED: &str = r#"
-tools[0].tool | tools = [{ reads = ["a"] }]
+tools[0].tool | tools = [{ adds_labels = ["a"] }]
 tools[1].sinks | tools = [{ tool = "a" }, { tool = "b", sinks = ["mail"] }]
-tools[0].radius | tools = [{ tool = "a", radius = "huge" }]
+tools[0].blast_radius | tools = [{ tool = "a", blast_radius = "huge" }]
 tools[0].level | tools = [{ tool = "a", level = 17 }]
-tools[0].reads | tools = [{ tool = "a", reads = ["two words"] }]
+tools[0].adds_labels | tools = [{ tool = "a", adds_labels = ["two words"] }]
 tools[0].inspect[0].as | tools = [{ tool = "a", inspect = [{ path = ["a"] }] }]
 tools[0].inspect[0].path | tools = [{ tool = "a", inspect = [{ as = "sql" }] }]
 tools[0].inspect[0].dialect | tools = [{ tool = "a", inspect = [{ path = ["a"], as = "url", dialect = "mysql" }] }]
-tools[0].inspect[0].known | tools = [{ tool = "a", inspect = [{ path = ["a"], as = "url", known = ["https://a.example"] }] }]
-tools[0].inspect[0].known | tools = [{ tool = "a", inspect = [{ path = ["a"], as = "url", known = ["10.0.*"] }] }]
+tools[0].inspect[0].allowlist | tools = [{ tool = "a", inspect = [{ path = ["a"], as = "url", allowlist = ["https://a.example"] }] }]
+tools[0].inspect[0].allowlist | tools = [{ tool = "a", inspect = [{ path = ["a"], as = "url", allowlist = ["10.0.*"] }] }]
 types[0].type | types = [{ operations = ["a"] }]
 policy_keys | policy_keys = ["0000000000000000000000000000000000000000000000000000000000000000"]
 rules[0].signals[1] | rules = [{ id = "a", signals = ["sql.*", "shel.*"] }]

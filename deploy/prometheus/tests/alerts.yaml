@@ -2,13 +2,13 @@
 rule_files: [../alerts.yaml]
 evaluation_interval: 1m
 tests:
-  - name: HaltgateNotWatched
+  - name: HaltgateMetricsAbsent
     interval: 1m
     input_series:
       - {series: 'up{job="haltgate"}', values: 0x20 _x20}
     promql_expr_test:
-      - {expr: 'count(ALERTS{alertname="HaltgateNotWatched",alertstate="firing"})', eval_time: 20m, exp_samples: []}
-      - {expr: 'count(ALERTS{alertname="HaltgateNotWatched",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+      - {expr: 'count(ALERTS{alertname="HaltgateMetricsAbsent",alertstate="firing"})', eval_time: 20m, exp_samples: []}
+      - {expr: 'count(ALERTS{alertname="HaltgateMetricsAbsent",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
   # One node of the good cluster decides.
   - name: HaltgateNoVerdicts
     interval: 1m
@@ -26,13 +26,13 @@ tests:
     interval: 1m
     input_series:
       - {series: 'haltgate_verdicts_total{cluster="bad"}', values: 0+1000x90}
-      - {series: 'haltgate_unavailable_total{why="no_leader",cluster="bad"}', values: 0+10x90}
+      - {series: 'haltgate_unavailable_total{reason="no_leader",cluster="bad"}', values: 0+10x90}
       - {series: 'haltgate_verdicts_total{cluster="good"}', values: 0+1000x90}
-      - {series: 'haltgate_unavailable_total{why="no_leader",cluster="good"}', values: 0+5x90}
+      - {series: 'haltgate_unavailable_total{reason="no_leader",cluster="good"}', values: 0+5x90}
       - {series: 'haltgate_verdicts_total{cluster="worse-now"}', values: 0+1000x90}
-      - {series: 'haltgate_unavailable_total{why="lost",cluster="worse-now"}', values: 0+5x80 410+10x9}
+      - {series: 'haltgate_unavailable_total{reason="lost",cluster="worse-now"}', values: 0+5x80 410+10x9}
       - {series: 'haltgate_verdicts_total{cluster="better-now"}', values: 0+1000x90}
-      - {series: 'haltgate_unavailable_total{why="lost",cluster="better-now"}', values: 0+10x80 805+5x9}
+      - {series: 'haltgate_unavailable_total{reason="lost",cluster="better-now"}', values: 0+10x80 805+5x9}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCallsUnanswered",alertstate="firing"})', eval_time: 90m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateVerdictsTooLate
@@ -71,13 +71,13 @@ tests:
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateVerdictsSlow",alertstate="firing"})', eval_time: 45m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # Nine times, and seven.
-  - name: HaltgateLeaderRestless
+  - name: HaltgateFrequentLeaderChanges
     interval: 1m
     input_series:
       - {series: 'haltgate_raft_leader_changes_total{cluster="bad"}', values: 0x10 1+1x8 9x10}
       - {series: 'haltgate_raft_leader_changes_total{cluster="good"}', values: 0x10 1+1x6 7x12}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateLeaderRestless",alertstate="firing"})', eval_time: 30m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateFrequentLeaderChanges",alertstate="firing"})', eval_time: 30m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateNodeDown
     interval: 1m
     input_series:
@@ -96,7 +96,7 @@ tests:
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateNodeNotReady",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # The good one's third node came back in time.
-  - name: HaltgateNoMargin
+  - name: HaltgateQuorumAtRisk
     interval: 1m
     input_series:
       - {series: 'haltgate_raft_has_leader{instance="1",cluster="bad"}', values: 1x20}
@@ -112,16 +112,16 @@ tests:
       - {series: 'haltgate_raft_has_leader{cluster="small"}', values: 1x20}
       - {series: 'haltgate_raft_members{kind="voter",cluster="small"}', values: 2x20}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateNoMargin",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}, {labels: '{cluster="worse"}', value: 1}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateQuorumAtRisk",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}, {labels: '{cluster="worse"}', value: 1}]}
   - name: HaltgateNodeDiverged
     interval: 1m
     input_series:
-      - {series: 'haltgate_out_of_service{why="diverged",cluster="bad"}', values: 1x9}
-      - {series: 'haltgate_out_of_service{why="removed",cluster="good"}', values: 1x9}
+      - {series: 'haltgate_out_of_service{reason="diverged",cluster="bad"}', values: 1x9}
+      - {series: 'haltgate_out_of_service{reason="removed",cluster="good"}', values: 1x9}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateNodeDiverged",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # A node that does not answer is known all the same.
-  - name: HaltgateNodeNotWatched
+  - name: HaltgateNodeMetricsAbsent
     interval: 1m
     input_series:
       - {series: 'haltgate_raft_members{kind="voter",cluster="bad"}', values: 3x20}
@@ -133,7 +133,7 @@ tests:
       - {series: 'up{job="haltgate",instance="2",cluster="good"}', values: 1x20}
       - {series: 'up{job="haltgate",instance="3",cluster="good"}', values: 0x20}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateNodeNotWatched",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateNodeMetricsAbsent",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # The bad one's second node hung before the halt. The good one's third is new, its fourth has another cluster's data.
   - name: HaltgateHaltNotConfirmed
     interval: 1m
@@ -194,17 +194,17 @@ tests:
   - name: HaltgateDiskFull
     interval: 1m
     input_series:
-      - {series: 'haltgate_storage_short{cluster="bad"}', values: 1x9}
-      - {series: 'haltgate_storage_short{cluster="good"}', values: 0x9}
+      - {series: 'haltgate_disk_space_low{cluster="bad"}', values: 1x9}
+      - {series: 'haltgate_disk_space_low{cluster="good"}', values: 0x9}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateDiskFull",alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateDiskNearlyFull
     interval: 1m
     input_series:
       - {series: 'haltgate_disk_free_bytes{cluster="bad"}', values: 2900x20}
-      - {series: 'haltgate_disk_wanted_bytes{cluster="bad"}', values: 2000x20}
+      - {series: 'haltgate_disk_min_free_bytes{cluster="bad"}', values: 2000x20}
       - {series: 'haltgate_disk_free_bytes{cluster="good"}', values: 3100x20}
-      - {series: 'haltgate_disk_wanted_bytes{cluster="good"}', values: 2000x20}
+      - {series: 'haltgate_disk_min_free_bytes{cluster="good"}', values: 2000x20}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateDiskNearlyFull",alertstate="firing"})', eval_time: 15m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateWritesStall
@@ -223,7 +223,7 @@ tests:
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateSnapshotsFail",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # The good one signs a minute later.
-  - name: HaltgateRecordUnsigned
+  - name: HaltgateAuditLogUnsigned
     interval: 1m
     input_series:
       - {series: 'haltgate_audit_sequence{cluster="bad"}', values: 0+50x30}
@@ -231,19 +231,19 @@ tests:
       - {series: 'haltgate_audit_sequence{cluster="good"}', values: 0+50x30}
       - {series: 'haltgate_audit_sealed_sequence{cluster="good"}', values: -60+50x30}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateRecordUnsigned",alertstate="firing"})', eval_time: 30m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateAuditLogUnsigned",alertstate="firing"})', eval_time: 30m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateHandshakesFail
     interval: 1m
     input_series:
-      - {series: 'haltgate_handshake_failures_total{port="clients",why="tls",cluster="bad"}', values: 0+65x20}
-      - {series: 'haltgate_handshake_failures_total{port="clients",why="tls",cluster="good"}', values: 0+55x20}
+      - {series: 'haltgate_handshake_failures_total{port="clients",reason="tls",cluster="bad"}', values: 0+65x20}
+      - {series: 'haltgate_handshake_failures_total{port="clients",reason="tls",cluster="good"}', values: 0+55x20}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateHandshakesFail",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateIdentitiesRefused
     interval: 1m
     input_series:
-      - {series: 'haltgate_refused_identities_total{why="key",cluster="bad"}', values: 0+65x20}
-      - {series: 'haltgate_refused_identities_total{why="key",cluster="good"}', values: 0+55x20}
+      - {series: 'haltgate_auth_failures_total{reason="key",cluster="bad"}', values: 0+65x20}
+      - {series: 'haltgate_auth_failures_total{reason="key",cluster="good"}', values: 0+55x20}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateIdentitiesRefused",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateClockWrong
@@ -272,8 +272,8 @@ tests:
   - name: HaltgateCostsNotBooked
     interval: 1m
     input_series:
-      - {series: 'haltgate_not_booked_usd_total{cluster="bad"}', values: 0x10 0.01x20}
-      - {series: 'haltgate_not_booked_usd_total{cluster="good"}', values: 40x30}
+      - {series: 'haltgate_uncharged_usd_total{cluster="bad"}', values: 0x10 0.01x20}
+      - {series: 'haltgate_uncharged_usd_total{cluster="good"}', values: 40x30}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCostsNotBooked",alertstate="firing"})', eval_time: 30m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateCallsNotReported

@@ -9,13 +9,13 @@ tests:
     interval: 10m
     input_series:
       - {series: 'haltgate_verdicts_total{cluster="bad"}', values: 0+10000x144}
-      - {series: 'haltgate_unavailable_total{why="lost",cluster="bad"}', values: 0+30x144}
+      - {series: 'haltgate_unavailable_total{reason="lost",cluster="bad"}', values: 0+30x144}
       - {series: 'haltgate_verdicts_total{cluster="good"}', values: 0+10000x144}
-      - {series: 'haltgate_unavailable_total{why="lost",cluster="good"}', values: 0x138 5000x6}
+      - {series: 'haltgate_unavailable_total{reason="lost",cluster="good"}', values: 0x138 5000x6}
       - {series: 'haltgate_verdicts_total{cluster="worse-now"}', values: 0+10000x144}
-      - {series: 'haltgate_unavailable_total{why="lost",cluster="worse-now"}', values: 0+10x120 1220+20x23}
+      - {series: 'haltgate_unavailable_total{reason="lost",cluster="worse-now"}', values: 0+10x120 1220+20x23}
       - {series: 'haltgate_verdicts_total{cluster="better-now"}', values: 0+10000x144}
-      - {series: 'haltgate_unavailable_total{why="lost",cluster="better-now"}', values: 0+30x120 3610+10x23}
+      - {series: 'haltgate_unavailable_total{reason="lost",cluster="better-now"}', values: 0+30x120 3610+10x23}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCallsOftenUnanswered",alertstate="firing"})', eval_time: 1d, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   - name: HaltgateVersionsDiffer
@@ -27,22 +27,22 @@ tests:
       - {series: 'haltgate_build_info{version="1.1.0",instance="2",cluster="good"}', values: 1x150}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateVersionsDiffer",alertstate="firing"})', eval_time: 25h, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  - name: HaltgateLearnerWaits
+  - name: HaltgateLearnerNotPromoted
     interval: 10m
     input_series:
       - {series: 'haltgate_raft_members{kind="learner",cluster="bad"}', values: 1x9}
       - {series: 'haltgate_raft_members{kind="learner",cluster="good"}', values: 1x3 0x6}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateLearnerWaits",alertstate="firing"})', eval_time: 90m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
-  - name: HaltgateRecordIncomplete
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateLearnerNotPromoted",alertstate="firing"})', eval_time: 90m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  - name: HaltgateAuditLogIncomplete
     interval: 10m
     input_series:
       - {series: 'haltgate_audit_missing_entries{cluster="bad"}', values: 1x9}
       - {series: 'haltgate_audit_missing_entries{cluster="good"}', values: 5000x3 0x6}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateRecordIncomplete",alertstate="firing"})', eval_time: 90m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateAuditLogIncomplete",alertstate="firing"})', eval_time: 90m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # Tests begin at second 0; a week has 604,800.
-  - name: HaltgateCertificateEnds
+  - name: HaltgateCertificateExpiring
     interval: 10m
     input_series:
       - {series: 'haltgate_certificate_expiry_seconds{cluster="bad"}', values: 600000x6}
@@ -50,8 +50,8 @@ tests:
       - {series: 'haltgate_certificate_expiry_seconds{cluster="worse"}', values: 1x6}
       - {series: 'haltgate_certificate_expiry_seconds{cluster="starting"}', values: 0x6}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCertificateEnds",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}, {labels: '{cluster="worse"}', value: 1}]}
-  - name: HaltgateCertificateEndsToday
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCertificateExpiring",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}, {labels: '{cluster="worse"}', value: 1}]}
+  - name: HaltgateCertificateExpiresToday
     interval: 10m
     input_series:
       - {series: 'haltgate_certificate_expiry_seconds{cluster="bad"}', values: 80000x6}
@@ -59,12 +59,12 @@ tests:
       - {series: 'haltgate_certificate_expiry_seconds{cluster="worse"}', values: 1x6}
       - {series: 'haltgate_certificate_expiry_seconds{cluster="starting"}', values: 0x6}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCertificateEndsToday",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}, {labels: '{cluster="worse"}', value: 1}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCertificateExpiresToday",alertstate="firing"})', eval_time: 1h, exp_samples: [{labels: '{cluster="bad"}', value: 1}, {labels: '{cluster="worse"}', value: 1}]}
   # An old one is not told again.
-  - name: HaltgateCertificateIgnored
+  - name: HaltgateCertificateReloadFailed
     interval: 10m
     input_series:
       - {series: 'haltgate_certificate_reloads_total{outcome="ignored",cluster="bad"}', values: _x10 1x2}
       - {series: 'haltgate_certificate_reloads_total{outcome="ignored",cluster="good"}', values: 1x12}
     promql_expr_test:
-      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCertificateIgnored",alertstate="firing"})', eval_time: 2h, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateCertificateReloadFailed",alertstate="firing"})', eval_time: 2h, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}

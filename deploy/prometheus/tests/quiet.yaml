@@ -30,6 +30,6 @@ tests:
       - {series: 'haltgate_audit_sealed_sequence{instance="1"}', values: 99+1x240}
       - {series: 'haltgate_verdicts_total{instance="1",verdict="ALLOW",reason="within_thresholds"}', values: 1+1x240}
       - {series: 'haltgate_verdicts_total{instance="1",verdict="DENY",reason="budget_exhausted"}', values: 1+1x240}
-      - {series: 'haltgate_unavailable_total{instance="2",why="no_leader"}', values: 1x118 4x120}
+      - {series: 'haltgate_unavailable_total{instance="2",reason="no_leader"}', values: 1x118 4x120}
     promql_expr_test:
       - {expr: 'count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1h]))', eval_time: 1h, exp_samples: []}

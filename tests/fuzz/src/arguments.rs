@@ -17,7 +17,7 @@ static INSPECTIONS: LazyLock<BTreeMap<Kind, Vec<Inspect>>> = LazyLock::new(|| {
         let inspect = |&dialect| Inspect {
             path: vec!["it".to_owned()],
             kind,
-            known: known.split(", ").map(|it| Pattern::parse(it).unwrap()).collect(),
+            allowlist: known.split(", ").map(|it| Pattern::parse(it).unwrap()).collect(),
             dialect,
             optional: false,
         };

@@ -135,7 +135,7 @@ async fn found(node: Node, names: Vec<String>) {
         by: Principal::of_cluster("cluster/admin/sim"),
         members: names.iter().map(|name| member(name)).collect(),
         default_guard: Guard::default(),
-        unfunded_organizations: false,
+        allow_unbudgeted_organizations: false,
         authorities: None,
     };
     loop {

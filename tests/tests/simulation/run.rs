@@ -47,7 +47,7 @@ impl Run {
         let snapshot_every = [20, 60, 500][rng.random_range(0..3)];
         let options = Options {
             snapshot_every,
-            log_kept: snapshot_every / 2,
+            retained_entries: snapshot_every / 2,
             entry_bytes: 1 << rng.random_range(10..=18),
             ..Options::default()
         };
@@ -231,7 +231,7 @@ fn at_rest(sim: &Sim) -> Result<Vec<Node>, String> {
     let leader = sim.leader().ok_or("nobody leads")?;
     let nodes = sim.shared.nodes();
     let (status, chain) = (nodes[&leader].status(), nodes[&leader].reader().chain());
-    if status.changing {
+    if status.membership_changing {
         return Err("a change of members is half-way".to_owned());
     }
     if chain

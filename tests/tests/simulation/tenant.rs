@@ -180,7 +180,7 @@ fn registration(
         metadata: BTreeMap::new(),
         guard: None,
         session_key: None,
-        many_runs: None,
+        shared_session: None,
         software: None,
     })
 }
@@ -260,7 +260,7 @@ pub async fn operator(mut asker: Asker) -> SimResult {
             by: by.clone(),
             scope: scope.clone(),
             reason: "drill".to_owned(),
-            ticket: String::new(),
+            incident_id: String::new(),
             request: request(&mut asker)?,
             mode: HaltMode::Halt,
             ttl: None,
@@ -273,7 +273,7 @@ pub async fn operator(mut asker: Asker) -> SimResult {
             scope: scope.clone(),
             justification: "drill over".to_owned(),
             request: request(&mut asker)?,
-            ticket: String::new(),
+            incident_id: String::new(),
         });
         asker.ask(&release, TROUBLE).await;
     }

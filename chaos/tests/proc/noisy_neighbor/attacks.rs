@@ -336,7 +336,7 @@ fn large(number: u64) -> String {
 
 /// The largest calls by a key, each over a connection of its own.
 pub async fn http(cluster: Arc<Cluster>, node: usize) {
-    let issued = cluster.json("hostile", &["key", "issue", "org/acme/agent/bot-1"]);
+    let issued = cluster.json("hostile", &["api-key", "issue", "org/acme/agent/bot-1"]);
     let key = format!("Bearer {}", issued["key"].as_str().expect("a key"));
     let way = HttpClient::new(Some(&cluster.credentials("agent").ca), true).expect("the authority");
     let ask = |number| {

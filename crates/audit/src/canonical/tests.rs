@@ -99,10 +99,10 @@ fn canonical_bytes_are_golden() {
 #[test]
 fn a_field_after_116_leaves_bytes_only_where_it_is_set() {
     let vouched = Entry {
-        vouched_by: "n2".into(),
+        authenticated_by_node: "n2".into(),
         credential_id: "k1".into(),
         facts: None,
-        order: Some("o".into()),
+        signed_command: Some("o".into()),
         ..golden()
     };
     assert_eq!(

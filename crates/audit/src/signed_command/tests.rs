@@ -24,8 +24,8 @@ fn what_is_signed_is_golden_and_each_kind_of_key_signs() {
     let statement = Statement {
         cluster: "c1".into(),
         by: "cluster/admin/ada".into(),
-        at: Timestamp::from_nanos(1_798_223_265_000_000_000),
-        order: order.with("scope", "global").with("ticket", ""),
+        at: Timestamp::from_nanos(1_798_311_629_000_000_000),
+        order: order.with("scope", "global").with("incident_id", ""),
     };
     assert_eq!(authorities().order().to_string(), AUTHORITIES);
     for text in PROOFS {
@@ -67,7 +67,7 @@ fn who_need_not_sign_is_a_person_or_a_role() {
     ];
     for (name, is_good) in rows {
         let row = TrustStore {
-            unsigned: vec![name.into()],
+            signing_exempt: vec![name.into()],
             ..authorities()
         };
         assert_eq!(row.check_form().is_ok(), is_good, "{name}");

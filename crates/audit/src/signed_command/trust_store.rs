@@ -14,7 +14,7 @@ use crate::crypto::signer::verifies;
 /// The authorities' certificates together: a dozen usual ones, and an order that names them stays among the small commands.
 pub const AUTHORITIES_BYTES_MAX: usize = 16 << 10;
 /// Names of people who need not sign; one with `*` stands for many.
-pub const UNSIGNED_MAX: usize = 32;
+pub const SIGNING_EXEMPT_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 256;
 /// A certificate opens a link, the link a session, and the session orders.
 const SIGNED_MAX: usize = 3;
@@ -43,7 +43,7 @@ decision::stored! {
         /// An order that is not signed is refused.
         2 required: bool,
         /// But of these people, who come through a provider or Slack: a name, or the beginning of names and `*`.
-        3 unsigned: Vec<String>,
+        3 signing_exempt: Vec<String>,
     }
 }
 
@@ -53,7 +53,7 @@ pub enum SignatureError {
     #[error("its certificate cannot be read, or is too large")]
     Unreadable,
     #[error(
-        "its certificate is of none of the cluster's authorities, or not valid then: see `haltgate authorities show`"
+        "its certificate is of none of the cluster's authorities, or not valid then: see `haltgate command-signing show`"
     )]
     Untrusted,
     #[error("its certificate is somebody else's")]
@@ -82,9 +82,9 @@ impl TrustStore {
             let whole = name.strip_suffix('*').map(|start| format!("{start}x"));
             is_short(name) && super::person(whole.as_ref().unwrap_or(name)).is_some()
         };
-        if self.unsigned.len() > UNSIGNED_MAX || !self.unsigned.iter().all(is_named) {
+        if self.signing_exempt.len() > SIGNING_EXEMPT_MAX || !self.signing_exempt.iter().all(is_named) {
             return Err(format!(
-                "who need not sign must be at most {UNSIGNED_MAX} names such as org/acme/approver/ada or org/acme/approver/*"
+                "who need not sign must be at most {SIGNING_EXEMPT_MAX} names such as org/acme/approver/ada or org/acme/approver/*"
             ));
         }
         match is_short(&self.trust_domain) {
@@ -103,7 +103,7 @@ impl TrustStore {
             CommandKind::SetAuthorities => true,
             // Who has no key there can look, and stop.
             CommandKind::OpenConsole => false,
-            _ => self.required && !self.unsigned.iter().any(names),
+            _ => self.required && !self.signing_exempt.iter().any(names),
         }
     }
 
@@ -190,8 +190,8 @@ impl TrustStore {
                 "authority",
                 self.certificates.iter().map(|der| Base64::encode_string(der)),
             )
-            .with("require_signed_orders", self.required)
-            .with_each("unsigned", &self.unsigned)
+            .with("require_signed_commands", self.required)
+            .with_each("signing_exempt", &self.signing_exempt)
     }
 
     /// Those that an order names.
@@ -203,8 +203,8 @@ impl TrustStore {
         Some(Self {
             trust_domain: order.values("trust_domain").next()?.to_owned(),
             certificates: certificates.collect::<Option<_>>()?,
-            required: order.values("require_signed_orders").next()?.parse().ok()?,
-            unsigned: order.values("unsigned").map(str::to_owned).collect(),
+            required: order.values("require_signed_commands").next()?.parse().ok()?,
+            signing_exempt: order.values("signing_exempt").map(str::to_owned).collect(),
         })
     }
 }

@@ -12,12 +12,12 @@ use crate::export::{hex, unhex};
 use crate::output;
 
 /// What `show` tells, in the order in which it is judged.
-const FIELDS: &str = "approval status reason short_meter noticed signals labels tool params estimate_usd model estimated_tokens \
+const FIELDS: &str = "approval status reason exceeded_meter noticed signals labels tool params estimate_usd model estimated_tokens \
      organization agent requested_by session call_number opened_at expires_at \
      decided_by decided_at note successor nonce params_hash info_digest";
 
 pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
-    use admin::Ruling;
+    use admin::ApprovalDecision;
     match command {
         Approvals::List { remote, all } => list(&Remote::open(&remote)?, all, output).await,
         Approvals::Show { remote, approval } => {
@@ -29,16 +29,16 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
             output::object(output, &row, FIELDS);
             Ok(())
         }
-        Approvals::Approve { decide } => rule(decide, Ruling::Approve, None, output).await,
-        Approvals::Reject { decide } => rule(decide, Ruling::Reject, None, output).await,
-        Approvals::Defer { decide } => rule(decide, Ruling::Defer, None, output).await,
-        Approvals::Escalate { decide } => rule(decide, Ruling::Escalate, None, output).await,
+        Approvals::Approve { decide } => rule(decide, ApprovalDecision::Approve, None, output).await,
+        Approvals::Reject { decide } => rule(decide, ApprovalDecision::Reject, None, output).await,
+        Approvals::Defer { decide } => rule(decide, ApprovalDecision::Defer, None, output).await,
+        Approvals::Escalate { decide } => rule(decide, ApprovalDecision::Escalate, None, output).await,
         Approvals::Modify { decide, params } => {
             let successor = Successor {
                 params_json: params.into_bytes(),
                 ..Successor::default()
             };
-            rule(decide, Ruling::Modify, Some(successor), output).await
+            rule(decide, ApprovalDecision::Modify, Some(successor), output).await
         }
         Approvals::Watch { remote } => watch(&Remote::open(&remote)?, output).await,
     }
@@ -83,7 +83,7 @@ async fn show(remote: &Remote, approval_id: String) -> Result<admin::Approval, C
 
 async fn rule(
     decide: DecideApproval,
-    ruling: admin::Ruling,
+    decision: admin::ApprovalDecision,
     successor: Option<Successor>,
     output: Output,
 ) -> Result<(), CliError> {
@@ -103,11 +103,11 @@ async fn rule(
     let request = admin::ApprovalsDecideRequest {
         request_id: request_id(),
         approval_id: decide.approval,
-        ruling: ruling.into(),
+        decision: decision.into(),
         info_digest,
         note: decide.note,
         successor,
-        unseen,
+        without_params: unseen,
     };
     let answer = remote.call(request).await?;
     let successor = answer.successor.as_ref();
@@ -181,7 +181,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "nonce_text": approval.nonce.to_string(),
         "estimate_usd": usd,
         "reason": approval.reason,
-        "short_meter": approval.short_meter,
+        "exceeded_meter": approval.exceeded_meter,
         "model": approval.model,
         "estimated_tokens": (approval.estimated_tokens > 0).then_some(approval.estimated_tokens),
         "signals": approval.signals,

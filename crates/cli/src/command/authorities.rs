@@ -33,7 +33,7 @@ async fn set(args: SetAuthorities) -> Result<Option<admin::Authorities>, CliErro
     let before = get(&remote).await?;
     let from = args.from.as_ref().or(before.is_none().then_some(&args.remote.ca));
     let mut new = before.unwrap_or_else(|| admin::Authorities {
-        require_signed_orders: true,
+        require_signed_commands: true,
         ..Default::default()
     });
     if let Some(path) = from {
@@ -45,12 +45,12 @@ async fn set(args: SetAuthorities) -> Result<Option<admin::Authorities>, CliErro
         new.certificates = certificates.map(|block| block.contents).collect();
     }
     new.trust_domain = credentials(&args.remote).name()?.0;
-    new.require_signed_orders = args.require_signed_orders.unwrap_or(new.require_signed_orders);
+    new.require_signed_commands = args.require_signed_orders.unwrap_or(new.require_signed_commands);
     if args.everybody_signs || !args.unsigned.is_empty() {
-        for gone in new.unsigned.iter().filter(|name| !args.unsigned.contains(name)) {
+        for gone in new.signing_exempt.iter().filter(|name| !args.unsigned.contains(name)) {
             output::note(&format!("the list is replaced, and has {gone} no more"));
         }
-        new.unsigned = args.unsigned;
+        new.signing_exempt = args.unsigned;
     }
     let request = admin::IdentitiesSetAuthoritiesRequest {
         request_id: request_id(),
@@ -72,16 +72,16 @@ fn show(authorities: Option<admin::Authorities>, output: Output) {
             "sha256": Digest::of(der).to_string(),
         })
     }));
-    let (required, unsigned) = (known.require_signed_orders, known.unsigned);
+    let (required, unsigned) = (known.require_signed_commands, known.signing_exempt);
     if output == Output::Json {
         let all = json!({
-            "trust_domain": known.trust_domain, "require_signed_orders": required, "unsigned": unsigned, "authorities": rows,
+            "trust_domain": known.trust_domain, "require_signed_commands": required, "signing_exempt": unsigned, "authorities": rows,
         });
         return output::outln!("{all}");
     }
     let words = match unsigned.as_slice() {
         _ if rows.is_empty() => {
-            "no order is signed, and a node's word is enough: `haltgate authorities set` ends that".to_owned()
+            "no order is signed, and a node's word is enough: `haltgate command-signing set` ends that".to_owned()
         }
         _ if !required => "signatures are recorded, but a node's word is enough without one".to_owned(),
         [] => "everybody signs: no node's word is enough to let anything go on".to_owned(),

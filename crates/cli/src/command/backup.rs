@@ -23,7 +23,7 @@ const RECORD: &str = "audit.jsonl";
 
 pub async fn take(args: nodes::Backup, output: Output) -> Result<(), CliError> {
     if args.alone && args.remote.endpoints.len() != 1 {
-        return Err(CliError::usage("--alone asks one node: name it with --endpoints"));
+        return Err(CliError::usage("--local asks one node: name it with --endpoints"));
     }
     let (folder, remote) = (&args.folder, Remote::open(&args.remote)?);
     let (state, record) = (folder.join(STATE), folder.join(RECORD));
@@ -56,7 +56,7 @@ pub async fn take(args: nodes::Backup, output: Output) -> Result<(), CliError> {
 }
 
 async fn receive(remote: &Remote, alone: bool, to: &Path) -> Result<(), CliError> {
-    let mut parts = remote.follow(admin::ClusterBackupRequest { alone }).await?;
+    let mut parts = remote.follow(admin::ClusterBackupRequest { local: alone }).await?;
     let mut private = OpenOptions::new();
     private.write(true).create(true).truncate(true).mode(0o600);
     let mut out = private.open(to).map_err(file(to))?;

@@ -369,26 +369,26 @@ const SETTINGS: [(&str, Set); 11] = [
         guard.breakers.cycle = on(value).map(|longest| Cycle { longest, rounds: 2 });
     }),
     ("loop_repeats", |guard, value| loops(guard).repeats = on(value)),
-    ("known_calls", |guard, value| loops(guard).known = on(value)),
-    ("changing_calls", |guard, value| loops(guard).changing = on(value)),
-    ("polling_calls", |guard, value| loops(guard).polling = on(value)),
-    ("unreported_calls", |guard, value| {
-        loops(guard).unreported = on(value)
+    ("max_repeats_same_result", |guard, value| loops(guard).max_repeats_same_result = on(value)),
+    ("max_repeats_any_result", |guard, value| loops(guard).max_repeats_any_result = on(value)),
+    ("max_polling_repeats", |guard, value| loops(guard).max_polling_repeats = on(value)),
+    ("unreported_streak_threshold", |guard, value| {
+        loops(guard).unreported_streak_threshold = on(value)
     }),
-    ("failures_ahead", |guard, value| {
-        loops(guard).failures_ahead = on(value)
+    ("failure_excess_threshold", |guard, value| {
+        loops(guard).failure_excess_threshold = on(value)
     }),
 ];
 
 /// What is tried of a setting, around where it is.
 const TRIED: [(&str, &[u32]); 9] = [
     ("max_repeat_calls", &[2, 3, 4, 5]),
-    ("warnings", &[0, 1, 2, 4]),
+    ("warnings_before_trip", &[0, 1, 2, 4]),
     ("loop_repeats", &[4, 5, 6, 0]),
-    ("known_calls", &[6, 8, 10, 0]),
-    ("changing_calls", &[16, 20, 24, 0]),
-    ("unreported_calls", &[24, 36, 48, 0]),
-    ("failures_ahead", &[8, 12, 16, 0]),
+    ("max_repeats_same_result", &[6, 8, 10, 0]),
+    ("max_repeats_any_result", &[16, 20, 24, 0]),
+    ("unreported_streak_threshold", &[24, 36, 48, 0]),
+    ("failure_excess_threshold", &[8, 12, 16, 0]),
     ("cycle_longest", &[0, 4, CYCLE_MAX]),
     ("storm_calls", &[0, 5]),
 ];
@@ -457,7 +457,7 @@ fn variations(guard: &Guard) -> Vec<(String, Guard)> {
         let known = SETTINGS.iter().find(|(known, _)| *known == name);
         let set: Set = match known {
             Some((_, set)) => *set,
-            None => |guard, value| loops(guard).warnings = value,
+            None => |guard, value| loops(guard).warnings_before_trip = value,
         };
         for value in values {
             let mut changed = guard.clone();
@@ -566,10 +566,10 @@ mod tests {
             [
                 r#"["max_repeat_calls"]"#,
                 r#"["loop_repeats"]"#,
-                r#"["known_calls"]"#,
-                r#"["changing_calls"]"#,
-                r#"["unreported_calls"]"#,
-                r#"["known_calls"]"#,
+                r#"["max_repeats_same_result"]"#,
+                r#"["max_repeats_any_result"]"#,
+                r#"["unreported_streak_threshold"]"#,
+                r#"["max_repeats_same_result"]"#,
             ]
         );
     }

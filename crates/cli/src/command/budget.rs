@@ -14,7 +14,7 @@ use crate::connection::{Remote, dollars};
 use crate::error::CliError;
 use crate::output;
 
-const COLUMNS: &str = "scope limit spent held available overdraft estimated carved slice_of";
+const COLUMNS: &str = "scope limit spent held available overdraft estimated allocated allocated_from";
 const METER_COLUMNS: &str =
     "scope meter amount unit period spent held available period_end tools models alerts";
 
@@ -61,7 +61,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             amount,
             justification,
         } => {
-            let request = admin::BudgetsCorrectRequest {
+            let request = admin::BudgetsAdjustRequest {
                 request_id: request_id(),
                 scope,
                 amount_nanos: correction(&amount)?.nanos(),
@@ -78,14 +78,14 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
         }
         Budget::Meter(command) => return meter(command, output).await,
         Budget::Carve { on, guard, amount } => {
-            let request = admin::BudgetsCarveRequest {
+            let request = admin::BudgetsAllocateRequest {
                 request_id: request_id(),
                 scope: on.scope,
                 guard_id: guard,
                 amount_nanos: dollars(&amount)?.nanos(),
                 justification: on.justification,
             };
-            Remote::open(&on.remote)?.call(request).await?.slice
+            Remote::open(&on.remote)?.call(request).await?.allocation
         }
         Budget::Return(on) => {
             let request = admin::BudgetsReturnRequest {
@@ -211,8 +211,8 @@ fn account(account: &admin::Account) -> Value {
         "available": account.available_nanos.map(usd),
         "overdraft": usd(account.overdraft_nanos),
         "estimated": usd(account.estimated_nanos),
-        "carved": usd(account.carved_nanos),
-        "slice_of": account.slice_of,
+        "allocated": usd(account.allocated_nanos),
+        "allocated_from": account.allocated_from,
         "meters": meters(std::slice::from_ref(account)),
         "spent_nanos": account.spent_nanos, "held_nanos": account.held_nanos,
         "available_nanos": account.available_nanos,

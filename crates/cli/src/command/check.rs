@@ -28,7 +28,7 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
         let inspect = Inspect {
             path: keys.clone(),
             r#as: check.kind.clone(),
-            known: check.known,
+            allowlist: check.known,
             optional: false,
             dialect: check.dialect.unwrap_or_default(),
         };

@@ -31,11 +31,11 @@ pub async fn init(args: OfNode, output: Output) -> Result<(), CliError> {
         .iter()
         .map(|member| member.grpc_addr.clone())
         .collect();
-    let words = match answer.formed {
+    let words = match answer.created {
         true => format!("a cluster of {} members: {}", members.len(), members.join(", ")),
         false => format!("it was formed before, with the members {}", members.join(", ")),
     };
-    let value = json!({ "cluster_id": answer.cluster_id, "formed": answer.formed, "members": members });
+    let value = json!({ "cluster_id": answer.cluster_id, "created": answer.created, "members": members });
     output::done(output, &value, &words);
     Ok(())
 }
@@ -270,7 +270,7 @@ fn wrong_with(status: &admin::ClusterStatusResponse, revoked: &[u64]) -> Vec<Str
         .partition(|id| revoked.contains(id));
     wrong.extend(shut_out.iter().map(|id| {
         format!(
-            "node {id} is revoked: `haltgate identity restore node/{id}`, or `haltgate members remove {id}`"
+            "node {id} is revoked: `haltgate identity reinstate node/{id}`, or `haltgate members remove {id}`"
         )
     }));
     let silent: Vec<String> = silent.iter().map(u64::to_string).collect();
@@ -314,7 +314,7 @@ fn wrong_with(status: &admin::ClusterStatusResponse, revoked: &[u64]) -> Vec<Str
             "{unsigned} audit entries wait for a signature: `haltgate audit key list`"
         ));
     }
-    if status.changing {
+    if status.membership_changing {
         wrong.push(
             "a change of members is under way, and needs a majority of those before and of those after"
                 .to_owned(),
@@ -415,7 +415,7 @@ fn status_json(answer: &admin::ClusterStatusResponse, wrong: &[String]) -> Value
         "snapshot_index": answer.snapshot_index,
         "purged_index": answer.purged_index,
         "halt_epoch": answer.halt_epoch,
-        "log_time_ahead_ms": answer.log_time_ahead_ms, "changing": answer.changing,
+        "log_time_ahead_ms": answer.log_time_ahead_ms, "membership_changing": answer.membership_changing,
         "active_version": answer.active_version,
         "newest_version": answer.newest_version,
         "head_sequence": head.sequence,
@@ -601,7 +601,7 @@ mod tests {
         }
         assert_eq!(
             wrong_with(&status(true, 1, &[true, true, false]), &[3]).join("; "),
-            "node 3 is revoked: `haltgate identity restore node/3`, or `haltgate members remove 3`; 2 of 3 decide still, and \
+            "node 3 is revoked: `haltgate identity reinstate node/3`, or `haltgate members remove 3`; 2 of 3 decide still, and \
              not one fewer"
         );
     }

@@ -25,9 +25,9 @@ async fn open(remote: &Remote, output: Output) -> Result<(), CliError> {
     let opened = remote
         .call(admin::CredentialsOpenConsoleRequest { secret })
         .await?;
-    if opened.cannot_sign {
+    if opened.signing_unavailable {
         output::note(
-            "this browser will look and stop, and no more: the cluster does not take your signature. See to your clock, and `haltgate authorities show`",
+            "this browser will look and stop, and no more: the cluster does not take your signature. See to your clock, and `haltgate command-signing show`",
         );
     }
     let expires_at = output::utc(opened.expires_at_ns.into());

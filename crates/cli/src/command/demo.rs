@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use audit::Unsealed;
-use client::{Call, Client, Done, Guarded, Refused, Registration, request_id};
+use client::{Call, Client, ToolOutput, GuardedSession, RunError, Registration, request_id};
 use decision::NanoUsd;
 use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
@@ -80,11 +80,11 @@ impl Demo {
                 Call::new("web_search", json!({ "query": "why does this fail" })).estimated(usd("0.01")?);
             let ran = agent
                 .run(call, |_params| async {
-                    Err::<Done<()>, _>(ToolFailed("401 unauthorized"))
+                    Err::<ToolOutput<()>, _>(ToolFailed("401 unauthorized"))
                 })
                 .await;
             match ran {
-                Err(Refused::Tool(error)) => say(&format!("call {attempt}: ALLOW, ran, failed: {error}")),
+                Err(RunError::Tool(error)) => say(&format!("call {attempt}: ALLOW, ran, failed: {error}")),
                 Err(refused) => say(&format!("call {attempt}: {refused}")),
                 Ok(()) => return Err(CliError::refused("a tool that fails succeeded")),
             }
@@ -112,7 +112,7 @@ impl Demo {
             let call = Call::new("buy", json!({ "item": number })).estimated(amount);
             let ran = agent
                 .run(call, |_| async move {
-                    Ok::<_, ToolFailed>(Done::new(()).cost(amount))
+                    Ok::<_, ToolFailed>(ToolOutput::new(()).cost(amount))
                 })
                 .await;
             match &ran {
@@ -140,7 +140,7 @@ impl Demo {
             let call = Call::new("read_file", json!({ "attempt": number })).estimated(amount);
             match agent
                 .run(call, |_| async move {
-                    Ok::<_, ToolFailed>(Done::new(()).cost(amount))
+                    Ok::<_, ToolFailed>(ToolOutput::new(()).cost(amount))
                 })
                 .await
             {
@@ -172,7 +172,7 @@ impl Demo {
             scope: "org/acme".to_owned(),
             mode: admin::HaltMode::Halt.into(),
             reason: "runaway spend".to_owned(),
-            ticket: "INC-7".to_owned(),
+            incident_id: "INC-7".to_owned(),
             ttl_seconds: 0,
             two_person: false,
         };
@@ -191,7 +191,7 @@ impl Demo {
         }
         let call = Call::new("web_search", json!({ "query": "still there?" })).estimated(usd("0.01")?);
         match agent
-            .run(call, |_| async { Ok::<_, ToolFailed>(Done::new(())) })
+            .run(call, |_| async { Ok::<_, ToolFailed>(ToolOutput::new(())) })
             .await
         {
             Err(refused) => say(&format!("bot-1: {refused}")),
@@ -230,7 +230,7 @@ impl Demo {
         }
     }
 
-    async fn agent(&self, credentials: &str, agent: &str) -> Result<Guarded, CliError> {
+    async fn agent(&self, credentials: &str, agent: &str) -> Result<GuardedSession, CliError> {
         let layout = &self.cluster.layout;
         let client = Client::open(&layout.endpoints(), &layout.credentials(credentials)?)?;
         let registration = Registration {
@@ -255,13 +255,13 @@ impl Demo {
 }
 
 /// Another attempt of the loop: it must not run.
-async fn ran_is_allowed(agent: &Guarded) -> bool {
+async fn ran_is_allowed(agent: &GuardedSession) -> bool {
     let call = Call::new("web_search", json!({ "query": "why does this fail" }));
     !matches!(
         agent
-            .run(call, |_| async { Ok::<_, ToolFailed>(Done::new(())) })
+            .run(call, |_| async { Ok::<_, ToolFailed>(ToolOutput::new(())) })
             .await,
-        Err(Refused::Denied { .. })
+        Err(RunError::Denied { .. })
     )
 }
 

@@ -125,7 +125,7 @@ async fn of_keys(remote: &Remote, shown: Option<&str>) -> Vec<Finding> {
         let until = output::utc(key.expires_at_ns.into());
         (
             format!("key {} of {} holds until {until}", key.key_id, key.identity),
-            format!("`haltgate key issue {}` makes the next one", key.identity),
+            format!("`haltgate api-key issue {}` makes the next one", key.identity),
         )
     });
     // `hg_<id>_<secret>`
@@ -134,7 +134,7 @@ async fn of_keys(remote: &Remote, shown: Option<&str>) -> Vec<Finding> {
     let gone = gone.map(|id| {
         (
             format!("key {id} in HALTGATE_API_KEY was revoked, has ended, or is another cluster's"),
-            "`haltgate key issue org/ORG/agent/AGENT` makes one".to_owned(),
+            "`haltgate api-key issue org/ORG/agent/AGENT` makes one".to_owned(),
         )
     });
     let idle = of_idle(remote, &keys).await;
@@ -157,7 +157,7 @@ async fn of_idle(remote: &Remote, keys: &[admin::Credential]) -> Result<Vec<Find
                 key.identity
             ),
             format!(
-                "if it is gone, `haltgate key revoke {} --reason idle`",
+                "if it is gone, `haltgate api-key revoke {} --reason idle`",
                 key.key_id
             ),
         )

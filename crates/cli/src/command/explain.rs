@@ -54,14 +54,14 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
         signals: about.signals,
         labels: about.labels,
     };
-    let why = decision.map(|it| match (it.rule, facts.get("short_meter")) {
+    let why = decision.map(|it| match (it.rule, facts.get("exceeded_meter")) {
         (Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2, Some(_)) => {
             "An account or a meter has too little left: see the facts."
         }
         _ => it.reason.text(),
     });
     // As the entry has it: `audit verify` checks it.
-    let proof = entry.order.as_deref().and_then(Proof::parse);
+    let proof = entry.signed_command.as_deref().and_then(Proof::parse);
     let signed = proof.and_then(|proof| {
         let how = if proof.signed.len() > 1 {
             "in a browser, for"

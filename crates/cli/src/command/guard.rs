@@ -43,7 +43,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
             };
             let answer = remote.call(request).await?;
             lost.iter().for_each(|words| output::note(words));
-            bundle::note_ineffective(&answer.ineffective);
+            bundle::note_lint_warnings(&answer.lint_warnings);
             let guard = answer.guard.unwrap_or_default();
             let GuardConfig {
                 version,

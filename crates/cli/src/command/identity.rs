@@ -10,7 +10,7 @@ use crate::connection::Remote;
 use crate::error::{CliError, ExitStatus};
 use crate::output::{self, Look};
 
-const COLUMNS: &str = "identity revoked_at revoked_by reason two_person restore_asked_by";
+const COLUMNS: &str = "identity revoked_at revoked_by reason two_person reinstate_requested_by";
 
 pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
     match command {
@@ -43,13 +43,13 @@ pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
             identity,
             justification,
         } => {
-            let request = admin::IdentitiesRestoreRequest {
+            let request = admin::IdentitiesReinstateRequest {
                 request_id: request_id(),
                 identity: identity.clone(),
                 justification,
             };
             let answer = Remote::open(&remote)?.call(request).await?;
-            if answer.needs_second {
+            if answer.needs_second_approver {
                 let waits = format!("{identity} stays cut off: another person has to restore it, too");
                 return Err(CliError::new(ExitStatus::NeedsHuman, waits));
             }
@@ -109,6 +109,6 @@ fn told(output: Output, identity: &str, revoked: bool, missing: &[u64], log_inde
 fn row(revoked: &admin::RevokedIdentity) -> Value {
     json!({
         "identity": revoked.identity, "revoked_by": revoked.revoked_by, "revoked_at_ns": revoked.revoked_at_ns,
-        "reason": revoked.reason, "two_person": revoked.two_person, "restore_asked_by": revoked.restore_asked_by,
+        "reason": revoked.reason, "two_person": revoked.two_person, "reinstate_requested_by": revoked.reinstate_requested_by,
     })
 }

@@ -40,7 +40,7 @@ pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
                 }
                 .into(),
                 reason,
-                ticket,
+                incident_id: ticket,
                 ttl_seconds: ttl.map_or(0, |ttl| u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX)),
                 two_person,
             };
@@ -56,7 +56,7 @@ pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
                 request_id: request_id(),
                 scope,
                 justification,
-                ticket,
+                incident_id: ticket,
             };
             release(&Remote::open(&remote)?, request, output).await
         }
@@ -70,7 +70,7 @@ async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Out
     let asked = request.mode();
     let answer = remote.pool.call(&request, remote.timeout).await;
     let answer = answer.map_err(not_engaged)?;
-    if answer.nothing_there {
+    if answer.scope_not_found {
         output::note(&format!(
             "there is nothing of {scope}, no session, account or guard: is the name right?"
         ));
@@ -90,12 +90,12 @@ async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Out
             waits: false,
             more: json!({
                 "mode": mode_word(in_force), "mode_asked": mode_word(asked), "until_ns": until_ns,
-                "already_engaged": answer.already_engaged, "nothing_there": answer.nothing_there,
+                "already_engaged": answer.already_engaged, "scope_not_found": answer.scope_not_found,
             }),
         },
         &answer.nodes,
     );
-    if answer.nothing_there {
+    if answer.scope_not_found {
         let words = format!("nothing of {scope} is there: if the name is wrong, what you meant goes on");
         return Err(CliError::new(ExitStatus::NothingThere, words));
     }
@@ -130,22 +130,22 @@ async fn release(
 ) -> Result<(), CliError> {
     let scope = request.scope.clone();
     let answer = remote.call(request).await?;
-    let needs_second = answer.needs_second;
-    let words = released_words(needs_second).map(str::to_owned);
+    let needs_second_approver = answer.needs_second_approver;
+    let words = released_words(needs_second_approver).map(str::to_owned);
     report(
         output,
         &Done {
             scope: &scope,
-            engaged: needs_second,
+            engaged: needs_second_approver,
             words,
             log_index: answer.log_index,
             epoch: answer.halt_epoch,
-            waits: needs_second,
-            more: json!({ "needs_second": needs_second }),
+            waits: needs_second_approver,
+            more: json!({ "needs_second_approver": needs_second_approver }),
         },
         &answer.nodes,
     );
-    if needs_second {
+    if needs_second_approver {
         let waits = format!("{scope} waits for the release of another person");
         return Err(CliError::new(ExitStatus::NeedsHuman, waits));
     }
@@ -176,7 +176,7 @@ async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
         return Ok(());
     }
     let columns =
-        "scope state not_confirmed_by reason ticket engaged_by engaged_at until two_person release_asked_by";
+        "scope state not_confirmed_by reason incident_id engaged_by engaged_at until two_person release_requested_by";
     output::list(output, &rows, columns);
     Ok(())
 }
@@ -351,13 +351,13 @@ fn halt(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
         "node_epochs": nodes.iter().map(|node| json!({
             "node": node.node_id, "applied_epoch": node.applied_epoch, "reachable": node.reachable,
         })).collect::<Vec<_>>(),
-        "until_ns": halt.until_ns, "two_person": halt.two_person, "release_asked_by": halt.release_asked_by,
+        "until_ns": halt.until_ns, "two_person": halt.two_person, "release_requested_by": halt.release_requested_by,
         "scope": halt.scope, "mode": mode_word(halt.mode()),
-        "reason": halt.reason, "ticket": halt.ticket, "engaged_by": halt.engaged_by,
+        "reason": halt.reason, "incident_id": halt.incident_id, "engaged_by": halt.engaged_by,
         "engaged_at_ns": halt.engaged_at_ns, "epoch": halt.epoch,
         "history": halt.history.iter().map(|event| json!({
             "engaged": event.engaged, "reason": event.reason, "by": event.by, "at_ns": event.at_ns,
-            "epoch": event.epoch, "ticket": event.ticket,
+            "epoch": event.epoch, "incident_id": event.incident_id,
         })).collect::<Vec<_>>(),
     })
 }

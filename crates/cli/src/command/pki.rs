@@ -47,7 +47,7 @@ pub fn run(command: Pki, output: Output) -> Result<(), CliError> {
             let days = Duration::days(i64::from(issue.days));
             let lasts = match issue.lasts {
                 Some(lasts) => {
-                    Duration::try_from(lasts).map_err(|_| CliError::usage("--lasts is too long"))?
+                    Duration::try_from(lasts).map_err(|_| CliError::usage("--ttl is too long"))?
                 }
                 None => days,
             };

@@ -35,11 +35,11 @@ impl WriteClass {
         }
     }
 
-    fn fits(self, room_for: DiskPressure) -> bool {
-        match room_for {
+    fn fits(self, disk_pressure: DiskPressure) -> bool {
+        match disk_pressure {
             DiskPressure::Everything => true,
             DiskPressure::NoCalls => self != Self::Calls,
-            DiskPressure::OrdersOnly => self == Self::Orders,
+            DiskPressure::AdminOnly => self == Self::Orders,
         }
     }
 }
@@ -78,7 +78,7 @@ impl Node {
 
     fn check_room(&self, writes: WriteClass) -> Result<(), String> {
         let space = self.disk_space();
-        if !writes.fits(space.room_for) {
+        if !writes.fits(space.disk_pressure) {
             let mib = |bytes: u64| bytes >> 20;
             return Err(format!(
                 "the disk has {} MiB free of {}, calls need {}",
@@ -88,7 +88,7 @@ impl Node {
             ));
         }
         match self.standing().majority_room() {
-            Some(room_for) if !writes.fits(room_for) => {
+            Some(disk_pressure) if !writes.fits(disk_pressure) => {
                 Err("the disks of too many nodes have too little room".to_owned())
             }
             Some(_) | None => Ok(()),
@@ -98,39 +98,39 @@ impl Node {
     /// Whether others can do what this node's disk has no room for: it should not lead.
     pub(crate) fn has_less_space_than_quorum(&self) -> bool {
         let majority = self.standing().majority_room();
-        majority.is_some_and(|majority| majority < self.disk_space().room_for)
+        majority.is_some_and(|majority| majority < self.disk_space().disk_pressure)
     }
 
     /// Whether this node may leave the log's entries to the others: they have room, and this one has none to spare.
     pub(crate) fn leaves_entries_to_others(&self) -> bool {
-        self.disk_space().room_for == DiskPressure::OrdersOnly
+        self.disk_space().disk_pressure == DiskPressure::AdminOnly
             && self.standing().majority_room() == Some(DiskPressure::Everything)
     }
 
     /// What a node has room for; none where nothing was heard from it lately.
     pub(crate) fn room_of(&self, raft_id: u64) -> Option<DiskPressure> {
         match raft_id == self.raft_id() {
-            true => Some(self.disk_space().room_for),
+            true => Some(self.disk_space().disk_pressure),
             false => self.standing().room_of(raft_id),
         }
     }
 }
 
 /// As it is told between nodes.
-pub(crate) fn to_wire(room_for: DiskPressure) -> peer::RoomFor {
-    match room_for {
-        DiskPressure::Everything => peer::RoomFor::Unspecified,
-        DiskPressure::NoCalls => peer::RoomFor::NoCalls,
-        DiskPressure::OrdersOnly => peer::RoomFor::OrdersOnly,
+pub(crate) fn to_wire(disk_pressure: DiskPressure) -> peer::DiskPressure {
+    match disk_pressure {
+        DiskPressure::Everything => peer::DiskPressure::Unspecified,
+        DiskPressure::NoCalls => peer::DiskPressure::NoCalls,
+        DiskPressure::AdminOnly => peer::DiskPressure::AdminOnly,
     }
 }
 
 /// What another node says. One that says nothing of it knows nothing of it.
-pub(crate) fn from_wire(room_for: peer::RoomFor) -> DiskPressure {
-    match room_for {
-        peer::RoomFor::Unspecified => DiskPressure::Everything,
-        peer::RoomFor::NoCalls => DiskPressure::NoCalls,
-        peer::RoomFor::OrdersOnly => DiskPressure::OrdersOnly,
+pub(crate) fn from_wire(disk_pressure: peer::DiskPressure) -> DiskPressure {
+    match disk_pressure {
+        peer::DiskPressure::Unspecified => DiskPressure::Everything,
+        peer::DiskPressure::NoCalls => DiskPressure::NoCalls,
+        peer::DiskPressure::AdminOnly => DiskPressure::AdminOnly,
     }
 }
 
@@ -144,7 +144,7 @@ fn of_majority(said: &[Option<DiskPressure>]) -> Option<DiskPressure> {
 
 #[cfg(test)]
 mod tests {
-    use store::DiskPressure::{self, Everything, NoCalls, OrdersOnly};
+    use store::DiskPressure::{self, Everything, NoCalls, AdminOnly};
 
     use super::of_majority;
 
@@ -154,14 +154,14 @@ mod tests {
         let rows: &[(Said<'_>, Option<DiskPressure>)] = &[
             (&[Some(Everything)], Some(Everything)),
             (
-                &[Some(OrdersOnly), Some(Everything), Some(Everything)],
+                &[Some(AdminOnly), Some(Everything), Some(Everything)],
                 Some(Everything),
             ),
             (
-                &[Some(OrdersOnly), Some(Everything), Some(NoCalls)],
+                &[Some(AdminOnly), Some(Everything), Some(NoCalls)],
                 Some(NoCalls),
             ),
-            (&[Some(OrdersOnly), Some(Everything), None], Some(OrdersOnly)),
+            (&[Some(AdminOnly), Some(Everything), None], Some(AdminOnly)),
             (&[Some(Everything), Some(Everything), None], Some(Everything)),
             (&[Some(Everything), None, None], None),
             (&[Some(NoCalls), Some(Everything)], Some(NoCalls)),

@@ -41,7 +41,7 @@ pub(crate) async fn watch(node: Node) {
         let vote = node.raft().metrics().borrow_watched().vote;
         let is_replaced = |now: &Status| now.leader != status.leader || now.term != status.term;
         let broke = tokio::select! {
-            broke = attend(&node, *raft_id, leader) => broke,
+            broke = watch_leader(&node, *raft_id, leader) => broke,
             _ = changed.wait_for(is_replaced) => false,
         };
         if broke && has_ended(&node, leader).await {
@@ -54,13 +54,13 @@ pub(crate) async fn watch(node: Node) {
 
 /// Waits until the request breaks that is kept open at the leader; false where it never was open, as at a release that
 /// does not know it.
-async fn attend(node: &Node, raft_id: u64, leader: &Member) -> bool {
-    let request = || peer::AttendRequest {
+async fn watch_leader(node: &Node, raft_id: u64, leader: &Member) -> bool {
+    let request = || peer::WatchLeaderRequest {
         sender: Some(node.whoami().sender(raft_id)),
     };
     loop {
         let mut client = node.peers().client(leader, TrafficClass::Urgent);
-        let Ok(attending) = client.attend(request()).await else {
+        let Ok(attending) = client.watch_leader(request()).await else {
             return false;
         };
         // It says nothing; its end in order is only the time to ask again.

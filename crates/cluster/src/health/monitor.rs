@@ -146,7 +146,7 @@ impl Round {
             (!theirs.is_empty()).then(|| (index, ours.as_slice() == theirs))
         };
         let at_theirs = here_and_there(hello.applied_index, &hello.digest);
-        let at_ours = here_and_there(hello.asked_index, &hello.digest_asked);
+        let at_ours = here_and_there(hello.sender_applied_index, &hello.digest_at_sender_index);
         match at_theirs.or(at_ours) {
             Some((_, true)) => self.compared.same = self.compared.same.saturating_add(1),
             Some((index, false)) => {
@@ -190,8 +190,8 @@ async fn ask_all(node: &Node) -> Round {
         if hello.raft_id == member.raft_id && hello.cluster_id == node.cluster_id() {
             node.clocks()
                 .hear(member.raft_id, Timestamp::from_nanos(hello.clock_ns), asked);
-            let room_for = disk_space::from_wire(hello.room_for());
-            node.standing().hears_room(member.raft_id, room_for);
+            let disk_pressure = disk_space::from_wire(hello.disk_pressure());
+            node.standing().hears_room(member.raft_id, disk_pressure);
         }
         round.take_in(node, member, &hello);
     }
@@ -211,18 +211,18 @@ async fn ask_all(node: &Node) -> Round {
 /// Gives leadership to the voter that is furthest, of those whose clocks are right and whose disks are no fuller.
 async fn hand_on(node: &Node) {
     let skew_ms = node.clock_skew().unwrap_or(0) / 1_000_000;
-    let room_for = node.disk_space().room_for;
+    let disk_pressure = node.disk_space().disk_pressure;
     let Some(to) = node.successor() else {
         tracing::warn!(
             skew_ms,
-            ?room_for,
+            ?disk_pressure,
             "this leader should not lead, and no other voter can take over"
         );
         return;
     };
     tracing::warn!(
         skew_ms,
-        ?room_for,
+        ?disk_pressure,
         to,
         "this leader should not lead: it hands leadership on"
     );
@@ -243,8 +243,8 @@ impl Node {
             let reading = self.clocks().reading(voter.raft_id, REACHED);
             reading.is_some_and(|reading| !is_off(median.skew(reading)))
         };
-        let own = self.disk_space().room_for;
-        let room_for = |voter: &MemberStatus| self.room_of(voter.raft_id).unwrap_or_default();
+        let own = self.disk_space().disk_pressure;
+        let disk_pressure = |voter: &MemberStatus| self.room_of(voter.raft_id).unwrap_or_default();
         let near = |voter: &MemberStatus| voter.matched.saturating_add(BEHIND_MAX) >= status.last_log;
         let keys = self.reader().keys().ok()?;
         let signs = |voter: &MemberStatus| {
@@ -259,9 +259,9 @@ impl Node {
                     && member.raft_id != status.raft_id
                     && right(member)
                     && near(member)
-                    && room_for(member) <= own
+                    && disk_pressure(member) <= own
             })
-            .max_by_key(|voter| (Reverse(room_for(voter)), signs(voter), voter.matched))
+            .max_by_key(|voter| (Reverse(disk_pressure(voter)), signs(voter), voter.matched))
             .map(|voter| voter.raft_id)
     }
 }

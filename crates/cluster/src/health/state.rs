@@ -150,21 +150,21 @@ impl NodeHealth {
     }
 
     /// Takes what another node says of its disk.
-    pub(crate) fn hears_room(&self, raft_id: u64, room_for: DiskPressure) {
+    pub(crate) fn hears_room(&self, raft_id: u64, disk_pressure: DiskPressure) {
         let mut state = self.lock();
         state.room.retain(|_, (_, at)| at.elapsed() < ROOM_HEARD);
-        state.room.insert(raft_id, (room_for, Instant::now()));
+        state.room.insert(raft_id, (disk_pressure, Instant::now()));
     }
 
     /// None where nothing was heard from it lately.
     pub(crate) fn room_of(&self, raft_id: u64) -> Option<DiskPressure> {
         let state = self.lock();
-        let (room_for, at) = state.room.get(&raft_id)?;
-        (at.elapsed() < ROOM_HEARD).then_some(*room_for)
+        let (disk_pressure, at) = state.room.get(&raft_id)?;
+        (at.elapsed() < ROOM_HEARD).then_some(*disk_pressure)
     }
 
-    pub(crate) fn majority_has_room_for(&self, room_for: Option<DiskPressure>) {
-        self.lock().majority_room = room_for;
+    pub(crate) fn majority_has_room_for(&self, disk_pressure: Option<DiskPressure>) {
+        self.lock().majority_room = disk_pressure;
     }
 
     /// What a majority of the voters has room for; none where that is not known.

@@ -29,7 +29,7 @@ pub struct BootstrapConfig {
     /// All members, this node among them.
     pub members: Vec<Member>,
     pub default_guard: Guard,
-    pub unfunded_organizations: bool,
+    pub allow_unbudgeted_organizations: bool,
     pub authorities: Option<TrustStore>,
 }
 
@@ -100,7 +100,7 @@ impl Node {
             chain_id: cluster_id,
             by: founding.by,
             default_guard: founding.default_guard,
-            unfunded_organizations: founding.unfunded_organizations,
+            allow_unbudgeted_organizations: founding.allow_unbudgeted_organizations,
             was_fixtures: AlwaysFalse,
             authorities: founding.authorities,
         });

@@ -123,7 +123,7 @@ impl Node {
     /// As `add_learner`.
     pub async fn promote(&self, by: &Principal, raft_id: u64) -> Result<(), MemberError> {
         let _turn = self.membership_turn().lock_owned().await;
-        if self.voters().contains(&raft_id) && !self.status().changing {
+        if self.voters().contains(&raft_id) && !self.status().membership_changing {
             return Ok(());
         }
         if self.status().member(raft_id).is_none() {

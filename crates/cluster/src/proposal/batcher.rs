@@ -88,7 +88,7 @@ impl Queues {
     /// Queues a command that has so many bytes as it travels; its reply comes once it was applied.
     pub fn put(
         &self,
-        vouched_by: String,
+        authenticated_by_node: String,
         command: Command,
         bytes: usize,
         urgency: Priority,
@@ -98,7 +98,7 @@ impl Queues {
             Priority::Urgent if bytes <= ORDER_BYTES_MAX => &self.urgent,
             Priority::Urgent | Priority::Call | Priority::Patient => &self.calls,
         };
-        let reply = queue.put(vouched_by, command, bytes)?;
+        let reply = queue.put(authenticated_by_node, command, bytes)?;
         Ok(async move {
             reply
                 .await
@@ -192,18 +192,18 @@ impl Proposer {
     /// Makes an entry of what waits; gives its way through the log, at whose end all of it is answered, and
     /// it is known until when calls gather.
     fn propose(&mut self) -> Option<impl Future<Output = Option<Instant>> + use<>> {
-        let (mut commands, mut vouched_by, mut answers) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut commands, mut authenticated_by_node, mut answers) = (Vec::new(), Vec::new(), Vec::new());
         let mut spans = EntrySpans::default();
         for waiting in self.take() {
             commands.push(waiting.command);
-            vouched_by.push(Some(waiting.vouched_by));
+            authenticated_by_node.push(Some(waiting.authenticated_by_node));
             answers.push(waiting.answer);
             spans.begin(waiting.trace);
         }
         if commands.is_empty() {
             return None;
         }
-        let Some(batch) = self.stamp(commands, vouched_by) else {
+        let Some(batch) = self.stamp(commands, authenticated_by_node) else {
             refuse_all(answers, || ProposeError::Unavailable(Unavailable::NoClock));
             return None;
         };
@@ -237,7 +237,7 @@ impl Proposer {
     }
 
     /// None while nobody can say what time it is: nothing is stamped then.
-    fn stamp(&self, commands: Vec<Command>, vouched_by: Vec<Option<String>>) -> Option<Batch> {
+    fn stamp(&self, commands: Vec<Command>, authenticated_by_node: Vec<Option<String>>) -> Option<Batch> {
         let progress = *self.progress.borrow();
         let (proposed, borne_out) = self.clocks.log_time(&Voters::of(&self.raft), progress.log_time)?;
         let mut seed = [0; 16];
@@ -249,7 +249,7 @@ impl Proposer {
                 0 => self.first_version.load(Ordering::Relaxed),
                 active => active,
             },
-            vouched_by,
+            authenticated_by_node,
             commands,
             clock: (borne_out < proposed).then_some(borne_out),
         })

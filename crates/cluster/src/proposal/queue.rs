@@ -17,7 +17,7 @@ use crate::quota::{Permit, QuotaKey, QuotaPool};
 pub(crate) struct QueuedCommand {
     pub command: Command,
     /// The node that vouches for whoever the command says it is from.
-    pub vouched_by: String,
+    pub authenticated_by_node: String,
     pub answer: oneshot::Sender<Result<Reply, ProposeError>>,
     pub trace: Option<Context>,
     bytes: usize,
@@ -54,19 +54,19 @@ impl Queue {
     /// Refuses what does not fit, at once; `bytes` are those of the command.
     pub fn put(
         &self,
-        vouched_by: String,
+        authenticated_by_node: String,
         command: Command,
         bytes: usize,
     ) -> Result<oneshot::Receiver<Result<Reply, ProposeError>>, ProposeError> {
         let who = match command.by() {
             Some(by) => QuotaKey::new(by.organization.as_ref().map(OrganizationId::as_str), &by.name),
-            None => QuotaKey::new(None, &vouched_by),
+            None => QuotaKey::new(None, &authenticated_by_node),
         };
         let place = self.room.take(&who, bytes.max(self.least));
         let (answer, reply) = oneshot::channel();
         let sent = self.commands.send(QueuedCommand {
             command,
-            vouched_by,
+            authenticated_by_node,
             answer,
             trace: trace::current(),
             bytes,

@@ -133,7 +133,7 @@ impl Node {
     /// command has so many bytes as it travels.
     pub(crate) async fn propose_for(
         &self,
-        vouched_by: String,
+        authenticated_by_node: String,
         command: Command,
         bytes: usize,
         urgency: Priority,
@@ -147,7 +147,7 @@ impl Node {
         }
         let has_room = self.has_room_for(WriteClass::of(&command, urgency));
         has_room.map_err(ProposeError::Unavailable)?;
-        let reply = self.queues().put(vouched_by, command, bytes, urgency)?;
+        let reply = self.queues().put(authenticated_by_node, command, bytes, urgency)?;
         tokio::select! {
             reply = reply => reply,
             leading = self.stops_leading() => Err(match leading {

@@ -186,7 +186,7 @@ pub(crate) async fn finish_changes(node: Node) {
     while node.is_running() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         if node.leads()
-            && node.status().changing
+            && node.status().membership_changing
             && !Bug::JointStepLost.is_planted()
             && let Err(error) = node.finish_change().await
         {

@@ -33,14 +33,14 @@ impl Node {
         &self,
         lane: TrafficClass,
         member: &Member,
-        found: bool,
+        bootstrap: bool,
         within: Duration,
     ) -> Result<peer::HelloResponse, tonic::Status> {
         let progress = self.progress();
         let request = peer::HelloRequest {
             sender: Some(self.whoami().sender(0)),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            found,
+            bootstrap,
             applied_index: progress.applied_index,
         };
         match tokio::time::timeout(within, self.peers().client(member, lane).hello(request)).await {
@@ -64,11 +64,11 @@ impl Node {
     pub(crate) async fn hello_until(
         &self,
         member: &Member,
-        found: bool,
+        bootstrap: bool,
         deadline: Instant,
     ) -> Result<peer::HelloResponse, MemberError> {
         loop {
-            let why = match self.hello(TrafficClass::Urgent, member, found, HELLO).await {
+            let why = match self.hello(TrafficClass::Urgent, member, bootstrap, HELLO).await {
                 Ok(hello) => return Ok(hello),
                 Err(status) => status.message().to_owned(),
             };

@@ -207,18 +207,18 @@ impl PeerService {
     /// Has another node's command decided here. Who vouches is whose certificate it is, not what the message says.
     async fn decide(
         &self,
-        vouched_by: String,
+        authenticated_by_node: String,
         command: &[u8],
         urgency: Priority,
         deadline_ms: u32,
     ) -> Result<peer::ForwardResponse, minicbor::decode::Error> {
         let bytes = command.len();
         let command = minicbor::decode(command)?;
-        let decided = match may_be_forwarded(&command, &vouched_by, self.node.progress().version) {
+        let decided = match may_be_forwarded(&command, &authenticated_by_node, self.node.progress().version) {
             Err(refusal) => Ok(Reply::Refused(refusal)),
             Ok(()) => {
                 let within = Duration::from_millis(u64::from(deadline_ms));
-                let deciding = self.node.propose_for(vouched_by, command, bytes, urgency);
+                let deciding = self.node.propose_for(authenticated_by_node, command, bytes, urgency);
                 let decided = tokio::time::timeout(within, deciding).await;
                 decided.unwrap_or(Err(ProposeError::Unavailable(Unavailable::Deadline)))
             }
@@ -260,7 +260,7 @@ impl Peer for PeerService {
         let identity = request.extensions().get::<PeerIdentity>().cloned();
         let hello = request.into_inner();
         let sender = self.identify(identity.as_ref(), hello.sender.as_ref())?;
-        if hello.found && !sender.cluster_id.is_empty() {
+        if hello.bootstrap && !sender.cluster_id.is_empty() {
             self.node
                 .adopt(&sender.cluster_id)
                 .map_err(|error| Status::failed_precondition(error.to_string()))?;
@@ -293,14 +293,14 @@ impl Peer for PeerService {
             clock_ns: self.node.clocks().own().nanos(),
             knows_sender,
             digest: digest(progress.applied_index),
-            asked_index: hello.applied_index,
-            digest_asked: digest(hello.applied_index),
+            sender_applied_index: hello.applied_index,
+            digest_at_sender_index: digest(hello.applied_index),
             missing_entries: self.node.missing_entries(),
             uncommitted_ms: u64::try_from(uncommitted.as_millis()).unwrap_or(u64::MAX),
             wants_snapshot: self.node.standing().building() >= SnapshotState::Wanted,
             machine_version: self.node.options().machine_version,
             builds_snapshot: self.node.standing().building() == SnapshotState::UnderWay,
-            room_for: disk_space::to_wire(self.node.disk_space().room_for).into(),
+            disk_pressure: disk_space::to_wire(self.node.disk_space().disk_pressure).into(),
             leader_ended_in_term: self.node.standing().ended_term(),
         }))
     }
@@ -377,12 +377,12 @@ impl Peer for PeerService {
         }))
     }
 
-    type AttendStream = Pin<Box<dyn Stream<Item = Result<peer::AttendResponse, Status>> + Send>>;
+    type WatchLeaderStream = Pin<Box<dyn Stream<Item = Result<peer::WatchLeaderResponse, Status>> + Send>>;
 
-    async fn attend(
+    async fn watch_leader(
         &self,
-        request: Request<peer::AttendRequest>,
-    ) -> Result<Response<Self::AttendStream>, Status> {
+        request: Request<peer::WatchLeaderRequest>,
+    ) -> Result<Response<Self::WatchLeaderStream>, Status> {
         let identity = request.extensions().get::<PeerIdentity>().cloned();
         self.admit_member(identity.as_ref(), request.into_inner().sender.as_ref())?;
         let over = stream::once(tokio::time::sleep(ATTENDED));
@@ -528,10 +528,10 @@ impl Peer for PeerService {
         Ok(Response::new(answer))
     }
 
-    async fn hold_arguments(
+    async fn put_pending_params(
         &self,
-        request: Request<peer::HoldArgumentsRequest>,
-    ) -> Result<Response<peer::HoldArgumentsResponse>, Status> {
+        request: Request<peer::PutPendingParamsRequest>,
+    ) -> Result<Response<peer::PutPendingParamsResponse>, Status> {
         let identity = request.extensions().get::<PeerIdentity>().cloned();
         let message = request.into_inner();
         self.admit_member(identity.as_ref(), message.sender.as_ref())?;
@@ -545,19 +545,19 @@ impl Peer for PeerService {
         let kept = self
             .node
             .keep_held(&organization, &approval, part, &message.params);
-        Ok(Response::new(peer::HoldArgumentsResponse { held: kept.is_ok() }))
+        Ok(Response::new(peer::PutPendingParamsResponse { held: kept.is_ok() }))
     }
 
-    async fn get_arguments(
+    async fn get_pending_params(
         &self,
-        request: Request<peer::GetArgumentsRequest>,
-    ) -> Result<Response<peer::GetArgumentsResponse>, Status> {
+        request: Request<peer::GetPendingParamsRequest>,
+    ) -> Result<Response<peer::GetPendingParamsResponse>, Status> {
         let identity = request.extensions().get::<PeerIdentity>().cloned();
         let message = request.into_inner();
         self.admit_member(identity.as_ref(), message.sender.as_ref())?;
         let approval = ApprovalId::parse(&message.approval_id).map_err(malformed)?;
         let params = self.node.give_held(&approval, &message);
-        Ok(Response::new(peer::GetArgumentsResponse {
+        Ok(Response::new(peer::GetPendingParamsResponse {
             held: params.is_some(),
             params: params.unwrap_or_default().into(),
         }))
@@ -651,9 +651,9 @@ fn answers(
 }
 
 /// A call that cannot be read has an answer without a response, and disturbs no other.
-fn decided(door: PeerService, vouched_by: String, call: peer::ForwardedCall) -> Deciding {
+fn decided(door: PeerService, authenticated_by_node: String, call: peer::ForwardedCall) -> Deciding {
     Box::pin(async move {
-        let deciding = door.decide(vouched_by, &call.command, Priority::Call, call.deadline_ms);
+        let deciding = door.decide(authenticated_by_node, &call.command, Priority::Call, call.deadline_ms);
         peer::ForwardedAnswer {
             number: call.number,
             response: trace::continued(call.traceparent, "propose", deciding).await.ok(),

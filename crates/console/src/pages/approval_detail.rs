@@ -6,7 +6,7 @@ use decision::{hex, unhex};
 use gateway::{RequestMeta, RpcClient};
 use wire::agent::labels::in_words;
 use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::Ruling;
+use wire::proto::haltgate::admin::v1::ApprovalDecision;
 use wire::proto::shackle::v1::Successor;
 use wire::rpc::Rpc;
 use wire::{Code, RpcError, ValidationError};
@@ -61,7 +61,7 @@ async fn ruled(
     order: admin::ApprovalsDecideRequest,
 ) -> Result<Notice, RpcError> {
     guest.require_recent_login()?;
-    let ruling = order.ruling();
+    let decision = order.decision();
     let approval_id = cluster.ask(asked, order).await?.approval_id;
     // The RPC lets a ruling pass that somebody else gave before: it is theirs, with their note.
     let now = cluster
@@ -76,43 +76,43 @@ async fn ruled(
         );
         return Err(RpcError::new(Code::RequestConflict, why));
     }
-    let words = match ruling {
-        Ruling::Approve => "Approved. The call runs once, when its agent asks again.",
-        Ruling::Reject => "Rejected. The call does not run.",
-        Ruling::Modify => "Approved as edited. The call that was asked for does not run.",
-        Ruling::Defer => "Put off. The call still waits, and nothing runs.",
-        Ruling::Escalate => "Handed up. The call still waits, and nothing runs.",
-        Ruling::Unspecified => "Nothing was decided.",
+    let words = match decision {
+        ApprovalDecision::Approve => "Approved. The call runs once, when its agent asks again.",
+        ApprovalDecision::Reject => "Rejected. The call does not run.",
+        ApprovalDecision::Modify => "Approved as edited. The call that was asked for does not run.",
+        ApprovalDecision::Defer => "Put off. The call still waits, and nothing runs.",
+        ApprovalDecision::Escalate => "Handed up. The call still waits, and nothing runs.",
+        ApprovalDecision::Unspecified => "Nothing was decided.",
     };
     Ok(Notice::done(words))
 }
 
 /// Reads the order. What was shown is echoed as the form had it: whoever decides on a page that is out of date is told so.
 fn order(posted: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideRequest, RpcError> {
-    let typed = posted.text("unseen").to_lowercase();
-    let ruling = match posted.text("ruling").as_str() {
-        "approve" => Ruling::Approve,
-        "reject" => Ruling::Reject,
-        "modify" => Ruling::Modify,
-        "defer" => Ruling::Defer,
-        "escalate" => Ruling::Escalate,
-        _ => return Err(ValidationError::new("ruling", "is needed: nothing is decided by default").into()),
+    let typed = posted.text("without_params").to_lowercase();
+    let decision = match posted.text("decision").as_str() {
+        "approve" => ApprovalDecision::Approve,
+        "reject" => ApprovalDecision::Reject,
+        "modify" => ApprovalDecision::Modify,
+        "defer" => ApprovalDecision::Defer,
+        "escalate" => ApprovalDecision::Escalate,
+        _ => return Err(ValidationError::new("decision", "is needed: nothing is decided by default").into()),
     };
-    if ruling == Ruling::Approve && !typed.is_empty() && typed != UNSEEN {
+    if decision == ApprovalDecision::Approve && !typed.is_empty() && typed != UNSEEN {
         let why = format!("type {UNSEEN:?} to approve what nobody can show you");
         return Err(RpcError::new(Code::FailedPrecondition, why));
     }
     Ok(admin::ApprovalsDecideRequest {
         request_id: posted.request_id(),
         approval_id: id.to_owned(),
-        ruling: ruling.into(),
+        decision: decision.into(),
         info_digest: unhex(&posted.text("shown")).unwrap_or_default(),
         note: posted.text("note"),
-        successor: (ruling == Ruling::Modify).then(|| Successor {
+        successor: (decision == ApprovalDecision::Modify).then(|| Successor {
             params_json: posted.text("params").into_bytes(),
             ..Successor::default()
         }),
-        unseen: typed == UNSEEN,
+        without_params: typed == UNSEEN,
     })
 }
 
@@ -173,7 +173,7 @@ async fn body(
                     .into()
             ),
             ("Why a person is asked", why(&approval.reason)),
-            ("Meter with too little left", (&approval.short_meter).into()),
+            ("Meter with too little left", (&approval.exceeded_meter).into()),
             (
                 "What was noticed",
                 in_words(&approval.signals, &approval.labels).into()
@@ -288,10 +288,10 @@ fn forms(guest: &PageContext, approval: &admin::Approval, edited: &str) -> Html 
             note.children("")
         ])
     };
-    let rule = |ruling: &'static str, class, label: &'static str| {
+    let rule = |decision: &'static str, class, label: &'static str| {
         let button = tag("button")
-            .attr("name", "ruling")
-            .attr("value", ruling)
+            .attr("name", "decision")
+            .attr("value", decision)
             .class(class);
         button.children(label)
     };
@@ -300,7 +300,7 @@ fn forms(guest: &PageContext, approval: &admin::Approval, edited: &str) -> Html 
         true => rule("approve", "good", "Approve this call"),
         false => rule("approve", "bad", "Approve unseen"),
     };
-    let typed = (!seen).then(|| field("To approve it all the same, type: approve unseen", text("unseen")));
+    let typed = (!seen).then(|| field("To approve it all the same, type: approve unseen", text("without_params")));
     let decide = guest.form(
         &to,
         all![
@@ -333,16 +333,16 @@ fn edit(guest: &PageContext, to: &Address, params: &str, digest: Html, note: Htm
         .attr("rows", "8")
         .attr("spellcheck", "false")
         .class("code");
-    let ruling = tag("input")
+    let decision = tag("input")
         .attr("type", "hidden")
-        .attr("name", "ruling")
+        .attr("name", "decision")
         .attr("value", "modify")
         .void();
     let form = guest.form(
         to,
         all![
             digest,
-            ruling,
+            decision,
             tag("label").children(all![
                 tag("span").children("Arguments that may run instead, as JSON"),
                 area.children(Html::json_to_edit(params)),

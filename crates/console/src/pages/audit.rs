@@ -247,7 +247,7 @@ pub async fn show(
                 ("All reasons", entry.all_reasons.join(", ").into()),
                 ("Detail", (&entry.detail).into()),
                 ("Request", (&entry.request_id).into()),
-                ("Vouched for by", (&entry.vouched_by).into()),
+                ("Vouched for by", (&entry.authenticated_by_node).into()),
                 ("Log index", entry.log_index.into()),
                 ("Its hash", hex(&answer.hash).into()),
                 ("The hash before it", hex(&entry.previous_entry_hash).into()),

@@ -67,9 +67,9 @@ async fn changed(
             cluster.ask(asked, request).await?;
             Ok("it may spend more")
         }
-        "correct" => {
+        "adjust" => {
             let amount_nanos = posted.nanos("amount")?;
-            let request = admin::BudgetsCorrectRequest {
+            let request = admin::BudgetsAdjustRequest {
                 request_id,
                 scope,
                 amount_nanos,
@@ -159,8 +159,8 @@ fn row(guest: &PageContext, account: &admin::Account, may: bool) -> Html {
             ("Spent", dollars(account.spent_nanos)),
             ("Of that estimated", some(account.estimated_nanos)),
             ("Held", dollars(account.held_nanos)),
-            ("Of that in slices", some(account.carved_nanos)),
-            ("A slice of", (&account.slice_of).into()),
+            ("Of that in slices", some(account.allocated_nanos)),
+            ("A slice of", (&account.allocated_from).into()),
             ("Left", account.available_nanos.map(dollars).into()),
             ("Overdrawn", some(account.overdraft_nanos)),
         ]),
@@ -212,7 +212,7 @@ fn form(guest: &PageContext, scope: &str) -> Html {
             tag("div").class("buttons").children(all![
                 act("grant", "Add to the limit"),
                 act("set", "Set the limit"),
-                act("correct", "Add to what is spent"),
+                act("adjust", "Add to what is spent"),
             ]),
         ],
     )

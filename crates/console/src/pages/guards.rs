@@ -80,7 +80,7 @@ async fn replaced(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -
     let answer = cluster.ask(asked, request).await?;
     words.extend(
         answer
-            .ineffective
+            .lint_warnings
             .iter()
             .map(|said| format!(" Without effect so far: {said}.")),
     );

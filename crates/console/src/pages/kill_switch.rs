@@ -27,7 +27,7 @@ const AGAIN: u8 = 2;
 struct Draft {
     scope: String,
     reason: String,
-    ticket: String,
+    incident_id: String,
     mode: String,
     two_person: bool,
 }
@@ -61,7 +61,7 @@ pub async fn order(
     let draft = Draft {
         scope: posted.text("scope"),
         reason: posted.text("reason"),
-        ticket: posted.text("ticket"),
+        incident_id: posted.text("incident_id"),
         mode: posted.text("mode"),
         two_person: posted.has("two_person"),
     };
@@ -108,7 +108,7 @@ async fn stopped(
         scope: draft.scope.clone(),
         mode: mode.into(),
         reason: draft.reason.clone(),
-        ticket: draft.ticket.clone(),
+        incident_id: draft.incident_id.clone(),
         ttl_seconds: 0,
         two_person: draft.two_person,
     };
@@ -116,7 +116,7 @@ async fn stopped(
     let in_force = answer.halt.as_ref().map_or(mode, admin::Halt::mode);
     let [everywhere, _] = engaged_words(in_force, mode, "");
     let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
-    if answer.nothing_there {
+    if answer.scope_not_found {
         let words = format!(
             "{}: {everywhere}, but nothing of that name is there, no session, account or guard. If the name is wrong, what you \
              meant goes on.",
@@ -136,13 +136,13 @@ async fn released(cluster: &RpcClient, asked: &RequestMeta, posted: &CsrfForm) -
         request_id: posted.request_id(),
         scope: scope.clone(),
         justification: posted.text("justification"),
-        ticket: String::new(),
+        incident_id: String::new(),
     };
     match cluster.ask(asked, request).await {
         Ok(answer) => {
-            let [everywhere, _] = released_words(answer.needs_second);
+            let [everywhere, _] = released_words(answer.needs_second_approver);
             let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
-            match (answer.needs_second, missing.is_empty()) {
+            match (answer.needs_second_approver, missing.is_empty()) {
                 (true, _) => Notice::warns(format!("{scope}: {everywhere}.")),
                 (false, true) => Notice::done(format!("{scope}: {everywhere}.")),
                 (false, false) => Notice::warns(not_yet(&scope, "released", &missing)),
@@ -258,10 +258,10 @@ fn form(guest: &PageContext, draft: &Draft, covers: Option<String>) -> Html {
                     .bool_attr("required", true)
             ),
             folded(
-                "Mode, ticket, second person",
+                "Mode, incident ID, second person",
                 all![
                     tag("label").children(all![tag("span").children("Mode"), modes]),
-                    field("Ticket", text("ticket").attr("value", &draft.ticket)),
+                    field("Incident ID", text("incident_id").attr("value", &draft.incident_id)),
                     tag("label")
                         .class("tick")
                         .children(all![second, " Its release needs two people"]),
@@ -357,13 +357,13 @@ fn in_force(guest: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpo
             ("Reason", (&halt.reason).into()),
             ("By", (&halt.engaged_by).into()),
             ("Since", time(halt.engaged_at_ns)),
-            ("Ticket", (&halt.ticket).into()),
+            ("Incident ID", (&halt.incident_id).into()),
             ("Until", time(halt.until_ns)),
             (
                 "Release",
                 (if halt.two_person { "needs two people" } else { "" }).into()
             ),
-            ("First of them", (&halt.release_asked_by).into()),
+            ("First of them", (&halt.release_requested_by).into()),
         ]),
         release,
     ]

@@ -184,7 +184,7 @@ impl Admission {
 
     /// Refuses whoever cannot be told, by what was `shown`.
     pub fn unauthenticated(&self, shown: &'static str, why: String) -> RpcError {
-        let refused = &self.metrics.refused_identities_total;
+        let refused = &self.metrics.auth_failures_total;
         refused.with_label_values(&[shown]).inc();
         RpcError::new(Code::Unauthenticated, why)
     }
@@ -200,7 +200,7 @@ impl Admission {
 
     /// Refuses an identity, and has it recorded.
     pub fn refuse(&self, ask: &RequestContext, kind: &'static str, why: String) -> RpcError {
-        let refused = &self.metrics.refused_identities_total;
+        let refused = &self.metrics.auth_failures_total;
         refused.with_label_values(&[kind]).inc();
         self.refusals
             .record(&self.node, ask.principal(), ask.rpc, why.clone());

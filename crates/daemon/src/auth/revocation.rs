@@ -56,7 +56,7 @@ impl RevocationChecker {
                 verified_at,
             } => self.vouched(*not_after, chain, verified_at)?,
             PresentedCredential::Key(id) => {
-                let why = "this key was revoked, or its time is over: `haltgate key issue` makes another";
+                let why = "this key was revoked, or its time is over: `haltgate api-key issue` makes another";
                 self.holds(id, why)?;
             }
             PresentedCredential::Console(id, _) => {

@@ -13,11 +13,11 @@ pub fn first(config: &Config) -> Result<TrustStore, String> {
     let authorities = TrustStore {
         trust_domain: config.tls.trust_domain.clone(),
         certificates: known.iter().map(|der| der.to_vec().into()).collect(),
-        required: config.cluster.require_signed_orders,
-        unsigned: config.cluster.unsigned.clone(),
+        required: config.cluster.require_signed_commands,
+        signing_exempt: config.cluster.signing_exempt.clone(),
     };
     let checked = authorities.check_form().map(|()| authorities);
-    checked.map_err(|why| format!("tls.ca, cluster.unsigned: {why}"))
+    checked.map_err(|why| format!("tls.ca, cluster.signing_exempt: {why}"))
 }
 
 /// Where they do, people of one authority come in and can only stop, or a node may order for those of one that is gone.

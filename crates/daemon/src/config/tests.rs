@@ -159,7 +159,7 @@ fn variables_go_before_the_file() {
             ("HALTGATE_LIMITS_IN_FLIGHT", "9"),
             ("HALTGATE_LISTEN_GRPC", "127.0.0.1:1"),
             ("HALTGATE_LISTEN_ADVERTISE_GRPC", "node-7.example.org:9000"),
-            ("HALTGATE_CLUSTER_UNFUNDED_ORGANIZATIONS", "true"),
+            ("HALTGATE_CLUSTER_ALLOW_UNBUDGETED_ORGANIZATIONS", "true"),
             ("HALTGATE_GUARD_BUDGET_USD", "2.5"),
             ("HALTGATE_GUARD_MODE", "observe"),
             ("HALTGATE_GUARD_ALLOWED_TOOLS", "[\"search\"]"),
@@ -175,7 +175,7 @@ fn variables_go_before_the_file() {
         (7, "7", 9)
     );
     assert_eq!(config.member().client, "node-7.example.org:9000");
-    assert!(config.cluster.unfunded_organizations);
+    assert!(config.cluster.allow_unbudgeted_organizations);
     let guard = config.default_guard().unwrap();
     assert_eq!(guard.budget, Some(NanoUsd::new(2_500_000_000)));
     assert_eq!(guard.mode, decision::facts::Mode::Observe);
@@ -233,12 +233,12 @@ claims = { organization = "org", role = "role", name = "login" }
         ("organization = \"org\", role = \"role\", ", "", "console.oidc"),
         (
             "client_id",
-            "people = [{ claim = \"a\", value = \"b\", identity = \"org/acme/*\" }]\nclient_id",
-            "console.oidc.people",
+            "role_mappings = [{ claim = \"a\", value = \"b\", identity = \"org/acme/*\" }]\nclient_id",
+            "console.oidc.role_mappings",
         ),
         (
             "client_id",
-            "people = [{ claim = \"a\", identity = \"org/acme/admin/*\" }]\nclient_id",
+            "role_mappings = [{ claim = \"a\", identity = \"org/acme/admin/*\" }]\nclient_id",
             "value",
         ),
     ];

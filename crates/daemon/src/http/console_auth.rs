@@ -180,5 +180,5 @@ impl HttpState {
 
 /// Says whether a person asked, and not the script of a page that stands open.
 fn is_by_hand(request: &Parts) -> bool {
-    !request.headers.contains_key("x-haltgate-look") && !request.uri.path().ends_with("/events")
+    !request.headers.contains_key("x-haltgate-poll") && !request.uri.path().ends_with("/events")
 }

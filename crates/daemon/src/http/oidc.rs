@@ -126,7 +126,7 @@ impl OidcSection {
         let name = one(&self.claims.name).unwrap_or_default();
         // One row, and no claims beside it, so that nobody can choose among two people here.
         let row = self
-            .people
+            .role_mappings
             .iter()
             .find(|row| said(claims, &row.claim).contains(&&*row.value));
         let path = row.map(|row| row.of(name)).or_else(|| {
@@ -166,7 +166,7 @@ impl OidcSection {
 /// One of them cannot be used.
 pub fn way(section: &OidcSection) -> Result<HttpClient, ConfigError> {
     section.secret()?;
-    HttpClient::new(section.ca.as_deref(), section.private).map_err(|error| ConfigError::Wrong {
+    HttpClient::new(section.ca.as_deref(), section.allow_private_addresses).map_err(|error| ConfigError::Wrong {
         key: "console.oidc.ca",
         message: error.to_string(),
     })

@@ -57,7 +57,7 @@ async fn readyz(State(door): State<Arc<ServerState>>) -> Response {
         false => StatusCode::SERVICE_UNAVAILABLE,
     };
     // Until it is done, the members of before and of after decide together.
-    if door.node.status().changing {
+    if door.node.status().membership_changing {
         obstacles.push("a change of members is under way".to_owned());
     }
     let mut lines = obstacles.join("\n");

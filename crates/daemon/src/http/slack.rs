@@ -41,8 +41,8 @@ pub fn check(channel: &ChannelConfig) -> Result<(), ConfigError> {
     {
         // Whoever reads it decides in the name of any of these people.
         check_owner_only(&decide.signing_secret).map_err(|error| wrong(error.to_string()))?;
-        for person in decide.people.values() {
-            Identity::of_person(person).map_err(|why| wrong(format!("people: {person}: {why}")))?;
+        for person in decide.users.values() {
+            Identity::of_person(person).map_err(|why| wrong(format!("users: {person}: {why}")))?;
         }
     }
     Ok(())
@@ -120,17 +120,17 @@ async fn decide(
         identity: Ok(identity),
     }));
     let Ok(asked) = RequestMeta::from_request_parts(&mut parts, &()).await;
-    let (ruling, done) = match pressed.ruling.as_str() {
+    let (decision, done) = match pressed.decision.as_str() {
         "approve" => (
-            admin::Ruling::Approve,
+            admin::ApprovalDecision::Approve,
             "approved this call. It runs once, when its agent asks again.",
         ),
-        _ => (admin::Ruling::Reject, "rejected this call. It does not run."),
+        _ => (admin::ApprovalDecision::Reject, "rejected this call. It does not run."),
     };
     let order = admin::ApprovalsDecideRequest {
         request_id: pressed.request.clone(),
         approval_id: pressed.approval.clone(),
-        ruling: ruling.into(),
+        decision: decision.into(),
         info_digest: pressed.shown.clone(),
         note: "by a button in Slack".to_owned(),
         ..admin::ApprovalsDecideRequest::default()

@@ -83,7 +83,7 @@ impl AdminRateLimiter {
         let further = certificate_bytes / UNPACED_BYTES;
         if !rpc.stops() {
             let taken = self.orders.take(Arc::clone(&person), now);
-            taken.map_err(|wait| rate_limited("orders", wait))?;
+            taken.map_err(|wait| rate_limited("admin", wait))?;
             self.orders.spend(person, further, now);
             return Ok(Duration::ZERO);
         }

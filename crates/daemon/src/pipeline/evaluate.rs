@@ -119,7 +119,7 @@ pub fn apply_speculatively<R: Rows, O: Proposal>(
         proposed: cluster.now,
         seed,
         version: cluster.version,
-        vouched_by: Vec::new(),
+        authenticated_by_node: Vec::new(),
         clock: None,
         commands: vec![command],
     };

@@ -41,7 +41,7 @@ impl Offline {
                 pause_scope: PauseScope::Call,
                 ..wire::guard_config::guard(config)?
             },
-            unfunded_organizations: true,
+            allow_unbudgeted_organizations: true,
             was_fixtures: Default::default(),
             authorities: None,
         };
@@ -49,7 +49,7 @@ impl Offline {
             proposed: Default::default(),
             seed: [0; 16],
             version: VERSION,
-            vouched_by: Vec::new(),
+            authenticated_by_node: Vec::new(),
             clock: None,
             commands: vec![Command::Init(init)],
         };

@@ -222,7 +222,7 @@ async fn hold(door: &ServerState, ask: &RequestContext, answer: &VerdictReply, p
         return;
     }
     door.node
-        .hold_arguments(organization, approval, ParamsKind::Call, params.to_vec())
+        .put_pending_params(organization, approval, ParamsKind::Call, params.to_vec())
         .await;
 }
 

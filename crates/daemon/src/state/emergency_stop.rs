@@ -17,7 +17,7 @@ use wire::{Code, RpcError};
 /// Present while the stop is engaged.
 const FILE: &str = "EMERGENCY_STOP";
 /// What stands against readiness then.
-pub const ENGAGED: &str = "the emergency stop of this node is engaged: `haltgate panic --lift --config FILE`";
+pub const ENGAGED: &str = "the emergency stop of this node is engaged: `haltgate emergency-stop --lift --config FILE`";
 /// Where a node takes orders from this machine; of the service's user only.
 const SOCKET: &str = "control.sock";
 /// How long one order may take.
@@ -129,7 +129,7 @@ impl Emergency {
         let listener = match bind(socket) {
             Ok(listener) => listener,
             Err(error) => {
-                return tracing::warn!(%error, socket = %socket.display(), "`haltgate panic` does not reach this node");
+                return tracing::warn!(%error, socket = %socket.display(), "`haltgate emergency-stop` does not reach this node");
             }
         };
         loop {
@@ -183,7 +183,7 @@ fn write_mark(file: &Path) -> io::Result<()> {
         .truncate(true)
         .mode(0o600)
         .open(file)?;
-    mark.write_all(b"haltgate panic --lift removes this\n")?;
+    mark.write_all(b"haltgate emergency-stop --lift removes this\n")?;
     mark.sync_all()?;
     sync_directory(file)
 }

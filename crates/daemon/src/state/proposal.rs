@@ -4,7 +4,7 @@
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, Decide, EndConsole, EndSession, Engage, GrantBudget,
     IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release,
-    ResetLatch, RetireKey, ReturnSlice, RevokeCredential, SessionAct, SetAuthorities, SetBudget, SetMeter,
+    ResetLatch, RetireKey, ReturnAllocation, RevokeCredential, SessionAct, SetAuthorities, SetBudget, SetMeter,
     SetRevocation,
 };
 use machine::reply::{
@@ -85,16 +85,16 @@ orders! {
     GrantBudget => GrantBudget { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| of_account(&it.account);
     AdjustSpend     => AdjustSpend     { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| of_account(&it.account);
     SetMeter    => SetMeter    { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| of_account(&it.account);
-    AllocateBudget       => AllocateBudget       { Reply::Carved(of, it, at) => (of, it, at) } -> (Account, Account, CommitPosition),
+    AllocateBudget       => AllocateBudget       { Reply::Allocated(of, it, at) => (of, it, at) } -> (Account, Account, CommitPosition),
         about |it| of_account(&it.account);
-    ReturnSlice => ReturnSlice { Reply::Returned(id, it, at) => (id, it, at) } -> (AccountId, Account, CommitPosition),
+    ReturnAllocation => ReturnAllocation { Reply::Returned(id, it, at) => (id, it, at) } -> (AccountId, Account, CommitPosition),
         about |it| of_account(&it.account);
     ResetLatch  => ResetLatch  { Reply::Done(it) => it } -> CommitPosition,             about |it| of_account(&it.scope);
     ClearLabels => ClearLabels { Reply::Done(it) => it } -> CommitPosition,             about |_| Target::InState;
     PutBundle   => PutBundle   { Reply::Bundle(it, at) => (it, at) } -> (Vec<u64>, CommitPosition), about |_| Target::InState;
     RetireKey   => RetireKey   { Reply::Done(it) => it } -> CommitPosition,             about |_| Target::Cluster;
     SetAuthorities => SetAuthorities { Reply::Done(it) => it } -> CommitPosition,       about |_| Target::Cluster;
-    SetRevocation  => SetRevocation  { Reply::Done(it) => (it, false), Reply::NeedsSecond(it) => (it, true) } -> (CommitPosition, bool),
+    SetRevocation  => SetRevocation  { Reply::Done(it) => (it, false), Reply::NeedsSecondApprover(it) => (it, true) } -> (CommitPosition, bool),
                                                                                about |_| Target::InState;
     IssueCredential  => IssueCredential  { Reply::Issued(it) => it } -> Issued, about |it| of_holder(&it.holder);
     RevokeCredential => RevokeCredential { Reply::Done(it) => it } -> CommitPosition,    about |_| Target::InState;

@@ -212,7 +212,7 @@ fn register(probe: &Principal) -> Result<Register, RpcError> {
         metadata: BTreeMap::new(),
         guard: None,
         session_key: None,
-        many_runs: None,
+        shared_session: None,
         software: None,
     })
 }
@@ -222,7 +222,7 @@ fn engage(by: Principal, session: &SessionId) -> Result<Engage, RpcError> {
         by,
         scope: Scope::Session(session.clone()),
         reason: WHY.to_owned(),
-        ticket: String::new(),
+        incident_id: String::new(),
         request: request(session, "engage")?,
         mode: HaltMode::Halt,
         ttl: None,
@@ -236,7 +236,7 @@ fn release(by: Principal, session: &SessionId) -> Result<Release, RpcError> {
         scope: Scope::Session(session.clone()),
         justification: WHY.to_owned(),
         request: request(session, "release")?,
-        ticket: String::new(),
+        incident_id: String::new(),
     })
 }
 
@@ -321,13 +321,13 @@ mod tests {
             proposed: Timestamp::from_nanos(1),
             seed: [1; 16],
             version: machine::VERSION,
-            vouched_by: Vec::new(),
+            authenticated_by_node: Vec::new(),
             clock: None,
             commands: vec![Command::Init(Init {
                 chain_id: "c".to_owned(),
                 by: Principal::of_cluster("cluster/admin/root"),
                 default_guard,
-                unfunded_organizations: false,
+                allow_unbudgeted_organizations: false,
                 was_fixtures: Default::default(),
                 authorities: None,
             })],

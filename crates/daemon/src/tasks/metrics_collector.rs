@@ -50,9 +50,9 @@ pub fn now(door: &ServerState) {
     let disk = door.node.disk_space();
     metrics.disk_free_bytes.set(gauge(disk.free_bytes));
     metrics.disk_bytes.set(gauge(disk.total_bytes));
-    metrics.disk_wanted_bytes.set(gauge(disk.wanted_bytes));
+    metrics.disk_min_free_bytes.set(gauge(disk.wanted_bytes));
     metrics
-        .storage_short
+        .disk_space_low
         .set(i64::from(door.node.lacks_room().is_some()));
     metrics.out_of_service.reset();
     if let Err(why) = door.node.in_service() {
@@ -209,7 +209,7 @@ fn look_at_keys(door: &ServerState) {
             break;
         }
     }
-    door.metrics.keys_ending.set(gauge(ending));
+    door.metrics.api_keys_expiring.set(gauge(ending));
 }
 
 /// Counts what happens, until the state ends.
@@ -220,8 +220,8 @@ pub async fn keep_counting(door: &ServerState) {
         .with_label_values(&[env!("CARGO_PKG_VERSION")])
         .set(1);
     // What has not happened yet is 0, or the first time would not show.
-    for ruling in ["approve", "reject", "modify", "defer", "escalate"] {
-        let _zero = metrics.approvals_decided_total.with_label_values(&[ruling]);
+    for decision in ["approve", "reject", "modify", "defer", "escalate"] {
+        let _zero = metrics.approvals_decided_total.with_label_values(&[decision]);
     }
     let mut events = door.node.reader().events();
     let mut changed = door.node.changed();
@@ -264,11 +264,11 @@ fn count(door: &ServerState, event: &Event) {
     let metrics = &door.metrics;
     match event {
         Event::Approval { .. } | Event::CircuitReset { .. } | Event::GuardsMoved => {}
-        Event::Settled { not_booked } => {
+        Event::Settled { uncharged } => {
             metrics.holds_settled_total.inc();
             metrics
-                .not_booked_usd_total
-                .inc_by(wire::money::to_dollars(*not_booked));
+                .uncharged_usd_total
+                .inc_by(wire::money::to_dollars(*uncharged));
         }
         Event::HoldExpired => metrics.holds_expired_total.inc(),
         Event::Tripped { .. } => metrics.circuit_trips_total.inc(),

@@ -81,7 +81,7 @@ pub fn warnings(door: &ServerState) -> Vec<String> {
     if let Ok(Some(row)) = door.node.reader().row::<TrustStore>(&())
         && crate::auth::signing_cas::differ(&door.config, &row)
     {
-        let words = "its tls.ca has other authorities than `haltgate authorities show` lists: finish replacing one (docs/runbooks/replace-ca.md)";
+        let words = "its tls.ca has other authorities than `haltgate command-signing show` lists: finish replacing one (docs/runbooks/replace-ca.md)";
         found.push(words.to_owned());
     }
     let disk = door.node.disk_space();

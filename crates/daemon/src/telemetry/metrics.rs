@@ -69,23 +69,23 @@ families! {
 
     connections: IntGaugeVec "haltgate_connections" "Open connections." ["port"];
     handshake_failures_total: IntCounterVec "haltgate_handshake_failures_total"
-        "Connections that were closed before their first request." ["port", "why"];
+        "Connections that were closed before their first request." ["port", "reason"];
     rpc_seconds: HistogramVec "haltgate_rpc_seconds" "Time from a request to its answer." ["rpc"];
     rpc_total: IntCounterVec "haltgate_rpc_total" "Answered requests by gRPC status." ["rpc", "status"];
     http_seconds: HistogramVec "haltgate_http_seconds" "Time from an HTTP request to the head of its answer." ["route"];
     http_total: IntCounterVec "haltgate_http_total" "Answered HTTP requests by their status." ["route", "code"];
-    mapper_answers_total: IntCounterVec "haltgate_mapper_answers_total"
-        "Calls that came by a mapper, by what was decided." ["mapper", "answer"];
+    adapter_verdicts_total: IntCounterVec "haltgate_adapter_verdicts_total"
+        "Calls that came by a mapper, by what was decided." ["adapter", "verdict"];
     log_time_ahead_seconds: Gauge "haltgate_log_time_ahead_seconds" "How far log time is ahead of the voters' clocks; it goes on slower until they have caught up.";
     calls_in_flight: IntGauge "haltgate_calls_in_flight" "Agents' requests under way on this node.";
     rate_limited_total: IntCounterVec "haltgate_rate_limited_total" "Requests refused for their rate." ["limit"];
     unavailable_total: IntCounterVec "haltgate_unavailable_total"
-        "Requests that got no answer from the cluster." ["why"];
-    refused_identities_total: IntCounterVec "haltgate_refused_identities_total"
-        "Requests refused for who made them." ["why"];
+        "Requests that got no answer from the cluster." ["reason"];
+    auth_failures_total: IntCounterVec "haltgate_auth_failures_total"
+        "Requests refused for who made them." ["reason"];
     certificate_expiry_seconds: IntGauge "haltgate_certificate_expiry_seconds"
         "End of this node's certificate, in seconds since the Unix epoch.";
-    keys_ending: IntGauge "haltgate_keys_ending" "Agents' keys that end within a week.";
+    api_keys_expiring: IntGauge "haltgate_api_keys_expiring" "Agents' keys that end within a week.";
     console_sessions: IntGauge "haltgate_console_sessions"
         "Browsers that are signed in to the console, counted up to 1,000.";
     certificate_reloads_total: IntCounterVec "haltgate_certificate_reloads_total"
@@ -105,14 +105,14 @@ families! {
     sessions_closed_total: IntCounter "haltgate_sessions_closed_total" "Sessions ended in the cluster.";
     circuit_trips_total: IntCounter "haltgate_circuit_trips_total" "Circuits tripped in the cluster.";
     holds_settled_total: IntCounter "haltgate_holds_settled_total" "Holds settled by their agents.";
-    not_booked_usd_total: Counter "haltgate_not_booked_usd_total"
+    uncharged_usd_total: Counter "haltgate_uncharged_usd_total"
         "USD that calls were reported to have cost beyond what their guards let one call go.";
     holds_expired_total: IntCounter "haltgate_holds_expired_total" "Holds settled by time or by their session's end.";
     halts_engaged_total: IntCounter "haltgate_halts_engaged_total" "Orders to halt, in the cluster.";
     halts_released_total: IntCounter "haltgate_halts_released_total" "Releases of halts, in the cluster.";
     approvals_open: IntGauge "haltgate_approvals_open" "Calls that wait for a person's decision, counted up to 1,000.";
     approvals_oldest_seconds: Gauge "haltgate_approvals_oldest_seconds" "How long the one waits that has waited longest.";
-    approvals_decided_total: IntCounterVec "haltgate_approvals_decided_total" "What people decided at this node." ["ruling"];
+    approvals_decided_total: IntCounterVec "haltgate_approvals_decided_total" "What people decided at this node." ["decision"];
     approvals_waited_seconds_total: Counter "haltgate_approvals_waited_seconds_total"
         "How long the calls had waited that people decided about at this node.";
     halts_active: IntGaugeVec "haltgate_halts_active" "Halts that are engaged, counted up to 1,000." ["mode"];
@@ -147,11 +147,11 @@ families! {
     raft_uncommitted_seconds: Gauge "haltgate_raft_uncommitted_seconds"
         "How long the leader's oldest uncommitted entry has waited, as far as this node knows.";
     out_of_service: IntGaugeVec "haltgate_out_of_service"
-        "1 for what keeps this node from answering: its data is not its cluster's." ["why"];
+        "1 for what keeps this node from answering: its data is not its cluster's." ["reason"];
     disk_bytes: IntGauge "haltgate_disk_bytes" "Size of the data directory's disk.";
     disk_free_bytes: IntGauge "haltgate_disk_free_bytes" "What is free on it.";
-    disk_wanted_bytes: IntGauge "haltgate_disk_wanted_bytes" "Agents' calls are refused while less is free.";
-    storage_short: IntGauge "haltgate_storage_short"
+    disk_min_free_bytes: IntGauge "haltgate_disk_min_free_bytes" "Agents' calls are refused while less is free.";
+    disk_space_low: IntGauge "haltgate_disk_space_low"
         "1 while agents' calls are refused because this node's disk, or those of too many others, have too little room.";
     storage_stalled: IntGaugeVec "haltgate_storage_stalled"
         "1 while RocksDB slows writes down or holds them, until it has caught up." ["database"];
@@ -175,7 +175,7 @@ impl Metrics {
 
 impl gateway::AdapterMetrics for Metrics {
     fn mapped(&self, mapper: &str, answer: &str) {
-        self.mapper_answers_total
+        self.adapter_verdicts_total
             .with_label_values(&[mapper, answer])
             .inc();
     }

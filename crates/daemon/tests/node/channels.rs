@@ -75,9 +75,9 @@ async fn what_waits_for_people_is_told_until_somebody_takes_it() {
     let secret = secrets.display();
     let site = Site::start(&format!(
         "[[channel]]\nname = \"on-call\"\nshow_params = true\n\
-         to.webhook = {{ url = \"{hook}/hook\", secrets = [\"{secret}\", \"{secret}\"], private = true }}\n\
-         [[channel]]\nname = \"chat\"\nfrom_usd = \"0.02\"\nhalts = false\n\
-         to.slack = {{ url = \"{slack}\", token = \"{secret}\", channel = \"C1\", private = true }}\n\
+         to.webhook = {{ url = \"{hook}/hook\", secrets = [\"{secret}\", \"{secret}\"], allow_private_addresses = true }}\n\
+         [[channel]]\nname = \"chat\"\nmin_cost_usd = \"0.02\"\nhalts = false\n\
+         to.slack = {{ url = \"{slack}\", token = \"{secret}\", channel = \"C1\", allow_private_addresses = true }}\n\
          [[channel]]\nname = \"others\"\norganization = \"globex\"\nto.command = [\"/nowhere\"]\n"
     ))
     .await
@@ -114,7 +114,7 @@ async fn what_waits_for_people_is_told_until_somebody_takes_it() {
 
     let mut ada = ApprovalsClient::new(site.connect("org/acme/approver/ada").await.unwrap());
     let no = admin::ApprovalsDecideRequest {
-        ruling: admin::Ruling::Reject.into(),
+        decision: admin::ApprovalDecision::Reject.into(),
         note: "not today".to_owned(),
         ..admin::ApprovalsDecideRequest::default()
     };
@@ -123,7 +123,7 @@ async fn what_waits_for_people_is_told_until_somebody_takes_it() {
     assert_eq!(decided.body["type"], "approval.decided");
     let data = &decided.body["data"];
     assert_eq!(
-        [&data["operator_id"], &data["ruling"], &data["note"]],
+        [&data["operator_id"], &data["decision"], &data["note"]],
         ["org/acme/approver/ada", "reject", "not today"]
     );
     // A call that costs nothing is too little for the one, and the other organization's has heard of nothing.
@@ -146,9 +146,9 @@ async fn a_button_in_slack_decides_in_the_name_of_its_person() {
     let file = secret.display();
     let site = Site::start(&format!(
         "[[channel]]\nname = \"chat\"\nshow_params = true\n\
-         [channel.to.slack]\nurl = \"{slack}\"\ntoken = \"{file}\"\nchannel = \"C1\"\nprivate = true\n\
+         [channel.to.slack]\nurl = \"{slack}\"\ntoken = \"{file}\"\nchannel = \"C1\"\nallow_private_addresses = true\n\
          [channel.to.slack.decide]\nsigning_secret = \"{file}\"\n\
-         people = {{ U1 = \"org/acme/approver/ada\", U2 = \"org/globex/approver/eve\", U3 = \"org/acme/approver/bob\" }}\n"
+         users = {{ U1 = \"org/acme/approver/ada\", U2 = \"org/globex/approver/eve\", U3 = \"org/acme/approver/bob\" }}\n"
     ))
     .await
     .unwrap();

@@ -243,12 +243,12 @@ async fn whoever_is_revoked_or_signs_out_sees_nothing_more() {
     };
     identities.revoke(revoke).await.unwrap();
     assert_eq!(get(&site, second, APPROVALS).await.status, 401);
-    let restore = admin::IdentitiesRestoreRequest {
-        request_id: "restore".to_owned(),
+    let reinstate = admin::IdentitiesReinstateRequest {
+        request_id: "reinstate".to_owned(),
         identity: "org/acme/approver/ada".to_owned(),
         justification: "is back".to_owned(),
     };
-    identities.restore(restore).await.unwrap();
+    identities.reinstate(reinstate).await.unwrap();
     assert_eq!(
         get(&site, second, APPROVALS).await.status,
         401,
@@ -284,7 +284,7 @@ async fn a_form_counts_from_our_own_page_alone() {
             ("form", token),
             ("request_id", "yes"),
             ("shown", shown),
-            ("ruling", "approve"),
+            ("decision", "approve"),
         ]
     };
     let elsewhere = [
@@ -376,7 +376,7 @@ async fn who_may_not_decide_has_no_button_and_is_refused() {
         let fields = [
             ("form", &*token),
             ("request_id", "yes"),
-            ("ruling", "approve"),
+            ("decision", "approve"),
             ("shown", &*digest),
         ];
         let answer = post(&site, browser, &path, "", &fields).await;
@@ -443,10 +443,10 @@ async fn what_nobody_can_show_is_approved_by_who_types_so() {
     for (typed, status) in [("", 409), ("yes", 409), ("approve unseen", 200)] {
         let fields = [
             ("form", page.hidden("form")),
-            ("request_id", "unseen"),
+            ("request_id", "without_params"),
             ("shown", page.hidden("shown")),
-            ("ruling", "approve"),
-            ("unseen", typed),
+            ("decision", "approve"),
+            ("without_params", typed),
         ];
         let answer = post(&site, browser, &path, "", &fields).await;
         assert_eq!(answer.status, status, "{typed}: {}", answer.text);

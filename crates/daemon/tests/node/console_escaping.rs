@@ -94,7 +94,7 @@ async fn planted_rows_are_text() {
     };
     is_text::<admin::ApprovalsGetRequest>("approvals/a", one).await;
     let halts = admin::HaltsListResponse {
-        halts: vec![hostile!(admin::Halt: scope reason ticket engaged_by release_asked_by)],
+        halts: vec![hostile!(admin::Halt: scope reason incident_id engaged_by release_requested_by)],
         ..Default::default()
     };
     is_text::<admin::HaltsListRequest>("stop", halts).await;

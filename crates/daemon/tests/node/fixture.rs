@@ -148,7 +148,7 @@ impl Site {
         let text = format!(
             "[node]\nid = 1\ndata_dir = \"data\"\n[listen]\ngrpc = \"{any}\"\npeer = \"{any}\"\nhttp = \"{any}\"\nhttps = \"{any}\"\n\
              [tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \"node.key\"\ncrl = \"revoked.pem\"\n\
-             [cluster]\nrequire_signed_orders = false\nbootstrap = true\nmembers = [{{ id = 1, peer = \"{any}\", grpc = \"{any}\" }}]\n\
+             [cluster]\nrequire_signed_commands = false\nbootstrap = true\nmembers = [{{ id = 1, peer = \"{any}\", grpc = \"{any}\" }}]\n\
              [timing]\nheartbeat_ms = 50\nelection_min_ms = 200\nelection_max_ms = 250\n\
              [log]\nlevel = \"off\"\n{settings}"
         );

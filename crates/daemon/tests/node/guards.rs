@@ -106,7 +106,7 @@ async fn rules_decide_as_checks_and_dry_runs_say() {
         id = "big"
         effect = "ask"
         tools = ["pay"]
-        when = [{ path = ["amount"], op = "more", values = ["100"] }]
+        when = [{ path = ["amount"], op = "greater_than", values = ["100"] }]
         [[rules]]
         id = "dear"
         effect = "cost"
@@ -426,7 +426,7 @@ async fn a_correction_changes_what_was_spent_once_and_by_operators_only() {
     let acme = Acme::start().await;
     let mut agent = acme.site.agent().await.unwrap();
     acme.site.session(&mut agent).await.unwrap();
-    let correct = |request_id: &str, amount_nanos| admin::BudgetsCorrectRequest {
+    let adjust = |request_id: &str, amount_nanos| admin::BudgetsAdjustRequest {
         request_id: request_id.to_owned(),
         scope: "org/acme".to_owned(),
         amount_nanos,
@@ -440,28 +440,28 @@ async fn a_correction_changes_what_was_spent_once_and_by_operators_only() {
     ];
     for (request, amount, spent) in rows {
         let answer = budgets
-            .correct(correct(request, amount))
+            .adjust(adjust(request, amount))
             .await
             .unwrap()
             .into_inner();
         assert_eq!(answer.account.unwrap().spent_nanos, spent);
     }
     let wrong = [
-        correct("c", 0),
-        correct("d", i64::MIN),
-        correct("e", -1_500_000_001),
-        admin::BudgetsCorrectRequest {
+        adjust("c", 0),
+        adjust("d", i64::MIN),
+        adjust("e", -1_500_000_001),
+        admin::BudgetsAdjustRequest {
             justification: String::new(),
-            ..correct("f", 1)
+            ..adjust("f", 1)
         },
     ];
     for request in wrong {
-        let refused = budgets.correct(request).await.unwrap_err();
+        let refused = budgets.adjust(request).await.unwrap_err();
         assert_eq!(RpcError::from_status(&refused).code, Code::InvalidRequest);
     }
     let auditor = acme.site.connect("cluster/auditor/ayo").await.unwrap();
     let refused = BudgetsClient::new(auditor)
-        .correct(correct("g", 1))
+        .adjust(adjust("g", 1))
         .await
         .unwrap_err();
     assert_eq!(RpcError::from_status(&refused).code, Code::PermissionDenied);
@@ -483,7 +483,7 @@ async fn what_is_not_booked_is_counted() {
     };
     agent.post_exec(report).await.unwrap();
     let until = Instant::now() + Duration::from_secs(5);
-    let counted = "\nhaltgate_not_booked_usd_total 9199999899.75\n";
+    let counted = "\nhaltgate_uncharged_usd_total 9199999899.75\n";
     while !acme.site.http("/metrics").unwrap().contains(counted) {
         assert!(Instant::now() < until, "{}", acme.site.http("/metrics").unwrap());
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -62,7 +62,7 @@ pub async fn site() -> (Site, Channel, admin::CredentialsIssueResponse) {
 
 pub async fn approve(approver: &mut ApprovalsClient<Channel>, approval: &str) {
     let yes = admin::ApprovalsDecideRequest {
-        ruling: admin::Ruling::Approve.into(),
+        decision: admin::ApprovalDecision::Approve.into(),
         ..admin::ApprovalsDecideRequest::default()
     };
     decide(approver, approval, yes).await;
@@ -72,7 +72,7 @@ pub async fn approve(approver: &mut ApprovalsClient<Channel>, approval: &str) {
 pub async fn decide(
     approver: &mut ApprovalsClient<Channel>,
     approval: &str,
-    ruling: admin::ApprovalsDecideRequest,
+    decision: admin::ApprovalsDecideRequest,
 ) {
     let shown = approver
         .get(admin::ApprovalsGetRequest {
@@ -83,7 +83,7 @@ pub async fn decide(
         request_id: format!("decided-{approval}"),
         approval_id: approval.to_owned(),
         info_digest: shown.unwrap().into_inner().approval.unwrap().info_digest,
-        ..ruling
+        ..decision
     };
     approver.decide(decide).await.unwrap();
 }

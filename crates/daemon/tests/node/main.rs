@@ -399,7 +399,7 @@ async fn refused(site: &Site) -> Result<Vec<String>, fixture::Anything> {
     let mut details = Vec::new();
     while let Some(message) = entries.message().await? {
         if let Some(audit::audit_stream_response::Item::Entry(entry)) = message.item
-            && entry.kind == "refused"
+            && entry.kind == "access_denied"
         {
             assert_eq!(entry.organization_id, "globex", "its own auditor sees it");
             details.push(entry.detail);

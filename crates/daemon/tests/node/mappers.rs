@@ -175,9 +175,9 @@ async fn a_model_reads_what_a_person_said_and_changed() {
     };
     let mut approver = ApprovalsClient::new(site.connect("org/acme/approver/ada").await.unwrap());
     let mut told = Vec::new();
-    for (call, ruling, params) in [
-        ("toolu_1", admin::Ruling::Modify, br#"{"n":7}"#.to_vec()),
-        ("toolu_2", admin::Ruling::Reject, Vec::new()),
+    for (call, decision, params) in [
+        ("toolu_1", admin::ApprovalDecision::Modify, br#"{"n":7}"#.to_vec()),
+        ("toolu_2", admin::ApprovalDecision::Reject, Vec::new()),
     ] {
         let mail = event("PreToolUse", "mail", call).replace("\"n\":1", &format!("\"n\":{}", told.len() + 1));
         ask(&site, by, "POST", HOOK, &mail).await;
@@ -186,7 +186,7 @@ async fn a_model_reads_what_a_person_said_and_changed() {
         let pending = |it: &&admin::Approval| it.status() == shackle::ApprovalStatus::Pending;
         let approval = open.iter().find(pending).unwrap().approval_id.clone();
         let ruled = admin::ApprovalsDecideRequest {
-            ruling: ruling.into(),
+            decision: decision.into(),
             note: "seven will do".to_owned(),
             successor: (!params.is_empty()).then(|| shackle::Successor {
                 params_json: params,

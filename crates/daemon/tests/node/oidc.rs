@@ -94,9 +94,9 @@ impl Provider {
         std::fs::write(&file, format!("{SECRET}\n")).unwrap();
         std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
         format!(
-            "[console.oidc]\nissuer = \"{}\"\nprivate = true\nclient_id = \"haltgate\"\nclient_secret_file = \"{}\"\n\
+            "[console.oidc]\nissuer = \"{}\"\nallow_private_addresses = true\nclient_id = \"haltgate\"\nclient_secret_file = \"{}\"\n\
              claims = {{ organization = \"org\", role = \"role\", name = \"preferred_username\" }}\n\
-             people = [{{ claim = \"groups\", value = \"on-call\", identity = \"org/acme/operator/*\" }}]",
+             role_mappings = [{{ claim = \"groups\", value = \"on-call\", identity = \"org/acme/operator/*\" }}]",
             self.issuer,
             file.display()
         )
@@ -248,7 +248,7 @@ impl Sent {
 
 fn refusals(site: &Site) -> u32 {
     let metrics = site.http("/metrics").unwrap();
-    let line = "haltgate_refused_identities_total{why=\"console\"} ";
+    let line = "haltgate_auth_failures_total{reason=\"console\"} ";
     let count = metrics.lines().find_map(|found| found.strip_prefix(line));
     count.map_or(0, |count| count.parse().unwrap())
 }
@@ -442,7 +442,7 @@ async fn refused(site: &Site, by: &str) -> Vec<String> {
     let mut details = Vec::new();
     while let Some(message) = entries.message().await.unwrap() {
         if let Some(audit::audit_stream_response::Item::Entry(entry)) = message.item
-            && entry.kind == "refused"
+            && entry.kind == "access_denied"
             && entry.operator_id == by
         {
             details.push(entry.detail);
@@ -471,10 +471,10 @@ async fn oidc_and_a_certificate_make_one_person() {
             request_id: "go-on".to_owned(),
             scope: "org/acme".to_owned(),
             justification: "fixed".to_owned(),
-            ticket: String::new(),
+            incident_id: String::new(),
         };
         let answer = halts(who).await.release(release).await.unwrap();
-        answer.into_inner().needs_second
+        answer.into_inner().needs_second_approver
     };
     assert!(release("org/acme/admin/ada").await);
 

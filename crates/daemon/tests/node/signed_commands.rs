@@ -21,14 +21,14 @@ const STOP: &str = "/console/stop";
 
 fn signed<M>(message: M, root: &Pair, cluster: &str, order: &str) -> Request<M> {
     let at = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos()).unwrap();
-    let text = format!("haltgate order v1\ncluster {cluster}\nby {ROOT}\nat {at}\n{order}");
+    let text = format!("haltgate command v1\ncluster {cluster}\nby {ROOT}\nat {at}\n{order}");
     let signature = KeyPair::from_pem(&root.key)
         .unwrap()
         .sign(text.as_bytes())
         .unwrap();
     let both = MetadataValue::from_bytes(&[&at.to_be_bytes()[..], &signature].concat());
     let mut request = Request::new(message);
-    request.metadata_mut().insert_bin("haltgate-order-bin", both);
+    request.metadata_mut().insert_bin("haltgate-signature-bin", both);
     request
 }
 
@@ -43,13 +43,13 @@ async fn demanding() -> (Site, Pair, String) {
         .unwrap()
         .into_inner();
     let authorities = admin::Authorities {
-        require_signed_orders: true,
-        unsigned: vec!["org/globex/approver/*".to_owned()],
+        require_signed_commands: true,
+        signing_exempt: vec!["org/globex/approver/*".to_owned()],
         ..now.authorities.unwrap()
     };
     let order = format!(
-        "order set_authorities\nrequest a\nreason so\ntrust_domain haltgate\nauthority {}\nrequire_signed_orders true\n\
-         unsigned org/globex/approver/*\n",
+        "command set_authorities\nrequest a\nreason so\ntrust_domain haltgate\nauthority {}\nrequire_signed_commands true\n\
+         signing_exempt org/globex/approver/*\n",
         Base64::encode_string(authorities.certificates.first().unwrap())
     );
     let set = admin::IdentitiesSetAuthoritiesRequest {
@@ -86,14 +86,14 @@ async fn a_generated_client_stops_as_it_is_and_releases_with_a_signature() {
         request_id: "r".to_owned(),
         scope: "org/acme".to_owned(),
         justification: "100% over".to_owned(),
-        ticket: String::new(),
+        incident_id: String::new(),
     };
     let refused = halts.release(release.clone()).await.unwrap_err();
     assert!(
-        refused.code() == Code::PermissionDenied && refused.message().contains("require_signed_orders"),
+        refused.code() == Code::PermissionDenied && refused.message().contains("require_signed_commands"),
         "{refused}"
     );
-    let order = "order release\nrequest r\nreason 100%25 over\nscope org/acme\n";
+    let order = "command release\nrequest r\nreason 100%25 over\nscope org/acme\n";
     halts
         .release(signed(release, &root, &cluster, order))
         .await
@@ -105,7 +105,7 @@ async fn a_generated_client_stops_as_it_is_and_releases_with_a_signature() {
         .await
         .unwrap();
     assert_eq!(
-        shown.into_inner().authorities.unwrap().unsigned,
+        shown.into_inner().authorities.unwrap().signing_exempt,
         [""; 0],
         "others' people"
     );
@@ -153,7 +153,7 @@ async fn a_browser_releases_where_its_person_signed_for_its_link() {
                 open.clone(),
                 &root,
                 &cluster,
-                &format!("order open_console\nkey {key}\n"),
+                &format!("command open_console\nkey {key}\n"),
             ),
             false => Request::new(open.clone()),
         };
@@ -163,7 +163,7 @@ async fn a_browser_releases_where_its_person_signed_for_its_link() {
             .await
             .expect("its answer was lost")
             .into_inner();
-        assert_eq!(link.cannot_sign, !is_signed);
+        assert_eq!(link.signing_unavailable, !is_signed);
         let opened = get(
             &site,
             Browser::default(),

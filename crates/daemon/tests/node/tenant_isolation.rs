@@ -104,9 +104,9 @@ const LOOKUPS: [&str; 40] = [
     "Budgets.Get, session",
     "Budgets.Set, session",
     "Budgets.Grant, session",
-    "Budgets.Correct, session",
+    "Budgets.Adjust, session",
     "Budgets.List",
-    "Budgets.Carve, session",
+    "Budgets.Allocate, session",
     "Budgets.Return, session",
     "Guards.Get",
     "Guards.Put",
@@ -117,7 +117,7 @@ const LOOKUPS: [&str; 40] = [
     "Halts.Release",
     "Halts.Release, session",
     "Identities.Revoke",
-    "Identities.Restore",
+    "Identities.Reinstate",
     "Credentials.Revoke",
     "Credentials.EndConsole",
     "Approvals.Get",
@@ -335,24 +335,24 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
             };
             budgets.grant(grant).await.map(drop)
         }
-        "Budgets.Correct, session" => {
-            let correct = admin::BudgetsCorrectRequest {
+        "Budgets.Adjust, session" => {
+            let adjust = admin::BudgetsAdjustRequest {
                 request_id,
                 scope: of_session,
                 amount_nanos: 1,
                 justification,
             };
-            budgets.correct(correct).await.map(drop)
+            budgets.adjust(adjust).await.map(drop)
         }
-        "Budgets.Carve, session" => {
-            let carve = admin::BudgetsCarveRequest {
+        "Budgets.Allocate, session" => {
+            let allocate = admin::BudgetsAllocateRequest {
                 request_id,
                 scope: of_session,
                 guard_id: "team".to_owned(),
                 amount_nanos: 1,
                 ..Default::default()
             };
-            budgets.carve(carve).await.map(drop)
+            budgets.allocate(allocate).await.map(drop)
         }
         "Budgets.Return, session" => {
             let order = admin::BudgetsReturnRequest {
@@ -450,13 +450,13 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
             };
             CredentialsClient::new(channel).end_console(end).await.map(drop)
         }
-        "Identities.Restore" => {
-            let restore = admin::IdentitiesRestoreRequest {
+        "Identities.Reinstate" => {
+            let reinstate = admin::IdentitiesReinstateRequest {
                 request_id,
                 identity: scope.replace("/guard/", "/operator/"),
                 justification,
             };
-            IdentitiesClient::new(channel).restore(restore).await.map(drop)
+            IdentitiesClient::new(channel).reinstate(reinstate).await.map(drop)
         }
         "Approvals.Get" => approvals
             .get(admin::ApprovalsGetRequest { approval_id })
@@ -466,7 +466,7 @@ async fn ask(site: &Site, lookup: &str, ids: &Ids) -> Result<(), Status> {
             let decide = admin::ApprovalsDecideRequest {
                 request_id,
                 approval_id,
-                ruling: admin::Ruling::Reject.into(),
+                decision: admin::ApprovalDecision::Reject.into(),
                 info_digest: vec![7; 32],
                 ..Default::default()
             };

@@ -302,12 +302,12 @@ async fn who_is_revoked_is_out_at_once_and_who_is_restored_comes_back() {
             "{identity}"
         );
     }
-    let restore = admin::IdentitiesRestoreRequest {
-        request_id: "restore".to_owned(),
+    let reinstate = admin::IdentitiesReinstateRequest {
+        request_id: "reinstate".to_owned(),
         identity: AGENT.to_owned(),
         justification: "looked at".to_owned(),
     };
-    admin.restore(restore).await.unwrap();
+    admin.reinstate(reinstate).await.unwrap();
     assert!(agent.pre_exec(call(&session, 9)).await.is_ok());
     site.stop().await;
 }

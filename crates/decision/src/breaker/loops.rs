@@ -18,52 +18,52 @@ crate::stored! {
     #[derive(Copy, Default)]
     pub struct Loops {
         /// So many denials by Q6 are warnings; the next one trips the circuit.
-        0 warnings: u32,
+        0 warnings_before_trip: u32,
         /// A call made before is denied where so many of the last 8 repeat another of them, with the same result.
         1 repeats: Option<u32>,
         /// The so-manieth call in a row that was made before, with the same result, is denied.
-        2 known: Option<u32>,
+        2 max_repeats_same_result: Option<u32>,
         /// The same, whatever came back.
-        3 changing: Option<u32>,
+        3 max_repeats_any_result: Option<u32>,
         /// That of polling tools.
-        4 polling: Option<u32>,
+        4 max_polling_repeats: Option<u32>,
         /// The so-manieth call in a row of one tool is denied where none was reported.
-        5 unreported: Option<u32>,
+        5 unreported_streak_threshold: Option<u32>,
         /// Nothing goes on where so many more failures than successes were reported.
-        6 failures_ahead: Option<u32>,
+        6 failure_excess_threshold: Option<u32>,
     }
 }
 
 /// Names a field that is out of its range, and the range.
 const RANGES: [(&str, u32, u32); 6] = [
     ("loop_repeats", 3, 7),
-    ("known_calls", 3, 32),
-    ("changing_calls", 3, u32::MAX),
-    ("polling_calls", 3, u32::MAX),
-    ("unreported_calls", 2, u32::MAX),
-    ("failures_ahead", 2, u32::MAX),
+    ("max_repeats_same_result", 3, 32),
+    ("max_repeats_any_result", 3, u32::MAX),
+    ("max_polling_repeats", 3, u32::MAX),
+    ("unreported_streak_threshold", 2, u32::MAX),
+    ("failure_excess_threshold", 2, u32::MAX),
 ];
 
 impl Loops {
     /// The shipped settings, found by evidence (docs/internals/loop-detection.md).
     pub const SHIPPED: Loops = Loops {
-        warnings: 2,
+        warnings_before_trip: 2,
         repeats: Some(5),
-        known: Some(8),
-        changing: Some(20),
-        polling: Some(36),
-        unreported: Some(36),
-        failures_ahead: Some(12),
+        max_repeats_same_result: Some(8),
+        max_repeats_any_result: Some(20),
+        max_polling_repeats: Some(36),
+        unreported_streak_threshold: Some(36),
+        failure_excess_threshold: Some(12),
     };
 
     fn settings(&self) -> [Option<u32>; 6] {
         [
             self.repeats,
-            self.known,
-            self.changing,
-            self.polling,
-            self.unreported,
-            self.failures_ahead,
+            self.max_repeats_same_result,
+            self.max_repeats_any_result,
+            self.max_polling_repeats,
+            self.unreported_streak_threshold,
+            self.failure_excess_threshold,
         ]
     }
 
@@ -84,13 +84,13 @@ impl Loops {
     #[must_use]
     pub fn tightened(&self, other: &Loops) -> Loops {
         Loops {
-            warnings: self.warnings.min(other.warnings),
+            warnings_before_trip: self.warnings_before_trip.min(other.warnings_before_trip),
             repeats: least(self.repeats, other.repeats),
-            known: least(self.known, other.known),
-            changing: least(self.changing, other.changing),
-            polling: least(self.polling, other.polling),
-            unreported: least(self.unreported, other.unreported),
-            failures_ahead: least(self.failures_ahead, other.failures_ahead),
+            max_repeats_same_result: least(self.max_repeats_same_result, other.max_repeats_same_result),
+            max_repeats_any_result: least(self.max_repeats_any_result, other.max_repeats_any_result),
+            max_polling_repeats: least(self.max_polling_repeats, other.max_polling_repeats),
+            unreported_streak_threshold: least(self.unreported_streak_threshold, other.unreported_streak_threshold),
+            failure_excess_threshold: least(self.failure_excess_threshold, other.failure_excess_threshold),
         }
     }
 }
@@ -163,12 +163,12 @@ fn head(digest: &Digest) -> u64 {
 impl LoopState {
     /// Q6, `name_repeat_exceeded`: nobody says how the calls of this tool end.
     pub fn is_silent(&self, loops: &Loops, asking: CurrentCall) -> bool {
-        !asking.polling && asking.same_tool && reaches(self.unreported.saturating_add(1), loops.unreported)
+        !asking.polling && asking.same_tool && reaches(self.unreported.saturating_add(1), loops.unreported_streak_threshold)
     }
 
     /// Q6, `retry_storm`: far more calls fail than succeed.
     pub fn fails(&self, loops: &Loops, asking: CurrentCall) -> bool {
-        !asking.polling && reaches(self.failures, loops.failures_ahead)
+        !asking.polling && reaches(self.failures, loops.failure_excess_threshold)
     }
 
     /// Q6, `loop_detected`: the last calls repeat earlier ones.
@@ -181,7 +181,7 @@ impl LoopState {
         }
         let again = self.again.saturating_add(1);
         let waits = asking.polling || self.steps.last().is_some_and(|last| last.polling);
-        if reaches(again, if waits { loops.polling } else { loops.changing }) {
+        if reaches(again, if waits { loops.max_polling_repeats } else { loops.max_repeats_any_result }) {
             return true;
         }
         if asking.polling {
@@ -211,8 +211,8 @@ impl LoopState {
             return true;
         }
         // Seldom: from the so-manieth known call in a row on.
-        reaches(again, loops.known) && {
-            let known = usize::try_from(loops.known.unwrap_or(0)).unwrap_or(usize::MAX);
+        reaches(again, loops.max_repeats_same_result) && {
+            let known = usize::try_from(loops.max_repeats_same_result.unwrap_or(0)).unwrap_or(usize::MAX);
             (steps.len().saturating_sub(known)..steps.len()).all(|at| repeats(&steps, at))
         }
     }

@@ -250,7 +250,7 @@ impl Breakers {
 
     /// So many denials by Q6 trip nothing yet.
     pub fn warnings(&self) -> u32 {
-        self.loops.map_or(0, |loops| loops.warnings)
+        self.loops.map_or(0, |loops| loops.warnings_before_trip)
     }
 
     /// Refuses what could never trip within `RECENT_MAX` calls, or would trip on the first.
@@ -293,7 +293,7 @@ impl Breakers {
         };
         let loops = both(self.loops, other.loops, |one, two| one.tightened(&two));
         Breakers {
-            loops: loops.map(|loops| Loops { warnings, ..loops }),
+            loops: loops.map(|loops| Loops { warnings_before_trip: warnings, ..loops }),
             name_streak: least(self.name_streak, other.name_streak),
             storm: both(self.storm, other.storm, Storm::tightened),
             cycle: both(self.cycle, other.cycle, |one, two| Cycle {

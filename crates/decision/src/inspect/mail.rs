@@ -11,7 +11,7 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &m
     for mailbox in text.split(',') {
         steps.take(mailbox.len() + 48)?;
         *found |= match is_known(
-            &inspect.known,
+            &inspect.allowlist,
             address(mailbox)?,
             Pattern::matches_any_case,
             steps,

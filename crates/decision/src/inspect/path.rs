@@ -10,7 +10,7 @@ pub(super) const PATH_BYTES_MAX: usize = 4096;
 pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
     (text.len() <= PATH_BYTES_MAX).then_some(())?;
     steps.take(text.len() * 2 + 32)?;
-    let first = inspect.known.first().map_or("", |root| root.as_str());
+    let first = inspect.allowlist.first().map_or("", |root| root.as_str());
     let place = NormalizedPath::of(first, text);
     found.note(
         Signal::PathTraversal,
@@ -18,7 +18,7 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &m
     );
     found.note(Signal::PathSecret, place.is_secret());
     let mut deepest = None;
-    for root in &inspect.known {
+    for root in &inspect.allowlist {
         steps.take(root.as_str().len() + 8)?;
         let root = NormalizedPath::of("", root.as_str());
         if place.is_below(&root) {

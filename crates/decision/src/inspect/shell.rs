@@ -26,7 +26,7 @@ const SHELL_DEPTH_MAX: u32 = 4;
 pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
     steps.take(64)?;
     let mut shell = Shell {
-        known: &inspect.known,
+        known: &inspect.allowlist,
         steps,
         found: Signals::NONE,
         commands: 0,

@@ -40,7 +40,7 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &m
         _ => false,
     };
     found.note(Signal::SqlUnresolved, tokens.windows(4).any(is_variable));
-    statements().try_for_each(|tokens| statement(tokens, &inspect.known, steps, found))
+    statements().try_for_each(|tokens| statement(tokens, &inspect.allowlist, steps, found))
 }
 
 /// Cuts a text into words, quoted texts and signs; says whether every database of the dialect would cut it so. None

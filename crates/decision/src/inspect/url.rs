@@ -22,7 +22,7 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &m
     let is_plain = !has_more
         && scheme(text).is_some_and(|(scheme, _)| is_http(scheme))
         && !signs.has(Signals::of(&[Signal::UrlUnresolved, Signal::UrlNotHttp]));
-    *found |= match is_plain && is_known(&inspect.known, &host, Pattern::matches_any_case, steps)? {
+    *found |= match is_plain && is_known(&inspect.allowlist, &host, Pattern::matches_any_case, steps)? {
         true => Signal::UrlInside,
         false => Signal::UrlOutside,
     };

@@ -14,7 +14,7 @@ crate::stored! {
         1 sinks: Vec<Sink>,
         /// Any of these.
         2 types: Vec<Word>,
-        3 radius_at_least: Option<BlastRadius>,
+        3 blast_radius_at_least: Option<BlastRadius>,
         4 irreversible: bool,
     }
 
@@ -32,7 +32,7 @@ impl StateCondition {
             .all(|test| labels.count(&test.label) >= test.at_least)
             && (self.sinks.is_empty() || self.sinks.iter().any(|sink| tool.sinks.contains(sink)))
             && (self.types.is_empty() || self.types.iter().any(|name| tool.types.contains(name)))
-            && tool.radius >= self.radius_at_least
+            && tool.blast_radius >= self.blast_radius_at_least
             && (!self.irreversible || tool.irreversible)
     }
 }

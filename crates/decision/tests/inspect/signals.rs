@@ -16,7 +16,7 @@ pub fn inspect<'k>(kind: Kind, dialect: Dialect, known: impl IntoIterator<Item =
     Inspect {
         path: vec!["it".to_owned()],
         kind,
-        known,
+        allowlist: known,
         dialect,
         optional: false,
     }

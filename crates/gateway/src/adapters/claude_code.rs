@@ -18,7 +18,7 @@ use super::{Run, ToolCall, ask, refusal, undecided};
 use crate::extract::json::Body;
 use crate::extract::{Query, RequestMeta, Wait};
 use crate::problem::Problem;
-use crate::routes::calls::Answer;
+use crate::routes::calls::Decision;
 use crate::routes::sessions;
 use crate::rpc_client::RpcClient;
 
@@ -106,7 +106,7 @@ fn question(event: Event) -> Option<ToolCall> {
     })
 }
 
-fn written(manner: &HookOptions, answer: &Answer) -> Value {
+fn written(manner: &HookOptions, answer: &Decision) -> Value {
     match (refusal(answer), manner.allow, manner.hitl) {
         (None, Allow::Pass, _) => json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } }),
         (None, Allow::Decide, _) => decided("allow", &answer.reason),

@@ -11,7 +11,7 @@ use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError};
 
 use crate::extract::{Query, RequestMeta, Wait};
-use crate::json_types::{Whole, some, time};
+use crate::json_types::{Uint64String, some, time};
 use crate::problem::{Problem, Written};
 use crate::rpc_client::RpcClient;
 
@@ -33,8 +33,8 @@ pub struct Approval {
 pub struct Successor {
     #[schema(value_type = Object)]
     params: Box<RawValue>,
-    nonce: Whole,
-    call: Whole,
+    nonce: Uint64String,
+    call: Uint64String,
     /// Ask under this `Idempotency-Key`; where it is null, under a new one.
     request_id: Option<String>,
 }
@@ -45,8 +45,8 @@ impl Successor {
         let params = String::from_utf8(successor.params_json).ok()?;
         Some(Self {
             params: RawValue::from_string(params).ok()?,
-            nonce: Whole(successor.nonce),
-            call: Whole(successor.call_number),
+            nonce: Uint64String(successor.nonce),
+            call: Uint64String(successor.call_number),
             request_id: some(successor.request_id),
         })
     }

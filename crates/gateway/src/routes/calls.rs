@@ -18,7 +18,7 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::extract::json::Body;
 use crate::extract::{Query, RequestMeta, Wait};
-use crate::json_types::{Amount, Count, Price, Whole, pairs, some, time};
+use crate::json_types::{Amount, Count, Price, Uint64String, pairs, some, time};
 use crate::problem::{Problem, Written};
 use crate::routes::approvals::{self, Successor};
 use crate::routes::sessions::{self, Run};
@@ -62,7 +62,7 @@ pub struct Call {
     #[serde(default)]
     session_key: String,
     #[serde(default)]
-    many_runs: bool,
+    shared_session: bool,
     #[serde(default)]
     agent: String,
     #[serde(default)]
@@ -77,7 +77,7 @@ impl Call {
     fn run(&mut self) -> Run {
         Run {
             session_key: take(&mut self.session_key),
-            many_runs: take(&mut self.many_runs),
+            shared_session: take(&mut self.shared_session),
             agent: take(&mut self.agent),
             guard: take(&mut self.guard),
             framework: take(&mut self.framework),
@@ -107,7 +107,7 @@ impl Call {
 
 /// The answer. The tool runs only where `verdict` is exactly `ALLOW` and `request_id` is the caller's own.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Answer {
+pub struct Decision {
     /// `ALLOW`, `DENY`, or `HITL`: a person is asked.
     pub verdict: &'static str,
     /// The contract for programs.
@@ -117,7 +117,7 @@ pub struct Answer {
     /// For the model, in the place of the tool's result. None on `ALLOW`.
     pub model_message: Option<String>,
     pub session: String,
-    call: Whole,
+    call: Uint64String,
     pub request_id: String,
     /// The recorded answer to the same request.
     replayed: bool,
@@ -132,9 +132,9 @@ pub struct Answer {
     blocked_by: Option<String>,
     /// A signed single-use ticket, where the guard hands out tickets.
     ticket: Option<String>,
-    log_index: Whole,
-    halt_epoch: Whole,
-    audit_sequence: Whole,
+    log_index: Uint64String,
+    halt_epoch: Uint64String,
+    audit_sequence: Uint64String,
 }
 
 /// What a person is asked.
@@ -204,7 +204,7 @@ impl Outcome {
 }
 
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Reported {
+pub struct OutcomeResponse {
     session: String,
     /// The call's `request_id`.
     call: String,
@@ -214,14 +214,14 @@ pub struct Reported {
 #[utoipa::path(
     post, path = "/v1/calls", request_body = Call,
     params(Wait, ("Idempotency-Key" = String, Header, description = "Names the call: the same one is decided once")),
-    responses((status = OK, body = Answer), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = Decision), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn ask(
     State(cluster): State<RpcClient>,
     asked: RequestMeta,
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
-) -> Result<Json<Answer>, Problem> {
+) -> Result<Json<Decision>, Problem> {
     let request_id = asked.needed_id()?;
     let wait = wait.long()?;
     let session = sessions::find(&cluster, &asked, call.run()).await?;
@@ -234,7 +234,7 @@ pub async fn ask(
     post, path = "/v1/sessions/{session}/calls", request_body = Call,
     params(("session" = String, Path), Wait,
         ("Idempotency-Key" = String, Header, description = "Names the call: the same one is decided once")),
-    responses((status = OK, body = Answer), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = Decision), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn ask_in_session(
     State(cluster): State<RpcClient>,
@@ -242,7 +242,7 @@ pub async fn ask_in_session(
     asked: RequestMeta,
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
-) -> Result<Json<Answer>, Problem> {
+) -> Result<Json<Decision>, Problem> {
     named_by_path(&call.run())?;
     let question = call.question(session, asked.needed_id()?);
     Ok(Json(decide(&cluster, &asked, wait.long()?, question).await?))
@@ -254,7 +254,7 @@ pub async fn decide(
     asked: &RequestMeta,
     wait: Duration,
     mut question: proto::PreExecRequest,
-) -> Result<Answer, RpcError> {
+) -> Result<Decision, RpcError> {
     let until = Instant::now() + wait;
     by_digest(&mut question, cluster.question_bytes);
     // What people decided may still be held back by others: each approval is waited for once.
@@ -346,16 +346,16 @@ fn model_message(answer: &proto::PreExecResponse, ruling: &proto::WaitApprovalRe
     Some(text)
 }
 
-fn written(answer: proto::PreExecResponse, ruling: proto::WaitApprovalResponse) -> Answer {
+fn written(answer: proto::PreExecResponse, ruling: proto::WaitApprovalResponse) -> Decision {
     let verdict = answer.verdict();
     let is_held = verdict == proto::Verdict::Hitl;
-    Answer {
+    Decision {
         verdict: verdict.as_str_name(),
         model_message: model_message(&answer, &ruling),
         reason: answer.reason,
         message: answer.human_readable_reason,
         session: answer.session_id,
-        call: Whole(answer.call_number),
+        call: Uint64String(answer.call_number),
         request_id: answer.request_id,
         replayed: answer.replayed,
         approval: is_held.then_some(Pending {
@@ -371,9 +371,9 @@ fn written(answer: proto::PreExecResponse, ruling: proto::WaitApprovalResponse) 
         warnings: answer.warnings,
         blocked_by: some(answer.blocked_by_scope),
         ticket: some(tickets::text(&answer.authorization)),
-        log_index: Whole(answer.log_index),
-        halt_epoch: Whole(answer.halt_epoch),
-        audit_sequence: Whole(answer.audit_sequence),
+        log_index: Uint64String(answer.log_index),
+        halt_epoch: Uint64String(answer.halt_epoch),
+        audit_sequence: Uint64String(answer.audit_sequence),
     }
 }
 
@@ -381,13 +381,13 @@ fn written(answer: proto::PreExecResponse, ruling: proto::WaitApprovalResponse) 
 #[utoipa::path(
     post, path = "/v1/calls/outcome", request_body = Outcome,
     params(("Idempotency-Key" = Option<String>, Header, description = "Needed for a partial outcome")),
-    responses((status = OK, body = Reported), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = OutcomeResponse), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn report(
     State(cluster): State<RpcClient>,
     asked: RequestMeta,
     Body(mut outcome): Body<Outcome>,
-) -> Result<Json<Reported>, Problem> {
+) -> Result<Json<OutcomeResponse>, Problem> {
     if outcome.call.is_empty() {
         return Err(ValidationError::new("call", "must be the request_id of the call").into());
     }
@@ -400,14 +400,14 @@ pub async fn report(
     post, path = "/v1/sessions/{session}/calls/{call}/outcome", request_body = Outcome,
     params(("session" = String, Path), ("call" = String, Path, description = "The call's request_id"),
         ("Idempotency-Key" = Option<String>, Header, description = "Needed for a partial outcome")),
-    responses((status = OK, body = Reported), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = OutcomeResponse), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn report_in_session(
     State(cluster): State<RpcClient>,
     Path((session, call)): Path<(String, String)>,
     asked: RequestMeta,
     Body(mut outcome): Body<Outcome>,
-) -> Result<Json<Reported>, Problem> {
+) -> Result<Json<OutcomeResponse>, Problem> {
     named_by_path(&outcome.run())?;
     if !std::mem::replace(&mut outcome.call, call).is_empty() {
         return Err(ValidationError::new("call", "the path names the call").into());
@@ -420,7 +420,7 @@ async fn settle(
     asked: &RequestMeta,
     session: String,
     outcome: Outcome,
-) -> Result<Json<Reported>, Problem> {
+) -> Result<Json<OutcomeResponse>, Problem> {
     let result_hash = match outcome.result_hash.as_str() {
         "" => Vec::new(),
         digits => decision::unhex(digits)
@@ -446,7 +446,7 @@ async fn settle(
         ..proto::PostExecNotification::default()
     };
     cluster.ask(asked, report).await?;
-    Ok(Json(Reported { session, call }))
+    Ok(Json(OutcomeResponse { session, call }))
 }
 
 /// Nothing that is said is passed over.

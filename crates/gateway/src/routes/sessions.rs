@@ -11,7 +11,7 @@ use wire::{RpcError, ValidationError};
 
 use crate::extract::RequestMeta;
 use crate::extract::json::Body;
-use crate::json_types::{Amount, Whole, pairs, some};
+use crate::json_types::{Amount, Uint64String, pairs, some};
 use crate::problem::{Problem, Written};
 use crate::rpc_client::RpcClient;
 
@@ -24,7 +24,7 @@ pub struct Run {
     /// The agent's own name of this run: whoever names it again finds its session.
     pub session_key: String,
     /// It stands for many runs that nobody tells apart: equal calls are no loop, and a question to people stops its call alone.
-    pub many_runs: bool,
+    pub shared_session: bool,
     /// A named guard of the organization.
     pub guard: String,
     /// `crewai`, `langgraph`, …
@@ -41,7 +41,7 @@ pub struct Session {
 
 /// A session as it stands.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Standing {
+pub struct SessionState {
     session: String,
     agent: String,
     organization: String,
@@ -49,7 +49,7 @@ pub struct Standing {
     status: &'static str,
     /// What is left of the session's own account; none where it has none.
     budget: Option<Amount>,
-    total_calls: Whole,
+    total_calls: Uint64String,
     /// Why its circuit tripped.
     circuit: Option<String>,
     /// The halt or pause that holds its calls back.
@@ -59,7 +59,7 @@ pub struct Standing {
 }
 
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Alive {
+pub struct HeartbeatResponse {
     session: String,
     /// Ask for nothing until it is released.
     halted: bool,
@@ -104,7 +104,7 @@ async fn register(
     let register = proto::RegisterRequest {
         agent_id: run.agent,
         session_key: run.session_key,
-        many_runs: run.many_runs,
+        shared_session: run.shared_session,
         guard_id: run.guard,
         framework: run.framework,
         metadata: run.metadata,
@@ -117,13 +117,13 @@ async fn register(
 /// How a session stands.
 #[utoipa::path(
     get, path = "/v1/sessions/{session}", params(("session" = String, Path)),
-    responses((status = OK, body = Standing), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = SessionState), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn look(
     State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
     asked: RequestMeta,
-) -> Result<Json<Standing>, Problem> {
+) -> Result<Json<SessionState>, Problem> {
     let asks = proto::GetSessionStateRequest {
         session_id,
         allow_stale: false,
@@ -131,13 +131,13 @@ pub async fn look(
     let found = cluster.ask(&asked, asks).await?;
     let has_account = found.budget_initial_usd > 0.0;
     let left = wire::money::signed("budget", found.budget_remaining_usd)?;
-    Ok(Json(Standing {
+    Ok(Json(SessionState {
         status: found.status().as_str_name(),
         budget: has_account.then_some(Amount(left)),
         session: found.session_id,
         agent: found.agent_id,
         organization: found.organization_id,
-        total_calls: Whole(found.total_calls),
+        total_calls: Uint64String(found.total_calls),
         circuit: some(found.circuit_trip_reason),
         halted_by: some(found.halted_by),
         labels: found.labels.into_iter().collect(),
@@ -147,19 +147,19 @@ pub async fn look(
 /// A sign of life: every 30 s, or the session goes stale.
 #[utoipa::path(
     post, path = "/v1/sessions/{session}/heartbeat", params(("session" = String, Path)),
-    responses((status = OK, body = Alive), (status = "default", body = Written, content_type = "application/problem+json"))
+    responses((status = OK, body = HeartbeatResponse), (status = "default", body = Written, content_type = "application/problem+json"))
 )]
 pub async fn heartbeat(
     State(cluster): State<RpcClient>,
     Path(session_id): Path<String>,
     asked: RequestMeta,
-) -> Result<Json<Alive>, Problem> {
+) -> Result<Json<HeartbeatResponse>, Problem> {
     let pulse = proto::Heartbeat {
         session_id,
         ..proto::Heartbeat::default()
     };
     let heard = cluster.ask(&asked, pulse).await?;
-    Ok(Json(Alive {
+    Ok(Json(HeartbeatResponse {
         session: heard.session_id,
         halted: heard.halted,
         halt_reason: some(heard.halt_reason),

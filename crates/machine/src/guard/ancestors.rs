@@ -70,7 +70,7 @@ fn found(
 }
 
 /// Says what a guard's rules wait for that neither it nor a guard above it brings about. One below still may.
-pub fn ineffective(
+pub fn lint_warnings(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
     guard: &Guard,

@@ -196,7 +196,7 @@ impl RuleEvaluation {
                     .for_each(|(_, guard)| self.admit(guard, &tool));
             }
         }
-        for label in &tool.reads {
+        for label in &tool.adds_labels {
             self.noticed.labels.add(label);
         }
         self.level = tool.level;
@@ -218,7 +218,7 @@ impl RuleEvaluation {
             ));
             self.hits.push(hits);
         }
-        self.reads.append(&mut tool.reads);
+        self.reads.append(&mut tool.adds_labels);
     }
 
     fn admit(&mut self, guard: &Guard, tool: &Tool<'_>) {

@@ -28,12 +28,12 @@ impl GuardPath {
             &session.agent,
             session.guard.as_ref(),
         )?;
-        if session.many_runs != Some(true) || path.effective.many_runs == Some(false) {
+        if session.shared_session != Some(true) || path.effective.shared_session == Some(false) {
             return Ok(path);
         }
         Ok(Self {
-            effective: path.effective.for_many_runs().into(),
-            enforced: path.enforced.map(|guard| guard.for_many_runs().into()),
+            effective: path.effective.for_shared_session().into(),
+            enforced: path.enforced.map(|guard| guard.for_shared_session().into()),
             ..path
         })
     }
@@ -158,14 +158,14 @@ impl GuardPath {
         id: &AccountId,
     ) -> Result<Option<Account>, Fault> {
         let account = rows.account(id)?;
-        let has_slices = account.as_ref().is_some_and(|account| account.carved.is_some());
+        let has_slices = account.as_ref().is_some_and(|account| account.allocated.is_some());
         if let Some(of) = id.organization().filter(|_| has_slices) {
             for (guard, _) in self.named().rev() {
                 let below = rows.account(&AccountId::Guard(of.clone(), guard.clone()))?;
                 if below
                     .iter()
-                    .flat_map(|below| &below.slice)
-                    .any(|slice| slice.of == *id)
+                    .flat_map(|below| &below.allocation)
+                    .any(|allocation| allocation.of == *id)
                 {
                     return Ok(below);
                 }

@@ -17,25 +17,25 @@ fn accounts(rows: &BTreeMap<Key, Row>) -> impl Iterator<Item = (&AccountId, &Acc
 
 impl Check<'_> {
     /// Each slice is held of its source, which is none itself.
-    pub(super) fn slices(&mut self) {
-        let mut carved = BTreeMap::<AccountId, NanoUsd>::new();
+    pub(super) fn allocations(&mut self) {
+        let mut allocated = BTreeMap::<AccountId, NanoUsd>::new();
         for (_, account) in accounts(self.rows) {
-            let Some(slice) = &account.slice else { continue };
-            for sums in [&mut carved, &mut self.held] {
-                let sum = sums.entry(slice.of.clone()).or_default();
+            let Some(allocation) = &account.allocation else { continue };
+            for sums in [&mut allocated, &mut self.held] {
+                let sum = sums.entry(allocation.of.clone()).or_default();
                 *sum = sum.saturating_add(account.held_above());
             }
         }
         for (id, account) in accounts(self.rows) {
-            let sum = carved.remove(id);
-            self.fail(sum == account.carved, || {
+            let sum = allocated.remove(id);
+            self.fail(sum == account.allocated, || {
                 format!(
-                    "account {id}: carved {:?}, its slices have {sum:?}",
-                    account.carved
+                    "account {id}: allocated {:?}, its allocations have {sum:?}",
+                    account.allocated
                 )
             });
-            self.fail(sum.is_none() || account.slice.is_none(), || {
-                format!("slice {id} has slices")
+            self.fail(sum.is_none() || account.allocation.is_none(), || {
+                format!("allocation {id} has allocations")
             });
         }
     }

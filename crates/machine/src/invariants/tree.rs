@@ -172,7 +172,7 @@ impl Check<'_> {
                 .contains_key(&Key::Due(until, Timer::DrainEnd(scope.clone())));
             self.fail(armed, || format!("the end of the drain of {scope} is not armed"));
         }
-        self.fail(halt.engaged || halt.release_asked.is_none(), || {
+        self.fail(halt.engaged || halt.release_requested.is_none(), || {
             format!("{scope} is released, and waits for a second person")
         });
         self.fail(halt.epoch <= self.halt_epoch(), || {

@@ -9,19 +9,19 @@ use crate::row::Account;
 use crate::row::reply::Refusal;
 use crate::step::accounts::{Order, order};
 
-pub(crate) fn apply(turn: &mut ApplyContext<'_>, correct: &AdjustSpend) -> ApplyResult {
-    let order = order!(correct, Kind::Correction);
+pub(crate) fn apply(turn: &mut ApplyContext<'_>, adjust: &AdjustSpend) -> ApplyResult {
+    let order = order!(adjust, Kind::Adjustment);
     order.carry_out(turn, |account| {
         let Some(account) = account else {
-            return Err(Refusal::NotFound(format!("{} has no account", correct.account)));
+            return Err(Refusal::NotFound(format!("{} has no account", adjust.account)));
         };
-        let spent = account.spent.checked_add(correct.amount);
+        let spent = account.spent.checked_add(adjust.amount);
         match spent.filter(|spent| !spent.is_negative()) {
-            Some(spent) if correct.amount != NanoUsd::ZERO => Ok(Account { spent, ..account }),
-            Some(_) => Err(Refusal::Invalid("a correction is not zero".to_owned())),
+            Some(spent) if adjust.amount != NanoUsd::ZERO => Ok(Account { spent, ..account }),
+            Some(_) => Err(Refusal::Invalid("an adjustment is not zero".to_owned())),
             None => Err(Refusal::Invalid(format!(
                 "{} would be left with less than nothing spent, or with more than fits",
-                correct.account
+                adjust.account
             ))),
         }
     })

@@ -28,8 +28,8 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, decide: &Decide) -> ApplyResult
 }
 
 fn rule(turn: &mut ApplyContext<'_>, decide: &Decide, mut approval: Record<Approval>) -> ApplyResult {
-    let said = Canonical::of("haltgate ruling v1")
-        .put(0, &decide.ruling)
+    let said = Canonical::of("haltgate approval decision v1")
+        .put(0, &decide.decision)
         .put(1, &decide.info_digest)
         .digest();
     if !approval.status.is_open() {
@@ -39,7 +39,7 @@ fn rule(turn: &mut ApplyContext<'_>, decide: &Decide, mut approval: Record<Appro
         }
     }
     may_be_decided(turn, decide, &approval)?;
-    approval.status = match &decide.ruling {
+    approval.status = match &decide.decision {
         ApprovalDecision::Approve => ApprovalStatus::Approved,
         ApprovalDecision::Reject => ApprovalStatus::Rejected,
         ApprovalDecision::Defer => ApprovalStatus::Deferred,
@@ -57,7 +57,7 @@ fn rule(turn: &mut ApplyContext<'_>, decide: &Decide, mut approval: Record<Appro
     });
     let sequence = turn.record(Entry {
         operator_id: decide.by.name.clone(),
-        reason: decide.ruling.word().to_owned(),
+        reason: decide.decision.word().to_owned(),
         detail: decide.note.clone(),
         request_id: decide.request.id.as_str().to_owned(),
         ..approval::entry(turn, Kind::ApprovalDecided, &approval)

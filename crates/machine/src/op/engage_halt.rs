@@ -50,13 +50,13 @@ fn carry_out(turn: &mut ApplyContext<'_>, engage: &Engage, organization: String)
         halt.provider.get_or_insert_with(|| engage.by.name.clone());
     }
     // Whoever engages it again does not want it released.
-    halt.release_asked = None;
+    halt.release_requested = None;
     if let Some(until) = halt.until {
         turn.schedule(until, Timer::DrainEnd(engage.scope.clone()));
     }
     let word = ChangeReason {
         reason: &engage.reason,
-        ticket: &engage.ticket,
+        incident_id: &engage.incident_id,
         by: &engage.by.name,
     };
     change(turn, &mut halt, word);
@@ -67,7 +67,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, engage: &Engage, organization: String)
             mode: engage.mode,
             stays: Some(halt.mode).filter(|mode| *mode != engage.mode),
             epoch: halt.epoch,
-            ticket: engage.ticket.clone(),
+            incident_id: engage.incident_id.clone(),
         }
         .to_string(),
         ..turn.order(Kind::HaltEngaged, &engage.by, &engage.request, &engage.reason)
@@ -82,7 +82,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, engage: &Engage, organization: String)
         engaged: true,
         place: turn.place(sequence),
         mode: halt.mode,
-        needs_second: false,
+        needs_second_approver: false,
         halt: None,
     };
     turn.save(halt);
@@ -95,7 +95,7 @@ fn first(turn: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>
     let halt = Halt {
         engaged: true,
         reason: engage.reason.clone(),
-        ticket: engage.ticket.clone(),
+        incident_id: engage.incident_id.clone(),
         by: engage.by.name.clone(),
         at: turn.now(),
         epoch: turn.cluster.halt_epoch,
@@ -104,7 +104,7 @@ fn first(turn: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>
         mode: engage.mode,
         until: engage.ttl.map(|ttl| turn.now().plus(ttl)),
         two_person: engage.two_person,
-        release_asked: None,
+        release_requested: None,
         provider: None,
     };
     Record::new(engage.scope.clone(), halt)

@@ -32,7 +32,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
         chain_id: init.chain_id.clone(),
         now: turn.now(),
         halt_epoch: 0,
-        unfunded_organizations: init.unfunded_organizations,
+        allow_unbudgeted_organizations: init.allow_unbudgeted_organizations,
         was_fixtures: AlwaysFalse,
         version: turn.version(),
         led: turn.cluster.led,
@@ -48,7 +48,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
         operator_id: init.by.name.clone(),
         policy_digest: guard.digest().as_bytes().to_vec(),
         facts: turn.facts(|| guard.body().into()),
-        order: authorities.map(|first| first.order().to_string()),
+        signed_command: authorities.map(|first| first.order().to_string()),
         ..turn.entry(Kind::Genesis)
     });
     turn.save(Record::new(GuardScope::Default, SharedGuard::from(guard)));

@@ -62,7 +62,7 @@ fn settle_call(turn: &mut ApplyContext<'_>, report: &PostExec, mut session: Reco
         }
         Phase::Settled { charged, .. } => {
             return Err(Refusal::Conflict(format!(
-                "call {number} was settled at {charged}: corrections are entries of their own"
+                "call {number} was settled at {charged}: adjustments are entries of their own"
             ))
             .into());
         }
@@ -79,12 +79,12 @@ fn settle_call(turn: &mut ApplyContext<'_>, report: &PostExec, mut session: Reco
     note(turn, report, &mut session, booked);
     labels::gain(turn, &mut session, &path, report.labels.iter().flatten())?;
     trip_if_outgrown(turn, &mut session, path.tripping(), number)?;
-    let not_booked = charge.saturating_sub(booked);
+    let uncharged = charge.saturating_sub(booked);
     let detail = Detail::Settled {
         held: hold.amount,
         charged: hold.charged,
         success: report.success,
-        not_booked,
+        uncharged,
         overdraft: NanoUsd::ZERO.saturating_sub(remaining.unwrap_or(NanoUsd::ZERO)),
     };
     let word = match (report.partial, late) {
@@ -104,7 +104,7 @@ fn settle_call(turn: &mut ApplyContext<'_>, report: &PostExec, mut session: Reco
         facts: turn.facts(|| used.bytes()),
         ..turn.entry_of(Kind::Settlement, &session)
     });
-    turn.emit(Event::Settled { not_booked });
+    turn.emit(Event::Settled { uncharged });
     let reply = settled(turn, hold.charged, remaining, sequence);
     close(turn, report, &session, call, hold);
     turn.save(session);
@@ -223,7 +223,7 @@ fn may_be_partial(report: &PostExec, call: &Call, late: bool) -> Result<(), Refu
     let number = report.call_number;
     if report.partial && late {
         return Err(Refusal::Precondition(format!(
-            "the hold of call {number} has expired: only one final report may still correct it"
+            "the hold of call {number} has expired: only one final report may still adjust it"
         )));
     }
     if report.partial && call.reports.len() >= PARTIALS_MAX {

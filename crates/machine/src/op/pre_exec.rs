@@ -70,7 +70,7 @@ fn decide(turn: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     };
     let (mut decision, mut grounds) = facts.decide(turn);
     let asks_one_more = decision.verdict == Verdict::Hitl && approval.approval.is_none();
-    if asks_one_more && session.many_runs == Some(true) && is_full(&session) {
+    if asks_one_more && session.shared_session == Some(true) && is_full(&session) {
         facts.asks_no_more = true;
         (decision, grounds) = facts.decide(turn);
     }
@@ -446,14 +446,14 @@ impl Decided<'_> {
                 decision.rule.trips_by_default() || decision.rule == Rule::Q4Rate && !passing_denials
             }
             // A request that is sent again is no misbehaviour (docs/internals/specification.md 10), nor is one beside a call that waits.
-            TripPolicy::Seed
+            TripPolicy::EveryDenial
                 if passing_denials
                     && (decision.rule == Rule::R3 || decision.reason == Reason::SessionPaused) =>
             {
                 false
             }
             // A latch cannot latch again, a stopped session needs none, and chance is no misbehaviour.
-            TripPolicy::Seed => !matches!(decision.rule, Rule::K1 | Rule::K2 | Rule::R2 | Rule::X),
+            TripPolicy::EveryDenial => !matches!(decision.rule, Rule::K1 | Rule::K2 | Rule::R2 | Rule::X),
             TripPolicy::Never => false,
         }
     }

@@ -136,7 +136,7 @@ fn open(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(Sessio
     );
     session.guard.clone_from(&register.guard);
     session.key.clone_from(&register.session_key);
-    session.many_runs = register.many_runs;
+    session.shared_session = register.shared_session;
     may_name_guard(turn, register)?;
     let path = GuardPath::of(&*turn.rows, &session)?;
     names_what_it_must(&path)?;
@@ -153,7 +153,7 @@ fn open(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(Sessio
     accounts::open(turn, accounts::own_account(&guard, &session), guard.budget)?;
     let opened = Detail::Opened {
         guard: register.guard.as_ref().map_or(String::new(), ToString::to_string),
-        many_runs: register.many_runs == Some(true),
+        shared_session: register.shared_session == Some(true),
     };
     let sequence = turn.record(Entry {
         policy_digest: path.digest().as_bytes().to_vec(),

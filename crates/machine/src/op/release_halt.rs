@@ -32,27 +32,27 @@ fn carry_out(turn: &mut ApplyContext<'_>, release: &Release, organization: Strin
     };
     let expires = turn.has(Feature::FirstWordsExpire);
     let over = |asked: &PendingRelease| expires && turn.now() >= asked.at.plus(RELEASE_ASKED_KEPT);
-    if halt.release_asked.as_ref().is_some_and(over) {
-        halt.release_asked = None;
+    if halt.release_requested.as_ref().is_some_and(over) {
+        halt.release_requested = None;
     }
     let is_first = is_first_of_two(&halt, release);
     let scope = release.scope.to_string();
-    let ticket = release.ticket.clone();
+    let incident_id = release.incident_id.clone();
     let (kind, detail) = if is_first {
-        halt.release_asked = Some(PendingRelease {
+        halt.release_requested = Some(PendingRelease {
             by: release.by.name.clone(),
             at: turn.now(),
         });
-        (Kind::ReleaseAsked, Detail::Asked { scope, ticket })
+        (Kind::ReleaseRequested, Detail::Asked { scope, incident_id })
     } else {
         let word = ChangeReason {
             reason: &release.justification,
-            ticket: &release.ticket,
+            incident_id: &release.incident_id,
             by: &release.by.name,
         };
         lift(turn, &mut halt, word);
         let epoch = halt.epoch;
-        (Kind::HaltReleased, Detail::Lifted { scope, epoch, ticket })
+        (Kind::HaltReleased, Detail::Lifted { scope, epoch, incident_id })
     };
     let sequence = turn.record(Entry {
         organization_id: organization,
@@ -64,7 +64,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, release: &Release, organization: Strin
         engaged: halt.engaged,
         place: turn.place(sequence),
         mode: halt.mode,
-        needs_second: is_first,
+        needs_second_approver: is_first,
         halt: None,
     };
     turn.save(halt);
@@ -73,7 +73,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, release: &Release, organization: Strin
 
 /// Where two people have to ask, says whether nobody, or the same person, has asked before.
 fn is_first_of_two(halt: &Record<Halt>, release: &Release) -> bool {
-    match &halt.release_asked {
+    match &halt.release_requested {
         _ if !halt.two_person => false,
         None => true,
         Some(first) => person(&first.by).eq_ignore_ascii_case(person(&release.by.name)),

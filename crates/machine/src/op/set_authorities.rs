@@ -17,8 +17,8 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, set: &SetAuthorities) -> ApplyR
         let (count, required) = (new.certificates.len(), new.required);
         let sequence = turn.record(Entry {
             detail: format!(
-                "authorities {count} require_signed_orders {required} unsigned {}",
-                new.unsigned.len()
+                "authorities {count} require_signed_commands {required} signing_exempt {}",
+                new.signing_exempt.len()
             ),
             ..turn.order(Kind::AuthoritiesSet, &set.by, &set.request, &set.justification)
         });

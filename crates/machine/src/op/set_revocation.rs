@@ -76,7 +76,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, order: &SetRevocation) -> ApplyResult 
                     .then_some(true)
                     .or(order.two_person)
                     .filter(|_| turn.has(Feature::TwoRestore)),
-                restore_asked: None,
+                reinstate_requested: None,
             };
             turn.save(Record::new(order.mark.clone(), revoked));
             count(turn, u32::from(there.is_none()), 0);
@@ -88,24 +88,24 @@ fn carry_out(turn: &mut ApplyContext<'_>, order: &SetRevocation) -> ApplyResult 
         (false, true)
             if there
                 .as_ref()
-                .is_some_and(|revoked| needs_second(turn, order, revoked)) =>
+                .is_some_and(|revoked| needs_second_approver(turn, order, revoked)) =>
         {
-            Kind::RestoreAsked
+            Kind::ReinstateRequested
         }
         (false, true) => {
             turn.remove::<Revoked>(&order.mark);
             count(turn, 0, 1);
-            Kind::IdentityRestored
+            Kind::IdentityReinstated
         }
     };
-    let is_first = kind == Kind::RestoreAsked;
+    let is_first = kind == Kind::ReinstateRequested;
     if let Some(revoked) = there.filter(|_| is_first) {
         let asked = PendingRelease {
             by: order.by.name.clone(),
             at: turn.now(),
         };
         let revoked = Revoked {
-            restore_asked: Some(asked),
+            reinstate_requested: Some(asked),
             ..revoked
         };
         turn.save(Record::new(order.mark.clone(), revoked));
@@ -123,16 +123,16 @@ fn carry_out(turn: &mut ApplyContext<'_>, order: &SetRevocation) -> ApplyResult 
     });
     let place = turn.place(sequence);
     Ok(match is_first {
-        true => Reply::NeedsSecond(place),
+        true => Reply::NeedsSecondApprover(place),
         false => Reply::Done(place),
     })
 }
 
 /// Says whether two people have to take it back, and this is the first.
-fn needs_second(turn: &ApplyContext<'_>, order: &SetRevocation, revoked: &Revoked) -> bool {
+fn needs_second_approver(turn: &ApplyContext<'_>, order: &SetRevocation, revoked: &Revoked) -> bool {
     let by = &order.by.name;
     let is_answered = |asked: &PendingRelease| asked.is_answered_by(by, turn.now());
-    revoked.two_person == Some(true) && !revoked.restore_asked.as_ref().is_some_and(is_answered)
+    revoked.two_person == Some(true) && !revoked.reinstate_requested.as_ref().is_some_and(is_answered)
 }
 
 /// Keeps the number of those that are revoked.

@@ -15,8 +15,8 @@ decision::stored! {
         3 estimated: Option<NanoUsd>,
         4 meters: Option<Vec<MeterState>>,
         /// What of `held` its slices have, their overdrafts included.
-        5 carved: Option<NanoUsd>,
-        6 slice: Option<Box<Allocation>>,
+        5 allocated: Option<NanoUsd>,
+        6 allocation: Option<Box<Allocation>>,
     }
 
     /// A guard's account that is held of another as a whole: the money of calls ends here.
@@ -38,8 +38,8 @@ impl Account {
             held: NanoUsd::ZERO,
             estimated: None,
             meters: None,
-            carved: None,
-            slice: None,
+            allocated: None,
+            allocation: None,
         }
     }
 
@@ -61,10 +61,10 @@ impl Account {
     }
 
     /// Holds an amount for a slice; below zero, gives it back.
-    pub(crate) fn add_carved(&mut self, amount: NanoUsd) {
+    pub(crate) fn add_allocated(&mut self, amount: NanoUsd) {
         self.held = self.held.saturating_add(amount);
-        let sum = self.carved.unwrap_or_default().saturating_add(amount);
-        self.carved = Some(sum).filter(|sum| *sum > NanoUsd::ZERO);
+        let sum = self.allocated.unwrap_or_default().saturating_add(amount);
+        self.allocated = Some(sum).filter(|sum| *sum > NanoUsd::ZERO);
     }
 
     /// What it was given: none where it is unlimited, zero where it is suspended.

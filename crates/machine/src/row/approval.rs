@@ -45,7 +45,7 @@ decision::stored! {
         0 model: String,
         1 tokens: u64,
         /// The meter for whose sake people are asked, with its figures.
-        2 short_meter: String,
+        2 exceeded_meter: String,
     }
 }
 
@@ -159,7 +159,7 @@ impl Approval {
             [
                 it.model.into_bytes(),
                 number(it.tokens),
-                it.short_meter.into_bytes(),
+                it.exceeded_meter.into_bytes(),
             ]
         });
         for field in fields

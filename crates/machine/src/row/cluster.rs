@@ -16,7 +16,7 @@ decision::stored! {
         1 now: Timestamp,
         /// Counts engagements and releases.
         2 halt_epoch: u64,
-        3 unfunded_organizations: bool,
+        3 allow_unbudgeted_organizations: bool,
         4 was_fixtures: AlwaysFalse,
         /// The version of the rules that is active: the founder's, until another is activated.
         5 version: u32,

@@ -166,7 +166,7 @@ guard! {
     /// Whether an approval may release a call that has other numbers than the one that people saw; unset says yes.
     38 [8] follow_approvals: Option<bool> = None, least;
     /// Whether a session may stand for many runs; unset says yes.
-    39 [8] many_runs: Option<bool> = None, least;
+    39 [8] shared_session: Option<bool> = None, least;
     /// What tools are.
     40 [10] tools: Option<Catalogue> = None, own, short_catalogue;
     /// What tools of each type may do; unset allows every operation.
@@ -286,7 +286,7 @@ decision::stored! {
         /// Those of behaviour: `Rule::trips_by_default`.
         0 Behaviour,
         /// Any denial, as SP/1.0 §5.3 has it (the kill switch and probabilistic denial excepted).
-        1 Seed,
+        1 EveryDenial,
         2 Never,
     }
 }
@@ -304,7 +304,7 @@ impl Guard {
 
     /// The same guard over many runs that nobody tells apart: equal calls are no loop there, denials no misbehaviour of one, and a
     /// question to people stops its call alone.
-    pub(crate) fn for_many_runs(&self) -> Self {
+    pub(crate) fn for_shared_session(&self) -> Self {
         let off = Self::unlimited();
         let once = |limit: &ToolLimit| ToolLimit {
             max_repeat_calls: None,
@@ -376,7 +376,7 @@ impl Guard {
     /// The labels that its tools and rules give.
     pub fn gives_labels(&self) -> impl Iterator<Item = &Word> {
         let of_rules = self.rules.iter().flat_map(|rule| rule.labels.iter().flatten());
-        self.catalogue().iter().flat_map(|row| &row.reads).chain(of_rules)
+        self.catalogue().iter().flat_map(|row| &row.adds_labels).chain(of_rules)
     }
 
     /// Those, and the ones that its rules ask for.
@@ -484,7 +484,7 @@ fn stricter(own: &mut HitlRule, other: &HitlRule) {
 /// The one that trips more.
 fn readier(own: &mut TripPolicy, other: &TripPolicy) {
     *own = match (*own, *other) {
-        (TripPolicy::Seed, _) | (_, TripPolicy::Seed) => TripPolicy::Seed,
+        (TripPolicy::EveryDenial, _) | (_, TripPolicy::EveryDenial) => TripPolicy::EveryDenial,
         (TripPolicy::Behaviour, _) | (_, TripPolicy::Behaviour) => TripPolicy::Behaviour,
         (TripPolicy::Never, TripPolicy::Never) => TripPolicy::Never,
     };

@@ -13,7 +13,7 @@ decision::stored! {
         0 engaged: bool,
         /// The first engagement's; later ones join the history.
         1 reason: String,
-        2 ticket: String,
+        2 incident_id: String,
         3 by: String,
         4 at: Timestamp,
         /// The halt epoch of the newest change.
@@ -26,7 +26,7 @@ decision::stored! {
         /// Its release needs two people.
         9 two_person: bool,
         /// The first of the two.
-        10 release_asked: Option<PendingRelease>,
+        10 release_requested: Option<PendingRelease>,
         /// A drain was engaged as well: below a pause it goes on.
         11 drains: bool,
         /// The cluster-wide role that engaged it, also where a tenant had: only such a role releases it.
@@ -70,6 +70,6 @@ decision::stored! {
         2 by: String,
         3 at: Timestamp,
         4 epoch: u64,
-        5 ticket: String,
+        5 incident_id: String,
     }
 }

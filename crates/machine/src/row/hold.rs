@@ -23,7 +23,7 @@ decision::stored! {
         /// Where any meter on its path counts its tool.
         7 metered: Option<Box<Metered>>,
         /// Those of its accounts that were slices.
-        8 slices: Option<Vec<(AccountId, Allocation)>>,
+        8 allocations: Option<Vec<(AccountId, Allocation)>>,
     }
 
     /// What a call has of meters.
@@ -48,13 +48,13 @@ decision::stored! {
 }
 
 impl Hold {
-    pub(crate) fn is_of(&self, slice: &Allocation) -> bool {
-        self.slices.iter().flatten().any(|(_, own)| own == slice)
+    pub(crate) fn is_of(&self, allocation: &Allocation) -> bool {
+        self.allocations.iter().flatten().any(|(_, own)| own == allocation)
     }
 
     /// Who has taken over from one of its accounts, where that was a slice and has been returned.
     pub fn returned_to(&self, id: &AccountId, account: &Account) -> Option<&AccountId> {
-        let (_, slice) = self.slices.as_ref()?.iter().find(|(of, _)| of == id)?;
-        (account.slice.as_deref() != Some(slice)).then_some(&slice.of)
+        let (_, allocation) = self.allocations.as_ref()?.iter().find(|(of, _)| of == id)?;
+        (account.allocation.as_deref() != Some(allocation)).then_some(&allocation.of)
     }
 }

@@ -38,12 +38,12 @@ decision::stored! {
         /// again under this one, by the node that proposed it.
         13 OtherVersion(u32),
         /// The first of two people has asked: that is recorded, and nothing else is done.
-        14 NeedsSecond(CommitPosition),
+        14 NeedsSecondApprover(CommitPosition),
         15 Issued(Issued),
         /// The versions that the guards of a bundle have now.
         16 Bundle(Vec<u64>, CommitPosition),
         /// The source, and its slice.
-        20 Carved(Account, Account, CommitPosition),
+        20 Allocated(Account, Account, CommitPosition),
         /// The source.
         21 Returned(AccountId, Account, CommitPosition),
     }
@@ -142,7 +142,7 @@ decision::stored! {
         2 place: CommitPosition,
         3 mode: HaltMode,
         /// Another person has to ask for the release, too.
-        4 needs_second: bool,
+        4 needs_second_approver: bool,
         /// Of an engagement: the halt as it stands at this place of the log. The retry memory does not keep it, with
         /// its history it is large: a retry gets it as it stands then.
         5 halt: Option<Box<Halt>>,

@@ -21,6 +21,6 @@ decision::stored! {
         /// Two people have to take it back.
         3 two_person: Option<bool>,
         /// The first of them.
-        4 restore_asked: Option<PendingRelease>,
+        4 reinstate_requested: Option<PendingRelease>,
     }
 }

@@ -82,7 +82,7 @@ decision::stored! {
         /// The newest approvals that people rejected, at most `REJECTED_MAX`; none where there are none.
         29 rejected: Option<Vec<ApprovalId>>,
         /// It stands for many runs that nobody tells apart: `Guard::for_many_runs`.
-        30 many_runs: Option<bool>,
+        30 shared_session: Option<bool>,
         /// What it has touched; none where that is nothing.
         31 labels: Option<Labels>,
     }
@@ -127,7 +127,7 @@ impl Session {
             is_followed: None,
             key: None,
             rejected: None,
-            many_runs: None,
+            shared_session: None,
             labels: None,
             rate: RateWindow::default(),
             outcomes: Outcomes::default(),

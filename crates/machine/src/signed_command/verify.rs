@@ -23,10 +23,10 @@ pub(crate) fn told(entry: &Entry) -> Option<AdminCommand> {
     let of_session = |verb| asked(verb).with("session", &entry.session_id);
     let (before, after) = (entry.budget_before, entry.budget_after);
     Some(match entry.kind {
-        Kind::HaltReleased | Kind::ReleaseAsked if is_drill(&entry.operator_id, &entry.organization_id) => {
+        Kind::HaltReleased | Kind::ReleaseRequested if is_drill(&entry.operator_id, &entry.organization_id) => {
             return None;
         }
-        Kind::HaltReleased | Kind::ReleaseAsked => asked(CommandKind::Release).with("scope", word(0)),
+        Kind::HaltReleased | Kind::ReleaseRequested => asked(CommandKind::Release).with("scope", word(0)),
         Kind::BudgetSet => match entry.detail.split_once('#') {
             None => of_account(CommandKind::SetBudget).with("limit", word(1)),
             Some((account, meter)) if meter.ends_with(" removed") => {
@@ -41,15 +41,15 @@ pub(crate) fn told(entry: &Entry) -> Option<AdminCommand> {
         },
         Kind::BudgetGranted => of_account(CommandKind::Grant).with("amount", after.saturating_sub(before)),
         // What is left of an account without a limit does not show it.
-        Kind::Correction => match Detail::of(entry) {
+        Kind::Adjustment => match Detail::of(entry) {
             Ok(Detail::Limited {
                 limit: Limit::Unlimited,
                 ..
-            }) => of_account(CommandKind::Correct),
-            _ => of_account(CommandKind::Correct).with("amount", before.saturating_sub(after)),
+            }) => of_account(CommandKind::Adjust),
+            _ => of_account(CommandKind::Adjust).with("amount", before.saturating_sub(after)),
         },
-        Kind::Carved if word(1) == "returned" => of_account(CommandKind::Return),
-        Kind::Carved => asked(CommandKind::Carve)
+        Kind::Allocation if word(1) == "returned" => of_account(CommandKind::Return),
+        Kind::Allocation => asked(CommandKind::Allocate)
             .with("account", word(4))
             .with("amount", word(2))
             .with_each("guard", word(0).rsplit('/').next()),
@@ -64,15 +64,15 @@ pub(crate) fn told(entry: &Entry) -> Option<AdminCommand> {
             .with("request", &entry.request_id)
             .with("reason", &entry.detail)
             .with("approval", &entry.approval_id)
-            .with("ruling", &entry.reason)
+            .with("decision", &entry.reason)
             .with("shown", hex(&entry.info_digest)),
         Kind::CircuitReset => of_session(CommandKind::ResetCircuit),
         Kind::SessionUnpaused => of_session(CommandKind::Resume),
         Kind::LabelsCleared => of_session(CommandKind::ClearLabels),
         Kind::LatchReset => asked(CommandKind::ResetLatch).with("scope", word(0)),
         Kind::CredentialIssued => asked(CommandKind::IssueKey).with("identity", word(2)),
-        Kind::IdentityRestored | Kind::RestoreAsked => {
-            asked(CommandKind::RestoreIdentity).with("identity", word(0))
+        Kind::IdentityReinstated | Kind::ReinstateRequested => {
+            asked(CommandKind::ReinstateIdentity).with("identity", word(0))
         }
         Kind::KeyRetired => asked(CommandKind::RetireKey).with("key", word(0)),
         Kind::VersionActivated => AdminCommand::new(CommandKind::ActivateVersion).with("version", word(1)),
@@ -129,7 +129,7 @@ impl SignedCommandVerifier {
     /// # Errors
     /// No node that follows the rules has made this entry.
     pub fn push(&mut self, entry: &Entry) -> Result<(), SignedCommandError> {
-        match (told(entry), &entry.order) {
+        match (told(entry), &entry.signed_command) {
             (Some(told), Some(proof)) => self.signed(entry, &told, proof)?,
             (Some(told), None) => self.vouched(entry, &told)?,
             (None, Some(first)) if entry.kind == Kind::Genesis => {
@@ -141,7 +141,7 @@ impl SignedCommandVerifier {
         }
         match entry.kind {
             Kind::IdentityRevoked => self.revoked.insert(entry.detail.clone()),
-            Kind::IdentityRestored => self.revoked.remove(&entry.detail),
+            Kind::IdentityReinstated => self.revoked.remove(&entry.detail),
             _ => false,
         };
         Ok(())

@@ -87,7 +87,7 @@ impl Accounts {
     ) -> Result<(), Fault> {
         let is_organization = matches!(id, AccountId::Organization(_));
         let Some(account) = turn.find::<Account>(&id)? else {
-            self.organization_exceeded |= is_organization && !turn.cluster.unfunded_organizations;
+            self.organization_exceeded |= is_organization && !turn.cluster.allow_unbudgeted_organizations;
             return Ok(());
         };
         let is_own = id == self.own_id;
@@ -98,14 +98,14 @@ impl Accounts {
         let is_suspended = account.limit == Limit::Suspended;
         let is_short = match payer {
             // Naming a guard never loosens.
-            Some(_) if account.slice.is_some() => !bears(&account, self.hold),
+            Some(_) if account.allocation.is_some() => !bears(&account, self.hold),
             // What it gave its slices it no longer has: its limit was lowered, or a report went beyond it.
             Some(_) => is_suspended || account.overdraft() > NanoUsd::ZERO,
             None => !fits(&account, self.hold) || !(left_to_r5 || bears(&account, self.hold)),
         };
         if is_short {
             // Nothing behind a slice would stop the call.
-            let is_firm = is_suspended || account.slice.is_some();
+            let is_firm = is_suspended || account.allocation.is_some();
             self.refuse(&id, shown(&id), if is_firm { Mode::Enforce } else { mode });
         }
         if account.meters.is_some() && !is_suspended {
@@ -129,8 +129,8 @@ impl Accounts {
 
     /// The place of the slice that stands in for an account, and for that account's other slices: each nano is counted once.
     fn slice_that_pays(&self, account: &Record<Account>) -> Option<usize> {
-        let source = account.slice.as_ref().map_or(&account.id, |slice| &slice.of);
-        let pays = |drawn: &Record<Account>| drawn.slice.as_ref().is_some_and(|slice| slice.of == *source);
+        let source = account.allocation.as_ref().map_or(&account.id, |allocation| &allocation.of);
+        let pays = |drawn: &Record<Account>| drawn.allocation.as_ref().is_some_and(|allocation| allocation.of == *source);
         self.accounts.iter().position(pays)
     }
 
@@ -168,7 +168,7 @@ impl Accounts {
     }
 
     /// The first meter that does not bear the call, in words; one that is enforced goes first.
-    pub fn short_meter(&self) -> Option<&str> {
+    pub fn exceeded_meter(&self) -> Option<&str> {
         let (short, _) = self.short.iter().min_by_key(|(_, mode)| *mode)?;
         Some(&short.words)
     }
@@ -244,13 +244,13 @@ impl Accounts {
             turn.save(account.clone());
         }
         self.metered.hold(turn)?;
-        let slice = |account: &Record<Account>| {
+        let allocation = |account: &Record<Account>| {
             account
-                .slice
+                .allocation
                 .as_deref()
-                .map(|slice| (account.id.clone(), slice.clone()))
+                .map(|allocation| (account.id.clone(), allocation.clone()))
         };
-        let slices: Vec<_> = self.accounts.iter().filter_map(slice).collect();
+        let allocations: Vec<_> = self.accounts.iter().filter_map(allocation).collect();
         let hold = Hold {
             amount: self.hold,
             open: self.hold,
@@ -260,7 +260,7 @@ impl Accounts {
             unsettled,
             at_least: guard.settle_at_least_hold,
             metered: (!self.metered.draws.is_empty()).then(|| Box::new(std::mem::take(&mut self.metered))),
-            slices: (!slices.is_empty()).then_some(slices),
+            allocations: (!allocations.is_empty()).then_some(allocations),
         };
         let id = (call.session.clone(), call.call_number);
         turn.schedule(hold.expires_at, Timer::HoldExpiry(id.0.clone(), id.1));
@@ -343,7 +343,7 @@ fn is_borne_without_holds(account: &Account, hold: NanoUsd) -> bool {
 fn without_holds(account: &Account) -> Account {
     Account {
         spent: account.spent,
-        held: account.carved.unwrap_or_default(),
+        held: account.allocated.unwrap_or_default(),
         ..Account::opened(account.limit)
     }
 }
@@ -382,7 +382,7 @@ pub(crate) fn settle(
             account = turn.require(source)?;
         }
         // It became a slice while the call held nothing of it: its source is charged, and must not be again at the return.
-        if account.slice.as_deref().is_some_and(|slice| !hold.is_of(slice)) {
+        if account.allocation.as_deref().is_some_and(|allocation| !hold.is_of(allocation)) {
             continue;
         }
         let overdraft = account.overdraft();
@@ -396,18 +396,18 @@ pub(crate) fn settle(
             account.add_estimated(estimated);
         }
         account.held = account.held.saturating_sub(freed);
-        if let Some(slice) = account
-            .slice
+        if let Some(allocation) = account
+            .allocation
             .as_ref()
             .filter(|_| account.overdraft() != overdraft)
         {
             // Nobody has to return a slice: its source holds its overdraft from now on.
-            let mut source = turn.require::<Account>(&slice.of)?;
+            let mut source = turn.require::<Account>(&allocation.of)?;
             let more = account.overdraft().saturating_sub(overdraft);
             if source.held.checked_add(more).is_none() {
                 return Ok(false);
             }
-            source.add_carved(more);
+            source.add_allocated(more);
             moved.push(source);
         }
         moved.push(account);
@@ -526,15 +526,15 @@ impl Order<'_> {
         self.once(turn, |turn, entry| {
             let before = turn.rows.account(self.account)?;
             // It would be money that its source never gave, or never gets back.
-            if before.as_ref().is_some_and(|account| account.slice.is_some()) {
+            if before.as_ref().is_some_and(|account| account.allocation.is_some()) {
                 return Err(
-                    Refusal::Precondition(format!("{} is a slice: return it first", self.account)).into(),
+                    Refusal::Precondition(format!("{} is an allocation: return it first", self.account)).into(),
                 );
             }
             let mut after = change(before.clone())?;
             after.add_estimated(NanoUsd::ZERO);
             let own = self.is_tenants_own();
-            let was_unlimited = turn.has(Feature::FirstLimitsAreOwn) && turn.cluster.unfunded_organizations;
+            let was_unlimited = turn.has(Feature::FirstLimitsAreOwn) && turn.cluster.allow_unbudgeted_organizations;
             if own
                 && turn.has(Feature::ProviderAboveTenant)
                 && is_raised(before.as_ref(), &after, was_unlimited)

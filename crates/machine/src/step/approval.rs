@@ -64,7 +64,7 @@ pub(crate) fn open(
             Box::new(Metering {
                 model: call.model.clone().unwrap_or_default(),
                 tokens: accounts.tokens(),
-                short_meter: accounts
+                exceeded_meter: accounts
                     .meter_behind(why)
                     .map_or(String::new(), |short| short.words.clone()),
             })

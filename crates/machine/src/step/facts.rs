@@ -259,7 +259,7 @@ impl CallFacts<'_> {
             labels: weighed.noticed.labels.clone(),
             points: weighed.points,
             level: weighed.level,
-            short_meter: self.accounts.short_meter(),
+            exceeded_meter: self.accounts.exceeded_meter(),
             ..about(self.path, self.call)
         }
     }
@@ -465,7 +465,7 @@ pub(crate) fn status(session: &Session, call_number: u64, decided: bool) -> Stat
     match session.status {
         // One call waits while the others go on, until too many do.
         SessionStatus::Active if held => Status::Paused { held, decided },
-        SessionStatus::Active if !decided && is_full(session) && session.many_runs != Some(true) => {
+        SessionStatus::Active if !decided && is_full(session) && session.shared_session != Some(true) => {
             Status::Paused { held, decided }
         }
         SessionStatus::Active => Status::Active,

@@ -46,7 +46,7 @@ pub(crate) fn keep_older(turn: &mut ApplyContext<'_>) -> Result<usize, Fault> {
             turn.schedule(turn.now().just_after(), Timer::OlderGuards);
             break;
         }
-        record(turn, scope, guard, turn.entry(Kind::GuardKept));
+        record(turn, scope, guard, turn.entry(Kind::GuardRecorded));
     }
     Ok(found.len())
 }
@@ -59,6 +59,6 @@ pub(crate) fn keep_replaced(turn: &mut ApplyContext<'_>, scope: &GuardScope, gua
         .as_ref()
         .is_some_and(|from| from <= scope)
     {
-        record(turn, scope, guard, turn.entry(Kind::GuardKept));
+        record(turn, scope, guard, turn.entry(Kind::GuardRecorded));
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn reach(
 #[derive(Clone, Copy)]
 pub(crate) struct ChangeReason<'w> {
     pub reason: &'w str,
-    pub ticket: &'w str,
+    pub incident_id: &'w str,
     pub by: &'w str,
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn change(turn: &mut ApplyContext<'_>, halt: &mut Halt, word: ChangeR
         by: word.by.to_owned(),
         at: turn.now(),
         epoch: halt.epoch,
-        ticket: word.ticket.to_owned(),
+        incident_id: word.incident_id.to_owned(),
     });
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn lift(turn: &mut ApplyContext<'_>, halt: &mut Record<Halt>, word: C
     halt.drains = false;
     halt.two_person = false;
     halt.provider = None;
-    halt.release_asked = None;
+    halt.release_requested = None;
     change(turn, halt, word);
     turn.emit(Event::Released {
         scope: halt.id.clone(),
@@ -83,7 +83,7 @@ pub(crate) fn end_drain(turn: &mut ApplyContext<'_>, scope: &Scope) -> Result<()
     };
     let word = ChangeReason {
         reason: "its time was over",
-        ticket: "",
+        incident_id: "",
         by: "",
     };
     lift(turn, &mut halt, word);
@@ -92,7 +92,7 @@ pub(crate) fn end_drain(turn: &mut ApplyContext<'_>, scope: &Scope) -> Result<()
     entry.detail = Detail::Lifted {
         scope: scope.to_string(),
         epoch: halt.epoch,
-        ticket: String::new(),
+        incident_id: String::new(),
     }
     .to_string();
     turn.record(entry);

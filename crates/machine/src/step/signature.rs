@@ -50,8 +50,8 @@ const fn unsigned(verb: CommandKind) -> &'static str {
     match verb {
         CommandKind::SetAuthorities => "the order is not signed",
         _ => {
-            "the order is not signed, and the cluster has require_signed_orders: use the command line, or a browser that \
-             `haltgate console` has signed in; who cannot is named by `haltgate authorities set --unsigned`"
+            "the order is not signed, and the cluster has require_signed_commands: use the command line, or a browser that \
+             `haltgate console` has signed in; who cannot is named by `haltgate command-signing set --signing-exempt`"
         }
     }
 }

@@ -18,7 +18,7 @@ use machine::{AccountId, Command, GuardScope, Scope};
 use super::lookup::{approval_at, facts, hold_at, person_about, seal, stopped, used};
 use super::names::{
     ACCOUNTS, AGENTS, GUARD_SCOPES, SCOPES, agent_of, digest, guard_at, guards, operators, person, request,
-    root, set_meter, slice,
+    root, set_meter, allocation,
 };
 use super::step::{Call, Report, SESSIONS, Step};
 
@@ -67,7 +67,7 @@ impl Cast {
                 metadata: BTreeMap::new(),
                 guard: guard.map(|id| decision::GuardId::parse(id).unwrap()),
                 session_key: None,
-                many_runs: None,
+                shared_session: None,
                 software: None,
             })
         };
@@ -76,7 +76,7 @@ impl Cast {
                 chain_id: "chain".into(),
                 by: root(),
                 default_guard: guards(guard),
-                unfunded_organizations: false,
+                allow_unbudgeted_organizations: false,
                 was_fixtures: Default::default(),
                 authorities: None,
             }),
@@ -177,18 +177,18 @@ impl Cast {
                     session,
                 })
             }
-            Step::Budget { .. } | Step::Grant { .. } | Step::Correct { .. } => self.money(rows, step)?,
+            Step::Budget { .. } | Step::Grant { .. } | Step::Adjust { .. } => self.money(rows, step)?,
             Step::Meter {
                 account,
                 meter,
                 amount,
                 request,
             } => set_meter(self.account(*account)?, *meter, *amount, *request),
-            Step::Slice {
+            Step::Allocation {
                 kind,
                 amount,
                 request,
-            } => slice(*kind, *amount, *request),
+            } => allocation(*kind, *amount, *request),
             Step::Guard {
                 scope,
                 guard,
@@ -285,7 +285,7 @@ impl Cast {
             metadata: BTreeMap::new(),
             guard,
             session_key: key.map(|key| SessionKey::parse(&format!("run-{key}")).unwrap()),
-            many_runs: None,
+            shared_session: None,
             software: None,
         })
     }
@@ -470,7 +470,7 @@ impl Cast {
                     justification,
                 })
             }
-            Step::Correct {
+            Step::Adjust {
                 account,
                 amount,
                 request,
@@ -481,7 +481,7 @@ impl Cast {
                     .unwrap()
                     .map_or(NanoUsd::ZERO, |account| account.spent);
                 let amount = amount.map_or(NanoUsd::ZERO.saturating_sub(all), NanoUsd::new);
-                let request = operators(*request, &format!("correct {account} {amount}"));
+                let request = operators(*request, &format!("adjust {account} {amount}"));
                 Command::AdjustSpend(AdjustSpend {
                     by,
                     account,
@@ -511,7 +511,7 @@ impl Cast {
                     request: operators(*request, &said),
                     scope,
                     reason: "stop".into(),
-                    ticket: String::new(),
+                    incident_id: String::new(),
                     mode: *mode,
                     ttl: ttl.map(DurationNs::from_secs),
                     two_person: *two_person,
@@ -524,7 +524,7 @@ impl Cast {
                     request: operators(*request, &format!("release {scope}")),
                     scope,
                     justification: "go".into(),
-                    ticket: String::new(),
+                    incident_id: String::new(),
                 })
             }
             _ => return None,

@@ -13,7 +13,7 @@ pub fn batch(place: usize, now: u64, commands: Vec<Command>) -> Batch {
         proposed: Timestamp::from_nanos(now),
         seed: u128::try_from(place).unwrap().to_be_bytes(),
         version: VERSION,
-        vouched_by: Vec::new(),
+        authenticated_by_node: Vec::new(),
         clock: None,
         commands,
     }

@@ -79,12 +79,12 @@ pub fn person_about(rows: &Rows, step: &Step) -> Option<Command> {
         Step::Decide {
             by,
             approval,
-            ruling,
+            decision,
             stale,
             request,
         } => {
             let (id, approval) = approval_at(rows, *approval)?;
-            let ruling = match *ruling {
+            let decision = match *decision {
                 Said::Approve => ApprovalDecision::Approve,
                 Said::Reject => ApprovalDecision::Reject,
                 Said::Defer => ApprovalDecision::Defer,
@@ -96,11 +96,11 @@ pub fn person_about(rows: &Rows, step: &Step) -> Option<Command> {
                     request: None,
                 }),
             };
-            let said = format!("{id} {ruling:?} {stale}");
+            let said = format!("{id} {decision:?} {stale}");
             Command::Decide(Decide {
                 by: person(*by),
                 approval: id,
-                ruling,
+                decision,
                 info_digest: if *stale {
                     Digest::of(b"old")
                 } else {

@@ -12,7 +12,7 @@ use decision::{
     RequestId, Rule, RuleId, ToolPattern,
 };
 use machine::command::{
-    AgentPattern, AllocateBudget, MeterChange, Principal, Request, ReturnSlice, SetMeter,
+    AgentPattern, AllocateBudget, MeterChange, Principal, Request, ReturnAllocation, SetMeter,
 };
 use machine::row::meter::{Meter, Unit};
 use machine::{
@@ -157,7 +157,7 @@ pub fn guards(place: usize) -> Guard {
             ..guard
         },
         5 => Guard {
-            trip_policy: TripPolicy::Seed,
+            trip_policy: TripPolicy::EveryDenial,
             settle_at_least_hold: true,
             ..guard
         },
@@ -316,10 +316,10 @@ pub fn set_meter(account: AccountId, place: usize, amount: i64, id: u16) -> Comm
     })
 }
 
-pub fn slice(kind: usize, amount: Option<i64>, id: u16) -> Command {
+pub fn allocation(kind: usize, amount: Option<i64>, id: u16) -> Command {
     let (source, guard) = [(0, "team"), (0, "left"), (5, "left")][kind];
     let (by, justification) = (root(), String::new());
-    let request = operators(id, &format!("slice {kind} {amount:?}"));
+    let request = operators(id, &format!("allocation {kind} {amount:?}"));
     match amount {
         Some(amount) => Command::AllocateBudget(AllocateBudget {
             by,
@@ -329,7 +329,7 @@ pub fn slice(kind: usize, amount: Option<i64>, id: u16) -> Command {
             request,
             justification,
         }),
-        None => Command::ReturnSlice(ReturnSlice {
+        None => Command::ReturnAllocation(ReturnAllocation {
             by,
             account: format!("org/acme/guard/{guard}").parse().unwrap(),
             request,
@@ -343,7 +343,7 @@ fn with_labels(guard: Guard) -> Guard {
     let word = |word| Word::parse(word).unwrap();
     let reads = ToolFact {
         of_type: Some(word("web")),
-        reads: vec![word("untrusted")],
+        adds_labels: vec![word("untrusted")],
         ..ToolFact::of(ToolPattern::parse("tool-0").unwrap())
     };
     let test = LabelTest {

@@ -37,7 +37,7 @@ pub struct Promises {
     charged: BTreeMap<Called, NanoUsd>,
     paths: BTreeMap<Called, Hold>,
     /// Accounts that were slices at some time.
-    carved: BTreeSet<AccountId>,
+    allocated: BTreeSet<AccountId>,
     /// Periods of meters that were closed.
     closed: BTreeSet<(String, String)>,
     /// What was booked by corrections.
@@ -139,8 +139,8 @@ impl Promises {
                 ensure(stopped.is_none(), || "redeemed though stopped".into())?;
                 ensure(self.redeemed.insert(called), || "redeemed twice".into())?;
             }
-            Kind::Carved => drop(
-                self.carved
+            Kind::Allocation => drop(
+                self.allocated
                     .insert(entry.detail.split(' ').next().unwrap().parse().unwrap()),
             ),
             Kind::PeriodClosed => {
@@ -301,16 +301,16 @@ impl Promises {
         for (command, reply) in batch.commands.iter().zip(&applied.replies) {
             match (command, reply) {
                 // A remembered answer books nothing again; within a batch, one answer counts once.
-                (Command::AdjustSpend(correct), Reply::Account(_, place)) if place.sequence > head => {
+                (Command::AdjustSpend(adjust), Reply::Account(_, place)) if place.sequence > head => {
                     let entry = applied
                         .entries
                         .iter()
                         .find(|entry| entry.sequence == place.sequence);
-                    if entry.is_some_and(|entry| entry.request_id == correct.request.id.as_str())
+                    if entry.is_some_and(|entry| entry.request_id == adjust.request.id.as_str())
                         && self.corrected(place.sequence)
                     {
-                        *self.booked.entry(correct.account.clone()).or_default() +=
-                            i128::from(correct.amount.nanos());
+                        *self.booked.entry(adjust.account.clone()).or_default() +=
+                            i128::from(adjust.amount.nanos());
                     }
                 }
                 _ => {}
@@ -320,7 +320,7 @@ impl Promises {
 
     /// Says whether the correction of this entry was not counted yet.
     fn corrected(&mut self, sequence: u64) -> bool {
-        self.redeemed.insert((String::from("correction"), sequence))
+        self.redeemed.insert((String::from("adjustment"), sequence))
     }
 
     /// What each account has spent is the sum of what its calls were charged, as the chain says.
@@ -339,13 +339,13 @@ impl Promises {
             };
             for account in &path.accounts {
                 // What a guard's account had from before its slice, this model does not follow.
-                let as_slice = path.slices.iter().flatten().any(|(id, _)| id == account);
+                let as_slice = path.allocations.iter().flatten().any(|(id, _)| id == account);
                 let source = rows
                     .account(account)
                     .unwrap()
                     .and_then(|row| path.returned_to(account, &row));
-                if self.carved.contains(account) && !as_slice
-                    || source.is_some_and(|it| self.carved.contains(it))
+                if self.allocated.contains(account) && !as_slice
+                    || source.is_some_and(|it| self.allocated.contains(it))
                 {
                     return Ok(());
                 }

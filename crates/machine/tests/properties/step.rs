@@ -45,7 +45,7 @@ pub enum Step {
         request: u16,
     },
     /// Nothing gives back all that was spent.
-    Correct {
+    Adjust {
         account: usize,
         amount: Option<i64>,
         request: u16,
@@ -58,7 +58,7 @@ pub enum Step {
         request: u16,
     },
     /// A slice for `team`, or for `left` from the organization or from `team`; no amount returns it.
-    Slice {
+    Allocation {
         kind: usize,
         amount: Option<i64>,
         request: u16,
@@ -91,7 +91,7 @@ pub enum Step {
     Decide {
         by: usize,
         approval: usize,
-        ruling: Said,
+        decision: Said,
         /// The approver saw something else.
         stale: bool,
         request: u16,
@@ -254,7 +254,7 @@ fn money() -> impl Strategy<Value = Step> {
         1 => (account(), 0..4_usize, 0..40_i64, request())
             .prop_map(|(account, meter, amount, request)| Step::Meter { account, meter, amount, request }),
         1 => (0..3_usize, proptest::option::of(0..30_i64), request())
-            .prop_map(|(kind, amount, request)| Step::Slice { kind, amount, request }),
+            .prop_map(|(kind, amount, request)| Step::Allocation { kind, amount, request }),
         2 => (account(), 0..12_u8, request()).prop_map(|(account, limit, request)| Step::Budget {
             account,
             limit,
@@ -266,7 +266,7 @@ fn money() -> impl Strategy<Value = Step> {
             request,
         }),
         1 => (account(), proptest::option::of(-4..5_i64), request())
-            .prop_map(|(account, amount, request)| Step::Correct { account, amount, request }),
+            .prop_map(|(account, amount, request)| Step::Adjust { account, amount, request }),
     ]
 }
 
@@ -287,18 +287,18 @@ fn engages() -> impl Strategy<Value = Step> {
 }
 
 fn decides() -> impl Strategy<Value = Step> {
-    let ruling = prop_oneof![
+    let decision = prop_oneof![
         4 => Just(Said::Approve),
         1 => Just(Said::Reject),
         3 => (0..3_u8, prop_oneof![Just(0_u64), 1..12_u64]).prop_map(|(digest, nonce)| Said::Modify(digest, nonce)),
         1 => Just(Said::Defer),
         1 => Just(Said::Escalate),
     ];
-    (0..PEOPLE, 0..4_usize, ruling, flag(0.1), request()).prop_map(
-        |(by, approval, ruling, stale, request)| Step::Decide {
+    (0..PEOPLE, 0..4_usize, decision, flag(0.1), request()).prop_map(
+        |(by, approval, decision, stale, request)| Step::Decide {
             by,
             approval,
-            ruling,
+            decision,
             stale,
             request,
         },

@@ -75,7 +75,7 @@ impl World {
                 by,
                 scope: scope.clone(),
                 justification: String::new(),
-                ticket: String::new(),
+                incident_id: String::new(),
             })])?;
         }
         // So is what a tripped session latched, until somebody resets it.
@@ -99,7 +99,7 @@ impl World {
         for (key, row) in &self.rows {
             match (key, row) {
                 (Key::Account(id), Row::Account(account))
-                    if account.held != account.carved.unwrap_or(NanoUsd::ZERO) =>
+                    if account.held != account.allocated.unwrap_or(NanoUsd::ZERO) =>
                 {
                     return Err(format!("{id} still holds {}", account.held));
                 }

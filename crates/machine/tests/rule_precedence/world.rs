@@ -36,7 +36,7 @@ impl World {
             chain_id: "chain".into(),
             by: root(),
             default_guard,
-            unfunded_organizations: false,
+            allow_unbudgeted_organizations: false,
             was_fixtures: Default::default(),
             authorities: None,
         }));
@@ -52,7 +52,7 @@ impl World {
             metadata: BTreeMap::new(),
             guard: Some(GuardId::parse("g").unwrap()),
             session_key: None,
-            many_runs: None,
+            shared_session: None,
             software: None,
         }));
         let Reply::Registered(registered) = registered else {
@@ -155,7 +155,7 @@ impl World {
     }
 
     /// Books on the session's account, so that less is left of it.
-    pub fn correct(&mut self, amount: i64) {
+    pub fn adjust(&mut self, amount: i64) {
         let request = self.request();
         self.apply(Command::AdjustSpend(AdjustSpend {
             by: root(),
@@ -172,7 +172,7 @@ impl World {
             by: root(),
             scope: scope.parse().unwrap(),
             reason: "stop".into(),
-            ticket: String::new(),
+            incident_id: String::new(),
             request,
             mode,
             ttl: None,
@@ -233,7 +233,7 @@ impl World {
                 signature: None,
             },
             approval: id.clone(),
-            ruling: ApprovalDecision::Approve,
+            decision: ApprovalDecision::Approve,
             info_digest,
             note: String::new(),
             request,

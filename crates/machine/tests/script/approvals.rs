@@ -71,7 +71,7 @@ impl Script {
                 signature: None,
             },
         };
-        let ruling = match name {
+        let decision = match name {
             "approve" => ApprovalDecision::Approve,
             "reject" => ApprovalDecision::Reject,
             "defer" => ApprovalDecision::Defer,
@@ -91,7 +91,7 @@ impl Script {
         Ok(Command::Decide(Decide {
             by,
             approval,
-            ruling,
+            decision,
             info_digest: args
                 .take_key("info")
                 .map_or(shown, |text| Digest::of(text.as_bytes())),

@@ -117,14 +117,14 @@ fn fact<'p>(tool: &str, parts: impl Iterator<Item = (&'p str, &'p str)>) -> Resu
         match key {
             "type" => row.of_type = Some(Word::parse(value)?),
             "operation" => row.operation = Some(Word::parse(value)?),
-            "reads" => row.reads = words(value)?,
+            "adds_labels" => row.adds_labels = words(value)?,
             "sinks" => row.sinks.push(Sink::from_word(value).unwrap()),
             "target" => row.target.push(value.to_owned()),
             kind => row.inspect.push(Inspect {
                 optional: false,
                 path: vec!["text".to_owned()],
                 kind: Kind::from_word(kind).unwrap(),
-                known: vec![Pattern::parse(value)?],
+                allowlist: vec![Pattern::parse(value)?],
                 dialect: Dialect::Generic,
             }),
         }

@@ -11,7 +11,7 @@ use machine::row::{Account, Cluster, Key, Requester, Row};
 pub fn told(reply: &Reply) -> String {
     match reply {
         Reply::Done(_) => "done".to_owned(),
-        Reply::NeedsSecond(_) => "another person has to ask, too".to_owned(),
+        Reply::NeedsSecondApprover(_) => "another person has to ask, too".to_owned(),
         Reply::Registered(registered) => format!(
             "{} guard version {}",
             registered.session, registered.guard.version
@@ -23,7 +23,7 @@ pub fn told(reply: &Reply) -> String {
             amount(settled.remaining),
             if settled.replayed { " replayed" } else { "" }
         ),
-        Reply::Account(account, _) | Reply::Carved(account, ..) | Reply::Returned(_, account, _) => {
+        Reply::Account(account, _) | Reply::Allocated(account, ..) | Reply::Returned(_, account, _) => {
             balance(account)
         }
         Reply::Guard(guard, _) => format!("guard version {}", guard.version),
@@ -34,7 +34,7 @@ pub fn told(reply: &Reply) -> String {
             format!("{:?}", halt.mode).to_lowercase(),
             halt.reason,
             halt.place.halt_epoch,
-            if halt.needs_second {
+            if halt.needs_second_approver {
                 ", a second person has to ask"
             } else {
                 ""

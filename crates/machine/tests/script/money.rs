@@ -3,7 +3,7 @@
 use decision::{GuardId, MeterName, NanoUsd, Pattern, Period};
 use goldenscript::ArgumentConsumer;
 use machine::command::{
-    AdjustSpend, AllocateBudget, GrantBudget, Limit, MeterChange, ReturnSlice, SetBudget, SetMeter,
+    AdjustSpend, AllocateBudget, GrantBudget, Limit, MeterChange, ReturnAllocation, SetBudget, SetMeter,
 };
 use machine::row::meter::{Meter, Unit};
 use machine::{AccountId, Command};
@@ -20,7 +20,7 @@ impl Script {
             None => account.parse()?,
         };
         let request = required(request(args)?, &format!("{name}{}", self.index));
-        let justification = if name == "correct" { "looked at" } else { "" }.to_owned();
+        let justification = if name == "adjust" { "looked at" } else { "" }.to_owned();
         let mut word = || args.next_pos().ok_or("a word is missing");
         macro_rules! order {
             ($order:ident $(, $field:ident = $value:expr)*) => {
@@ -30,14 +30,14 @@ impl Script {
         Ok(match name {
             "budget" => order!(SetBudget, limit = limit(word()?)?),
             "grant" => order!(GrantBudget, amount = word()?.parse()?),
-            "correct" => order!(AdjustSpend, amount = word()?.parse()?),
-            "carve" => order!(
+            "adjust" => order!(AdjustSpend, amount = word()?.parse()?),
+            "allocate" => order!(
                 AllocateBudget,
                 guard = GuardId::parse(word()?)?,
                 amount = word()?.parse()?
             ),
             "meter" => order!(SetMeter, change = meter(args)?),
-            _ => order!(ReturnSlice),
+            _ => order!(ReturnAllocation),
         })
     }
 }

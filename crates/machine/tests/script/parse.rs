@@ -147,7 +147,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             "trip" => {
                 guard.trip_policy = match value {
                     "behaviour" => TripPolicy::Behaviour,
-                    "seed" => TripPolicy::Seed,
+                    "every_denial" => TripPolicy::EveryDenial,
                     "never" => TripPolicy::Never,
                     other => return Err(unknown(other)),
                 }
@@ -239,7 +239,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             "max_call" => guard.max_call = Some(value.parse()?),
             "required" => guard.required_guard = Some(GuardId::parse(value)?),
             "follow" => guard.follow_approvals = Some(value.parse()?),
-            "many" => guard.many_runs = Some(value.parse()?),
+            "many" => guard.shared_session = Some(value.parse()?),
             "tool_repeats" => {
                 let (tool, most) = value.split_once('/').ok_or("tool/repeats")?;
                 guard.tool_limits.push(ToolLimit {

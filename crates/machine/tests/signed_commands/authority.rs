@@ -40,7 +40,7 @@ impl Authority {
             trust_domain: "test".into(),
             certificates: vec![self.certificate.clone().into()],
             required: true,
-            unsigned: Vec::new(),
+            signing_exempt: Vec::new(),
         }
     }
 }

@@ -22,13 +22,13 @@ pub enum DiskPressure {
     /// People's orders, and what the cluster must write to go on; no calls.
     NoCalls,
     /// People's orders alone.
-    OrdersOnly,
+    AdminOnly,
 }
 
 /// The disk as it was looked at last.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskSpace {
-    pub room_for: DiskPressure,
+    pub disk_pressure: DiskPressure,
     pub free_bytes: u64,
     pub total_bytes: u64,
     /// Calls are refused below this.
@@ -106,17 +106,17 @@ impl DiskMonitor {
         let free_bytes = found.f_bavail.saturating_mul(found.f_frsize);
         let total_bytes = found.f_blocks.saturating_mul(found.f_frsize);
         let wanted_bytes = wanted(total_bytes, self.0.wanted);
-        let room_for = space.room_for.next(free_bytes, wanted_bytes);
-        if room_for != space.room_for {
+        let disk_pressure = space.disk_pressure.next(free_bytes, wanted_bytes);
+        if disk_pressure != space.disk_pressure {
             tracing::warn!(
-                ?room_for,
+                ?disk_pressure,
                 free_bytes,
                 wanted_bytes,
                 "the room on disk has changed"
             );
         }
         *space = DiskSpace {
-            room_for,
+            disk_pressure,
             free_bytes,
             total_bytes,
             wanted_bytes,
@@ -134,7 +134,7 @@ impl DiskMonitor {
         let (path, bytes) = (dir.join(RESERVE), kept(space.wanted_bytes));
         let with_it = grown(space.wanted_bytes).saturating_add(bytes);
         let there = fs::metadata(&path).is_ok_and(|file| file.len() >= bytes);
-        if there || space.room_for != DiskPressure::Everything || space.free_bytes < with_it {
+        if there || space.disk_pressure != DiskPressure::Everything || space.free_bytes < with_it {
             return;
         }
         if let Err(error) = reserve(&path, bytes) {
@@ -188,8 +188,8 @@ impl DiskPressure {
     /// What there is room for now. A quarter more must be free before more is allowed again.
     fn next(self, free: u64, wanted: u64) -> Self {
         let is_below = |line: u64, was: bool| free < if was { grown(line) } else { line };
-        if is_below(wanted / 2, self == Self::OrdersOnly) {
-            Self::OrdersOnly
+        if is_below(wanted / 2, self == Self::AdminOnly) {
+            Self::AdminOnly
         } else if is_below(wanted, self != Self::Everything) {
             Self::NoCalls
         } else {
@@ -244,20 +244,20 @@ mod tests {
 
     #[test]
     fn calls_stop_first_and_come_back_last() {
-        use DiskPressure::{Everything, NoCalls, OrdersOnly};
+        use DiskPressure::{Everything, NoCalls, AdminOnly};
         // before, free of 100 that are wanted, after
         let rows = [
             (Everything, 100, Everything),
             (Everything, 99, NoCalls),
-            (Everything, 49, OrdersOnly),
+            (Everything, 49, AdminOnly),
             (NoCalls, 100, NoCalls),
             (NoCalls, 124, NoCalls),
             (NoCalls, 125, Everything),
             (NoCalls, 50, NoCalls),
-            (NoCalls, 49, OrdersOnly),
-            (OrdersOnly, 61, OrdersOnly),
-            (OrdersOnly, 62, NoCalls),
-            (OrdersOnly, 125, Everything),
+            (NoCalls, 49, AdminOnly),
+            (AdminOnly, 61, AdminOnly),
+            (AdminOnly, 62, NoCalls),
+            (AdminOnly, 125, Everything),
         ];
         for (before, free, after) in rows {
             assert_eq!(before.next(free, 100), after, "{before:?} with {free}");

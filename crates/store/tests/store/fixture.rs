@@ -129,7 +129,7 @@ fn batch(index: u64) -> Batch {
         proposed: Timestamp::from_nanos(1_700_000_000_000_000_000 + index * 1_000_000_000),
         seed,
         version: machine::VERSION,
-        vouched_by: Vec::new(),
+        authenticated_by_node: Vec::new(),
         clock: None,
         commands,
     }
@@ -168,7 +168,7 @@ pub fn crowd(index: u64, agents: std::ops::Range<u64>) -> Entry {
                     metadata: BTreeMap::new(),
                     guard: None,
                     session_key: None,
-                    many_runs: None,
+                    shared_session: None,
                     software: None,
                 })
             })
@@ -212,7 +212,7 @@ fn init() -> Command {
             max_organization_sessions: Some(u32::MAX),
             ..Guard::default()
         },
-        unfunded_organizations: true,
+        allow_unbudgeted_organizations: true,
         was_fixtures: Default::default(),
         authorities: None,
     })
@@ -233,7 +233,7 @@ fn register(number: u64) -> Command {
         metadata: metadata.collect(),
         guard: None,
         session_key: None,
-        many_runs: None,
+        shared_session: None,
         software: None,
     })
 }
@@ -289,7 +289,7 @@ fn operator(index: u64) -> Command {
             by: operator_identity(),
             scope: Scope::Session(session(index % SESSIONS)),
             reason: "drill".to_owned(),
-            ticket: String::new(),
+            incident_id: String::new(),
             request: request(index),
             mode: HaltMode::Halt,
             ttl: None,
@@ -300,7 +300,7 @@ fn operator(index: u64) -> Command {
             scope: Scope::Session(session((index - 1) % SESSIONS)),
             justification: "over".to_owned(),
             request: request(index),
-            ticket: String::new(),
+            incident_id: String::new(),
         }),
         _ => Command::SetBudget(SetBudget {
             by: operator_identity(),

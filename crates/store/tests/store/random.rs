@@ -236,7 +236,7 @@ const KINDS: [&str; 21] = [
     "Members",
     "Refused",
     "Decide",
-    "Correct",
+    "Adjust",
     "Redeem",
 ];
 
@@ -263,9 +263,9 @@ fn kind(command: &Command) -> &'static str {
         Command::Refused(_) => "Refused",
         Command::Decide(_) => "Decide",
         Command::SetMeter(_) => "SetMeter",
-        Command::AllocateBudget(_) => "Carve",
-        Command::ReturnSlice(_) => "ReturnSlice",
-        Command::AdjustSpend(_) => "Correct",
+        Command::AllocateBudget(_) => "Allocate",
+        Command::ReturnAllocation(_) => "ReturnAllocation",
+        Command::AdjustSpend(_) => "Adjust",
         Command::Redeem(_) => "Redeem",
         Command::ActivateVersion(_) => "ActivateVersion",
         Command::ResetLatch(_) => "ResetLatch",

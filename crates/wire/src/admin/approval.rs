@@ -42,22 +42,22 @@ pub struct Arguments {
 
 pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<Decide, ValidationError> {
     let approval = approval_id(&message.approval_id)?;
-    let ruling = match (known("ruling", message.ruling)?, &message.successor) {
-        (admin::Ruling::Unspecified, _) => {
+    let decision = match (known("decision", message.decision)?, &message.successor) {
+        (admin::ApprovalDecision::Unspecified, _) => {
             return Err(ValidationError::new(
-                "ruling",
+                "decision",
                 "is needed: nothing is decided by default",
             ));
         }
-        (admin::Ruling::Approve, None) => ApprovalDecision::Approve,
-        (admin::Ruling::Reject, None) => ApprovalDecision::Reject,
-        (admin::Ruling::Defer, None) => ApprovalDecision::Defer,
-        (admin::Ruling::Escalate, None) => ApprovalDecision::Escalate,
-        (admin::Ruling::Modify, Some(said)) => {
+        (admin::ApprovalDecision::Approve, None) => ApprovalDecision::Approve,
+        (admin::ApprovalDecision::Reject, None) => ApprovalDecision::Reject,
+        (admin::ApprovalDecision::Defer, None) => ApprovalDecision::Defer,
+        (admin::ApprovalDecision::Escalate, None) => ApprovalDecision::Escalate,
+        (admin::ApprovalDecision::Modify, Some(said)) => {
             ApprovalDecision::Modify(successor(said).map_err(|invalid| invalid.within("successor"))?)
         }
-        (admin::Ruling::Modify, None) => return Err(ValidationError::new("successor", "is needed")),
-        (_, Some(_)) => return Err(ValidationError::new("successor", "goes with RULING_MODIFY only")),
+        (admin::ApprovalDecision::Modify, None) => return Err(ValidationError::new("successor", "is needed")),
+        (_, Some(_)) => return Err(ValidationError::new("successor", "goes with APPROVAL_DECISION_MODIFY only")),
     };
     let info_digest = Digest::from_slice(&message.info_digest).ok_or_else(|| {
         ValidationError::new(
@@ -69,10 +69,10 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<
     let request = required_request(&message.request_id, || {
         let payload = Fingerprint::of("decide")
             .text(approval.as_str())
-            .text(ruling.word())
+            .text(decision.word())
             .bytes(info_digest.as_bytes())
             .text(&message.note);
-        match &ruling {
+        match &decision {
             ApprovalDecision::Modify(successor) => payload
                 .number(successor.call_number)
                 .number(successor.nonce)
@@ -86,7 +86,7 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<
     Ok(Decide {
         by,
         approval,
-        ruling,
+        decision,
         info_digest,
         note: message.note.clone(),
         request,
@@ -144,7 +144,7 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Argume
         labels: labels::counts(&noticed.labels),
         model: metering.model,
         estimated_tokens: metering.tokens,
-        short_meter: metering.short_meter,
+        exceeded_meter: metering.exceeded_meter,
         info_digest: approval.info_digest.as_bytes().to_vec(),
         status: status(approval.status).into(),
         decided_by: decided.map_or(String::new(), |decided| decided.by.clone()),
@@ -196,7 +196,7 @@ pub fn info_digest(shown: &admin::Approval) -> Result<Digest, ValidationError> {
         metering: Some(Box::new(Metering {
             model: shown.model.clone(),
             tokens: shown.estimated_tokens,
-            short_meter: shown.short_meter.clone(),
+            exceeded_meter: shown.exceeded_meter.clone(),
         })),
     };
     Ok(Digest::of(&approval.shown(&approval_id(&shown.approval_id)?)))

@@ -39,8 +39,8 @@ pub fn engaged_words(in_force: HaltMode, asked: HaltMode, until: &str) -> [Strin
 }
 
 /// The same of a release.
-pub const fn released_words(needs_second: bool) -> [&'static str; 2] {
-    if needs_second {
+pub const fn released_words(needs_second_approver: bool) -> [&'static str; 2] {
+    if needs_second_approver {
         return ["still engaged: another person who may release it has to give the same order within an hour";
             2];
     }

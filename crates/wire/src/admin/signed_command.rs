@@ -15,7 +15,7 @@ use crate::request_fingerprint::{Fingerprint, required_request};
 use crate::validate::ValidationError;
 
 /// The time in 8 bytes, big-endian, then the signature.
-const METADATA: &str = "haltgate-order-bin";
+const METADATA: &str = "haltgate-signature-bin";
 /// That of the largest RSA key.
 const SIGNATURE_BYTES_MAX: usize = 1_024;
 
@@ -48,9 +48,9 @@ pub fn of(message: &dyn Any) -> Option<AdminCommand> {
             None => admin::set_budget(it, by()).map(Command::SetBudget),
         });
         BudgetsGrantRequest: |it| read(admin::grant_budget(it, by()).map(Command::GrantBudget));
-        BudgetsCorrectRequest: |it| read(admin::correct_budget(it, by()).map(Command::AdjustSpend));
-        BudgetsCarveRequest: |it| read(admin::carve(it, by()).map(Command::AllocateBudget));
-        BudgetsReturnRequest: |it| read(admin::return_slice(it, by()).map(Command::ReturnSlice));
+        BudgetsAdjustRequest: |it| read(admin::adjust_budget(it, by()).map(Command::AdjustSpend));
+        BudgetsAllocateRequest: |it| read(admin::allocate(it, by()).map(Command::AllocateBudget));
+        BudgetsReturnRequest: |it| read(admin::return_allocation(it, by()).map(Command::ReturnAllocation));
         GuardsPutRequest: |it| of(&bundle::of_one(it.clone()));
         GuardsPutBundleRequest: |it| read(bundle::put_bundle(it, by()).map(Command::PutBundle));
         ApprovalsDecideRequest: |it| read(approval::decide(it, by()).map(Command::Decide));
@@ -60,7 +60,7 @@ pub fn of(message: &dyn Any) -> Option<AdminCommand> {
         };
         SessionsResumeRequest: |it| act(SessionAction::Resume, &it.request_id, &it.session_id, &it.justification);
         SessionsClearLabelsRequest: |it| read(admin::clear_labels(it, by()).map(Command::ClearLabels));
-        IdentitiesRestoreRequest: |it| read(admin::restore(it, by()).map(Command::SetRevocation));
+        IdentitiesReinstateRequest: |it| read(admin::reinstate(it, by()).map(Command::SetRevocation));
         IdentitiesSetAuthoritiesRequest: |it| read(set_authorities(it, by()).map(Command::SetAuthorities));
         CredentialsIssueRequest: |it| {
             let valid_for = DurationNs::from_secs(it.ttl_seconds.into());
@@ -114,8 +114,8 @@ pub fn set_authorities(
     let authorities = TrustStore {
         trust_domain: said.trust_domain,
         certificates: said.certificates.into_iter().map(Into::into).collect(),
-        required: said.require_signed_orders,
-        unsigned: said.unsigned,
+        required: said.require_signed_commands,
+        signing_exempt: said.signing_exempt,
     };
     authorities
         .check_form()
@@ -138,7 +138,7 @@ pub fn authorities(authorities: TrustStore) -> proto::Authorities {
     proto::Authorities {
         trust_domain: authorities.trust_domain,
         certificates: authorities.certificates.into_iter().map(Into::into).collect(),
-        require_signed_orders: authorities.required,
-        unsigned: authorities.unsigned,
+        require_signed_commands: authorities.required,
+        signing_exempt: authorities.signing_exempt,
     }
 }

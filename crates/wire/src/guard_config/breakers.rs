@@ -28,13 +28,13 @@ pub(super) fn read(breakers: &proto::Breakers) -> Result<Breakers, ValidationErr
         result_aware: !breakers.ignore_results,
         polling_tools: tools("polling_tools", &breakers.polling_tools)?,
         loops: Some(Loops {
-            warnings: breakers.warnings,
+            warnings_before_trip: breakers.warnings_before_trip,
             repeats: above_zero(breakers.loop_repeats),
-            known: above_zero(breakers.known_calls),
-            changing: above_zero(breakers.changing_calls),
-            polling: above_zero(breakers.polling_calls),
-            unreported: above_zero(breakers.unreported_calls),
-            failures_ahead: above_zero(breakers.failures_ahead),
+            max_repeats_same_result: above_zero(breakers.max_repeats_same_result),
+            max_repeats_any_result: above_zero(breakers.max_repeats_any_result),
+            max_polling_repeats: above_zero(breakers.max_polling_repeats),
+            unreported_streak_threshold: above_zero(breakers.unreported_streak_threshold),
+            failure_excess_threshold: above_zero(breakers.failure_excess_threshold),
         })
         .filter(|loops| *loops != Loops::default()),
     };
@@ -59,11 +59,11 @@ fn refused(field: &str) -> ValidationError {
         "error_rate.ratio" => ("error_ratio", "must be above 0.0 when error_outcomes is set"),
         "polling_tools" => ("polling_tools", "must be at most 64"),
         "loop_repeats" => ("loop_repeats", "must be 3 to 7, or 0"),
-        "known_calls" => ("known_calls", "must be 3 to 32, or 0"),
-        "changing_calls" => ("changing_calls", "must be at least 3, or 0"),
-        "polling_calls" => ("polling_calls", "must be at least 3, or 0"),
-        "unreported_calls" => ("unreported_calls", "must be at least 2, or 0"),
-        "failures_ahead" => ("failures_ahead", "must be at least 2, or 0"),
+        "max_repeats_same_result" => ("max_repeats_same_result", "must be 3 to 32, or 0"),
+        "max_repeats_any_result" => ("max_repeats_any_result", "must be at least 3, or 0"),
+        "max_polling_repeats" => ("max_polling_repeats", "must be at least 3, or 0"),
+        "unreported_streak_threshold" => ("unreported_streak_threshold", "must be at least 2, or 0"),
+        "failure_excess_threshold" => ("failure_excess_threshold", "must be at least 2, or 0"),
         _ => ("breakers", "are out of their range"),
     };
     ValidationError::new(field, must)
@@ -75,13 +75,13 @@ pub(super) fn write(breakers: &Breakers) -> proto::Breakers {
     let errors = breakers.error_rate;
     let loops = breakers.loops.unwrap_or_default();
     proto::Breakers {
-        warnings: loops.warnings,
+        warnings_before_trip: loops.warnings_before_trip,
         loop_repeats: loops.repeats.unwrap_or(0),
-        known_calls: loops.known.unwrap_or(0),
-        changing_calls: loops.changing.unwrap_or(0),
-        polling_calls: loops.polling.unwrap_or(0),
-        unreported_calls: loops.unreported.unwrap_or(0),
-        failures_ahead: loops.failures_ahead.unwrap_or(0),
+        max_repeats_same_result: loops.max_repeats_same_result.unwrap_or(0),
+        max_repeats_any_result: loops.max_repeats_any_result.unwrap_or(0),
+        max_polling_repeats: loops.max_polling_repeats.unwrap_or(0),
+        unreported_streak_threshold: loops.unreported_streak_threshold.unwrap_or(0),
+        failure_excess_threshold: loops.failure_excess_threshold.unwrap_or(0),
         name_streak: breakers.name_streak.unwrap_or(0),
         storm_calls: storm.map_or(0, |storm| storm.calls),
         storm_window: storm.map_or(0, |storm| storm.window),

@@ -40,9 +40,9 @@ fn row(row: &proto::ToolFact) -> Result<ToolFact, ValidationError> {
         of_type: optional("type", &row.r#type, Word::parse)?,
         operation: optional("operation", &row.operation, Word::parse)?,
         target: keys("target", &row.target, 0)?,
-        reads: words("reads", &row.reads)?,
+        adds_labels: words("adds_labels", &row.adds_labels)?,
         sinks: sinks(&row.sinks)?,
-        radius: one_or_none("radius", &row.radius, BlastRadius::ALL)?,
+        blast_radius: one_or_none("blast_radius", &row.blast_radius, BlastRadius::ALL)?,
         irreversible: row.irreversible,
         level: row.level,
         inspect: at("inspect", &row.inspect, inspect)?,
@@ -64,8 +64,8 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
         Kind::Path => &[Dialect::Generic, Dialect::Literal],
         Kind::Url | Kind::Mail => &[Dialect::Generic],
     };
-    let known = patterns("known", &inspect.known)?;
-    let never_fits = |known: &Pattern| match (kind, known.as_str()) {
+    let allowlist = patterns("allowlist", &inspect.allowlist)?;
+    let never_fits = |allowlist: &Pattern| match (kind, allowlist.as_str()) {
         (Kind::Path, root) if root.contains('*') => Some("must be folders, without `*`"),
         (Kind::Url, host) if host.contains(['/', ':']) && !host.ends_with(']') => {
             Some("must be hosts, without scheme, port or path")
@@ -76,13 +76,13 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
         (Kind::Mail, address) if !address.contains('@') => Some("must be addresses, such as *@example.com"),
         _ => None,
     };
-    if let Some(why) = known.iter().find_map(never_fits) {
-        return Err(ValidationError::new("known", why));
+    if let Some(why) = allowlist.iter().find_map(never_fits) {
+        return Err(ValidationError::new("allowlist", why));
     }
     Ok(Inspect {
         path: keys("path", &inspect.path, 1)?,
         kind,
-        known,
+        allowlist,
         optional: inspect.optional,
         dialect: one_or_none("dialect", &inspect.dialect, dialects)?.unwrap_or(Dialect::Generic),
     })
@@ -92,7 +92,7 @@ fn written(row: &ToolFact) -> proto::ToolFact {
     let inspect = |inspect: &Inspect| proto::Inspect {
         path: inspect.path.clone(),
         r#as: inspect.kind.to_string(),
-        known: texts(&inspect.known),
+        allowlist: texts(&inspect.allowlist),
         optional: inspect.optional,
         dialect: text(Some(inspect.dialect).filter(|dialect| *dialect != Dialect::Generic)),
     };
@@ -101,9 +101,9 @@ fn written(row: &ToolFact) -> proto::ToolFact {
         r#type: text(row.of_type.as_ref()),
         operation: text(row.operation.as_ref()),
         target: row.target.clone(),
-        reads: texts(&row.reads),
+        adds_labels: texts(&row.adds_labels),
         sinks: texts(&row.sinks),
-        radius: text(row.radius),
+        blast_radius: text(row.blast_radius),
         irreversible: row.irreversible,
         level: row.level,
         inspect: row.inspect.iter().map(inspect).collect(),
@@ -162,7 +162,7 @@ pub(super) fn given(given: &proto::Given) -> Result<StateCondition, ValidationEr
         labels: at("labels", &given.labels, test)?,
         sinks: sinks(&given.sinks)?,
         types: words("types", &given.types)?,
-        radius_at_least: one_or_none("radius_at_least", &given.radius_at_least, BlastRadius::ALL)?,
+        blast_radius_at_least: one_or_none("blast_radius_at_least", &given.blast_radius_at_least, BlastRadius::ALL)?,
         irreversible: given.irreversible,
     })
 }
@@ -176,7 +176,7 @@ pub(super) fn written_given(given: &StateCondition) -> proto::Given {
         labels: given.labels.iter().map(test).collect(),
         sinks: texts(&given.sinks),
         types: texts(&given.types),
-        radius_at_least: text(given.radius_at_least),
+        blast_radius_at_least: text(given.blast_radius_at_least),
         irreversible: given.irreversible,
         evidence_below: 0,
     }

@@ -46,7 +46,7 @@ fn rule(rule: &proto::Rule) -> Result<Rule, ValidationError> {
             Ok(TagTest {
                 key: tag.key.clone(),
                 pattern: pattern("matches", &tag.matches)?,
-                or_absent: tag.or_absent,
+                match_if_missing: tag.match_if_missing,
             })
         })?,
         when: at("when", &rule.when, predicate)?,
@@ -112,9 +112,9 @@ fn predicate(predicate: &proto::Predicate) -> Result<Predicate, ValidationError>
         (Op::NoneOf, values) => Test::NoneOf(scalars(values)?),
         (Op::Equals, [value]) => Test::Equals(scalar(value)?),
         (Op::NotEquals, [value]) => Test::NotEquals(scalar(value)?),
-        (Op::Less, [value]) => Test::Less(decimal(value)?),
+        (Op::LessThan, [value]) => Test::LessThan(decimal(value)?),
         (Op::AtMost, [value]) => Test::AtMost(decimal(value)?),
-        (Op::More, [value]) => Test::More(decimal(value)?),
+        (Op::GreaterThan, [value]) => Test::GreaterThan(decimal(value)?),
         (Op::AtLeast, [value]) => Test::AtLeast(decimal(value)?),
         (Op::Matches, [value]) => Test::Matches(pattern("values", value)?),
         (Op::NotMatches, [value]) => Test::NotMatches(pattern("values", value)?),
@@ -126,9 +126,9 @@ fn predicate(predicate: &proto::Predicate) -> Result<Predicate, ValidationError>
         (
             Op::Equals
             | Op::NotEquals
-            | Op::Less
+            | Op::LessThan
             | Op::AtMost
-            | Op::More
+            | Op::GreaterThan
             | Op::AtLeast
             | Op::Matches
             | Op::NotMatches
@@ -185,7 +185,7 @@ fn write(rules: &[Rule]) -> Vec<proto::Rule> {
                 .map(|tag| proto::TagTest {
                     key: tag.key.clone(),
                     matches: tag.pattern.as_str().to_owned(),
-                    or_absent: tag.or_absent,
+                    match_if_missing: tag.match_if_missing,
                 })
                 .collect(),
             when: rule.when.iter().map(to_predicate).collect(),
@@ -213,9 +213,9 @@ fn to_predicate(predicate: &Predicate) -> proto::Predicate {
         Test::NotEquals(value) => (Op::NotEquals, one(to_text(value))),
         Test::OneOf(values) => (Op::OneOf, values.iter().map(to_text).collect()),
         Test::NoneOf(values) => (Op::NoneOf, values.iter().map(to_text).collect()),
-        Test::Less(limit) => (Op::Less, one(limit.to_string())),
+        Test::LessThan(limit) => (Op::LessThan, one(limit.to_string())),
         Test::AtMost(limit) => (Op::AtMost, one(limit.to_string())),
-        Test::More(limit) => (Op::More, one(limit.to_string())),
+        Test::GreaterThan(limit) => (Op::GreaterThan, one(limit.to_string())),
         Test::AtLeast(limit) => (Op::AtLeast, one(limit.to_string())),
         Test::Matches(pattern) => (Op::Matches, one(pattern.to_string())),
         Test::NotMatches(pattern) => (Op::NotMatches, one(pattern.to_string())),

@@ -409,7 +409,7 @@ fn statement(
         "genesis_hash": verified.genesis.map(|hash| hex(&hash)),
         "chain_id": verified.head.chain_id,
         "vouched_to": verified.vouched.to,
-        "vouched_by": by.collect::<Vec<_>>(),
+        "authenticated_by_node": by.collect::<Vec<_>>(),
         "not_vouched": alone,
         "witnesses": known.witnesses,
         "not_witnessed": not_witnessed(verified, known),

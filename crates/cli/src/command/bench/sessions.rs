@@ -51,7 +51,7 @@ impl Sessions {
 
 /// Opens all pools, after so many sessions that never call.
 pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, CliError> {
-    const TOOLS: &str = r#"tools = [{ tool = "*", reads = ["private"], inspect = [{ path = ["command"], as = "shell", known = ["grep *"] }] }]"#;
+    const TOOLS: &str = r#"tools = [{ tool = "*", adds_labels = ["private"], inspect = [{ path = ["command"], as = "shell", allowlist = ["grep *"] }] }]"#;
     let guard = match args.presets {
         true => files::parse(&format!(
             "{TOOLS}\n{}",

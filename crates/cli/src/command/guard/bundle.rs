@@ -30,7 +30,7 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
                 signature: signature(&signed)?,
             };
             let answer = Remote::open(&remote)?.call(request).await?;
-            note_ineffective(&answer.ineffective);
+            note_lint_warnings(&answer.lint_warnings);
             let row = |guard: admin::Guard| json!({ "scope": guard.scope, "version": guard.config.map(|it| it.version) });
             output::list(
                 output,
@@ -79,7 +79,7 @@ pub fn signature(digits: &str) -> Result<Vec<u8>, CliError> {
     unhex(digits).ok_or_else(|| CliError::usage("--signature is 128 hexadecimal digits"))
 }
 
-pub fn note_ineffective(said: &[String]) {
+pub fn note_lint_warnings(said: &[String]) {
     said.iter()
-        .for_each(|words| output::note(&format!("ineffective: {words}")));
+        .for_each(|words| output::note(&format!("lint_warnings: {words}")));
 }

@@ -11,7 +11,7 @@ use crate::error::{CliError, file};
 use crate::output;
 
 const HEAD: &str = "# A draft. Hints are the server's own claims, and inspections are guessed from names: check each row, add\n\
-    # `known` lists, and `private` to the reads of tools that see what must stay inside.\n";
+    # `allowlist` entries, and `private` to the `adds_labels` of tools that see what must stay inside.\n";
 
 pub fn run(path: &Path, prefix: &str) -> Result<(), CliError> {
     let text = std::fs::read_to_string(path).map_err(file(path))?;
@@ -59,7 +59,7 @@ fn row(tool: &Value, prefix: &str) -> Result<ToolFact, &'static str> {
     let required = tool.pointer("/inputSchema/required").and_then(Value::as_array);
     Ok(ToolFact {
         tool: format!("{prefix}{}", name.ok_or("each tool has a `name`, without `*`")?),
-        reads: words(&[("untrusted", is_open)]),
+        adds_labels: words(&[("untrusted", is_open)]),
         sinks: words(&[
             ("egress", is_open && !read_only),
             ("write", !read_only),
@@ -105,7 +105,7 @@ mod tests {
             {"name": "look", "annotations": {"readOnlyHint": true, "openWorldHint": false}},
             {"name": "add", "annotations": {"readOnlyHint": "true", "destructiveHint": false, "openWorldHint": false}}]}}"#;
         let expected = r#"tools = [
-            { tool = "x.run", reads = ["untrusted"], sinks = ["egress", "write", "destroy"], irreversible = true, inspect = [{ path = ["command"], as = "shell" },
+            { tool = "x.run", adds_labels = ["untrusted"], sinks = ["egress", "write", "destroy"], irreversible = true, inspect = [{ path = ["command"], as = "shell" },
                 { path = ["path"], as = "path", optional = true }, { path = ["url"], as = "url" }] },
             { tool = "x.look", read_only = true },
             { tool = "x.add", sinks = ["write"] }]"#;

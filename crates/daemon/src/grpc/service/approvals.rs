@@ -78,10 +78,10 @@ pub async fn decide(
 ) -> Result<proto::ApprovalsDecideResponse, RpcError> {
     let decide = approval::decide(&message, ask.principal())?;
     bring_arguments(door, ask, &decide, &message).await?;
-    let ruling = decide.ruling.word();
+    let decision = decide.decision.word();
     let reply = door.propose(ask, decide).await?;
     let decided = &door.metrics.approvals_decided_total;
-    decided.with_label_values(&[ruling]).inc();
+    decided.with_label_values(&[decision]).inc();
     door.wait_applied(ask, reply.place.log_index).await;
     if let Ok(Some(row)) = door.read_local(|view| view.approval(&reply.id))
         && let Some(said) = &row.decided
@@ -108,8 +108,8 @@ async fn bring_arguments(
     else {
         return Ok(());
     };
-    match &decide.ruling {
-        ApprovalDecision::Approve if !message.unseen && arguments(door, id, &row).await.call.is_empty() => {
+    match &decide.decision {
+        ApprovalDecision::Approve if !message.without_params && arguments(door, id, &row).await.call.is_empty() => {
             let why =
                 "no node that answers has the call's arguments: send the call again, or approve it unseen";
             Err(RpcError::new(Code::FailedPrecondition, why))
@@ -118,7 +118,7 @@ async fn bring_arguments(
             let params = message.successor.clone().unwrap_or_default().params_json;
             let organization = row.organization.clone();
             let part = ParamsKind::Successor(successor.digest);
-            let kept = door.node.hold_arguments(organization, id.clone(), part, params);
+            let kept = door.node.put_pending_params(organization, id.clone(), part, params);
             match kept.await {
                 true => Ok(()),
                 false => Err(RpcError::new(

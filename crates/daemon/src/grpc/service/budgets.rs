@@ -39,30 +39,30 @@ pub async fn grant(
     Ok(proto::BudgetsGrantResponse { account, log_index })
 }
 
-pub async fn correct(
+pub async fn adjust(
     door: &Arc<ServerState>,
     ask: &RequestContext,
-    message: proto::BudgetsCorrectRequest,
-) -> Result<proto::BudgetsCorrectResponse, RpcError> {
-    let correct = admin::correct_budget(&message, ask.principal())?;
-    let (account, log_index) = change(door, ask, correct.account.clone(), correct).await?;
-    Ok(proto::BudgetsCorrectResponse { account, log_index })
+    message: proto::BudgetsAdjustRequest,
+) -> Result<proto::BudgetsAdjustResponse, RpcError> {
+    let adjust = admin::adjust_budget(&message, ask.principal())?;
+    let (account, log_index) = change(door, ask, adjust.account.clone(), adjust).await?;
+    Ok(proto::BudgetsAdjustResponse { account, log_index })
 }
 
-pub async fn carve(
+pub async fn allocate(
     door: &Arc<ServerState>,
     ask: &RequestContext,
-    message: proto::BudgetsCarveRequest,
-) -> Result<proto::BudgetsCarveResponse, RpcError> {
-    let carve = admin::carve(&message, ask.principal())?;
-    let (id, guard) = (carve.account.clone(), carve.guard.clone());
-    let (source, slice, place) = door.propose(ask, carve).await?;
+    message: proto::BudgetsAllocateRequest,
+) -> Result<proto::BudgetsAllocateResponse, RpcError> {
+    let allocate = admin::allocate(&message, ask.principal())?;
+    let (id, guard) = (allocate.account.clone(), allocate.guard.clone());
+    let (source, allocation, place) = door.propose(ask, allocate).await?;
     let (account, log_index) = changed(door, ask, &id, &source, place).await?;
     let of_guard = id.organization().map(|of| AccountId::Guard(of.clone(), guard));
-    let slice = of_guard.map(|id| admin::account(&id, &slice, 0, place.time));
-    Ok(proto::BudgetsCarveResponse {
+    let allocation = of_guard.map(|id| admin::account(&id, &allocation, 0, place.time));
+    Ok(proto::BudgetsAllocateResponse {
         account,
-        slice,
+        allocation,
         log_index,
     })
 }
@@ -72,7 +72,7 @@ pub async fn r#return(
     ask: &RequestContext,
     message: proto::BudgetsReturnRequest,
 ) -> Result<proto::BudgetsReturnResponse, RpcError> {
-    let order = admin::return_slice(&message, ask.principal())?;
+    let order = admin::return_allocation(&message, ask.principal())?;
     let (id, source, place) = door.propose(ask, order).await?;
     let (account, log_index) = changed(door, ask, &id, &source, place).await?;
     Ok(proto::BudgetsReturnResponse { account, log_index })

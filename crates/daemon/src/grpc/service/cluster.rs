@@ -51,7 +51,7 @@ pub async fn init(
     Ok(proto::ClusterInitResponse {
         cluster_id: door.node.cluster_id(),
         members: listed(door).await,
-        formed: !is_formed,
+        created: !is_formed,
     })
 }
 
@@ -139,7 +139,7 @@ pub async fn status(
         active_version: progress.version,
         newest_version: machine::VERSION,
         log_time_ahead_ms: node.log_time_ahead().nanos() / 1_000_000,
-        changing: status.changing,
+        membership_changing: status.membership_changing,
         warnings: warnings(door),
         ready: not_ready.is_empty(),
         not_ready,
@@ -276,12 +276,12 @@ pub async fn backup(
     ask: &RequestContext,
     message: proto::ClusterBackupRequest,
 ) -> Result<Streamed<proto::ClusterBackupResponse>, RpcError> {
-    let chain = match message.alone {
+    let chain = match message.local {
         true => door.read_local(|view| machine::row::Read::chain(view))?,
         false => door.read(ask, |view| machine::row::Read::chain(view)).await?,
     };
     chain.ok_or(machine::Refusal::NotInitialized)?;
-    tracing::info!(by = ask.principal().name, message.alone, "a backup is taken");
+    tracing::info!(by = ask.principal().name, message.local, "a backup is taken");
     let (door, caller) = (Arc::clone(door), Arc::clone(&ask.caller));
     let (sender, receiver) = mpsc::channel(1);
     // A large state takes longer to write down than anybody waits for the beginning of an answer.
@@ -383,7 +383,7 @@ pub fn founding(
         by,
         members,
         default_guard,
-        unfunded_organizations: door.config.cluster.unfunded_organizations,
+        allow_unbudgeted_organizations: door.config.cluster.allow_unbudgeted_organizations,
     })
 }
 

@@ -108,7 +108,7 @@ pub async fn open_console(
     let opened = door.propose(ask, order).await?;
     // The next request finds it here.
     door.wait_applied(ask, opened.place.log_index).await;
-    let cannot_sign = door.read_local(|view| {
+    let signing_unavailable = door.read_local(|view| {
         let proof = view
             .get::<Credential>(pass.id())?
             .and_then(|opened| opened.console?.proof);
@@ -116,7 +116,7 @@ pub async fn open_console(
         Ok(proof.is_none() && view.get(&())?.is_some_and(has_to))
     })?;
     Ok(proto::CredentialsOpenConsoleResponse {
-        cannot_sign,
+        signing_unavailable,
         url: format!("{url}{}?link={}", console::ENTER, pass.secret()),
         secret: pass.secret().to_owned(),
         expires_at_ns: wire::agent::nanoseconds(opened.expires_at),

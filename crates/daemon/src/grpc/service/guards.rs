@@ -9,7 +9,7 @@ use machine::command::{PreExec, Principal, Register};
 use machine::guard::evaluate::RuleEvaluation;
 use machine::query;
 use machine::row::{Fault, Read as _, Rows};
-use machine::{Guard, GuardPath, Refusal, ineffective};
+use machine::{Guard, GuardPath, Refusal, lint_warnings};
 use store::StateView;
 use wire::admin::dry_run::{self, Checked, Subject};
 use wire::admin::{self, bundle};
@@ -34,7 +34,7 @@ pub async fn put(
         return Ok(proto::GuardsPutResponse {
             guard: answer.guards.pop(),
             log_index: answer.log_index,
-            ineffective: answer.ineffective,
+            lint_warnings: answer.lint_warnings,
         });
     }
     let scope = put.scope.clone();
@@ -43,7 +43,7 @@ pub async fn put(
     Ok(proto::GuardsPutResponse {
         guard: Some(admin::stored_guard(&scope, &guard)),
         log_index: place.log_index,
-        ineffective: door.read_local(|view| ineffective(view, &scope, &guard))?,
+        lint_warnings: door.read_local(|view| lint_warnings(view, &scope, &guard))?,
     })
 }
 
@@ -64,9 +64,9 @@ pub async fn put_bundle(
         ..Default::default()
     };
     for ((scope, guard), version) in guards.into_iter().zip(versions) {
-        let said = door.read_local(|view| ineffective(view, &scope, &guard))?;
+        let said = door.read_local(|view| lint_warnings(view, &scope, &guard))?;
         answer
-            .ineffective
+            .lint_warnings
             .extend(said.iter().map(|words| format!("{scope}: {words}")));
         answer
             .guards
@@ -209,7 +209,7 @@ fn session_of<R: Rows>(
         metadata: BTreeMap::new(),
         guard: guard.clone(),
         session_key: None,
-        many_runs: None,
+        shared_session: None,
         software: None,
     };
     let registered = evaluate::apply_speculatively(working, index, register)?;

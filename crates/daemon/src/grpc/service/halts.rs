@@ -52,7 +52,7 @@ pub async fn engage(
         halt_epoch: epoch,
         nodes: nodes.iter().map(told).collect(),
         already_engaged: halt.is_some_and(|halt| halt.stood_before(epoch)),
-        nothing_there: !is_there,
+        scope_not_found: !is_there,
     })
 }
 
@@ -69,7 +69,7 @@ pub async fn release(
         log_index: reply.place.log_index,
         halt_epoch: reply.place.halt_epoch,
         nodes: nodes.iter().map(told).collect(),
-        needs_second: reply.needs_second,
+        needs_second_approver: reply.needs_second_approver,
     })
 }
 

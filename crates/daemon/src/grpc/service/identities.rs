@@ -118,19 +118,19 @@ async fn leaves_a_quorum(
     Err(RpcError::new(Code::FailedPrecondition, why))
 }
 
-pub async fn restore(
+pub async fn reinstate(
     door: &Arc<ServerState>,
     ask: &RequestContext,
-    message: proto::IdentitiesRestoreRequest,
-) -> Result<proto::IdentitiesRestoreResponse, RpcError> {
+    message: proto::IdentitiesReinstateRequest,
+) -> Result<proto::IdentitiesReinstateResponse, RpcError> {
     let order = SetRevocation {
         own: ask.caller.revocation_keys.clone(),
-        ..admin::restore(&message, ask.principal())?
+        ..admin::reinstate(&message, ask.principal())?
     };
-    let (place, needs_second) = door.propose(ask, order).await?;
+    let (place, needs_second_approver) = door.propose(ask, order).await?;
     let nodes = confirm(door, ask, ask.arrived, place.halt_epoch).await;
-    Ok(proto::IdentitiesRestoreResponse {
-        needs_second,
+    Ok(proto::IdentitiesReinstateResponse {
+        needs_second_approver,
         log_index: place.log_index,
         halt_epoch: place.halt_epoch,
         nodes: nodes.iter().map(told).collect(),
@@ -170,7 +170,7 @@ pub async fn get_authorities(
         .organization()
         .map_or(String::new(), |own| format!("org/{own}/"));
     let shown = found.map(|mut found| {
-        found.unsigned.retain(|name| name.starts_with(&own));
+        found.signing_exempt.retain(|name| name.starts_with(&own));
         signed_command::authorities(found)
     });
     Ok(proto::IdentitiesGetAuthoritiesResponse {

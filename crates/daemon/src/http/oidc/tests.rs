@@ -77,7 +77,7 @@ fn a_row_that_fits_goes_before_the_claims() {
     let section = section(
         r#"
         claims = { organization = "org", role = "role" }
-        people = [{ claim = "sub", value = "olga", identity = "cluster/auditor/*" }]"#,
+        role_mappings = [{ claim = "sub", value = "olga", identity = "cluster/auditor/*" }]"#,
     );
     let said = |sub: &str| json!({ "org": "acme", "role": "admin", "sub": sub });
     name(
@@ -102,7 +102,7 @@ fn a_person_is_the_first_row_that_fits() {
     let section = section(
         r#"
         claims = { name = "preferred_username" }
-        people = [
+        role_mappings = [
             { claim = "email", value = "root@acme.example", identity = "cluster/admin/root" },
             { claim = "groups", value = "on-call", identity = "org/acme/operator/*" },
             { claim = "groups", value = "payments", identity = "org/acme/approver/*" },
@@ -199,8 +199,8 @@ fn a_row_makes_people_and_leaves_nobody_the_choice_of_a_role() {
         ("node/1", false),
     ];
     for (identity, holds) in rows {
-        let text = format!("people = [{{ claim = \"sub\", value = \"x\", identity = \"{identity}\" }}]");
-        assert_eq!(section(&text).people[0].names_people(), holds, "{identity}");
+        let text = format!("role_mappings = [{{ claim = \"sub\", value = \"x\", identity = \"{identity}\" }}]");
+        assert_eq!(section(&text).role_mappings[0].names_people(), holds, "{identity}");
     }
 }
 

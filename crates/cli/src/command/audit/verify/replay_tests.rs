@@ -133,7 +133,7 @@ fn what_was_forged_and_signed_anew_is_named() {
     named(verdict, verdict, |it| it.verdict = None);
     named(guard, guard, |it| it.facts.as_mut().unwrap()[30] ^= 1);
     named(guard, guard, |it| it.facts = None);
-    named(guard, verdict, |it| it.kind = Kind::Refused);
+    named(guard, verdict, |it| it.kind = Kind::AccessDenied);
     named(0, guard, |it| it.facts = None);
     let bare = Vec::from_iter(chain.iter().map(|it| Entry {
         facts: None,

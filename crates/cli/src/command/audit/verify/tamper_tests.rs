@@ -26,7 +26,7 @@ fn entry(sequence: u64, keys: &[Signer; 3]) -> Entry {
         (1, _) => blank(Kind::Genesis),
         (_, Some(key)) => Entry {
             detail: KeyChange::register(key.public(), format!("{sequence}")).to_string(),
-            vouched_by: format!("{sequence}"),
+            authenticated_by_node: format!("{sequence}"),
             ..blank(Kind::KeyRegistered)
         },
         (155, _) => Entry {
