@@ -325,7 +325,7 @@ pub enum ConfigError {
     #[error(transparent)]
     Variable(#[from] env::InvalidVariable),
     #[error("{key}: {message}")]
-    Wrong { key: &'static str, message: String },
+    Invalid { key: &'static str, message: String },
 }
 
 impl Config {
@@ -389,7 +389,7 @@ impl Config {
         macro_rules! bounds {
             ($($holds:expr, $key:literal $message:literal;)*) => {$(
                 if !$holds {
-                    return Err(ConfigError::Wrong { key: $key, message: $message.to_owned() });
+                    return Err(ConfigError::Invalid { key: $key, message: $message.to_owned() });
                 }
             )*};
         }
@@ -444,11 +444,11 @@ impl Config {
                     "console.oidc.claims" "needs organization and role, or neither: console.oidc.role_mappings names those of the whole cluster";
                 (role.is_some() || !oidc.role_mappings.is_empty()),
                     "console.oidc" "lets nobody in: name the claims organization and role, or role_mappings";
-                oidc.role_mappings.iter().all(ClaimMapping::names_people),
+                oidc.role_mappings.iter().all(ClaimMapping::is_valid),
                     "console.oidc.role_mappings" "each identity must be as on a person's certificate, such as org/acme/approver/ada, or have * as its name";
             }
         }
-        channels::ChannelConfig::check(&self.channel).map_err(|wrong| ConfigError::Wrong {
+        channels::ChannelConfig::check(&self.channel).map_err(|wrong| ConfigError::Invalid {
             key: "channel",
             message: wrong.to_string(),
         })?;
@@ -457,7 +457,7 @@ impl Config {
 
     /// The guard that a cluster begins with.
     pub fn default_guard(&self) -> Result<Guard, ConfigError> {
-        self.guard.to_guard().map_err(|invalid| ConfigError::Wrong {
+        self.guard.to_guard().map_err(|invalid| ConfigError::Invalid {
             key: "guard",
             message: invalid.to_string(),
         })
@@ -518,7 +518,7 @@ impl Config {
     }
 
     /// Whether this is the node that forms the cluster by itself: one has to, and only one.
-    pub fn founds(&self) -> bool {
+    pub fn is_bootstrap_node(&self) -> bool {
         self.cluster.bootstrap
             && self.cluster.members.iter().map(|entry| entry.id).min() == Some(self.node.id)
     }

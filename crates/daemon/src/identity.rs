@@ -25,7 +25,7 @@ pub enum Identity {
         agents: Vec<AgentPattern>,
     },
     /// A person or a service; without an organization it acts on the whole cluster.
-    Person {
+    User {
         organization: Option<OrganizationId>,
         role: Role,
         name: AgentId,
@@ -45,7 +45,7 @@ pub enum Role {
 impl Role {
     pub const ALL: [Self; 4] = [Self::Approver, Self::Operator, Self::Auditor, Self::Admin];
 
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Approver => "approver",
             Self::Operator => "operator",
@@ -55,23 +55,23 @@ impl Role {
     }
 
     fn parse(word: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|role| role.word() == word)
+        Self::ALL.into_iter().find(|role| role.as_str() == word)
     }
 }
 
 /// Why a certificate names nobody here.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NoIdentity {
+pub enum IdentityError {
     #[error("show a client certificate, or a key: `Authorization: Bearer hg_…`")]
-    Nothing,
+    Missing,
     #[error("the certificate cannot be read")]
     Unreadable,
     #[error("the certificate has no URI name: it needs one like spiffe://DOMAIN/org/ORG/agent/AGENT")]
     NoUri,
     #[error("a URI name of the certificate is none of this system: {0}")]
-    Grammar(&'static str),
+    InvalidUri(&'static str),
     #[error("the certificate names more than one identity")]
-    Several,
+    Ambiguous,
     #[error("the certificate lists more than {SIDECAR_AGENTS_MAX} agents")]
     TooManyAgents,
 }
@@ -83,7 +83,7 @@ pub enum Name {
     /// `agt-*`: only in a sidecar's certificate.
     Agents(OrganizationId, String),
     Sidecar(OrganizationId, AgentId),
-    Person(Option<OrganizationId>, Role, AgentId),
+    User(Option<OrganizationId>, Role, AgentId),
     Node(u32),
 }
 
@@ -91,12 +91,12 @@ pub enum Name {
 ///
 /// # Errors
 /// Anything else, another trust domain included.
-pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, NoIdentity> {
+pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, IdentityError> {
     let path = uri
         .strip_prefix("spiffe://")
         .and_then(|rest| rest.strip_prefix(trust_domain))
         .and_then(|rest| rest.strip_prefix('/'))
-        .ok_or(NoIdentity::Grammar("it is not of this trust domain"))?;
+        .ok_or(IdentityError::InvalidUri("it is not of this trust domain"))?;
     let mut parts = path.split('/');
     let mut next = || parts.next().unwrap_or_default();
     let name = match (next(), next(), next(), next()) {
@@ -110,19 +110,19 @@ pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, NoIdentity> {
             Name::Sidecar(organization_id(organization)?, agent_id(name)?)
         }
         ("org", organization, role, name) => {
-            let role = Role::parse(role).ok_or(NoIdentity::Grammar("it has an unknown role"))?;
-            Name::Person(Some(organization_id(organization)?), role, agent_id(name)?)
+            let role = Role::parse(role).ok_or(IdentityError::InvalidUri("it has an unknown role"))?;
+            Name::User(Some(organization_id(organization)?), role, agent_id(name)?)
         }
         ("cluster", role, name, "") if path.ends_with(name) => {
-            let role = Role::parse(role).ok_or(NoIdentity::Grammar("it has an unknown role"))?;
-            Name::Person(None, role, agent_id(name)?)
+            let role = Role::parse(role).ok_or(IdentityError::InvalidUri("it has an unknown role"))?;
+            Name::User(None, role, agent_id(name)?)
         }
         ("node", id, "", "") if path.ends_with(id) => Name::Node(node_id(id)?),
-        _ => return Err(NoIdentity::Grammar("its path is not one of those that are known")),
+        _ => return Err(IdentityError::InvalidUri("its path is not one of those that are known")),
     };
     match parts.next() {
         None => Ok(name),
-        Some(_) => Err(NoIdentity::Grammar("its path goes on")),
+        Some(_) => Err(IdentityError::InvalidUri("its path goes on")),
     }
 }
 
@@ -131,38 +131,38 @@ impl Identity {
     ///
     /// # Errors
     /// The certificate names nobody, several, or somebody of another trust domain.
-    pub fn of_certificate(trust_domain: &str, der: &[u8]) -> Result<Self, NoIdentity> {
-        let (_, certificate) = X509Certificate::from_der(der).map_err(|_| NoIdentity::Unreadable)?;
+    pub fn from_certificate(trust_domain: &str, der: &[u8]) -> Result<Self, IdentityError> {
+        let (_, certificate) = X509Certificate::from_der(der).map_err(|_| IdentityError::Unreadable)?;
         let names = certificate
             .subject_alternative_name()
-            .map_err(|_| NoIdentity::Unreadable)?;
+            .map_err(|_| IdentityError::Unreadable)?;
         let names = || names.iter().flat_map(|names| &names.value.general_names);
         // A name that cannot be read might name somebody else.
         if names().any(|name| matches!(name, GeneralName::Invalid(..))) {
-            return Err(NoIdentity::Unreadable);
+            return Err(IdentityError::Unreadable);
         }
         let uris = names().filter_map(|name| match name {
             GeneralName::URI(uri) => Some(*uri),
             _ => None,
         });
-        Self::of_uris(trust_domain, uris)
+        Self::from_uris(trust_domain, uris)
     }
 
     /// Reads the identity of a certificate's URI names.
-    pub fn of_uris<'a>(trust_domain: &str, uris: impl Iterator<Item = &'a str>) -> Result<Self, NoIdentity> {
+    pub fn from_uris<'a>(trust_domain: &str, uris: impl Iterator<Item = &'a str>) -> Result<Self, IdentityError> {
         let names = uris
             .map(|uri| parse_uri(trust_domain, uri))
             .collect::<Result<Vec<_>, _>>()?;
         match names.as_slice() {
-            [] => Err(NoIdentity::NoUri),
+            [] => Err(IdentityError::NoUri),
             [Name::Agent(organization, agent)] => Ok(Self::Agent(organization.clone(), agent.clone())),
-            [Name::Person(organization, role, name)] => Ok(Self::Person {
+            [Name::User(organization, role, name)] => Ok(Self::User {
                 organization: organization.clone(),
                 role: *role,
                 name: name.clone(),
             }),
             [Name::Node(id)] => Ok(Self::Node(*id)),
-            [Name::Agents(..)] => Err(NoIdentity::Grammar(
+            [Name::Agents(..)] => Err(IdentityError::InvalidUri(
                 "a pattern of agents needs a sidecar's name beside it",
             )),
             names => Self::sidecar(names),
@@ -170,7 +170,7 @@ impl Identity {
     }
 
     /// Whom a key is for: a path as certificates have it, and the agents of a sidecar.
-    pub fn of_names(path: &str, agents: &[String]) -> Result<Self, NoIdentity> {
+    pub fn for_api_key(path: &str, agents: &[String]) -> Result<Self, IdentityError> {
         // Read as a certificate's names are, so that both are one grammar.
         const DOMAIN: &str = "key";
         let organization = path.split('/').nth(1).unwrap_or_default();
@@ -178,8 +178,8 @@ impl Identity {
             .iter()
             .map(|agent| format!("spiffe://{DOMAIN}/org/{organization}/agent/{agent}"));
         let names: Vec<String> = agents.chain([format!("spiffe://{DOMAIN}/{path}")]).collect();
-        match Self::of_uris(DOMAIN, names.iter().map(String::as_str))? {
-            Self::Person { .. } | Self::Node(_) => Err(NoIdentity::Grammar(
+        match Self::from_uris(DOMAIN, names.iter().map(String::as_str))? {
+            Self::User { .. } | Self::Node(_) => Err(IdentityError::InvalidUri(
                 "a key speaks for an agent, or for a sidecar and its agents",
             )),
             holder => Ok(holder),
@@ -187,17 +187,17 @@ impl Identity {
     }
 
     /// A person, by the path that certificates have.
-    pub fn of_person(path: &str) -> Result<Self, NoIdentity> {
+    pub fn parse_user(path: &str) -> Result<Self, IdentityError> {
         const DOMAIN: &str = "console";
-        match Self::of_uris(DOMAIN, [&*format!("spiffe://{DOMAIN}/{path}")].into_iter())? {
-            person @ Self::Person { .. } => Ok(person),
-            _ => Err(NoIdentity::Grammar("the console is for people")),
+        match Self::from_uris(DOMAIN, [&*format!("spiffe://{DOMAIN}/{path}")].into_iter())? {
+            person @ Self::User { .. } => Ok(person),
+            _ => Err(IdentityError::InvalidUri("the console is for people")),
         }
     }
 
     /// The same as the cluster has kept it.
-    pub fn of_holder(holder: &Principal) -> Result<Self, NoIdentity> {
-        match Self::of_names(&holder.name, &[])? {
+    pub fn from_holder(holder: &Principal) -> Result<Self, IdentityError> {
+        match Self::for_api_key(&holder.name, &[])? {
             Self::Sidecar {
                 organization, name, ..
             } => Ok(Self::Sidecar {
@@ -210,31 +210,31 @@ impl Identity {
     }
 
     /// One sidecar and the agents it speaks for, all of one organization.
-    fn sidecar(names: &[Name]) -> Result<Self, NoIdentity> {
+    fn sidecar(names: &[Name]) -> Result<Self, IdentityError> {
         let mut found = None;
         for name in names {
             if let Name::Sidecar(organization, name) = name
                 && found.replace((organization.clone(), name.clone())).is_some()
             {
-                return Err(NoIdentity::Several);
+                return Err(IdentityError::Ambiguous);
             }
         }
-        let (own, sidecar) = found.ok_or(NoIdentity::Several)?;
+        let (own, sidecar) = found.ok_or(IdentityError::Ambiguous)?;
         let mut agents = Vec::new();
         for name in names {
             let (organization, pattern) = match name {
                 Name::Sidecar(..) => continue,
                 Name::Agent(organization, agent) => (organization, AgentPattern::Exact(agent.clone())),
                 Name::Agents(organization, prefix) => (organization, AgentPattern::Prefix(prefix.clone())),
-                Name::Person(..) | Name::Node(_) => return Err(NoIdentity::Several),
+                Name::User(..) | Name::Node(_) => return Err(IdentityError::Ambiguous),
             };
             if *organization != own {
-                return Err(NoIdentity::Several);
+                return Err(IdentityError::Ambiguous);
             }
             agents.push(pattern);
         }
         if agents.len() > SIDECAR_AGENTS_MAX {
-            return Err(NoIdentity::TooManyAgents);
+            return Err(IdentityError::TooManyAgents);
         }
         Ok(Self::Sidecar {
             organization: own,
@@ -247,7 +247,7 @@ impl Identity {
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
             Self::Agent(organization, _) | Self::Sidecar { organization, .. } => Some(organization),
-            Self::Person { organization, .. } => organization.as_ref(),
+            Self::User { organization, .. } => organization.as_ref(),
             Self::Node(_) => None,
         }
     }
@@ -260,7 +260,7 @@ impl Identity {
             agents: match self {
                 Self::Agent(_, agent) => vec![AgentPattern::Exact(agent.clone())],
                 Self::Sidecar { agents, .. } => agents.clone(),
-                Self::Person { .. } | Self::Node(_) => Vec::new(),
+                Self::User { .. } | Self::Node(_) => Vec::new(),
             },
             credential: None,
             signature: None,
@@ -276,37 +276,37 @@ impl fmt::Display for Identity {
             Self::Sidecar {
                 organization, name, ..
             } => write!(f, "org/{organization}/sidecar/{name}"),
-            Self::Person {
+            Self::User {
                 organization: Some(organization),
                 role,
                 name,
             } => {
-                write!(f, "org/{organization}/{}/{name}", role.word())
+                write!(f, "org/{organization}/{}/{name}", role.as_str())
             }
-            Self::Person {
+            Self::User {
                 organization: None,
                 role,
                 name,
-            } => write!(f, "cluster/{}/{name}", role.word()),
+            } => write!(f, "cluster/{}/{name}", role.as_str()),
             Self::Node(id) => write!(f, "node/{id}"),
         }
     }
 }
 
-fn organization_id(text: &str) -> Result<OrganizationId, NoIdentity> {
+fn organization_id(text: &str) -> Result<OrganizationId, IdentityError> {
     if text.eq_ignore_ascii_case(cluster::PROBE_ORGANIZATION) {
-        return Err(NoIdentity::Grammar("its organization is reserved for drills"));
+        return Err(IdentityError::InvalidUri("its organization is reserved for drills"));
     }
-    OrganizationId::parse(text).map_err(|error| NoIdentity::Grammar(error.rule))
+    OrganizationId::parse(text).map_err(|error| IdentityError::InvalidUri(error.rule))
 }
 
 /// Agents, sidecars and people are named alike.
-fn agent_id(text: &str) -> Result<AgentId, NoIdentity> {
-    AgentId::parse(text).map_err(|error| NoIdentity::Grammar(error.rule))
+fn agent_id(text: &str) -> Result<AgentId, IdentityError> {
+    AgentId::parse(text).map_err(|error| IdentityError::InvalidUri(error.rule))
 }
 
 /// A pattern is the beginning of a name and one `*`; `*` alone is every agent.
-fn prefix(text: &str) -> Result<String, NoIdentity> {
+fn prefix(text: &str) -> Result<String, IdentityError> {
     let prefix = text.strip_suffix('*').unwrap_or(text);
     if !prefix.is_empty() {
         agent_id(prefix)?;
@@ -314,16 +314,16 @@ fn prefix(text: &str) -> Result<String, NoIdentity> {
     Ok(prefix.to_owned())
 }
 
-fn node_id(text: &str) -> Result<u32, NoIdentity> {
+fn node_id(text: &str) -> Result<u32, IdentityError> {
     match text.parse::<u32>() {
         Ok(id) if id > 0 && id.to_string() == text => Ok(id),
-        Ok(_) | Err(_) => Err(NoIdentity::Grammar("a node id is a number from 1")),
+        Ok(_) | Err(_) => Err(IdentityError::InvalidUri("a node id is a number from 1")),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Identity, Name, NoIdentity, parse_uri};
+    use super::{Identity, Name, IdentityError, parse_uri};
     use decision::{AgentId, OrganizationId};
 
     #[test]
@@ -344,7 +344,7 @@ mod tests {
         ];
         for path in rows {
             let uri = format!("spiffe://haltgate/{path}");
-            let identity = Identity::of_uris("haltgate", [uri.as_str()].into_iter()).unwrap();
+            let identity = Identity::from_uris("haltgate", [uri.as_str()].into_iter()).unwrap();
             assert_eq!(identity.to_string(), path);
             assert_eq!(identity.principal().name, path);
         }
@@ -420,7 +420,7 @@ mod tests {
                 .iter()
                 .map(|path| format!("spiffe://haltgate/{path}"))
                 .collect();
-            Identity::of_uris("haltgate", uris.iter().map(String::as_str))
+            Identity::from_uris("haltgate", uris.iter().map(String::as_str))
         };
         let sidecar = read(&[
             "org/acme/sidecar/s",
@@ -470,25 +470,25 @@ mod tests {
             let names = rcgen::CustomExtension::from_oid_content(&[2, 5, 29, 17], tagged(0x30, &names));
             params.custom_extensions.push(names);
             let cert = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
-            Identity::of_certificate("haltgate", cert.der()).map(|identity| identity.to_string())
+            Identity::from_certificate("haltgate", cert.der()).map(|identity| identity.to_string())
         };
         assert_eq!(identity(&[own]), Ok("org/acme/agent/bot-1".to_owned()));
-        assert_eq!(identity(&[own, b"\xff\xfe"]), Err(NoIdentity::Unreadable));
+        assert_eq!(identity(&[own, b"\xff\xfe"]), Err(IdentityError::Unreadable));
     }
 
     #[test]
     fn a_certificate_is_one_identity_or_none() {
-        let rows: [(&[&str], NoIdentity); 8] = [
-            (&[], NoIdentity::NoUri),
-            (&["org/acme/agent/a", "org/acme/agent/b"], NoIdentity::Several),
-            (&["org/acme/agent/a", "org/acme/admin/a"], NoIdentity::Several),
-            (&["node/1", "cluster/admin/root"], NoIdentity::Several),
-            (&["org/acme/sidecar/s", "org/acme/sidecar/t"], NoIdentity::Several),
-            (&["org/acme/sidecar/s", "org/globex/agent/a"], NoIdentity::Several),
-            (&["org/acme/sidecar/s", "node/1"], NoIdentity::Several),
+        let rows: [(&[&str], IdentityError); 8] = [
+            (&[], IdentityError::NoUri),
+            (&["org/acme/agent/a", "org/acme/agent/b"], IdentityError::Ambiguous),
+            (&["org/acme/agent/a", "org/acme/admin/a"], IdentityError::Ambiguous),
+            (&["node/1", "cluster/admin/root"], IdentityError::Ambiguous),
+            (&["org/acme/sidecar/s", "org/acme/sidecar/t"], IdentityError::Ambiguous),
+            (&["org/acme/sidecar/s", "org/globex/agent/a"], IdentityError::Ambiguous),
+            (&["org/acme/sidecar/s", "node/1"], IdentityError::Ambiguous),
             (
                 &["org/acme/agent/agt-*"],
-                NoIdentity::Grammar("a pattern of agents needs a sidecar's name beside it"),
+                IdentityError::InvalidUri("a pattern of agents needs a sidecar's name beside it"),
             ),
         ];
         for (paths, expected) in rows {
@@ -496,19 +496,19 @@ mod tests {
                 .iter()
                 .map(|path| format!("spiffe://haltgate/{path}"))
                 .collect();
-            let read = Identity::of_uris("haltgate", uris.iter().map(String::as_str));
+            let read = Identity::from_uris("haltgate", uris.iter().map(String::as_str));
             assert_eq!(read, Err(expected), "{paths:?}");
         }
         let mut many = vec!["spiffe://haltgate/org/acme/sidecar/s".to_owned()];
         many.extend((0..65).map(|number| format!("spiffe://haltgate/org/acme/agent/a{number}")));
-        let read = Identity::of_uris("haltgate", many.iter().map(String::as_str));
-        assert_eq!(read, Err(NoIdentity::TooManyAgents));
+        let read = Identity::from_uris("haltgate", many.iter().map(String::as_str));
+        assert_eq!(read, Err(IdentityError::TooManyAgents));
         // One that is not ours spoils the rest.
         let mixed = ["spiffe://haltgate/org/acme/agent/a", "https://example.org/"];
-        assert!(Identity::of_uris("haltgate", mixed.into_iter()).is_err());
+        assert!(Identity::from_uris("haltgate", mixed.into_iter()).is_err());
         assert_eq!(
-            Identity::of_certificate("haltgate", b"no certificate"),
-            Err(NoIdentity::Unreadable)
+            Identity::from_certificate("haltgate", b"no certificate"),
+            Err(IdentityError::Unreadable)
         );
         assert!(matches!(
             parse_uri("haltgate", "spiffe://haltgate/org/acme/agent/agt-*"),

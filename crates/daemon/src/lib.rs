@@ -39,4 +39,4 @@ pub use pipeline::offline::Offline;
 pub use restore::restore;
 pub use server::{Addresses, RunError, Running, check, run};
 pub use state::emergency_stop;
-pub use tasks::signing_key::load_or_make as signing_seed;
+pub use tasks::signing_key::load_or_create as signing_seed;

@@ -15,7 +15,7 @@ use wire::proto::haltgate::admin::v1 as proto;
 
 use crate::auth::signing_cas;
 use crate::config::Config;
-use crate::server::{RunError, keep_private};
+use crate::server::{RunError, create_private_dir};
 use crate::tasks::signing_key;
 
 /// How long a member's machine may take to show that its node runs.
@@ -31,23 +31,23 @@ pub async fn restore(
     justification: String,
     revoked: &[String],
 ) -> Result<String, RunError> {
-    let refused = |why: &dyn std::fmt::Display| StoreError::Restore(why.to_string());
+    let refused = |reason: &dyn std::fmt::Display| StoreError::Restore(reason.to_string());
     admin::justification(&justification).map_err(|invalid| refused(&invalid))?;
     // Two clusters would each spend the same budgets, and each have a kill switch.
     for member in config.members() {
         if let Ok(Ok(_)) = tokio::time::timeout(LISTENS, TcpStream::connect(&member.peer)).await {
-            let why = format!(
+            let reason = format!(
                 "node {member} runs, and the old cluster must not go on beside the new one: stop every node. A single node \
                  that lost its data needs no restore, it comes back with an empty directory"
             );
-            return Err(refused(&why).into());
+            return Err(refused(&reason).into());
         }
     }
-    let authorities = signing_cas::first(config).map_err(|why| refused(&why))?;
+    let authorities = signing_cas::initial(config).map_err(|reason| refused(&reason))?;
     umask(Mode::RWXG | Mode::RWXO);
-    keep_private(&config.node.data_dir);
+    create_private_dir(&config.node.data_dir);
     let restoring = Restoring::begin(&config.node.data_dir)?;
-    let public = Signer::from_seed(&signing_key::load_or_make(&config.signing_key())?).public();
+    let public = Signer::from_seed(&signing_key::load_or_create(&config.signing_key())?).public();
     let mut random = [0; 8];
     SystemEntropy.fill(&mut random);
     let chain_id = audit::crypto::signer::chain_id(&random, &public);

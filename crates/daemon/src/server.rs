@@ -26,13 +26,13 @@ use tower::util::BoxCloneSyncService;
 use crate::auth::revocation::RevocationChecker;
 use crate::config::{Config, ConfigError};
 use crate::grpc::dispatch;
-use crate::grpc::middleware::OuterLayer;
-use crate::grpc::service::cluster::founding;
+use crate::grpc::middleware::GrpcLayer;
+use crate::grpc::service::cluster::bootstrap_config;
 use crate::http::probes::{LimitedListener, router};
 use crate::http::{oidc, router, slack};
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
-use crate::net::agent_runtime::CallThreads;
+use crate::net::agent_runtime::AgentRuntime;
 use crate::net::connection::{STREAMS_MAX, http1, http2, serve};
 use crate::net::listener::{self, Connection, incoming};
 use crate::net::unix;
@@ -87,14 +87,14 @@ pub enum RunError {
 #[derive(Debug)]
 pub struct Running {
     node: Node,
-    door: Arc<ServerState>,
+    state: Arc<ServerState>,
     addresses: Addresses,
     draining: watch::Sender<bool>,
     /// Ends the peers' port, after everything else.
     closing: watch::Sender<bool>,
     /// Servers of the clients' and of the HTTP port.
     servers: JoinSet<()>,
-    calls: CallThreads,
+    calls: AgentRuntime,
     peers: JoinSet<()>,
     chores: JoinSet<()>,
     traces: Option<SdkTracerProvider>,
@@ -122,7 +122,7 @@ pub async fn run(config: Config, listens: impl FnOnce()) -> Result<(), RunError>
     let running = Running::start(config).await?;
     listens();
     tokio::select! {
-        why = running.ended() => return Err(RunError::Ended(why)),
+        reason = running.ended() => return Err(RunError::Ended(reason)),
         _ = term.recv() => tracing::info!("SIGTERM: draining"),
         _ = interrupt.recv() => tracing::info!("SIGINT: draining"),
     }
@@ -152,11 +152,11 @@ impl Running {
         config.channel.iter().try_for_each(slack::check)?;
         let limits = &mut config.limits;
         limits.connections = connections(limits.connections, raise_file_limit());
-        let traces = otlp::begin(&config.traces, config.node.id).map_err(RunError::Internal)?;
+        let traces = otlp::init(&config.traces, config.node.id).map_err(RunError::Internal)?;
         let metrics = Metrics::new().map_err(|error| RunError::Internal(error.to_string()))?;
         let tls = Arc::new(Tls::load(&config.tls, config.node.id)?);
         metrics.certificate_expiry_seconds.set(tls.not_after());
-        keep_private(&config.node.data_dir);
+        create_private_dir(&config.node.data_dir);
         // The store first: it knows by what is in the directory whether it is new.
         let options = store::Options {
             room_wanted: config.node.min_free_disk_mib.map(|mib| u64::from(mib) << 20),
@@ -195,7 +195,7 @@ impl Running {
         let (draining, drains) = watch::channel(false);
         let (closing, closes) = watch::channel(false);
         let trust = Arc::new(RevocationChecker::new(node.clone(), Arc::clone(&tls)));
-        let door = Arc::new(ServerState::new(
+        let state = Arc::new(ServerState::new(
             node.clone(),
             config,
             metrics.clone(),
@@ -204,12 +204,12 @@ impl Running {
         ));
         let mut running = Self {
             node,
-            door,
+            state,
             addresses,
             draining,
             closing,
             servers: JoinSet::new(),
-            calls: CallThreads::start().map_err(|error| RunError::Internal(error.to_string()))?,
+            calls: AgentRuntime::start().map_err(|error| RunError::Internal(error.to_string()))?,
             peers: JoinSet::new(),
             chores: JoinSet::new(),
             traces,
@@ -220,8 +220,8 @@ impl Running {
         running.serve_http(http);
         running.begin_chores(tls);
         tracing::info!(
-            node = running.door.config.node.id,
-            name = running.door.config.node.name,
+            node = running.state.config.node.id,
+            name = running.state.config.node.name,
             raft_id = running.node.raft_id(),
             grpc = %addresses.grpc,
             peer = %addresses.peer,
@@ -236,8 +236,8 @@ impl Running {
     }
 
     /// Why the node cannot decide now; nothing where it can.
-    pub fn obstacles(&self) -> Vec<String> {
-        self.door.readiness_failures()
+    pub fn readiness_failures(&self) -> Vec<String> {
+        self.state.readiness_failures()
     }
 
     /// Waits until Raft has ended by itself, and says why. The process must end then.
@@ -268,7 +268,7 @@ impl Running {
             tracing::debug!("some peers did not hang up in time");
         }
         self.chores.shutdown().await;
-        self.calls.end(FINISH).await;
+        self.calls.shutdown(FINISH).await;
         if let Some(traces) = self.traces.take() {
             let sent = tokio::task::spawn_blocking(move || traces.shutdown_with_timeout(HAND_OVER)).await;
             tracing::debug!(?sent, "the last traces");
@@ -277,18 +277,18 @@ impl Running {
     }
 
     fn serve_peers(&mut self, listener: TcpListener, tls: &Arc<Tls>, closes: watch::Receiver<bool>) {
-        let most = self.door.config.limits.connections;
+        let max = self.state.config.limits.connections;
         let incoming = incoming(
             listener,
             Port::Peers,
             Arc::clone(tls),
-            Arc::clone(&self.door.admission.trust),
-            self.door.metrics.clone(),
-            most,
+            Arc::clone(&self.state.admission.revocation),
+            self.state.metrics.clone(),
+            max,
         );
-        let only = InterceptorLayer::new(peers_only(Arc::clone(&self.door)));
+        let only = InterceptorLayer::new(peers_only(Arc::clone(&self.state)));
         let service = only.layer(Routes::new(self.node.peer_service()).prepare());
-        let trust = Arc::clone(&self.door.admission.trust);
+        let trust = Arc::clone(&self.state.admission.revocation);
         let serving = serve(incoming, http2(), service, trust, closes.clone());
         self.peers
             .spawn(served(&self.node, "the peers' port", serving, closes));
@@ -296,14 +296,14 @@ impl Running {
 
     /// Serves gRPC. Gives the same as HTTP and JSON.
     fn serve_clients(&mut self, listener: TcpListener, tls: &Arc<Tls>) -> Result<Router, RunError> {
-        let door = &self.door;
-        let limits = &door.config.limits;
+        let state = &self.state;
+        let limits = &state.config.limits;
         let incoming = incoming(
             listener,
             Port::Clients,
             Arc::clone(tls),
-            Arc::clone(&door.admission.trust),
-            door.metrics.clone(),
+            Arc::clone(&state.admission.revocation),
+            state.metrics.clone(),
             limits.connections,
         );
         let reflected = wire::proto::reflected().map_err(|error| RunError::Internal(error.to_string()))?;
@@ -317,9 +317,9 @@ impl Running {
             .build_v1alpha()
             .map_err(|error| RunError::Internal(error.to_string()))?;
         let (reporter, health) = tonic_health::server::health_reporter();
-        let around = OuterLayer::new(
-            door.metrics.clone(),
-            Arc::clone(&door.pace),
+        let around = GrpcLayer::new(
+            state.metrics.clone(),
+            Arc::clone(&state.pace),
             self.traces.is_some(),
         );
         let mut routes = RoutesBuilder::default();
@@ -327,14 +327,14 @@ impl Running {
             .add_service(health)
             .add_service(reflection)
             .add_service(reflection_alpha);
-        dispatch::add_all(&mut routes, door);
+        dispatch::add_all(&mut routes, state);
         let service = around.layer(routes.routes().prepare());
         let mut http = http2();
         http.http2()
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         let serving = |incoming: mpsc::Receiver<Connection>| {
-            let (draining, trust) = (self.draining.subscribe(), Arc::clone(&door.admission.trust));
+            let (draining, trust) = (self.draining.subscribe(), Arc::clone(&state.admission.revocation));
             let serving = serve(incoming, http.clone(), service.clone(), trust, draining.clone());
             served(&self.node, "the clients' port", serving, draining)
         };
@@ -342,10 +342,10 @@ impl Running {
         let (of_agents, of_others) = (serving(agents), serving(others));
         self.servers.spawn_on(of_agents, self.calls.handle());
         self.servers.spawn(of_others);
-        let paths = router::routes(door, BoxCloneSyncService::new(service))?;
-        let (door, draining) = (Arc::clone(door), self.draining.subscribe());
+        let paths = router::routes(state, BoxCloneSyncService::new(service))?;
+        let (state, draining) = (Arc::clone(state), self.draining.subscribe());
         self.begin("readiness", async move {
-            readiness::keep_current(&door, &reporter, draining).await;
+            readiness::run(&state, &reporter, draining).await;
         });
         Ok(paths)
     }
@@ -358,11 +358,11 @@ impl Running {
         socket: Option<UnixListener>,
         tls: &Arc<Tls>,
     ) {
-        let trust = &self.door.admission.trust;
-        let (metrics, most) = (&self.door.metrics, self.door.config.limits.connections);
+        let trust = &self.state.admission.revocation;
+        let (metrics, max) = (&self.state.metrics, self.state.config.limits.connections);
         if let Some(listener) = https {
             let (tls, trusted) = (Arc::clone(tls), Arc::clone(trust));
-            let incoming = listener::incoming(listener, Port::Https, tls, trusted, metrics.clone(), most);
+            let incoming = listener::incoming(listener, Port::Https, tls, trusted, metrics.clone(), max);
             let draining = self.draining.subscribe();
             let serving = serve(
                 incoming,
@@ -375,7 +375,7 @@ impl Running {
             self.servers.spawn_on(serving, self.calls.handle());
         }
         if let Some(listener) = socket {
-            let incoming = unix::incoming(listener, metrics.clone(), most);
+            let incoming = unix::incoming(listener, metrics.clone(), max);
             let draining = self.draining.subscribe();
             let serving = serve(incoming, http1(), paths, Arc::clone(trust), draining.clone());
             let serving = served(&self.node, "the socket", serving, draining);
@@ -384,10 +384,10 @@ impl Running {
     }
 
     fn serve_http(&mut self, listener: TcpListener) {
-        let routes = router(Arc::clone(&self.door));
+        let routes = router(Arc::clone(&self.state));
         // Probes are answered to the end: a node that drains says so.
         let serving = async move {
-            if let Err(error) = axum::serve(LimitedListener::of(listener), routes).await {
+            if let Err(error) = axum::serve(LimitedListener::new(listener), routes).await {
                 tracing::warn!(%error, "the HTTP port");
             }
         };
@@ -405,27 +405,27 @@ impl Running {
     }
 
     fn begin_chores(&mut self, tls: Arc<Tls>) {
-        let door = Arc::clone(&self.door);
-        let metrics = door.metrics.clone();
+        let state = Arc::clone(&self.state);
+        let metrics = state.metrics.clone();
         self.begin("the watch over certificates", async move {
-            tls.keep_current(&metrics).await;
+            tls.run_reload_loop(&metrics).await;
         });
-        let emergency = Arc::clone(&door.emergency);
+        let emergency = Arc::clone(&state.emergency);
         self.begin("the emergency stop", emergency.listen());
-        let counting = Arc::clone(&door);
+        let counting = Arc::clone(&state);
         self.begin("metrics", async move {
-            metrics_collector::keep_counting(&counting).await
+            metrics_collector::run(&counting).await
         });
-        let signing = Arc::clone(&door);
+        let signing = Arc::clone(&state);
         self.begin("the watch over the signing key", async move {
-            signing_key::keep_current(&signing).await;
+            signing_key::run_renewal_loop(&signing).await;
         });
-        for channel in &door.channels {
+        for channel in &state.channels {
             self.chores.spawn(Arc::clone(channel).tell(self.node.clone()));
         }
         self.begin(
             "the way into the cluster",
-            async move { find_cluster(&door).await },
+            async move { find_cluster(&state).await },
         );
     }
 }
@@ -447,31 +447,31 @@ fn served<F: Future<Output = ()> + Send + 'static>(
 }
 
 /// Comes back to the cluster that this node was a member of, or forms the one that it is to form.
-async fn find_cluster(door: &ServerState) {
-    let members = door.config.members();
+async fn find_cluster(state: &ServerState) {
+    let members = state.config.members();
     let mut complained = String::new();
     loop {
-        let failed = match door.node.rejoin(&members).await {
+        let failed = match state.node.rejoin(&members).await {
             Ok(Rejoined::Member) => return,
-            Ok(Rejoined::NoCluster) if door.config.founds() => form(door, members.clone()).await,
+            Ok(Rejoined::NoCluster) if state.config.is_bootstrap_node() => form(state, members.clone()).await,
             Ok(Rejoined::NoCluster) => None,
             Err(error) => Some(error.to_string()),
         };
-        if let Some(why) = failed
-            && why != complained
+        if let Some(reason) = failed
+            && reason != complained
         {
-            tracing::info!(why, "no cluster yet");
-            complained = why;
+            tracing::info!(reason, "no cluster yet");
+            complained = reason;
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }
 }
 
 /// Forms the cluster; says why it could not.
-async fn form(door: &ServerState, members: Vec<store::Member>) -> Option<String> {
-    let by = Principal::of_cluster(format!("node/{}", door.config.node.id));
-    match founding(door, by, members) {
-        Ok(founding) => door
+async fn form(state: &ServerState, members: Vec<store::Member>) -> Option<String> {
+    let by = Principal::of_cluster(format!("node/{}", state.config.node.id));
+    match bootstrap_config(state, by, members) {
+        Ok(founding) => state
             .node
             .bootstrap(founding, FORM)
             .await
@@ -482,7 +482,7 @@ async fn form(door: &ServerState, members: Vec<store::Member>) -> Option<String>
 }
 
 /// Lets nodes in, and tells the peer service which.
-fn peers_only(door: Arc<ServerState>) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone {
+fn peers_only(state: Arc<ServerState>) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone {
     move |mut request| {
         let caller = request.extensions().get::<Arc<Caller>>().cloned();
         let node = caller.and_then(|caller| match caller.identity {
@@ -490,11 +490,11 @@ fn peers_only(door: Arc<ServerState>) -> impl Fn(Request<()>) -> Result<Request<
             Ok(_) | Err(_) => None,
         });
         let Some((caller, id)) = node else {
-            let why = "this port is for nodes";
-            return Err(wire::RpcError::new(wire::Code::PermissionDenied, why).to_status());
+            let reason = "this port is for nodes";
+            return Err(wire::RpcError::new(wire::Code::PermissionDenied, reason).to_status());
         };
-        let door = Arc::clone(&door);
-        let counts = move || match door.admission.authenticate(&caller) {
+        let state = Arc::clone(&state);
+        let counts = move || match state.admission.authenticate(&caller) {
             Ok(_) => Ok(()),
             Err(failure) => Err(failure.to_status()),
         };
@@ -506,7 +506,7 @@ fn peers_only(door: Arc<ServerState>) -> impl Fn(Request<()>) -> Result<Request<
 }
 
 /// Makes the data directory, readable by its owner alone; one that was made wider is narrowed, where it is ours.
-pub(crate) fn keep_private(data_dir: &Path) {
+pub(crate) fn create_private_dir(data_dir: &Path) {
     const OWNER: u32 = 0o700;
     // Whatever is in the way the store meets next, and says.
     let _there = DirBuilder::new().recursive(true).mode(OWNER).create(data_dir);
@@ -542,7 +542,7 @@ fn connections(wanted: usize, files: Option<u64>) -> usize {
     };
     let each = files / 2 / PORTS;
     let possible = (each / 2)
-        .max(each.saturating_sub(crate::net::handshake_limit::HANDSHAKES))
+        .max(each.saturating_sub(crate::net::handshake_limit::HANDSHAKES_MAX))
         .max(16);
     if possible < wanted {
         tracing::warn!(

@@ -28,10 +28,10 @@ use crate::config::Config;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::admin_rate::AdminRateLimiter;
 use crate::limits::load_shed::LoadShedder;
-use crate::limits::request_body::AHEAD_BYTES_MAX;
+use crate::limits::request_body::STREAM_BUFFER_BYTES_MAX;
 use crate::limits::token_bucket::{BoundedSet, RateLimiter, rate_limited};
-use crate::state::emergency_stop::Emergency;
-use crate::state::proposal::{Proposal, answer_to};
+use crate::state::emergency_stop::EmergencyStop;
+use crate::state::proposal::{Proposal, parse_reply};
 use crate::telemetry::metrics::Metrics;
 
 /// One node as its services see it: the cluster behind it, its settings, limits, keys and metrics.
@@ -54,7 +54,7 @@ pub struct ServerState {
     /// Register by one identity from one address.
     pub registers: RateLimiter<(std::net::IpAddr, Arc<str>)>,
     /// Stops this node, whatever the cluster says.
-    pub emergency: Arc<Emergency>,
+    pub emergency: Arc<EmergencyStop>,
     /// Who is let in, and who was refused.
     pub admission: Admission,
     /// What stands between this node and its next decision; `status` keeps it current.
@@ -81,10 +81,10 @@ impl ServerState {
             admission: Admission {
                 node: node.clone(),
                 metrics: metrics.clone(),
-                refusals: Arc::new(AuthFailureLog::default()),
-                trust,
-                calls: QuotaPool::new(config.limits.in_flight),
-                ahead: QuotaPool::new(AHEAD_BYTES_MAX),
+                failures: Arc::new(AuthFailureLog::default()),
+                revocation: trust,
+                in_flight: QuotaPool::new(config.limits.in_flight),
+                stream_buffer: QuotaPool::new(STREAM_BUFFER_BYTES_MAX),
                 streams: QuotaPool::new(config.limits.streams),
             },
             node,
@@ -96,7 +96,7 @@ impl ServerState {
             registers: RateLimiter::new(config.limits.registers_per_second_per_address),
             metrics,
             draining,
-            emergency: Arc::new(Emergency::open(&config.node.data_dir)),
+            emergency: Arc::new(EmergencyStop::open(&config.node.data_dir)),
             readiness_failures: Mutex::new(vec!["starting".to_owned()]),
             channels: config
                 .channel
@@ -134,56 +134,56 @@ impl ServerState {
         &self,
         caller: Option<&Arc<Caller>>,
         rpc: Rpc,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<RequestContext, RpcError> {
-        let ask = self.admission.admit(caller, rpc, within)?;
+        let ctx = self.admission.admit(caller, rpc, timeout)?;
         // What this node holds is not what its cluster holds: it may say so, and nothing else.
         if !matches!(rpc, Rpc::ClusterStatus | Rpc::ClusterMembers) {
             self.serves()?;
         }
-        Ok(ask)
+        Ok(ctx)
     }
 
     /// Takes a question of a stream in when its turn comes: where a single call is refused, it waits. Whoever has it wait reads
     /// no further meanwhile, so that few do.
-    pub async fn admit_in_turn(
+    pub async fn admit_streamed(
         &self,
         caller: &Arc<Caller>,
         session: &str,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<RequestContext, RpcError> {
-        let name = caller.who.name();
+        let name = caller.quota_key.name();
         self.identities.wait(Arc::clone(&name)).await;
         if let Ok(session) = SessionId::parse(session) {
             self.calls.wait((name, session)).await;
         }
-        let place = self.admission.calls.wait(&caller.who, 1).await;
-        let mut ask = self.admission.authorize(caller, Rpc::PreExecStream, within)?;
-        ask.place = Some(Arc::new(place));
+        let place = self.admission.in_flight.wait(&caller.quota_key, 1).await;
+        let mut ctx = self.admission.authorize(caller, Rpc::PreExecStream, timeout)?;
+        ctx.permit = Some(Arc::new(place));
         self.serves()?;
-        Ok(ask)
+        Ok(ctx)
     }
 
     fn serves(&self) -> Result<(), RpcError> {
         let in_service = self.node.in_service();
-        in_service.map_err(|why| self.unavailable(&why.into()))
+        in_service.map_err(|reason| self.unavailable(&reason.into()))
     }
 
     /// Turns an agent away from a session that is another's, or that nobody has, before it costs the log an entry.
-    pub async fn check_session_owner(&self, ask: &RequestContext, id: &SessionId) -> Result<(), RpcError> {
-        let own = (ask.caller.who.name(), id.clone());
-        if self.own.has(&own) {
+    pub async fn check_session_owner(&self, ctx: &RequestContext, id: &SessionId) -> Result<(), RpcError> {
+        let own = (ctx.caller.quota_key.name(), id.clone());
+        if self.own.contains(&own) {
             return Ok(());
         }
         let here = self.node.reader().glance().get::<Session>(id);
         // A session that was opened elsewhere a moment ago may not be here yet.
         let session = match here.map_err(|error| storage(&error))? {
             Some(session) => Some(session),
-            None => self.read(ask, |view| view.session(id)).await?,
+            None => self.read(ctx, |view| view.session(id)).await?,
         };
         let session = session.ok_or(Refusal::SessionNotFound)?;
-        self.admission.speaks_for(ask, id, &session)?;
-        self.own.note(own);
+        self.admission.check_may_act_on(ctx, id, &session)?;
+        self.own.insert(own);
         Ok(())
     }
 
@@ -198,36 +198,36 @@ impl ServerState {
     }
 
     /// Has an order decided and recorded, where the caller's role reaches what it is about.
-    pub async fn propose<O: Proposal>(&self, ask: &RequestContext, order: O) -> Result<O::Answer, RpcError> {
-        self.admission.permit(ask, order.target())?;
-        if ask.rpc.is_agents() {
-            self.take(ask, "identity", &self.identities, ask.caller.who.name())?;
-        } else if ask.identity.organization().is_some() {
-            self.count_order(ask).await?;
+    pub async fn propose<O: Proposal>(&self, ctx: &RequestContext, order: O) -> Result<O::Answer, RpcError> {
+        self.admission.check_role(ctx, order.target())?;
+        if ctx.rpc.is_agents() {
+            self.take(ctx, "identity", &self.identities, ctx.caller.quota_key.name())?;
+        } else if ctx.identity.organization().is_some() {
+            self.count_order(ctx).await?;
         }
-        let urgency = match ask.rpc {
+        let urgency = match ctx.rpc {
             Rpc::PreExecStream => Priority::Patient,
             rpc => urgency(rpc),
         };
         let proposed = self
             .node
-            .propose(self.signed(ask, order.command()), urgency, ask.time_left());
-        let reply = proposed.await.map_err(|why| self.unavailable(&why))?;
+            .propose(self.signed(ctx, order.command()), urgency, ctx.time_left());
+        let reply = proposed.await.map_err(|reason| self.unavailable(&reason))?;
         if let Reply::Refused(Refusal::PermissionDenied(_)) = reply {
             // The machine has recorded this one.
             let refused = &self.metrics.auth_failures_total;
             refused.with_label_values(&["session"]).inc();
         }
-        answer_to::<O>(Some(reply))
+        parse_reply::<O>(Some(reply))
     }
 
     /// Of an organization's person.
-    async fn count_order(&self, ask: &RequestContext) -> Result<(), RpcError> {
-        let (person, now) = (ask.caller.who.name(), Instant::now());
-        let certificates = ask.signature.iter().flat_map(|signature| &signature.certificates);
+    async fn count_order(&self, ctx: &RequestContext) -> Result<(), RpcError> {
+        let (person, now) = (ctx.caller.quota_key.name(), Instant::now());
+        let certificates = ctx.signature.iter().flat_map(|signature| &signature.certificates);
         let bytes = certificates.map(|der| der.len()).sum();
-        let turn = self.pace.order(person, ask.rpc, bytes, ask.time_left(), now);
-        let limit = if ask.rpc.stops() { "admin_stop" } else { "admin" };
+        let turn = self.pace.check_command(person, ctx.rpc, bytes, ctx.time_left(), now);
+        let limit = if ctx.rpc.stops() { "admin_stop" } else { "admin" };
         let refused = &self.metrics.rate_limited_total;
         let wait = turn.inspect_err(|_| refused.with_label_values(&[limit]).inc())?;
         if !wait.is_zero() {
@@ -237,8 +237,8 @@ impl ServerState {
     }
 
     /// A browser has no script to sign with: it shows its secret, and the node that it has shown it to signs.
-    fn signed(&self, ask: &RequestContext, mut command: Command) -> Command {
-        if let PresentedCredential::Console(_, key) = &ask.caller.shown
+    fn signed(&self, ctx: &RequestContext, mut command: Command) -> Command {
+        if let PresentedCredential::Console(_, key) = &ctx.caller.credential
             && let Some(order) = machine::signed_command::of(&command)
             && let Some(by) = command.by_mut()
         {
@@ -256,21 +256,21 @@ impl ServerState {
     /// Reads what was answered by anyone before this call.
     pub async fn read<T>(
         &self,
-        ask: &RequestContext,
+        ctx: &RequestContext,
         read: impl FnOnce(&StateView<'_>) -> Result<T, Fault>,
     ) -> Result<T, RpcError> {
-        let read = self.node.read(ask.time_left(), read).await;
-        read.map_err(|why| self.unavailable(&why))?
+        let read = self.node.read(ctx.time_left(), read).await;
+        read.map_err(|reason| self.unavailable(&reason))?
             .map_err(|fault| storage(&fault))
     }
 
     /// The same, and the log index that it was read at.
     pub async fn read_at<T>(
         &self,
-        ask: &RequestContext,
+        ctx: &RequestContext,
         read: impl FnOnce(&StateView<'_>, u64) -> Result<T, Fault>,
     ) -> Result<(T, u64), RpcError> {
-        self.read(ask, |view| {
+        self.read(ctx, |view| {
             let index = log_index(view);
             Ok((read(view, index)?, index))
         })
@@ -290,12 +290,12 @@ impl ServerState {
     /// Takes a token of a limit, or refuses until there is one. A question of a stream has waited for its own.
     pub fn take<K: Hash + Eq>(
         &self,
-        ask: &RequestContext,
+        ctx: &RequestContext,
         name: &'static str,
         limit: &RateLimiter<K>,
         key: K,
     ) -> Result<(), RpcError> {
-        if ask.rpc == Rpc::PreExecStream {
+        if ctx.rpc == Rpc::PreExecStream {
             return Ok(());
         }
         let Err(wait) = limit.take(key, Instant::now()) else {
@@ -306,10 +306,10 @@ impl ServerState {
     }
 
     /// Waits until this node has applied a log entry; gives up quietly at the deadline.
-    pub async fn wait_applied(&self, ask: &RequestContext, log_index: u64) -> bool {
+    pub async fn wait_applied(&self, ctx: &RequestContext, log_index: u64) -> bool {
         let mut progress = self.node.reader().progress();
         let applied = progress.wait_for(|progress| progress.applied_index >= log_index);
-        matches!(tokio::time::timeout(ask.time_left(), applied).await, Ok(Ok(_)))
+        matches!(tokio::time::timeout(ctx.time_left(), applied).await, Ok(Ok(_)))
     }
 
     /// What the cluster could not do. None of it is a verdict.
@@ -336,7 +336,7 @@ impl ServerState {
     }
 
     /// Why a change of membership was not made.
-    pub fn member_failure(&self, error: &MemberError) -> RpcError {
+    pub fn membership_error(&self, error: &MemberError) -> RpcError {
         let code = match error {
             MemberError::Taken { .. } | MemberError::Refused(_) => Code::FailedPrecondition,
             MemberError::Unreachable { .. } => Code::DaemonUnavailable,

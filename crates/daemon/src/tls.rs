@@ -117,7 +117,7 @@ impl Tls {
     }
 
     /// Takes what the cluster has revoked: no connection to such a node is made, and none that is open is used any more.
-    pub fn revoke(&self, marks: &Arc<BTreeSet<String>>) {
+    pub fn set_revoked(&self, marks: &Arc<BTreeSet<String>>) {
         let mut revoked = self.revoked.lock().unwrap_or_else(PoisonError::into_inner);
         let shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         // Tenants revoke, too: that is nothing to peers.
@@ -131,7 +131,7 @@ impl Tls {
     }
 
     /// By what a node can be revoked; its name alone where it has shown no certificate here.
-    pub fn marks_of(&self, node: &str) -> Vec<String> {
+    pub fn node_revocation_keys(&self, node: &str) -> Vec<String> {
         let mut known = if node == self.node_id.to_string() {
             self.current
                 .borrow()
@@ -164,7 +164,7 @@ impl Tls {
     }
 
     /// Whether an authority's list has one of these marks.
-    pub fn lists(&self, marks: &[String]) -> bool {
+    pub fn crl_contains(&self, marks: &[String]) -> bool {
         let current = self.current.borrow();
         marks.iter().any(|mark| current.listed.contains(mark))
     }
@@ -175,7 +175,7 @@ impl Tls {
     }
 
     /// Looks at the files every two seconds, without end. A pair that cannot be used is left alone.
-    pub async fn keep_current(&self, metrics: &Metrics) {
+    pub async fn run_reload_loop(&self, metrics: &Metrics) {
         let mut read = fingerprint(&self.section);
         let mut complained = String::new();
         loop {
@@ -247,11 +247,11 @@ impl Material {
             trust_domain,
         } = section;
         let mut roots = RootCertStore::empty();
-        for authority in certificates(ca)? {
+        for authority in read_certificates(ca)? {
             roots.add(authority).map_err(|error| malformed(ca)(&error))?;
         }
         let roots = Arc::new(roots);
-        let chain = certificates(cert)?;
+        let chain = read_certificates(cert)?;
         check_owner_only(key_file)?;
         let key =
             PrivateKeyDer::from_pem_slice(&bytes(key_file)?).map_err(|error| malformed(key_file)(&error))?;
@@ -260,7 +260,7 @@ impl Material {
             .ok_or_else(|| malformed(cert)(&"holds no certificate"))?;
         wire::cert_chain_limit::check(intermediates).map_err(|error| malformed(cert)(&error))?;
         let identity =
-            Identity::of_certificate(trust_domain, own).map_err(|error| malformed(cert)(&error))?;
+            Identity::from_certificate(trust_domain, own).map_err(|error| malformed(cert)(&error))?;
         if identity != Identity::Node(node_id) {
             return Err(TlsError::OtherNode {
                 path: cert.clone(),
@@ -277,9 +277,9 @@ impl Material {
                 .with_crls(revoked.clone())
                 .allow_unknown_revocation_status()
         };
-        let verifier = listed().build().map(chain_limit::only);
+        let verifier = listed().build().map(chain_limit::wrap);
         let verifier = verifier.map_err(|error| malformed(ca)(&error))?;
-        let optional = listed().allow_unauthenticated().build().map(chain_limit::only);
+        let optional = listed().allow_unauthenticated().build().map(chain_limit::wrap);
         let optional = optional.map_err(|error| malformed(ca)(&error))?;
         // A list that this node's own certificate does not pass would part it from the others.
         let passes = |by: &dyn ClientCertVerifier| by.verify_client_cert(own, intermediates, UnixTime::now());
@@ -358,7 +358,7 @@ pub(crate) fn not_after(der: &[u8]) -> Option<i64> {
 }
 
 /// Whether a certificate says that its holder may serve; one that says nothing of uses does not.
-pub(crate) fn may_serve(der: &[u8]) -> bool {
+pub(crate) fn allows_server_auth(der: &[u8]) -> bool {
     let Ok((_, certificate)) = X509Certificate::from_der(der) else {
         return false;
     };
@@ -367,7 +367,7 @@ pub(crate) fn may_serve(der: &[u8]) -> bool {
 }
 
 /// Seconds since the epoch by this machine's clock, which certificates are judged by.
-pub(crate) fn wall_seconds() -> i64 {
+pub(crate) fn unix_now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
@@ -404,7 +404,7 @@ pub(crate) fn check_owner_only(key: &Path) -> Result<(), TlsError> {
     })
 }
 
-pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let malformed = |message: String| TlsError::Malformed {
         path: path.to_owned(),
         message,
@@ -471,7 +471,7 @@ impl ServerCertVerifier for PeerVerifier {
             now,
             self.provider.signature_verification_algorithms.all,
         )?;
-        let identity = Identity::of_certificate(&self.trust_domain, end_entity);
+        let identity = Identity::from_certificate(&self.trust_domain, end_entity);
         let mut marks = marks(end_entity);
         marks.extend(identity.as_ref().ok().map(ToString::to_string));
         if marks.iter().any(|mark| self.revoked.contains(mark)) {
@@ -634,10 +634,10 @@ mod tests {
             ExtendedKeyUsagePurpose::ClientAuth,
             ExtendedKeyUsagePurpose::ServerAuth,
         );
-        assert!(!may_serve(&issued(&[])));
-        assert!(!may_serve(&issued(std::slice::from_ref(&client))));
-        assert!(may_serve(&issued(&[client, server])));
-        assert!(may_serve(&issued(&[ExtendedKeyUsagePurpose::Any])));
+        assert!(!allows_server_auth(&issued(&[])));
+        assert!(!allows_server_auth(&issued(std::slice::from_ref(&client))));
+        assert!(allows_server_auth(&issued(&[client, server])));
+        assert!(allows_server_auth(&issued(&[ExtendedKeyUsagePurpose::Any])));
     }
 
     #[test]

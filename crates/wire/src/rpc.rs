@@ -34,14 +34,14 @@ macro_rules! rpcs {
             "haltgate.admin.v1.Halts" = admin_v1::halts_server::{Halts, HaltsServer}, halts, Urgent {
                 HaltsEngage           Engage              engage(HaltsEngageRequest)                       HaltsEngageResponse           OPERATE         one
                 HaltsRelease          Release             release(HaltsReleaseRequest)                     HaltsReleaseResponse          RELEASE         one
-                HaltsList             List                list(HaltsListRequest)                           HaltsListResponse             LOOK            one
+                HaltsList             List                list(HaltsListRequest)                           HaltsListResponse             READ            one
                 HaltsDrill            Drill               drill(HaltsDrillRequest)                         HaltsDrillResponse            CLUSTER_OPERATE one
             }
             "haltgate.admin.v1.Budgets" = admin_v1::budgets_server::{Budgets, BudgetsServer}, budgets, Urgent {
                 BudgetsSet            Set                 set(BudgetsSetRequest)                           BudgetsSetResponse            OPERATE         one
                 BudgetsGrant          Grant               grant(BudgetsGrantRequest)                       BudgetsGrantResponse          OPERATE         one
-                BudgetsGet            Get                 get(BudgetsGetRequest)                           BudgetsGetResponse            LOOK            one
-                BudgetsList           List                list(BudgetsListRequest)                         BudgetsListResponse           LOOK            one
+                BudgetsGet            Get                 get(BudgetsGetRequest)                           BudgetsGetResponse            READ            one
+                BudgetsList           List                list(BudgetsListRequest)                         BudgetsListResponse           READ            one
                 BudgetsAdjust        Adjust              adjust(BudgetsAdjustRequest)                   BudgetsAdjustResponse        OPERATE         one
                 BudgetsAllocate          Allocate            allocate(BudgetsAllocateRequest)                       BudgetsAllocateResponse          OPERATE         one
                 BudgetsReturn         Return              r#return(BudgetsReturnRequest)                   BudgetsReturnResponse         OPERATE         one
@@ -49,19 +49,19 @@ macro_rules! rpcs {
             "haltgate.admin.v1.Guards" = admin_v1::guards_server::{Guards, GuardsServer}, guards, Urgent {
                 GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             OPERATE         one
                 GuardsPutBundle       PutBundle           put_bundle(GuardsPutBundleRequest)               GuardsPutBundleResponse       OPERATE         one
-                GuardsGet             Get                 get(GuardsGetRequest)                            GuardsGetResponse             LOOK            one
-                GuardsList            List                list(GuardsListRequest)                          GuardsListResponse            LOOK            one
-                GuardsCheck           Check               check(GuardsCheckRequest)                        GuardsCheckResponse           LOOK            one
+                GuardsGet             Get                 get(GuardsGetRequest)                            GuardsGetResponse             READ            one
+                GuardsList            List                list(GuardsListRequest)                          GuardsListResponse            READ            one
+                GuardsCheck           Check               check(GuardsCheckRequest)                        GuardsCheckResponse           READ            one
             }
             "haltgate.admin.v1.Approvals" = admin_v1::approvals_server::{Approvals, ApprovalsServer}, approvals, Urgent {
-                ApprovalsList         List                list(ApprovalsListRequest)                       ApprovalsListResponse         LOOK            one
-                ApprovalsGet          Get                 get(ApprovalsGetRequest)                         ApprovalsGetResponse          LOOK            one
+                ApprovalsList         List                list(ApprovalsListRequest)                       ApprovalsListResponse         READ            one
+                ApprovalsGet          Get                 get(ApprovalsGetRequest)                         ApprovalsGetResponse          READ            one
                 ApprovalsDecide       Decide              decide(ApprovalsDecideRequest)                   ApprovalsDecideResponse       APPROVE         one
-                ApprovalsWatch        Watch               watch(ApprovalsWatchRequest)                     ApprovalsWatchResponse        LOOK            many(WatchStream)
+                ApprovalsWatch        Watch               watch(ApprovalsWatchRequest)                     ApprovalsWatchResponse        READ            many(WatchStream)
             }
             "haltgate.admin.v1.Sessions" = admin_v1::sessions_server::{Sessions, SessionsServer}, sessions, Urgent {
-                SessionsList          List                list(SessionsListRequest)                        SessionsListResponse          LOOK            one
-                SessionsGet           Get                 get(SessionsGetRequest)                          SessionsGetResponse           LOOK            one
+                SessionsList          List                list(SessionsListRequest)                        SessionsListResponse          READ            one
+                SessionsGet           Get                 get(SessionsGetRequest)                          SessionsGetResponse           READ            one
                 SessionsResetCircuit  ResetCircuit        reset_circuit(SessionsResetCircuitRequest)       SessionsResetCircuitResponse  OPERATE         one
                 SessionsPause         Pause               pause(SessionsPauseRequest)                      SessionsPauseResponse         OPERATE         one
                 SessionsResume        Resume              resume(SessionsResumeRequest)                    SessionsResumeResponse        OPERATE         one
@@ -70,8 +70,8 @@ macro_rules! rpcs {
             }
             "haltgate.admin.v1.Cluster" = admin_v1::cluster_server::{Cluster, ClusterServer}, cluster, Urgent {
                 ClusterInit           Init                init(ClusterInitRequest)                         ClusterInitResponse           CLUSTER_INIT    one
-                ClusterStatus         Status              status(ClusterStatusRequest)                     ClusterStatusResponse         CLUSTER_LOOK    one
-                ClusterMembers        Members             members(ClusterMembersRequest)                   ClusterMembersResponse        CLUSTER_LOOK    one
+                ClusterStatus         Status              status(ClusterStatusRequest)                     ClusterStatusResponse         CLUSTER_READ    one
+                ClusterMembers        Members             members(ClusterMembersRequest)                   ClusterMembersResponse        CLUSTER_READ    one
                 ClusterAddLearner     AddLearner          add_learner(ClusterAddLearnerRequest)            ClusterAddLearnerResponse     CLUSTER_OPERATE one
                 ClusterPromote        Promote             promote(ClusterPromoteRequest)                   ClusterPromoteResponse        CLUSTER_OPERATE one
                 ClusterRemove         Remove              remove(ClusterRemoveRequest)                     ClusterRemoveResponse         CLUSTER_OPERATE one
@@ -84,16 +84,16 @@ macro_rules! rpcs {
             "haltgate.admin.v1.Identities" = admin_v1::identities_server::{Identities, IdentitiesServer}, identities, Urgent {
                 IdentitiesRevoke      Revoke              revoke(IdentitiesRevokeRequest)                  IdentitiesRevokeResponse      RELEASE         one
                 IdentitiesReinstate     Reinstate           reinstate(IdentitiesReinstateRequest)                IdentitiesReinstateResponse     RELEASE         one
-                IdentitiesList        List                list(IdentitiesListRequest)                      IdentitiesListResponse        LOOK            one
-                IdentitiesGetAuthorities GetAuthorities   get_authorities(IdentitiesGetAuthoritiesRequest) IdentitiesGetAuthoritiesResponse LOOK         one
+                IdentitiesList        List                list(IdentitiesListRequest)                      IdentitiesListResponse        READ            one
+                IdentitiesGetAuthorities GetAuthorities   get_authorities(IdentitiesGetAuthoritiesRequest) IdentitiesGetAuthoritiesResponse READ         one
                 IdentitiesSetAuthorities SetAuthorities   set_authorities(IdentitiesSetAuthoritiesRequest) IdentitiesSetAuthoritiesResponse CLUSTER_ADMIN one
             }
             "haltgate.admin.v1.Credentials" = admin_v1::credentials_server::{Credentials, CredentialsServer}, credentials, Urgent {
                 CredentialsIssue      Issue               issue(CredentialsIssueRequest)                   CredentialsIssueResponse      OPERATE         one
-                CredentialsList       List                list(CredentialsListRequest)                     CredentialsListResponse       LOOK            one
+                CredentialsList       List                list(CredentialsListRequest)                     CredentialsListResponse       READ            one
                 CredentialsRevoke     Revoke              revoke(CredentialsRevokeRequest)                 CredentialsRevokeResponse     OPERATE         one
-                CredentialsOpenConsole OpenConsole        open_console(CredentialsOpenConsoleRequest)      CredentialsOpenConsoleResponse LOOK           one
-                CredentialsLeaveConsole LeaveConsole      leave_console(CredentialsLeaveConsoleRequest)    CredentialsLeaveConsoleResponse LOOK          one
+                CredentialsOpenConsole OpenConsole        open_console(CredentialsOpenConsoleRequest)      CredentialsOpenConsoleResponse READ           one
+                CredentialsLeaveConsole LeaveConsole      leave_console(CredentialsLeaveConsoleRequest)    CredentialsLeaveConsoleResponse READ          one
                 CredentialsEndConsole EndConsole          end_console(CredentialsEndConsoleRequest)        CredentialsEndConsoleResponse OPERATE         one
             }
             "haltgate.audit.v1.Audit" = audit_v1::audit_server::{Audit, AuditServer}, audit, Urgent {

@@ -133,9 +133,9 @@ pub fn config(bytes: &[u8]) -> Option<()> {
 
 /// A certificate, or its URI names. An identity has one spelling: it is revoked by that.
 pub fn spiffe(bytes: &[u8]) -> Option<()> {
-    _ = Identity::of_certificate("d", bytes);
+    _ = Identity::from_certificate("d", bytes);
     let mut uris = str::from_utf8(bytes).ok()?.split(' ');
-    let spelled = format!("spiffe://d/{}", Identity::of_uris("d", uris.clone()).ok()?);
+    let spelled = format!("spiffe://d/{}", Identity::from_uris("d", uris.clone()).ok()?);
     assert!(uris.any(|uri| uri == spelled), "{spelled}");
     Some(())
 }

@@ -47,7 +47,7 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
         params_json: params.to_string().into_bytes(),
         ..PreExecRequest::default()
     };
-    let asked = Offline::under(&guard, "local", "agent").and_then(|mut session| session.ask(call));
+    let asked = Offline::new(&guard, "local", "agent").and_then(|mut session| session.decide(call));
     let (answer, signals) = asked.map_err(|failure| CliError::usage(failure.to_string()))?;
     let noticed = Findings {
         signals,

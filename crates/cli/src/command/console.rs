@@ -21,7 +21,7 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
 }
 
 async fn open(remote: &Remote, output: Output) -> Result<(), CliError> {
-    let secret = daemon::ConsoleToken::draw().secret().to_owned();
+    let secret = daemon::ConsoleToken::generate().secret().to_owned();
     let opened = remote
         .call(admin::CredentialsOpenConsoleRequest { secret })
         .await?;

@@ -55,7 +55,7 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
     if let Some(memory) = &memory {
         let kept = std::mem::replace(&mut config.node.data_dir, memory.dir.join("data"));
         // `haltgate panic` finds the node by its file.
-        daemon::emergency_stop::lead(&kept, &config.node.data_dir).map_err(crate::error::file(&kept))?;
+        daemon::emergency_stop::redirect_socket(&kept, &config.node.data_dir).map_err(crate::error::file(&kept))?;
     }
     // Relative to where the command runs, not to the configuration.
     if let Some(socket) = args.socket {

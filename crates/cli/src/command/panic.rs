@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 
 use daemon::Config;
-use daemon::emergency_stop::{ControlCommand, order};
+use daemon::emergency_stop::{ControlCommand, send_command};
 use serde_json::json;
 
 use crate::args::{Output, Panic};
@@ -14,11 +14,11 @@ pub fn run(args: &Panic, output: Output) -> Result<(), CliError> {
     let config = Config::load(&args.config)?;
     let given = match (args.lift, args.show) {
         (true, _) => ControlCommand::Lift,
-        (false, true) => ControlCommand::Tell,
+        (false, true) => ControlCommand::Query,
         (false, false) => ControlCommand::Stop,
     };
     let data_dir = &config.node.data_dir;
-    let (engaged, running) = order(data_dir, given).map_err(|error| match error.kind() {
+    let (engaged, running) = send_command(data_dir, given).map_err(|error| match error.kind() {
         ErrorKind::TimedOut => CliError::new(
             ExitStatus::Unavailable,
             format!("node {}: {error}", config.node.id),

@@ -181,7 +181,7 @@ fn identity(wanted: &CertificateSpec<'_>) -> Result<(Identity, Vec<String>), Cli
         let agents = wanted.agents.iter();
         uris.extend(agents.map(|agent| uri(&format!("org/{organization}/agent/{agent}"))));
     }
-    let identity = Identity::of_uris(TRUST_DOMAIN, uris.iter().map(String::as_str));
+    let identity = Identity::from_uris(TRUST_DOMAIN, uris.iter().map(String::as_str));
     let identity = identity.map_err(|error| CliError::usage(format!("{}: {error}", wanted.identity)))?;
     Ok((identity, uris))
 }

@@ -100,7 +100,7 @@ async fn serve(args: ServeWitness, output: Output) -> Result<(), CliError> {
         )
         .layer(DefaultBodyLimit::max(NOTE_BYTES_MAX))
         .with_state(Arc::new(Mutex::new(desk)));
-    axum::serve(daemon::LimitedListener::of(listener), routes)
+    axum::serve(daemon::LimitedListener::new(listener), routes)
         .await
         .map_err(no_port)
 }

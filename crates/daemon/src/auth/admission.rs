@@ -14,7 +14,7 @@ use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
 use crate::auth::failure_audit::AuthFailureLog;
-use crate::auth::rbac::{Target, permits, who_may};
+use crate::auth::rbac::{Target, permits, describe_allowed};
 use crate::auth::revocation::RevocationChecker;
 use crate::identity::Identity;
 use crate::identity::caller::{Caller, PresentedCredential};
@@ -30,7 +30,7 @@ pub struct RequestContext {
     pub arrived: Instant,
     deadline: Instant,
     /// Of an agent's call: its place among those under way.
-    pub place: Option<Arc<Permit>>,
+    pub permit: Option<Arc<Permit>>,
     /// Of a person's order.
     pub signature: Option<Box<Signature>>,
 }
@@ -42,26 +42,26 @@ impl RequestContext {
     }
 
     /// The same with new time, for what has to be undone whoever still waits.
-    pub fn once_more(self, within: Duration) -> Self {
+    pub fn with_timeout(self, timeout: Duration) -> Self {
         Self {
-            deadline: Instant::now() + within,
+            deadline: Instant::now() + timeout,
             ..self
         }
     }
 
     /// The same once it is answered: its place is another's.
-    pub fn answered(self) -> Self {
+    pub fn completed(self) -> Self {
         Self {
             arrived: Instant::now(),
-            place: None,
+            permit: None,
             ..self
         }
     }
 
     /// The same with the signature that came along, which is by the certificate of its connection. `apply` judges it.
-    pub fn signed(self, metadata: &MetadataMap) -> Result<Self, RpcError> {
-        let (Identity::Person { .. }, PresentedCredential::Certificate { chain, .. }) =
-            (&self.identity, &self.caller.shown)
+    pub fn with_signature(self, metadata: &MetadataMap) -> Result<Self, RpcError> {
+        let (Identity::User { .. }, PresentedCredential::Certificate { chain, .. }) =
+            (&self.identity, &self.caller.credential)
         else {
             return Ok(self);
         };
@@ -86,11 +86,11 @@ impl RequestContext {
     }
 
     pub fn principal(&self) -> Principal {
-        let credential = match &self.caller.shown {
-            PresentedCredential::Key(id) | PresentedCredential::Console(id, _) => Some(id.clone()),
+        let credential = match &self.caller.credential {
+            PresentedCredential::ApiKey(id) | PresentedCredential::Console(id, _) => Some(id.clone()),
             PresentedCredential::Certificate { .. }
-            | PresentedCredential::Provider
-            | PresentedCredential::Nothing => None,
+            | PresentedCredential::Oidc
+            | PresentedCredential::Absent => None,
         };
         Principal {
             credential,
@@ -104,12 +104,12 @@ impl RequestContext {
 pub struct Admission {
     pub node: Node,
     pub metrics: Metrics,
-    pub refusals: Arc<AuthFailureLog>,
-    pub trust: Arc<RevocationChecker>,
+    pub failures: Arc<AuthFailureLog>,
+    pub revocation: Arc<RevocationChecker>,
     /// Agents' calls under way. Operators never wait for it.
-    pub calls: Arc<QuotaPool>,
+    pub in_flight: Arc<QuotaPool>,
     /// Bytes of questions that wait in streams.
-    pub ahead: Arc<QuotaPool>,
+    pub stream_buffer: Arc<QuotaPool>,
     /// Answers that are streams.
     pub streams: Arc<QuotaPool>,
 }
@@ -120,17 +120,17 @@ impl Admission {
         &self,
         caller: Option<&Arc<Caller>>,
         rpc: Rpc,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<RequestContext, RpcError> {
         let caller = caller.ok_or_else(|| {
             self.unauthenticated("certificate", "the connection shows no certificate".to_owned())
         })?;
-        let mut ask = self.authorize(caller, rpc, within)?;
+        let mut ctx = self.authorize(caller, rpc, timeout)?;
         // Taken by a message that is whole: who only begins one keeps nobody out.
         if rpc.is_agents() {
-            ask.place = Some(Arc::new(self.place(&self.calls, caller, 1)?));
+            ctx.permit = Some(Arc::new(self.acquire(&self.in_flight, caller, 1)?));
         }
-        Ok(ask)
+        Ok(ctx)
     }
 
     /// Looks at who asks, each time: a stream may outlive its certificate.
@@ -138,102 +138,102 @@ impl Admission {
         &self,
         caller: &Arc<Caller>,
         rpc: Rpc,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<RequestContext, RpcError> {
         let identity = self.authenticate(caller)?;
         let arrived = Instant::now();
-        let ask = RequestContext {
-            place: None,
+        let ctx = RequestContext {
+            permit: None,
             signature: None,
             identity: identity.clone(),
             caller: Arc::clone(caller),
             rpc,
             arrived,
-            deadline: arrived + within,
+            deadline: arrived + timeout,
         };
-        self.permit(&ask, Target::InState)?;
-        Ok(ask)
+        self.check_role(&ctx, Target::InState)?;
+        Ok(ctx)
     }
 
     /// Whom a connection's certificate names, while it counts.
     pub fn authenticate<'c>(&self, caller: &'c Caller) -> Result<&'c Identity, RpcError> {
         let identity = caller.identity.as_ref();
-        let shown = match caller.shown {
-            PresentedCredential::Key(_) => "key",
-            PresentedCredential::Console(..) | PresentedCredential::Provider => "console",
-            PresentedCredential::Certificate { .. } | PresentedCredential::Nothing => "certificate",
+        let shown = match caller.credential {
+            PresentedCredential::ApiKey(_) => "key",
+            PresentedCredential::Console(..) | PresentedCredential::Oidc => "console",
+            PresentedCredential::Certificate { .. } | PresentedCredential::Absent => "certificate",
         };
-        let identity = identity.map_err(|why| self.unauthenticated(shown, why.to_string()))?;
-        self.trust
+        let identity = identity.map_err(|reason| self.unauthenticated(shown, reason.to_string()))?;
+        self.revocation
             .check(caller)
-            .map_err(|why| self.unauthenticated(shown, why))?;
+            .map_err(|reason| self.unauthenticated(shown, reason))?;
         Ok(identity)
     }
 
     /// Places in a room; its share of it, where the room is short.
-    pub fn place(&self, room: &Arc<QuotaPool>, caller: &Caller, places: usize) -> Result<Permit, RpcError> {
-        room.take(&caller.who, places).ok_or_else(|| {
+    pub fn acquire(&self, room: &Arc<QuotaPool>, caller: &Caller, places: usize) -> Result<Permit, RpcError> {
+        room.take(&caller.quota_key, places).ok_or_else(|| {
             self.metrics
                 .unavailable_total
                 .with_label_values(&["in_flight"])
                 .inc();
-            let why = "this identity or organization has as much under way on this node as it may";
-            RpcError::new(Code::DaemonUnavailable, why).retry_after_ms(50)
+            let reason = "this identity or organization has as much under way on this node as it may";
+            RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(50)
         })
     }
 
     /// Refuses whoever cannot be told, by what was `shown`.
-    pub fn unauthenticated(&self, shown: &'static str, why: String) -> RpcError {
+    pub fn unauthenticated(&self, shown: &'static str, reason: String) -> RpcError {
         let refused = &self.metrics.auth_failures_total;
         refused.with_label_values(&[shown]).inc();
-        RpcError::new(Code::Unauthenticated, why)
+        RpcError::new(Code::Unauthenticated, reason)
     }
 
     /// Makes sure that the role reaches what the message is about.
-    pub fn permit(&self, ask: &RequestContext, target: Target<'_>) -> Result<(), RpcError> {
-        if permits(&ask.identity, ask.rpc, target) {
+    pub fn check_role(&self, ctx: &RequestContext, target: Target<'_>) -> Result<(), RpcError> {
+        if permits(&ctx.identity, ctx.rpc, target) {
             return Ok(());
         }
-        let why = format!("{} may not do this: {}", ask.identity, who_may(ask.rpc));
-        Err(self.refuse(ask, "role", why))
+        let reason = format!("{} may not do this: {}", ctx.identity, describe_allowed(ctx.rpc));
+        Err(self.deny(ctx, "role", reason))
     }
 
     /// Refuses an identity, and has it recorded.
-    pub fn refuse(&self, ask: &RequestContext, kind: &'static str, why: String) -> RpcError {
+    pub fn deny(&self, ctx: &RequestContext, kind: &'static str, reason: String) -> RpcError {
         let refused = &self.metrics.auth_failures_total;
         refused.with_label_values(&[kind]).inc();
-        self.refusals
-            .record(&self.node, ask.principal(), ask.rpc, why.clone());
-        RpcError::new(Code::PermissionDenied, why)
+        self.failures
+            .record(&self.node, ctx.principal(), ctx.rpc, reason.clone());
+        RpcError::new(Code::PermissionDenied, reason)
     }
 
     /// Refuses what is another organization's, and answers `absent`, as if it were not there: nobody learns what others
     /// have. The record says what was asked for.
     pub fn deny_as_not_found(
         &self,
-        ask: &RequestContext,
+        ctx: &RequestContext,
         what: &str,
         absent: impl Into<RpcError>,
     ) -> RpcError {
-        self.refuse(ask, "organization", format!("this identity may not see {what}"));
+        self.deny(ctx, "organization", format!("this identity may not see {what}"));
         absent.into()
     }
 
     /// Makes sure that the caller speaks for a session that was read.
-    pub fn speaks_for(
+    pub fn check_may_act_on(
         &self,
-        ask: &RequestContext,
+        ctx: &RequestContext,
         id: &SessionId,
         session: &Session,
     ) -> Result<(), RpcError> {
-        let by = ask.principal();
+        let by = ctx.principal();
         if by.speaks_for(&session.organization, &session.agent) {
             return Ok(());
         }
         if !by.reaches(&session.organization) {
-            return Err(self.deny_as_not_found(ask, &format!("session/{id}"), Refusal::SessionNotFound));
+            return Err(self.deny_as_not_found(ctx, &format!("session/{id}"), Refusal::SessionNotFound));
         }
-        let why = format!("this identity may not act on session/{id}");
-        Err(self.refuse(ask, "session", why))
+        let reason = format!("this identity may not act on session/{id}");
+        Err(self.deny(ctx, "session", reason))
     }
 }

@@ -38,12 +38,12 @@ pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
         | Identity::Sidecar {
             organization: own, ..
         } => agents && inside(own),
-        Identity::Person {
+        Identity::User {
             organization: Some(own),
             role,
             ..
         } => organization.contains(role) && inside(own),
-        Identity::Person {
+        Identity::User {
             organization: None,
             role,
             ..
@@ -53,12 +53,12 @@ pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
 }
 
 /// Says in words who may, to somebody who may not.
-pub fn who_may(rpc: Rpc) -> String {
+pub fn describe_allowed(rpc: Rpc) -> String {
     let row = row(rpc);
     let roles = |roles: &[Role]| {
         roles
             .iter()
-            .map(|role| role.word())
+            .map(|role| role.as_str())
             .collect::<Vec<_>>()
             .join(", ")
     };
@@ -115,7 +115,7 @@ const APPROVE: AllowedRoles = AllowedRoles {
     cluster: &[Approver],
     ..NOBODY
 };
-const LOOK: AllowedRoles = AllowedRoles {
+const READ: AllowedRoles = AllowedRoles {
     organization: &[Operator, Approver, Auditor, Admin],
     cluster: &[Operator, Approver, Auditor, Admin],
     ..NOBODY
@@ -130,7 +130,7 @@ const CLUSTER_AUDIT: AllowedRoles = AllowedRoles {
     cluster: &[Auditor, Admin],
     ..NOBODY
 };
-const CLUSTER_LOOK: AllowedRoles = AllowedRoles {
+const CLUSTER_READ: AllowedRoles = AllowedRoles {
     cluster: &[Operator, Auditor, Admin],
     ..NOBODY
 };
@@ -168,7 +168,7 @@ macro_rules! read {
 wire::rpcs!(read);
 
 /// Where a halt reaches.
-pub fn of_scope(scope: &Scope) -> Target<'_> {
+pub fn scope_target(scope: &Scope) -> Target<'_> {
     match scope {
         Scope::Global => Target::Cluster,
         scope => within(scope.organization()),
@@ -176,12 +176,12 @@ pub fn of_scope(scope: &Scope) -> Target<'_> {
 }
 
 /// Whose an account is.
-pub fn of_account(account: &AccountId) -> Target<'_> {
+pub fn account_target(account: &AccountId) -> Target<'_> {
     within(account.organization())
 }
 
 /// Whose agents a key speaks for.
-pub fn of_holder(holder: &Principal) -> Target<'_> {
+pub fn holder_target(holder: &Principal) -> Target<'_> {
     holder
         .organization
         .as_ref()
@@ -189,12 +189,12 @@ pub fn of_holder(holder: &Principal) -> Target<'_> {
 }
 
 /// Whose a guard is to change.
-pub fn of_guard_change(scope: &GuardScope) -> Target<'_> {
+pub fn guard_write_target(scope: &GuardScope) -> Target<'_> {
     scope.organization().map_or(Target::Cluster, Target::Organization)
 }
 
 /// Whose a guard is to look at: the default one is in force for everyone.
-pub fn of_guard(scope: &GuardScope) -> Target<'_> {
+pub fn guard_read_target(scope: &GuardScope) -> Target<'_> {
     within(scope.organization())
 }
 
@@ -282,7 +282,7 @@ mod tests {
             let [_, inside, everywhere] = row.unwrap_or_else(|| panic!("SPEC 3 does not name {rpc:?}"));
             for caller in CALLERS {
                 let identity =
-                    Identity::of_uris("haltgate", [&*format!("spiffe://haltgate/{caller}")].into_iter());
+                    Identity::from_uris("haltgate", [&*format!("spiffe://haltgate/{caller}")].into_iter());
                 let (reach, role) = caller.split_once('/').unwrap();
                 let role = role.split('/').nth_back(1).unwrap_or("node");
                 let may = match reach {
@@ -329,7 +329,7 @@ mod tests {
             };
             for caller in CALLERS {
                 let identity =
-                    Identity::of_uris("x", [&*format!("spiffe://x/{caller}")].into_iter()).unwrap();
+                    Identity::from_uris("x", [&*format!("spiffe://x/{caller}")].into_iter()).unwrap();
                 assert_eq!(
                     verb.is_for(caller),
                     permits(&identity, rpc, Target::InState),
@@ -343,7 +343,7 @@ mod tests {
     fn every_role_is_one_of_the_callers() {
         for role in Role::ALL {
             assert!(
-                CALLERS.iter().any(|caller| caller.contains(role.word())),
+                CALLERS.iter().any(|caller| caller.contains(role.as_str())),
                 "{role:?}"
             );
         }

@@ -12,7 +12,7 @@ use rustls_pki_types::CertificateDer;
 use store::Bug;
 
 use crate::identity::caller::{Caller, PresentedCredential};
-use crate::tls::{Tls, wall_seconds};
+use crate::tls::{Tls, unix_now};
 
 /// What callers are judged by, besides their handshake.
 pub struct RevocationChecker {
@@ -48,20 +48,20 @@ impl RevocationChecker {
     /// # Errors
     /// Why it does not count, for whoever holds it.
     pub fn check(&self, caller: &Caller) -> Result<(), String> {
-        match &caller.shown {
-            PresentedCredential::Nothing | PresentedCredential::Provider => {}
+        match &caller.credential {
+            PresentedCredential::Absent | PresentedCredential::Oidc => {}
             PresentedCredential::Certificate {
                 not_after,
                 chain,
                 verified_at,
             } => self.vouched(*not_after, chain, verified_at)?,
-            PresentedCredential::Key(id) => {
-                let why = "this key was revoked, or its time is over: `haltgate api-key issue` makes another";
-                self.holds(id, why)?;
+            PresentedCredential::ApiKey(id) => {
+                let reason = "this key was revoked, or its time is over: `haltgate api-key issue` makes another";
+                self.holds(id, reason)?;
             }
             PresentedCredential::Console(id, _) => {
                 self.holds(id, "this browser session has ended: sign in again")?;
-                if self.tls.lists(&caller.revocation_keys) {
+                if self.tls.crl_contains(&caller.revocation_keys) {
                     return Err("the certificate that opened this browser session was revoked".to_owned());
                 }
             }
@@ -79,7 +79,7 @@ impl RevocationChecker {
         chain: &[CertificateDer<'static>],
         verified_at: &AtomicU64,
     ) -> Result<(), String> {
-        if not_after < wall_seconds() && !Bug::StreamNotAskedAgain.is_planted() {
+        if not_after < unix_now() && !Bug::StreamNotAskedAgain.is_planted() {
             return Err("the certificate of this connection has expired: connect again".to_owned());
         }
         let generation = self.tls.generation();
@@ -102,13 +102,13 @@ impl RevocationChecker {
     }
 
     /// When this node's own certificate ends, seconds since the epoch.
-    pub fn own_end(&self) -> i64 {
+    pub fn own_not_after(&self) -> i64 {
         self.tls.not_after()
     }
 
     /// By what a node can be revoked, as far as this one has seen its certificate.
-    pub fn marks_of(&self, node: &str) -> Vec<String> {
-        self.tls.marks_of(node)
+    pub fn node_revocation_keys(&self, node: &str) -> Vec<String> {
+        self.tls.node_revocation_keys(node)
     }
 
     /// The marks as this node has applied them. Where they cannot be read, nobody counts.
@@ -119,7 +119,7 @@ impl RevocationChecker {
             let read = self.node.reader().at(|view| query::revoked_marks(view));
             let marks = read.map_err(|error| error.to_string())?;
             let marks = Arc::new(marks.map_err(|fault| fault.to_string())?);
-            self.tls.revoke(&marks);
+            self.tls.set_revoked(&marks);
             *known = Revoked {
                 as_of: Some(epoch),
                 marks,

@@ -39,7 +39,7 @@ fn the_smallest_file_has_every_default() {
     assert_eq!(config.default_guard().unwrap(), machine::Guard::default());
     assert_eq!(config.member().client, "0.0.0.0:9000");
     assert_eq!(config.members().len(), 1);
-    assert!(!config.founds());
+    assert!(!config.is_bootstrap_node());
 }
 
 #[test]
@@ -278,10 +278,10 @@ fn the_listed_node_with_the_lowest_id_founds() {
         )
     };
     let second = read(&text(2), &[]).unwrap();
-    assert!(second.founds());
+    assert!(second.is_bootstrap_node());
     assert_eq!(second.member().client, "b:2");
     let third = read(&text(3), &[]).unwrap();
-    assert!(!third.founds());
+    assert!(!third.is_bootstrap_node());
     let members: Vec<_> = third
         .members()
         .into_iter()

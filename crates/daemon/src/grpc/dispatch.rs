@@ -26,22 +26,22 @@ struct GrpcService(Arc<ServerState>);
 impl GrpcService {
     fn admit<M>(&self, request: Request<M>, rpc: Rpc) -> Result<(RequestContext, M), Status> {
         let limits = &self.0.config.limits;
-        let within = deadline(request.metadata(), limits.deadline_ms, limits.deadline_max_ms);
+        let timeout = deadline(request.metadata(), limits.deadline_ms, limits.deadline_max_ms);
         let caller = request.extensions().get::<Arc<Caller>>();
-        let ask = self.0.admit(caller, rpc, within);
-        match ask.and_then(|ask| ask.signed(request.metadata())) {
-            Ok(ask) => Ok((ask, request.into_inner())),
+        let ctx = self.0.admit(caller, rpc, timeout);
+        match ctx.and_then(|ctx| ctx.with_signature(request.metadata())) {
+            Ok(ctx) => Ok((ctx, request.into_inner())),
             Err(failure) => Err(self.0.status(failure)),
         }
     }
 
     /// What an answer takes until all of it is read: its call's place, or so many of the streams'.
-    fn place(&self, ask: &RequestContext, streams: usize) -> Result<Option<Arc<Permit>>, RpcError> {
+    fn place(&self, ctx: &RequestContext, streams: usize) -> Result<Option<Arc<Permit>>, RpcError> {
         if streams == 0 {
-            return Ok(ask.place.clone());
+            return Ok(ctx.permit.clone());
         }
         let admission = &self.0.admission;
-        let place = admission.place(&admission.streams, &ask.caller, streams)?;
+        let place = admission.acquire(&admission.streams, &ctx.caller, streams)?;
         Ok(Some(Arc::new(place)))
     }
 }
@@ -55,10 +55,10 @@ macro_rules! entries {
         })*
 
         /// Adds all services.
-        pub fn add_all(routes: &mut RoutesBuilder, door: &Arc<ServerState>) {
-            let largest = door.config.limits.message_bytes;
+        pub fn add_all(routes: &mut RoutesBuilder, state: &Arc<ServerState>) {
+            let largest = state.config.limits.message_bytes;
             $(routes.add_service(
-                wire::rpc::$package::$module::$server::new(GrpcService(Arc::clone(door))).max_decoding_message_size(largest),
+                wire::rpc::$package::$module::$server::new(GrpcService(Arc::clone(state))).max_decoding_message_size(largest),
             );)*
         }
     };
@@ -87,11 +87,11 @@ macro_rules! entry {
             Self: 'f,
         {
             Box::pin(async move {
-                let (ask, message) = self.admit(request, Rpc::$rpc)?;
+                let (ctx, message) = self.admit(request, Rpc::$rpc)?;
                 let place = self
-                    .place(&ask, $streams)
+                    .place(&ctx, $streams)
                     .map_err(|failure| self.0.status(failure))?;
-                let answer = service::$file::$function(&self.0, &ask, message).await;
+                let answer = service::$file::$function(&self.0, &ctx, message).await;
                 let mut answer = Response::new(answer.map_err(|failure| self.0.status(failure))?);
                 // Until all of it is read.
                 answer.extensions_mut().insert(place);
@@ -105,11 +105,11 @@ wire::rpcs!(entries);
 
 /// The client's deadline where it names one, a little earlier so that the answer still arrives; else the server's.
 fn deadline(metadata: &MetadataMap, default_ms: u64, most_ms: u64) -> Duration {
-    let most = Duration::from_millis(most_ms);
+    let max = Duration::from_millis(most_ms);
     match grpc_timeout(metadata.as_ref()) {
         Some(named) => {
             let margin = (named / 10).min(Duration::from_millis(10));
-            named.saturating_sub(margin).min(most)
+            named.saturating_sub(margin).min(max)
         }
         None => Duration::from_millis(default_ms),
     }

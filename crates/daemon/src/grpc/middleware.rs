@@ -43,7 +43,7 @@ const TRACED_MAX: u32 = 100;
 
 /// Puts `Outer` around the services of the clients' port.
 #[derive(Debug, Clone)]
-pub struct OuterLayer {
+pub struct GrpcLayer {
     metrics: Metrics,
     /// Where requests are traced: how many of each identity.
     traces: Option<Arc<RateLimiter<QuotaKey>>>,
@@ -55,7 +55,7 @@ pub struct OuterLayer {
     pace: Arc<AdminRateLimiter>,
 }
 
-impl OuterLayer {
+impl GrpcLayer {
     pub fn new(metrics: Metrics, pace: Arc<AdminRateLimiter>, traces: bool) -> Self {
         Self {
             metrics,
@@ -68,7 +68,7 @@ impl OuterLayer {
     }
 }
 
-impl<S> Layer<S> for OuterLayer {
+impl<S> Layer<S> for GrpcLayer {
     type Service = GrpcMiddleware<S>;
 
     fn layer(&self, inner: S) -> GrpcMiddleware<S> {
@@ -82,7 +82,7 @@ impl<S> Layer<S> for OuterLayer {
 #[derive(Debug, Clone)]
 pub struct GrpcMiddleware<S> {
     inner: S,
-    around: OuterLayer,
+    around: GrpcLayer,
 }
 
 impl<S> Service<Request<Body>> for GrpcMiddleware<S>
@@ -100,7 +100,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let OuterLayer {
+        let GrpcLayer {
             metrics,
             traces,
             incoming,
@@ -110,7 +110,7 @@ where
         } = self.around.clone();
         let path = request.uri().path().to_owned();
         let caller = request.extensions().get::<Arc<Caller>>().cloned();
-        let who = caller.as_ref().map(|caller| caller.who.clone());
+        let who = caller.as_ref().map(|caller| caller.quota_key.clone());
         let request = match caller {
             Some(caller) => request.map(|body| counted(body, &path, &caller, incoming, pace, &metrics)),
             None => request,
@@ -120,7 +120,7 @@ where
         let may_be_traced = |traces: Arc<RateLimiter<QuotaKey>>| traces.take(who.clone()?, begun).ok();
         let span = traces
             .and_then(may_be_traced)
-            .map(|()| otlp::request(named(&path), request.headers()));
+            .map(|()| otlp::start_span(named(&path), request.headers()));
         let answering = self.inner.call(request);
         let answering = match &span {
             Some(span) => Either::Left(answering.with_context(span.clone())),
@@ -153,11 +153,11 @@ where
             let grpc = Status::from_header_map(response.headers()).map_or(Grpc::Ok, |status| status.code());
             metrics.rpc_total.with_label_values(&[rpc, word(grpc)]).inc();
             if let Some(span) = span {
-                otlp::answered(&span, grpc);
+                otlp::end_span(&span, grpc);
             }
             let Some(who) = who else { return Ok(response) };
             if is_callers_own(grpc) {
-                let turn = errors.turn(who.clone(), Instant::now());
+                let turn = errors.reserve(who.clone(), Instant::now());
                 // It still comes in the time that a caller grants, who may hold silence against the node.
                 tokio::time::sleep(turn.min(granted.saturating_sub(begun.elapsed()) / 2)).await;
             }
@@ -181,17 +181,17 @@ fn counted(
     let rpc = Rpc::at(path);
     // A stream of questions may pause as long as it likes between two of them.
     let whole = rpc != Some(Rpc::PreExecStream);
-    let mut body = LimitedRequestBody::new(body, room, caller.who.clone(), whole);
-    if let Ok(Identity::Person {
+    let mut body = LimitedRequestBody::new(body, room, caller.quota_key.clone(), whole);
+    if let Ok(Identity::User {
         organization: Some(of),
         ..
     }) = &caller.identity
         && rpc.is_some()
     {
-        let (person, of) = (caller.who.name(), of.clone());
+        let (person, of) = (caller.quota_key.name(), of.clone());
         let refused = metrics.rate_limited_total.clone();
         body.check_length(move |bytes| {
-            let heard = pace.message(&person, &of, bytes, Instant::now());
+            let heard = pace.check_message(&person, &of, bytes, Instant::now());
             heard.inspect_err(|_| refused.with_label_values(&["bytes"]).inc())
         });
     }

@@ -14,11 +14,11 @@ use crate::identity::caller::Caller;
 use crate::state::ServerState;
 
 /// Messages that wait for a slow reader.
-pub const WAITING: usize = 64;
+pub const SEND_BUFFER_MAX: usize = 64;
 /// How often a stream makes sure that it is still told, and may be.
-pub const LOOK: Duration = Duration::from_secs(1);
+pub const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often whoever follows looks for himself, should he have missed something.
-pub const LOOK_AGAIN: Duration = Duration::from_secs(10);
+pub const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One stream's view of what happens.
 pub struct Subscription {
@@ -31,42 +31,42 @@ pub struct Subscription {
 
 /// Whether a stream may go on.
 pub struct StreamLiveness {
-    door: Arc<ServerState>,
+    state: Arc<ServerState>,
     caller: Arc<Caller>,
     /// Since when no leader is known here: what is stopped meanwhile nobody hears of.
     cut_off: Option<Instant>,
 }
 
 impl StreamLiveness {
-    pub fn new(door: &Arc<ServerState>, caller: &Arc<Caller>) -> Self {
+    pub fn new(state: &Arc<ServerState>, caller: &Arc<Caller>) -> Self {
         Self {
-            door: Arc::clone(door),
+            state: Arc::clone(state),
             caller: Arc::clone(caller),
             cut_off: None,
         }
     }
 
     /// Refuses to go on where this node hears nothing, or the caller no longer counts.
-    pub fn holds(&mut self) -> Result<(), Status> {
-        if self.door.node.status().leader.is_some() {
+    pub fn check(&mut self) -> Result<(), Status> {
+        if self.state.node.status().leader.is_some() {
             self.cut_off = None;
-        } else if self.cut_off.get_or_insert_with(Instant::now).elapsed() >= LOOK {
-            let why = "this node hears of no leader, nor of what is stopped meanwhile: follow another";
-            return Err(RpcError::new(Code::DaemonUnavailable, why).to_status());
+        } else if self.cut_off.get_or_insert_with(Instant::now).elapsed() >= LIVENESS_INTERVAL {
+            let reason = "this node hears of no leader, nor of what is stopped meanwhile: follow another";
+            return Err(RpcError::new(Code::DaemonUnavailable, reason).to_status());
         }
-        let counts = self.door.admission.authenticate(&self.caller);
-        counts.map_err(|failure| self.door.status(failure))?;
+        let counts = self.state.admission.authenticate(&self.caller);
+        counts.map_err(|failure| self.state.status(failure))?;
         Ok(())
     }
 }
 
 impl Subscription {
     /// From now on, for as long as the caller counts.
-    pub fn new(door: &Arc<ServerState>, ask: &RequestContext) -> Self {
+    pub fn new(state: &Arc<ServerState>, ctx: &RequestContext) -> Self {
         Self {
-            events: door.node.reader().followed(),
-            draining: door.draining.clone(),
-            leave: StreamLiveness::new(door, &ask.caller),
+            events: state.node.reader().followed(),
+            draining: state.draining.clone(),
+            leave: StreamLiveness::new(state, &ctx.caller),
             looked: Instant::now(),
         }
     }
@@ -76,8 +76,8 @@ impl Subscription {
     pub async fn next<T>(&mut self, to: &mpsc::Sender<T>) -> Result<Option<Arc<Vec<Event>>>, Status> {
         loop {
             let happened = self.happened(to).await?;
-            self.leave.holds()?;
-            if happened.is_some() || self.looked.elapsed() >= LOOK_AGAIN {
+            self.leave.check()?;
+            if happened.is_some() || self.looked.elapsed() >= RESYNC_INTERVAL {
                 self.looked = Instant::now();
                 return Ok(happened.flatten());
             }
@@ -95,7 +95,7 @@ impl Subscription {
                 Err(RecvError::Lagged(_)) => Ok(Some(None)),
                 Err(RecvError::Closed) => Err(stopping()),
             },
-            () = tokio::time::sleep(LOOK) => Ok(None),
+            () = tokio::time::sleep(LIVENESS_INTERVAL) => Ok(None),
             _ = self.draining.wait_for(|draining| *draining) => Err(stopping()),
             () = to.closed() => Err(Status::cancelled("the reader is gone")),
         }

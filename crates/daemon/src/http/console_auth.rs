@@ -35,27 +35,27 @@ const NOTE: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// A file of `[console.oidc]` cannot be used.
-pub fn routes(entrance: &Arc<HttpState>, cluster: RpcClient) -> Result<Router, ConfigError> {
+pub fn routes(http: &Arc<HttpState>, cluster: RpcClient) -> Result<Router, ConfigError> {
     let pages = console::router(cluster)
-        .layer(from_fn_with_state(Arc::clone(entrance), enter))
-        .merge(oidc::routes(entrance)?);
+        .layer(from_fn_with_state(Arc::clone(http), enter))
+        .merge(oidc::routes(http)?);
     Ok(pages.layer(from_fn(console::security_headers)))
 }
 
 /// Finds who is there, and says it to the page.
-async fn enter(State(entrance): State<Arc<HttpState>>, request: Request, next: Next) -> Response {
+async fn enter(State(http): State<Arc<HttpState>>, request: Request, next: Next) -> Response {
     if console::is_public(request.uri().path()) {
         return next.run(request).await;
     }
     let (mut parts, body) = request.into_parts();
-    let provider = entrance.door.config.console.provider();
-    match entrance.visitor(&parts).await {
+    let provider = http.state.config.console.provider();
+    match http.visitor(&parts).await {
         Ok((caller, visitor)) => {
             parts.extensions.insert(Arc::new(visitor));
-            let queue = entrance.queues.of_caller(&caller);
-            let request = entrance.counted(Request::from_parts(parts, body), caller);
+            let queue = http.queues.for_caller(&caller);
+            let request = http.limit_body(Request::from_parts(parts, body), caller);
             // Whoever stops agents does not wait behind their calls.
-            let answering = entrance.people.spawn(queue.run(next.run(request)));
+            let answering = http.user_runtime.spawn(queue.run(next.run(request)));
             answering.await.unwrap_or_else(|_panicked| {
                 console::strangers(
                     &RpcError::new(Code::Internal, "the page could not be made"),
@@ -72,7 +72,7 @@ async fn enter(State(entrance): State<Arc<HttpState>>, request: Request, next: N
 impl HttpState {
     async fn visitor(&self, request: &Parts) -> Result<(Arc<Caller>, AuthenticatedUser), RpcError> {
         let connection = request.extensions.get::<Arc<Caller>>().cloned();
-        let connection = connection.ok_or_else(|| self.stranger("a request of no connection"))?;
+        let connection = connection.ok_or_else(|| self.unauthenticated("a request of no connection"))?;
         let cookie = console::cookie(&request.headers);
         let link = console::link(&request.uri);
         let caller = match link.or(cookie).and_then(ConsoleToken::parse) {
@@ -80,16 +80,16 @@ impl HttpState {
             None => None,
         };
         if link.is_some() && caller.is_none() {
-            return Err(self.stranger("this link was used, or its minute is over"));
+            return Err(self.unauthenticated("this link was used, or its minute is over"));
         }
         let login = match &caller {
             Some(_) => Login::Browser,
             None => Login::Certificate,
         };
         let caller = caller.unwrap_or(connection);
-        let identity = self.door.admission.authenticate(&caller)?;
-        let Identity::Person { .. } = identity else {
-            return Err(self.stranger("the console is for people: agents and nodes have no business here"));
+        let identity = self.state.admission.authenticate(&caller)?;
+        let Identity::User { .. } = identity else {
+            return Err(self.unauthenticated("the console is for people: agents and nodes have no business here"));
         };
         if login == Login::Browser && link.is_none() && is_by_hand(request) {
             self.note_use(&caller);
@@ -120,16 +120,16 @@ impl HttpState {
         if console.is_link != is_link {
             return Ok(None);
         }
-        let identity = Identity::of_person(&holder.name).map_err(|why| self.stranger(&why.to_string()))?;
+        let identity = Identity::parse_user(&holder.name).map_err(|reason| self.unauthenticated(&reason.to_string()))?;
         let certificate = connection.identity.as_ref().ok();
         if certificate.is_some_and(|shown| shown.to_string() != holder.name) {
-            let why = "the certificate and the browser's session name different people: close the browser, and show one of them";
-            return Err(self.stranger(why));
+            let reason = "the certificate and the browser's session name different people: close the browser, and show one of them";
+            return Err(self.unauthenticated(reason));
         }
         Ok(Some(Arc::new(Caller {
             address: connection.address,
-            who: quota_key::of(&identity),
-            shown: PresentedCredential::Console(pass.id().clone(), Box::new(browser_key(pass.secret()))),
+            quota_key: quota_key::for_identity(&identity),
+            credential: PresentedCredential::Console(pass.id().clone(), Box::new(browser_key(pass.secret()))),
             revocation_keys: console.marks.into_iter().chain([holder.name]).collect(),
             identity: Ok(identity),
         })))
@@ -137,11 +137,11 @@ impl HttpState {
 
     /// By this node's clock: the log's time stands while nothing is written.
     fn signed_in_ago(&self, caller: &Caller) -> Duration {
-        let PresentedCredential::Console(id, _) = &caller.shown else {
+        let PresentedCredential::Console(id, _) = &caller.credential else {
             return Duration::ZERO;
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let row = self.door.node.reader().row::<Credential>(id).ok().flatten();
+        let row = self.state.node.reader().row::<Credential>(id).ok().flatten();
         row.map_or(Duration::MAX, |row| {
             now.saturating_sub(Duration::from_nanos(row.issued_at.nanos()))
         })
@@ -149,10 +149,10 @@ impl HttpState {
 
     /// A session lasts as long as somebody uses it. That is written down when a minute of it has gone.
     fn note_use(&self, caller: &Caller) {
-        let PresentedCredential::Console(id, _) = &caller.shown else {
+        let PresentedCredential::Console(id, _) = &caller.credential else {
             return;
         };
-        let row = self.door.node.reader().row::<Credential>(id).ok().flatten();
+        let row = self.state.node.reader().row::<Credential>(id).ok().flatten();
         let Some((ends, Some(console))) = row.map(|row| (row.expires_at, row.console)) else {
             return;
         };
@@ -162,19 +162,19 @@ impl HttpState {
         if ends >= console.until || now.plus(CONSOLE_IDLE).since(ends) < CONSOLE_NOTED {
             return;
         }
-        let (node, used) = (self.door.node.clone(), ConsoleUsed { id: id.clone() });
+        let (node, used) = (self.state.node.clone(), ConsoleUsed { id: id.clone() });
         tokio::spawn(async move {
             let noted = node
                 .propose(Command::ConsoleUsed(used), Priority::Call, NOTE)
                 .await;
-            if let Err(why) = noted {
-                tracing::debug!(%why, "the use of a browser session was not noted");
+            if let Err(reason) = noted {
+                tracing::debug!(%reason, "the use of a browser session was not noted");
             }
         });
     }
 
-    pub fn stranger(&self, why: &str) -> RpcError {
-        self.door.admission.unauthenticated("console", why.to_owned())
+    pub fn unauthenticated(&self, reason: &str) -> RpcError {
+        self.state.admission.unauthenticated("console", reason.to_owned())
     }
 }
 

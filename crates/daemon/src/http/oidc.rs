@@ -89,8 +89,8 @@ pub struct ClaimMapping {
 
 impl ClaimMapping {
     /// Says whether it makes people of those whom it fits, whatever their names.
-    pub fn names_people(&self) -> bool {
-        Identity::of_person(&self.of("name")).is_ok()
+    pub fn is_valid(&self) -> bool {
+        Identity::parse_user(&self.of("name")).is_ok()
     }
 
     fn of(&self, name: &str) -> String {
@@ -136,9 +136,9 @@ impl OidcSection {
         });
         let path =
             path.ok_or("the provider knows you, but nothing that it says of you makes you anybody here")?;
-        Identity::of_person(&path).map_err(|why| {
+        Identity::parse_user(&path).map_err(|reason| {
             format!(
-                "you would be \"{}\", and that is nobody here: {why}",
+                "you would be \"{}\", and that is nobody here: {reason}",
                 brief(&path)
             )
         })
@@ -146,7 +146,7 @@ impl OidcSection {
 
     /// Read each time, so that another one counts at once.
     fn secret(&self) -> Result<Option<String>, ConfigError> {
-        let wrong = |message: String| ConfigError::Wrong {
+        let wrong = |message: String| ConfigError::Invalid {
             key: "console.oidc.client_secret_file",
             message,
         };
@@ -166,7 +166,7 @@ impl OidcSection {
 /// One of them cannot be used.
 pub fn way(section: &OidcSection) -> Result<HttpClient, ConfigError> {
     section.secret()?;
-    HttpClient::new(section.ca.as_deref(), section.allow_private_addresses).map_err(|error| ConfigError::Wrong {
+    HttpClient::new(section.ca.as_deref(), section.allow_private_addresses).map_err(|error| ConfigError::Invalid {
         key: "console.oidc.ca",
         message: error.to_string(),
     })
@@ -176,14 +176,14 @@ pub fn way(section: &OidcSection) -> Result<HttpClient, ConfigError> {
 ///
 /// # Errors
 /// A file of `[console.oidc]` cannot be used.
-pub fn routes(entrance: &Arc<HttpState>) -> Result<Router, ConfigError> {
-    let Some(section) = &entrance.door.config.console.oidc else {
+pub fn routes(http: &Arc<HttpState>) -> Result<Router, ConfigError> {
+    let Some(section) = &http.state.config.console.oidc else {
         return Ok(Router::new());
     };
     // Another node of this process may have done it.
     let _same = id_token::BY_RING.install_default();
     let provider = Provider {
-        entrance: Arc::clone(entrance),
+        http: Arc::clone(http),
         section: section.clone(),
         way: way(section)?,
         asking: QuotaPool::new(ASKING_MAX),
@@ -197,9 +197,9 @@ pub fn routes(entrance: &Arc<HttpState>) -> Result<Router, ConfigError> {
 }
 
 async fn serve(State(provider): State<Arc<Provider>>, request: Request) -> Response {
-    let entrance = Arc::clone(&provider.entrance);
+    let http = Arc::clone(&provider.http);
     // A provider that is slow takes no thread, and no place, of agents.
-    let answering = entrance.people.spawn(async move {
+    let answering = http.user_runtime.spawn(async move {
         let (parts, _) = request.into_parts();
         provider.answer(&parts).await
     });
@@ -207,7 +207,7 @@ async fn serve(State(provider): State<Arc<Provider>>, request: Request) -> Respo
         .await
         .unwrap_or_else(|_panicked| Err(RpcError::new(Code::Internal, "the page could not be made")));
     answer.unwrap_or_else(|failure| {
-        let mut response = console::strangers(&failure, entrance.door.config.console.provider());
+        let mut response = console::strangers(&failure, http.state.config.console.provider());
         console::keep_sign_in(&mut response, None);
         response
     })
@@ -215,7 +215,7 @@ async fn serve(State(provider): State<Arc<Provider>>, request: Request) -> Respo
 
 /// Whoever signs people in, as this node reaches them.
 struct Provider {
-    entrance: Arc<HttpState>,
+    http: Arc<HttpState>,
     section: OidcSection,
     way: HttpClient,
     asking: Arc<QuotaPool>,
@@ -251,24 +251,24 @@ struct Token {
 
 impl Provider {
     async fn answer(&self, request: &Parts) -> Result<Response, RpcError> {
-        let door = &self.entrance.door;
-        let stranger = |why: String| self.entrance.stranger(&why);
+        let state = &self.http.state;
+        let stranger = |reason: String| self.http.unauthenticated(&reason);
         let connection = request.extensions.get::<Arc<Caller>>();
         let connection = connection.ok_or_else(|| stranger("a request of no connection".to_owned()))?;
-        let _place = door.admission.place(&self.asking, connection, 1)?;
+        let _place = state.admission.acquire(&self.asking, connection, 1)?;
         if request.uri.path() != CALLBACK {
             return self.begin().await.map_err(stranger);
         }
         let identity = self.end(request).await.map_err(stranger)?;
         let caller = Arc::new(Caller {
             address: connection.address,
-            who: quota_key::of(&identity),
-            shown: PresentedCredential::Provider,
+            quota_key: quota_key::for_identity(&identity),
+            credential: PresentedCredential::Oidc,
             revocation_keys: vec![identity.to_string()],
             identity: Ok(identity),
         });
-        let ask = door.admit(Some(&caller), Rpc::CredentialsOpenConsole, LINK)?;
-        let link = open_console(door, &ask, CredentialsOpenConsoleRequest::default()).await?;
+        let ask = state.admit(Some(&caller), Rpc::CredentialsOpenConsole, LINK)?;
+        let link = open_console(state, &ask, CredentialsOpenConsoleRequest::default()).await?;
         let mut response = console::go_on(&link.secret);
         console::keep_sign_in(&mut response, None);
         Ok(response)
@@ -277,7 +277,7 @@ impl Provider {
     /// Sends the browser to the provider.
     async fn begin(&self) -> Result<Response, String> {
         let (section, known) = (&self.section, self.known(KNOWN).await?);
-        let drawn = ConsoleToken::draw();
+        let drawn = ConsoleToken::generate();
         let challenge = Base64UrlUnpadded::encode_string(drawn.digest().as_bytes());
         let query = Serializer::new(String::new())
             .append_pair("response_type", "code")
@@ -315,8 +315,8 @@ impl Provider {
             return Err(self.stray(&format!("this does not come from {host}")));
         }
         let code = said("code").ok_or_else(|| {
-            let why = said("error").unwrap_or_else(|| "nothing".to_owned());
-            format!("{host} says {}", brief(&why))
+            let reason = said("error").unwrap_or_else(|| "nothing".to_owned());
+            format!("{host} says {}", brief(&reason))
         })?;
         let mut known = self.known(KNOWN).await?;
         let token = self.exchange(&known.places.token_endpoint, &code, &drawn).await?;
@@ -325,14 +325,14 @@ impl Provider {
             known = self.known(Duration::ZERO).await?;
         }
         let named = self.named(&token, &known.keys, &seen("nonce", &drawn));
-        named.inspect_err(|why| self.record(why))
+        named.inspect_err(|reason| self.record(reason))
     }
 
     /// Whom a token names that was given for this sign-in.
     fn named(&self, token: &str, keys: &JwkSet, nonce: &str) -> Result<Identity, String> {
         let section = &self.section;
         let claims = id_token::verified(token, keys, &section.issuer, &section.client_id);
-        let claims = claims.map_err(|why| format!("the provider's token does not count: {why}"))?;
+        let claims = claims.map_err(|reason| format!("the provider's token does not count: {reason}"))?;
         if claims.get("nonce").and_then(Value::as_str) != Some(nonce) {
             return Err("the provider's token is for another sign-in".to_owned());
         }
@@ -340,26 +340,26 @@ impl Provider {
     }
 
     /// Refuses what came back from no sign-in of ours, in words that have nothing of the stranger's in them.
-    fn stray(&self, why: &str) -> String {
+    fn stray(&self, reason: &str) -> String {
         let mut last = self
             .stranger_recorded
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         if last.is_none_or(|at| at.elapsed() >= STRANGERS_EVERY) {
             *last = Some(Instant::now());
-            self.record(why);
+            self.record(reason);
         }
-        why.to_owned()
+        reason.to_owned()
     }
 
     /// Has the audit log say who came back in vain.
-    fn record(&self, why: &str) {
+    fn record(&self, reason: &str) {
         let by = Principal::of_cluster(format!("oidc/{}", self.section.host()));
-        let admission = &self.entrance.door.admission;
+        let admission = &self.http.state.admission;
         let rpc = Rpc::CredentialsOpenConsole;
         admission
-            .refusals
-            .record(&admission.node, by, rpc, why.to_owned());
+            .failures
+            .record(&admission.node, by, rpc, reason.to_owned());
     }
 
     /// Gives the code back for the token that says who somebody is.
@@ -448,7 +448,7 @@ impl Provider {
 
     /// Where the provider sends browsers back to; it has to know the address.
     fn callback(&self) -> String {
-        let console = self.entrance.door.config.console_url().unwrap_or_default();
+        let console = self.http.state.config.console_url().unwrap_or_default();
         format!("{console}{CALLBACK}")
     }
 }

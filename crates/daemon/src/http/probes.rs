@@ -22,32 +22,32 @@ use crate::state::ServerState;
 use crate::state::emergency_stop;
 
 /// The routes of the HTTP port.
-pub fn router(door: Arc<ServerState>) -> Router {
+pub fn router(state: Arc<ServerState>) -> Router {
     Router::new()
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
-        .with_state(door)
+        .with_state(state)
 }
 
 /// The process lives as long as Raft does.
-async fn livez(State(door): State<Arc<ServerState>>) -> Response {
-    match door.node.status().stopped {
+async fn livez(State(state): State<Arc<ServerState>>) -> Response {
+    match state.node.status().stopped {
         None => (StatusCode::OK, "ok\n").into_response(),
-        Some(why) => (
+        Some(reason) => (
             StatusCode::SERVICE_UNAVAILABLE,
-            format!("Raft has ended: {why}\n"),
+            format!("Raft has ended: {reason}\n"),
         )
             .into_response(),
     }
 }
 
 /// It can decide, or says what is in the way, one line each.
-async fn readyz(State(door): State<Arc<ServerState>>) -> Response {
-    let mut obstacles = door.readiness_failures();
+async fn readyz(State(state): State<Arc<ServerState>>) -> Response {
+    let mut obstacles = state.readiness_failures();
     // What was pulled by hand is not looked for: it holds from this moment on.
-    if door.emergency.is_engaged() && obstacles.is_empty() {
-        obstacles.push(emergency_stop::ENGAGED.to_owned());
+    if state.emergency.is_engaged() && obstacles.is_empty() {
+        obstacles.push(emergency_stop::ENGAGED_MESSAGE.to_owned());
     }
     let status = match obstacles.is_empty() {
         true => {
@@ -57,7 +57,7 @@ async fn readyz(State(door): State<Arc<ServerState>>) -> Response {
         false => StatusCode::SERVICE_UNAVAILABLE,
     };
     // Until it is done, the members of before and of after decide together.
-    if door.node.status().membership_changing {
+    if state.node.status().membership_changing {
         obstacles.push("a change of members is under way".to_owned());
     }
     let mut lines = obstacles.join("\n");
@@ -65,9 +65,9 @@ async fn readyz(State(door): State<Arc<ServerState>>) -> Response {
     (status, lines).into_response()
 }
 
-async fn metrics(State(door): State<Arc<ServerState>>) -> Response {
-    crate::tasks::metrics_collector::now(&door);
-    match door.metrics.text() {
+async fn metrics(State(state): State<Arc<ServerState>>) -> Response {
+    crate::tasks::metrics_collector::refresh_gauges(&state);
+    match state.metrics.text() {
         Ok(text) => ([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
     }
@@ -88,7 +88,7 @@ pub struct LimitedListener {
 }
 
 impl LimitedListener {
-    pub fn of(listener: TcpListener) -> Self {
+    pub fn new(listener: TcpListener) -> Self {
         Self {
             listener,
             places: QuotaPool::new(CONNECTIONS_MAX),
@@ -104,7 +104,7 @@ impl axum::serve::Listener for LimitedListener {
         loop {
             let (stream, address) = axum::serve::Listener::accept(&mut self.listener).await;
             // Without a place it is closed: whoever came first and says nothing is gone a second later.
-            let Some(place) = self.places.take(&quota_key::at(address.ip()), 1) else {
+            let Some(place) = self.places.take(&quota_key::for_address(address.ip()), 1) else {
                 continue;
             };
             let brief = DeadlineStream {

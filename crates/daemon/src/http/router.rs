@@ -39,12 +39,12 @@ const LOOK: Duration = Duration::from_secs(2);
 
 /// What the port needs besides the RPCs.
 pub struct HttpState {
-    pub door: Arc<ServerState>,
+    pub state: Arc<ServerState>,
     /// Room for bodies that are not whole.
     incoming: Arc<QuotaPool>,
     unknown: RateLimiter<Arc<str>>,
     /// Where people are served: agents' calls have threads of their own.
-    pub people: Handle,
+    pub user_runtime: Handle,
     /// Of the console's pages there.
     pub queues: FairQueues,
 }
@@ -53,26 +53,26 @@ pub struct HttpState {
 ///
 /// # Errors
 /// A file of `[console.oidc]` cannot be used.
-pub fn routes(door: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigError> {
-    let entrance = Arc::new(HttpState {
-        door: Arc::clone(door),
+pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigError> {
+    let http = Arc::new(HttpState {
+        state: Arc::clone(state),
         incoming: QuotaPool::new(INCOMING_BYTES_MAX),
         unknown: RateLimiter::new(UNKNOWN_MAX),
-        people: Handle::current(),
+        user_runtime: Handle::current(),
         queues: FairQueues::new(),
     });
-    let counts = Arc::new(door.metrics.clone());
-    let cluster = RpcClient::new(rpcs, door.config.limits.pre_exec_bytes, counts);
-    let of_people = match door.config.console.enabled {
-        true => console_auth::routes(&entrance, cluster.clone())?,
+    let counts = Arc::new(state.metrics.clone());
+    let cluster = RpcClient::new(rpcs, state.config.limits.pre_exec_bytes, counts);
+    let of_people = match state.config.console.enabled {
+        true => console_auth::routes(&http, cluster.clone())?,
         false => Router::new(),
     };
-    let of_slack = slack::routes(&entrance, cluster.clone());
+    let of_slack = slack::routes(&http, cluster.clone());
     let of_agents = gateway::router(cluster)
-        .layer(from_fn_with_state(entrance, enter))
+        .layer(from_fn_with_state(http, enter))
         .layer(from_fn(gateway::fail_closed));
     let all = of_agents.merge(of_people).merge(of_slack);
-    Ok(all.layer(from_fn_with_state(door.metrics.clone(), measured)))
+    Ok(all.layer(from_fn_with_state(state.metrics.clone(), measured)))
 }
 
 /// Counts a request under the path that it matched: what somebody makes up is no label.
@@ -91,25 +91,25 @@ async fn measured(State(metrics): State<Metrics>, request: Request, next: Next) 
 }
 
 /// Finds who calls, and counts the body as it comes.
-async fn enter(State(entrance): State<Arc<HttpState>>, request: Request, next: Next) -> Response {
+async fn enter(State(http): State<Arc<HttpState>>, request: Request, next: Next) -> Response {
     let connection = request.extensions().get::<Arc<Caller>>().cloned();
     let found = match (connection, shown(request.headers())) {
         (None, _) => {
             return Problem(RpcError::new(Code::Internal, "a request of no connection")).into_response();
         }
         (Some(connection), None) => Ok(connection),
-        (Some(connection), Some(key)) => entrance.holder(&connection, key).await,
+        (Some(connection), Some(key)) => http.holder(&connection, key).await,
     };
     let caller = match found {
         Ok(caller) => caller,
         Err(failure) => return Problem(failure).into_response(),
     };
     if !gateway::is_public(request.uri().path())
-        && let Err(failure) = entrance.door.admission.authenticate(&caller)
+        && let Err(failure) = http.state.admission.authenticate(&caller)
     {
         return Problem(failure).into_response();
     }
-    let request = entrance.counted(request, caller);
+    let request = http.limit_body(request, caller);
     next.run(request).await
 }
 
@@ -129,15 +129,15 @@ fn shown(headers: &HeaderMap) -> Option<&str> {
 
 impl HttpState {
     /// A request as its caller's: its body takes of that caller's share as it comes.
-    pub fn counted(&self, mut request: Request, caller: Arc<Caller>) -> Request {
-        let (room, who) = (Arc::clone(&self.incoming), caller.who.clone());
+    pub fn limit_body(&self, mut request: Request, caller: Arc<Caller>) -> Request {
+        let (room, who) = (Arc::clone(&self.incoming), caller.quota_key.clone());
         request.extensions_mut().insert(caller);
         request.map(|body| axum::body::Body::new(LimitedRequestBody::new(Body::new(body), room, who, true)))
     }
 
     /// Whoever holds the key that was shown. The digest of a secret is compared, so that the time it takes tells nothing of it.
     async fn holder(&self, connection: &Arc<Caller>, key: &str) -> Result<Arc<Caller>, RpcError> {
-        let nobody = |why: &str| self.door.admission.unauthenticated("key", why.to_owned());
+        let nobody = |reason: &str| self.state.admission.unauthenticated("key", reason.to_owned());
         let key = ApiKey::parse(key)
             .ok_or_else(|| nobody("this is no key: one begins with hg_ and has 69 letters"))?;
         let credential = self.credential(connection, &key.id).await?;
@@ -146,7 +146,7 @@ impl HttpState {
         let credential = credential.ok_or_else(|| {
             nobody("this key is not known: it was revoked, its time is over, or it was not copied whole")
         })?;
-        let identity = Identity::of_holder(&credential.holder).map_err(|why| nobody(&why.to_string()))?;
+        let identity = Identity::from_holder(&credential.holder).map_err(|reason| nobody(&reason.to_string()))?;
         if connection
             .identity
             .as_ref()
@@ -158,8 +158,8 @@ impl HttpState {
         }
         Ok(Arc::new(Caller {
             address: connection.address,
-            who: quota_key::of(&identity),
-            shown: PresentedCredential::Key(key.id),
+            quota_key: quota_key::for_identity(&identity),
+            credential: PresentedCredential::ApiKey(key.id),
             revocation_keys: vec![credential.holder.name],
             identity: Ok(identity),
         }))
@@ -172,18 +172,18 @@ impl HttpState {
         id: &CredentialId,
     ) -> Result<Option<Credential>, RpcError> {
         let read = |view: &StateView<'_>| query::credential(view, id);
-        if let Some(here) = self.door.read_local(read)? {
+        if let Some(here) = self.state.read_local(read)? {
             return Ok(Some(here));
         }
-        if let Err(wait) = self.unknown.take(connection.who.name(), Instant::now()) {
+        if let Err(wait) = self.unknown.take(connection.quota_key.name(), Instant::now()) {
             let wait_ms = u64::try_from(wait.as_millis())
                 .unwrap_or(u64::MAX)
                 .saturating_add(1);
-            let why = "too many keys from this network that nobody knows";
-            return Err(RpcError::new(Code::RateLimited, why).retry_after_ms(wait_ms));
+            let reason = "too many keys from this network that nobody knows";
+            return Err(RpcError::new(Code::RateLimited, reason).retry_after_ms(wait_ms));
         }
-        let read = self.door.node.read(LOOK, read).await;
-        read.map_err(|why| self.door.unavailable(&why))?
+        let read = self.state.node.read(LOOK, read).await;
+        read.map_err(|reason| self.state.unavailable(&reason))?
             .map_err(|fault| RpcError::new(Code::DaemonUnavailable, fault.to_string()))
     }
 }

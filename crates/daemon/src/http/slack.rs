@@ -19,7 +19,7 @@ use crate::http::router::HttpState;
 use crate::identity::Identity;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::quota_key;
-use crate::tls::{check_owner_only, wall_seconds};
+use crate::tls::{check_owner_only, unix_now};
 
 /// What Slack posts about one press has some KiB.
 const PRESS_BYTES_MAX: usize = 64 * 1024;
@@ -31,9 +31,9 @@ type Buttons = (Arc<HttpState>, RpcClient);
 /// # Errors
 /// What it has wrong.
 pub fn check(channel: &ChannelConfig) -> Result<(), ConfigError> {
-    let wrong = |why: String| ConfigError::Wrong {
+    let wrong = |reason: String| ConfigError::Invalid {
         key: "channel",
-        message: format!("{}: {why}", channel.name),
+        message: format!("{}: {reason}", channel.name),
     };
     channel.check_files().map_err(wrong)?;
     if let Transport::Slack(slack) = &channel.to
@@ -42,29 +42,29 @@ pub fn check(channel: &ChannelConfig) -> Result<(), ConfigError> {
         // Whoever reads it decides in the name of any of these people.
         check_owner_only(&decide.signing_secret).map_err(|error| wrong(error.to_string()))?;
         for person in decide.users.values() {
-            Identity::of_person(person).map_err(|why| wrong(format!("users: {person}: {why}")))?;
+            Identity::parse_user(person).map_err(|reason| wrong(format!("users: {person}: {reason}")))?;
         }
     }
     Ok(())
 }
 
 /// The path that a Slack app posts to, where one may decide.
-pub fn routes(entrance: &Arc<HttpState>, cluster: RpcClient) -> Router {
+pub fn routes(http: &Arc<HttpState>, cluster: RpcClient) -> Router {
     let decides = |channel: &Arc<Channel>| channel.slack().is_some_and(|slack| slack.decide.is_some());
-    match entrance.door.channels.iter().any(decides) {
+    match http.state.channels.iter().any(decides) {
         true => Router::new()
             .route("/slack", post(press))
-            .with_state((Arc::clone(entrance), cluster)),
+            .with_state((Arc::clone(http), cluster)),
         false => Router::new(),
     }
 }
 
 /// Slack waits three seconds for an answer: what comes of it is said in the message.
-async fn press(State((entrance, cluster)): State<Buttons>, request: Request) -> Response {
+async fn press(State((http, cluster)): State<Buttons>, request: Request) -> Response {
     let Some(connection) = request.extensions().get::<Arc<Caller>>().cloned() else {
         return Problem(RpcError::new(Code::Internal, "a request of no connection")).into_response();
     };
-    let (parts, body) = entrance.counted(request, Arc::clone(&connection)).into_parts();
+    let (parts, body) = http.limit_body(request, Arc::clone(&connection)).into_parts();
     let body = to_bytes(body, PRESS_BYTES_MAX).await.unwrap_or_default();
     let said = |name| {
         parts
@@ -74,16 +74,16 @@ async fn press(State((entrance, cluster)): State<Buttons>, request: Request) -> 
             .unwrap_or_default()
     };
     let (at, signature) = (said("x-slack-request-timestamp"), said("x-slack-signature"));
-    let now = u64::try_from(wall_seconds()).unwrap_or(0);
+    let now = u64::try_from(unix_now()).unwrap_or(0);
     let of_channel = |channel: &Arc<Channel>| {
         let pressed = channel.slack()?.pressed(at, signature, &body, now)?;
         Some((Arc::clone(channel), pressed))
     };
-    let Some((channel, pressed)) = entrance.door.channels.iter().find_map(of_channel) else {
-        let why = "no channel's signing secret vouches for this, or it is older than five minutes";
-        return Problem(entrance.door.admission.unauthenticated("slack", why.to_owned())).into_response();
+    let Some((channel, pressed)) = http.state.channels.iter().find_map(of_channel) else {
+        let reason = "no channel's signing secret vouches for this, or it is older than five minutes";
+        return Problem(http.state.admission.unauthenticated("slack", reason.to_owned())).into_response();
     };
-    let people = entrance.people.clone();
+    let people = http.user_runtime.clone();
     people.spawn(async move {
         let decided = decide(&cluster, &connection, parts, &pressed).await;
         let said = match &decided {
@@ -104,18 +104,18 @@ async fn decide(
     pressed: &ButtonAction,
 ) -> Result<String, RpcError> {
     let person = pressed.person.as_ref().ok_or_else(|| {
-        let why = format!(
+        let reason = format!(
             "the channel's settings name no person for the Slack user {}",
             pressed.user
         );
-        RpcError::new(Code::PermissionDenied, why)
+        RpcError::new(Code::PermissionDenied, reason)
     })?;
-    let identity = Identity::of_person(person);
-    let identity = identity.map_err(|why| RpcError::new(Code::Unauthenticated, why.to_string()))?;
+    let identity = Identity::parse_user(person);
+    let identity = identity.map_err(|reason| RpcError::new(Code::Unauthenticated, reason.to_string()))?;
     parts.extensions.insert(Arc::new(Caller {
         address: connection.address,
-        who: quota_key::of(&identity),
-        shown: PresentedCredential::Nothing,
+        quota_key: quota_key::for_identity(&identity),
+        credential: PresentedCredential::Absent,
         revocation_keys: vec![person.clone()],
         identity: Ok(identity),
     }));
@@ -141,8 +141,8 @@ async fn decide(
     let after = decision_of(cluster, &asked, &pressed.approval).await;
     match &after {
         Some((by, _)) if by != person || after == before => {
-            let why = format!("{by} has decided about approval {} already", pressed.approval);
-            Err(RpcError::new(Code::RequestConflict, why))
+            let reason = format!("{by} has decided about approval {} already", pressed.approval);
+            Err(RpcError::new(Code::RequestConflict, reason))
         }
         _ => Ok(format!("{person} {done}")),
     }

@@ -29,7 +29,7 @@ impl fmt::Debug for ApiKey {
 }
 
 impl ApiKey {
-    pub fn draw() -> Self {
+    pub fn generate() -> Self {
         loop {
             // No text of letters and digits is refused.
             if let Ok(id) = CredentialId::parse(&letters(ID)) {
@@ -52,7 +52,7 @@ impl ApiKey {
         .filter(|_| is_secret)
     }
 
-    pub fn shown(&self) -> String {
+    pub fn expose(&self) -> String {
         format!("{PREFIX}{}_{}", self.id, self.secret)
     }
 
@@ -77,7 +77,7 @@ impl fmt::Debug for ConsoleToken {
 }
 
 impl ConsoleToken {
-    pub fn draw() -> Self {
+    pub fn generate() -> Self {
         loop {
             if let Some(pass) = Self::parse(&letters(SECRET)) {
                 return pass;
@@ -130,12 +130,12 @@ mod tests {
 
     #[test]
     fn a_key_reads_back_and_tells_nothing_by_its_way() {
-        let key = ApiKey::draw();
-        let shown = key.shown();
+        let key = ApiKey::generate();
+        let shown = key.expose();
         assert_eq!(shown.len(), 3 + 22 + 1 + 43);
         let read = ApiKey::parse(&shown).unwrap();
         assert_eq!((&read.id, read.digest()), (&key.id, key.digest()));
-        assert_ne!(ApiKey::draw().digest(), key.digest());
+        assert_ne!(ApiKey::generate().digest(), key.digest());
         assert!(!format!("{key:?}").contains(&shown[26..]));
         for wrong in [
             "",

@@ -8,16 +8,16 @@ use cluster::QuotaKey;
 use decision::CredentialId;
 use rustls_pki_types::CertificateDer;
 
-use crate::identity::{Identity, NoIdentity};
+use crate::identity::{Identity, IdentityError};
 
 /// In the extensions of each request.
 #[derive(Debug)]
 pub struct Caller {
-    pub identity: Result<Identity, NoIdentity>,
+    pub identity: Result<Identity, IdentityError>,
     pub address: IpAddr,
     /// Whose share it takes of everything that many share.
-    pub who: QuotaKey,
-    pub shown: PresentedCredential,
+    pub quota_key: QuotaKey,
+    pub credential: PresentedCredential,
     /// Everything that it can be revoked by.
     pub revocation_keys: Vec<String>,
 }
@@ -25,9 +25,9 @@ pub struct Caller {
 /// What says who it is.
 #[derive(Debug)]
 pub enum PresentedCredential {
-    Nothing,
+    Absent,
     /// Whoever signs people in has just named them (`oidc`): they get a link, and nothing else.
-    Provider,
+    Oidc,
     Certificate {
         /// End of its validity, seconds since the epoch: a connection does not outlive it.
         not_after: i64,
@@ -37,7 +37,7 @@ pub enum PresentedCredential {
         verified_at: AtomicU64,
     },
     /// Asked for each order, too, at its place in the log.
-    Key(CredentialId),
+    ApiKey(CredentialId),
     /// The same of a person's session in a browser, or of the link that opens one; and the key that follows from what it showed.
     Console(CredentialId, Box<Signer>),
 }

@@ -6,7 +6,7 @@ use cluster::QuotaKey;
 
 use crate::identity::Identity;
 
-pub fn of(identity: &Identity) -> QuotaKey {
+pub fn for_identity(identity: &Identity) -> QuotaKey {
     QuotaKey::new(
         identity.organization().map(|id| id.as_str()),
         &identity.to_string(),
@@ -14,7 +14,7 @@ pub fn of(identity: &Identity) -> QuotaKey {
 }
 
 /// Whoever has one address of a network has them all: the first 64 bits of IPv6, an address of IPv4.
-pub fn at(address: IpAddr) -> QuotaKey {
+pub fn for_address(address: IpAddr) -> QuotaKey {
     let network = match address {
         IpAddr::V4(_) => address,
         IpAddr::V6(six) => match six.to_ipv4_mapped() {

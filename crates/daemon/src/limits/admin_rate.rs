@@ -8,7 +8,7 @@ use decision::OrganizationId;
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
-use crate::limits::token_bucket::{RateLimiter, ms_after, rate_limited};
+use crate::limits::token_bucket::{RateLimiter, retry_after_ms, rate_limited};
 
 /// Bytes a second of one person at this node. An organization has twice as many, so that colleagues find some left.
 const PACED_BYTES: u32 = 128 << 10;
@@ -47,7 +47,7 @@ impl Default for AdminRateLimiter {
 impl AdminRateLimiter {
     /// Lets a message of any length in once those before it are paid for. It is refused and not kept waiting: unread, it would
     /// fill its connection's window, and a halt behind it could not be sent.
-    pub fn message(
+    pub fn check_message(
         &self,
         person: &Arc<str>,
         organization: &OrganizationId,
@@ -72,12 +72,12 @@ impl AdminRateLimiter {
     ///
     /// Only one that stops something waits, and for a quarter of the caller's time at most: the rest is for carrying it out, and
     /// for the nodes to confirm it.
-    pub fn order(
+    pub fn check_command(
         &self,
         person: Arc<str>,
         rpc: Rpc,
         certificate_bytes: usize,
-        within: Duration,
+        timeout: Duration,
         now: Instant,
     ) -> Result<Duration, RpcError> {
         let further = certificate_bytes / UNPACED_BYTES;
@@ -87,7 +87,7 @@ impl AdminRateLimiter {
             self.orders.spend(person, further, now);
             return Ok(Duration::ZERO);
         }
-        let (key, longest) = ((person, rpc == Rpc::HaltsEngage), STOP_WAITS.min(within / 4));
+        let (key, longest) = ((person, rpc == Rpc::HaltsEngage), STOP_WAITS.min(timeout / 4));
         let wait = self.stops.debt(key.clone(), now);
         if wait > longest {
             return Err(later(wait.saturating_sub(longest), "orders that stop something"));
@@ -99,11 +99,11 @@ impl AdminRateLimiter {
 
 /// Clients send again after this, and give up at RATE_LIMITED.
 fn later(wait: Duration, what: &str) -> RpcError {
-    let wait_ms = ms_after(wait);
-    let why = format!(
+    let wait_ms = retry_after_ms(wait);
+    let reason = format!(
         "{what} have come too fast from this person or organization: send this again in {wait_ms} ms, and fewer at once"
     );
-    RpcError::new(Code::DaemonUnavailable, why).retry_after_ms(wait_ms)
+    RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(wait_ms)
 }
 
 #[cfg(test)]
@@ -130,7 +130,7 @@ mod tests {
                 OrganizationId::parse(of).unwrap(),
                 start + Duration::from_secs(second),
             );
-            let heard = pace.message(&person.into(), &of, bytes, now);
+            let heard = pace.check_message(&person.into(), &of, bytes, now);
             assert_eq!(heard.is_ok(), is_let_in, "{person} at {second} s");
         }
     }
@@ -149,15 +149,15 @@ mod tests {
             ("bob", Rpc::HaltsEngage, 8 << 10, 5_000, 31, Some(500)),
         ];
         for (person, rpc, certificates, within_ms, let_in, last_ms) in rows {
-            let within = Duration::from_millis(within_ms);
-            let order = |now| pace.order(person.into(), rpc, certificates, within, now);
+            let timeout = Duration::from_millis(within_ms);
+            let order = |now| pace.check_command(person.into(), rpc, certificates, timeout, now);
             let waits = Vec::from_iter((0..1_000).filter_map(|_| order(now).ok()));
             let last = waits.last().map(Duration::as_millis);
             assert_eq!((waits.len(), last), (let_in, last_ms), "{person}: {rpc:?}");
         }
         let later = now + Duration::from_millis(10);
         for rpc in [Rpc::GuardsPutBundle, Rpc::SessionsPause, Rpc::HaltsEngage] {
-            let heard = pace.order("eve".into(), rpc, 0, Duration::from_secs(5), later);
+            let heard = pace.check_command("eve".into(), rpc, 0, Duration::from_secs(5), later);
             assert!(heard.is_ok(), "{rpc:?}");
         }
     }

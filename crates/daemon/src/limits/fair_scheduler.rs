@@ -60,15 +60,15 @@ impl FairQueues {
 
     /// Nodes and cluster-wide roles have none. A tenant's people have each their own, and none together: a halt does not wait
     /// for colleagues' long lists.
-    pub fn of_caller(&self, caller: &Caller) -> FairQueue {
+    pub fn for_caller(&self, caller: &Caller) -> FairQueue {
         match &caller.identity {
             Ok(identity) if identity.organization().is_none() => FairQueue::default(),
-            Ok(_) if !caller.is_agent() => self.of(&QuotaKey::new(None, &caller.who.name())),
-            Ok(_) | Err(_) => self.of(&caller.who),
+            Ok(_) if !caller.is_agent() => self.for_key(&QuotaKey::new(None, &caller.quota_key.name())),
+            Ok(_) | Err(_) => self.for_key(&caller.quota_key),
         }
     }
 
-    pub fn of(&self, who: &QuotaKey) -> FairQueue {
+    pub fn for_key(&self, who: &QuotaKey) -> FairQueue {
         let mut named = self.named.lock().unwrap_or_else(PoisonError::into_inner);
         if named.queues.len() >= named.swept_at {
             named.queues.retain(|_, queue| Arc::strong_count(queue) > 1);
@@ -183,14 +183,14 @@ mod tests {
                     let _heard = begun.send("eve");
                     let _over = is_over.lock().unwrap().recv();
                 };
-                let eve = queues.of(&who("acme", &format!("eve-{}", number % names)));
+                let eve = queues.for_key(&who("acme", &format!("eve-{}", number % names)));
                 // As a connection begins its requests.
                 tokio::spawn(eve.run(async { FairExecutor.execute(step) }));
             }
             for _ in 1..threads {
                 assert_eq!(begins.recv_timeout(SOON), Ok("eve"), "she has all but one");
             }
-            let ada = queues.of(&who("globex", "ada"));
+            let ada = queues.for_key(&who("globex", "ada"));
             tokio::spawn(ada.run(async move { begun.send("ada") }));
             assert_eq!(begins.recv_timeout(SOON), Ok("ada"), "{threads} threads");
             drop(over);
@@ -200,7 +200,7 @@ mod tests {
     #[tokio::test]
     async fn a_colleague_waits_for_one_step_of_who_has_many() {
         let queues = FairQueues::new();
-        let (eve, bob) = (queues.of(&who("acme", "eve")), queues.of(&who("acme", "bob")));
+        let (eve, bob) = (queues.for_key(&who("acme", "eve")), queues.for_key(&who("acme", "bob")));
         let under_way = Arc::clone(&eve.0[1]).try_acquire_owned().unwrap();
         let (done, order) = mpsc::channel();
         let comers = [("eve", &eve), ("eve", &eve), ("eve", &eve), ("bob", &bob)];
@@ -217,7 +217,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_is_written_without_another_turn() {
-        let fleet = FairQueues::new().of(&who("acme", "fleet"));
+        let fleet = FairQueues::new().for_key(&who("acme", "fleet"));
         let mut backlog = Box::pin(Arc::clone(&fleet.0[0]).acquire_owned());
         let (answer, answered) = oneshot::channel();
         let connection = fleet.run(async {
@@ -235,7 +235,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_waits_is_aborted_or_panics_keeps_no_turn() {
-        let eve = FairQueues::new().of(&who("acme", "eve"));
+        let eve = FairQueues::new().for_key(&who("acme", "eve"));
         let under_way = Arc::clone(&eve.0[1]).try_acquire_owned().unwrap();
         let (_never, waits) = oneshot::channel::<()>();
         let aborted = tokio::spawn(eve.clone().run(async {}));
@@ -250,11 +250,11 @@ mod tests {
     #[tokio::test]
     async fn queues_that_nobody_uses_are_forgotten() {
         let queues = FairQueues::new();
-        let used = queues.of(&who("acme", "ada"));
+        let used = queues.for_key(&who("acme", "ada"));
         for number in 0..10_000 {
-            queues.of(&who(&format!("org-{number}"), "eve"));
+            queues.for_key(&who(&format!("org-{number}"), "eve"));
             assert!(queues.named.lock().unwrap().queues.len() <= 8);
         }
-        assert!(Arc::ptr_eq(&used.0[0], &queues.of(&who("acme", "ada")).0[0]));
+        assert!(Arc::ptr_eq(&used.0[0], &queues.for_key(&who("acme", "ada")).0[0]));
     }
 }

@@ -31,7 +31,7 @@ struct Queue {
     under_way: usize,
     by_identity: HashMap<Arc<str>, usize>,
     /// As many as the span before decided.
-    most: usize,
+    max: usize,
     /// For how many spans it has been too long.
     stood: u32,
     began: Instant,
@@ -73,7 +73,7 @@ impl LoadShedder {
             .entry(organization.cloned())
             .or_insert_with(|| Queue::at(now));
         queue.move_on(self.span, now);
-        if queue.under_way >= queue.most {
+        if queue.under_way >= queue.max {
             queue.span.any_beyond = true;
             let own = queue.by_identity.get(&identity).map_or(1, |own| own + 1);
             if queue.stood >= STANDING_SPANS && own >= queue.under_way / queue.by_identity.len().max(1) {
@@ -100,7 +100,7 @@ impl Queue {
         Self {
             under_way: 0,
             by_identity: HashMap::new(),
-            most: UNSHED_CALLS,
+            max: UNSHED_CALLS,
             stood: 0,
             began,
             span: WindowStats::default(),
@@ -118,13 +118,13 @@ impl Queue {
             true => self.stood.saturating_add(u32::from(over.any_ended)),
             false => 0,
         };
-        self.most = over.decided.max(UNSHED_CALLS);
+        self.max = over.decided.max(UNSHED_CALLS);
         self.began = now;
     }
 }
 
 impl InFlightGuard<'_> {
-    pub fn decided(mut self) {
+    pub fn mark_decided(mut self) {
         self.is_decided = true;
     }
 }
@@ -193,13 +193,13 @@ mod tests {
             overload
                 .enter(globex.as_ref(), "tenant".into(), now)
                 .unwrap()
-                .decided();
+                .mark_decided();
             if load.identities == 1 && refused == Some(ms) {
                 assert!(overload.enter(acme.as_ref(), "neighbour".into(), now).is_some());
             }
             queue.retain(|(asked, _)| ms - asked < load.gives_up_after);
             for (asked, waiting) in queue.drain(..(load.decided)(ms).min(queue.len())) {
-                waiting.decided();
+                waiting.mark_decided();
                 waits.extend((ms >= 9_000).then_some(ms - asked));
             }
         }

@@ -17,7 +17,7 @@ use wire::{Code, RpcError};
 /// Bytes of unfinished messages that a node keeps: 256 of the largest, or thousands of calls.
 pub const INCOMING_BYTES_MAX: usize = 256 << 20;
 /// The same of whole questions that wait in streams.
-pub const AHEAD_BYTES_MAX: usize = 64 << 20;
+pub const STREAM_BUFFER_BYTES_MAX: usize = 64 << 20;
 /// How long a message may take from its headers to its last byte.
 const MESSAGE: Duration = Duration::from_secs(5);
 
@@ -153,8 +153,8 @@ impl http_body::Body for LimitedRequestBody {
                 }
                 let ends = this.ends.as_mut();
                 if ends.is_some_and(|ends| ends.as_mut().poll(cx).is_ready()) {
-                    let why = "the message did not come to its end in time";
-                    return Poll::Ready(Some(Err(RpcError::new(Code::DaemonUnavailable, why).to_status())));
+                    let reason = "the message did not come to its end in time";
+                    return Poll::Ready(Some(Err(RpcError::new(Code::DaemonUnavailable, reason).to_status())));
                 }
                 return Poll::Pending;
             }
@@ -177,8 +177,8 @@ impl http_body::Body for LimitedRequestBody {
         }
         if bytes > 0 {
             let Some(place) = this.room.take(&this.who, bytes) else {
-                let why = "too much is on its way to this node from this identity or organization";
-                let failure = RpcError::new(Code::DaemonUnavailable, why).retry_after_ms(50);
+                let reason = "too much is on its way to this node from this identity or organization";
+                let failure = RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(50);
                 return Poll::Ready(Some(Err(failure.to_status())));
             };
             this.taken.push(place);

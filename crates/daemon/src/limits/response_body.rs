@@ -86,8 +86,8 @@ impl http_body::Body for LimitedResponseBody {
             return Poll::Ready(Some(Ok(Frame::data(counted))));
         }
         self.body = Body::empty();
-        let why = "this identity or organization leaves too much unread on this node";
-        let failure = RpcError::new(Code::DaemonUnavailable, why).retry_after_ms(50);
+        let reason = "this identity or organization leaves too much unread on this node";
+        let failure = RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(50);
         let mut trailers = HeaderMap::new();
         failure.to_status().add_header(&mut trailers)?;
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))

@@ -25,12 +25,12 @@ pub struct RateLimiter<K> {
 pub struct BoundedSet<K>(Mutex<Generations<K, ()>>);
 
 impl<K: Hash + Eq> BoundedSet<K> {
-    pub fn has(&self, key: &K) -> bool {
+    pub fn contains(&self, key: &K) -> bool {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.young.contains_key(key) || known.old.contains_key(key)
     }
 
-    pub fn note(&self, key: K) {
+    pub fn insert(&self, key: K) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.entry(key, KEYS_MAX, ());
     }
@@ -106,7 +106,7 @@ impl<K: Hash + Eq> RateLimiter<K> {
 
     /// Takes one token, and says after how long it is there: whoever waits so long keeps to the rate. Nobody is told to
     /// wait for more than a second.
-    pub fn turn(&self, key: K, now: Instant) -> Duration {
+    pub fn reserve(&self, key: K, now: Instant) -> Duration {
         self.with_bucket(key, now, |bucket, rate| {
             let least = i64::from(rate).saturating_mul(-TOKEN);
             bucket.tokens = bucket.tokens.saturating_sub(TOKEN).max(least);
@@ -159,12 +159,12 @@ impl<K: Hash + Eq> RateLimiter<K> {
 
 /// What is said to whoever has reached a limit.
 pub fn rate_limited(name: &str, wait: Duration) -> RpcError {
-    let why = format!("too often: the limit of {name} is reached");
-    RpcError::new(Code::RateLimited, why).retry_after_ms(ms_after(wait))
+    let reason = format!("too often: the limit of {name} is reached");
+    RpcError::new(Code::RateLimited, reason).retry_after_ms(retry_after_ms(wait))
 }
 
 /// The milliseconds after which a wait is over.
-pub fn ms_after(wait: Duration) -> u64 {
+pub fn retry_after_ms(wait: Duration) -> u64 {
     let whole = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
     whole.saturating_add(1)
 }
@@ -216,17 +216,17 @@ mod tests {
     fn turns_keep_to_the_rate_and_wait_for_a_second_at_most() {
         let start = Instant::now();
         let limit = RateLimiter::new(10);
-        let turns: Vec<u128> = (0..30).map(|_| limit.turn("a", start).as_millis()).collect();
+        let turns: Vec<u128> = (0..30).map(|_| limit.reserve("a", start).as_millis()).collect();
         assert!(turns[..10].iter().all(|wait| *wait == 0), "{turns:?}");
         let waits: Vec<u128> = (1..=10).map(|place| place * 100).collect();
         assert_eq!(turns[10..20], waits);
         assert!(turns[20..].iter().all(|wait| *wait == 1_000), "{turns:?}");
         assert_eq!(
-            limit.turn("b", start),
+            limit.reserve("b", start),
             Duration::ZERO,
             "another key has its own bucket"
         );
-        assert_eq!(limit.turn("a", start + Duration::from_secs(2)), Duration::ZERO);
+        assert_eq!(limit.reserve("a", start + Duration::from_secs(2)), Duration::ZERO);
     }
 
     #[test]

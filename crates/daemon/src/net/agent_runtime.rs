@@ -12,9 +12,9 @@ const NICE: i32 = 5;
 
 /// The threads, until this is dropped.
 #[derive(Debug)]
-pub struct CallThreads(Option<Runtime>, Handle);
+pub struct AgentRuntime(Option<Runtime>, Handle);
 
-impl CallThreads {
+impl AgentRuntime {
     /// # Errors
     /// The system gives no more threads.
     pub fn start() -> io::Result<Self> {
@@ -32,9 +32,9 @@ impl CallThreads {
     }
 
     /// Ends their tasks, and waits for it. The last of those may close the store, which must not be while the process exits.
-    pub async fn end(&mut self, within: Duration) {
+    pub async fn shutdown(&mut self, timeout: Duration) {
         if let Some(runtime) = self.0.take() {
-            let _ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(within)).await;
+            let _ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(timeout)).await;
         }
     }
 }
@@ -48,7 +48,7 @@ fn be_nice() {
     }
 }
 
-impl Drop for CallThreads {
+impl Drop for AgentRuntime {
     fn drop(&mut self) {
         // Never waits: it may be dropped by a task.
         if let Some(runtime) = self.0.take() {
@@ -61,11 +61,11 @@ impl Drop for CallThreads {
 mod tests {
     use std::sync::Arc;
 
-    use super::{CallThreads, Duration};
+    use super::{AgentRuntime, Duration};
 
     #[tokio::test]
     async fn what_stalled_calls_hold_is_let_go_when_the_threads_have_ended() {
-        let (mut threads, store) = (CallThreads::start().unwrap(), Arc::new(()));
+        let (mut threads, store) = (AgentRuntime::start().unwrap(), Arc::new(()));
         for _ in 0..10_000 {
             let held = Arc::clone(&store);
             threads.handle().spawn(async move {
@@ -73,7 +73,7 @@ mod tests {
                 std::future::pending::<()>().await;
             });
         }
-        threads.end(Duration::from_secs(60)).await;
+        threads.shutdown(Duration::from_secs(60)).await;
         assert_eq!(Arc::strong_count(&store), 1);
     }
 }

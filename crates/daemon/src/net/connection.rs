@@ -83,7 +83,7 @@ pub async fn serve<I, S, B>(
         };
         let Some(connection) = connection else { break };
         let (http, service) = (http.clone(), service.clone());
-        let queue = queues.of_caller(&connection.caller);
+        let queue = queues.for_caller(&connection.caller);
         let talk = converse(connection, http, service, Arc::clone(&trust), draining.clone());
         open.spawn(queue.run(talk));
     }
@@ -108,7 +108,7 @@ async fn converse<I, S, B>(
     S::Future: Send,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
-    let Connection { stream, caller, held } = connection;
+    let Connection { stream, caller, permit: held } = connection;
     let answer = |mut request: Request<Incoming>| {
         request.extensions_mut().insert(Arc::clone(&caller));
         service.clone().oneshot(request.map(Body::new))

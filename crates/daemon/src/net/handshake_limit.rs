@@ -15,7 +15,7 @@ use crate::identity::quota_key;
 use crate::limits::fair_scheduler::{FairQueue, FairQueues};
 
 /// Those of one network may be as many as are left for all others. No more than a port has connections.
-pub const HANDSHAKES: usize = 512;
+pub const HANDSHAKES_MAX: usize = 512;
 /// How long one keeps its place, whoever comes, before its ClientHello: that follows the connection at once.
 const SILENT_KEPT: Duration = Duration::from_millis(10);
 /// And after the answer to it: a round trip over an ocean. Else a fleet that connects all at once would finish no handshake.
@@ -55,7 +55,7 @@ impl HandshakePermit {
     /// Computes the answer to a whole ClientHello in its turn, which gives the rest of the handshake. That has a queue of its
     /// own: in one, whoever has hung up would keep its place behind all answers, and an operator would wait until it counts as
     /// stalled.
-    pub async fn answer<F: Future>(&self, compute: impl FnOnce() -> F) -> F::Output {
+    pub async fn respond<F: Future>(&self, compute: impl FnOnce() -> F) -> F::Output {
         let [answers, rests] = self.queues.clone();
         self.steps.has_greeted.store(true, Ordering::Relaxed);
         let rest = answers.run(futures::future::lazy(|_| compute())).await;
@@ -67,19 +67,19 @@ impl HandshakePermit {
 impl Handshakes {
     pub fn new(connections: usize) -> Self {
         Self {
-            room: QuotaPool::new(connections.min(HANDSHAKES)),
+            room: QuotaPool::new(connections.min(HANDSHAKES_MAX)),
             queues: [FairQueues::new(), FairQueues::new()],
             under_way: VecDeque::new(),
         }
     }
 
     /// Runs a handshake where there is room for it, or can be made. Says whether that cost one its place: this or another.
-    pub async fn begin<F>(&mut self, from: IpAddr, shake: impl FnOnce(HandshakePermit) -> F) -> bool
+    pub async fn start<F>(&mut self, from: IpAddr, shake: impl FnOnce(HandshakePermit) -> F) -> bool
     where
         F: Future<Output = ()> + Send + 'static,
     {
         self.under_way.retain(|other| !other.task.is_finished());
-        let network = quota_key::at(from);
+        let network = quota_key::for_address(from);
         let mut place = self.room.take(&network, 1);
         let is_full = place.is_none();
         if is_full && let Some(stalled) = self.stalled(&network) {
@@ -92,7 +92,7 @@ impl Handshakes {
             let task = tokio::spawn(shake(HandshakePermit {
                 _place: place,
                 steps: Arc::clone(&steps),
-                queues: self.queues.each_ref().map(|queues| queues.of(&network)),
+                queues: self.queues.each_ref().map(|queues| queues.for_key(&network)),
             }));
             self.under_way.push_back(PendingHandshake {
                 network,
@@ -135,7 +135,7 @@ mod tests {
 
     use tokio::sync::oneshot::{self, error::TryRecvError};
 
-    use super::{Duration, HANDSHAKES, Handshakes};
+    use super::{Duration, HANDSHAKES_MAX, Handshakes};
 
     /// Begins one that never ends; gives whether it is still under way.
     async fn stall(all: &mut Handshakes, from: &str, greets: bool) -> impl FnMut() -> bool + use<> {
@@ -143,11 +143,11 @@ mod tests {
         let shake = |shaking: super::HandshakePermit| async move {
             let _alive = alive;
             if greets {
-                shaking.answer(pending::<()>).await;
+                shaking.respond(pending::<()>).await;
             }
             pending().await
         };
-        all.begin(from.parse().unwrap(), shake).await;
+        all.start(from.parse().unwrap(), shake).await;
         tokio::task::yield_now().await;
         move || watch.try_recv() == Err(TryRecvError::Empty)
     }
@@ -163,7 +163,7 @@ mod tests {
         // All addresses of one IPv6 network are one.
         let mut far = stall(&mut all, "2001:db8::1", true).await;
         let mut silent = stall(&mut all, "2001:db8::2", false).await;
-        for host in 2..HANDSHAKES / 2 {
+        for host in 2..HANDSHAKES_MAX / 2 {
             assert!(holds(&mut all, &format!("2001:db8::{host:x}"), true).await);
         }
         assert!(
@@ -198,9 +198,9 @@ mod tests {
                 answered.send(()).unwrap();
                 pending()
             };
-            shaking.answer(slowly).await
+            shaking.respond(slowly).await
         };
-        all.begin("192.0.2.1".parse().unwrap(), shake).await;
+        all.start("192.0.2.1".parse().unwrap(), shake).await;
         is_answered.await.unwrap();
         assert!(!holds(&mut all, "192.0.2.1", true).await);
         assert_eq!(watch.try_recv(), Err(TryRecvError::Empty));

@@ -16,16 +16,16 @@ use tokio_rustls::server::TlsStream;
 use crate::auth::revocation::RevocationChecker;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::quota_key;
-use crate::identity::{Identity, NoIdentity};
+use crate::identity::{Identity, IdentityError};
 use crate::limits::token_bucket::BoundedSet;
 use crate::net::handshake_limit::{HandshakePermit, Handshakes};
 use crate::telemetry::metrics::{Metrics, Port};
-use crate::tls::{Tls, may_serve, not_after};
+use crate::tls::{Tls, allows_server_auth, not_after};
 
 /// How long a handshake may take: one that stalls holds a connection's place.
 const HANDSHAKE: Duration = Duration::from_secs(5);
 /// Connections that wait to be served.
-pub const WAITING: usize = 1_024;
+pub const ACCEPT_QUEUE_MAX: usize = 1_024;
 /// Connections that the system keeps until they are accepted; Linux allows so many by default. Whoever finds them full hears
 /// nothing, and tries again after a second.
 const BACKLOG: u32 = 4_096;
@@ -34,14 +34,14 @@ const BACKLOG: u32 = 4_096;
 const PEOPLE_SIXTEENTHS: usize = 2;
 const CLUSTER_SIXTEENTHS: usize = 1;
 /// The pause after a failed accept: out of file descriptors, it would spin.
-pub const AGAIN: Duration = Duration::from_millis(50);
+pub const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A connection whose certificate was verified, where it has one.
 #[derive(Debug)]
 pub struct Connection<S = TlsStream<TcpStream>> {
     pub stream: S,
     pub caller: Arc<Caller>,
-    pub held: ConnectionPermit,
+    pub permit: ConnectionPermit,
 }
 
 /// What a connection takes as long as it is open.
@@ -80,18 +80,18 @@ pub fn incoming(
     tls: Arc<Tls>,
     trust: Arc<RevocationChecker>,
     metrics: Metrics,
-    most: usize,
+    max: usize,
 ) -> mpsc::Receiver<Connection> {
-    let (sender, receiver) = mpsc::channel(WAITING);
-    let door = Arc::new(Acceptor {
-        places: ConnectionQuotas::new(port, most),
+    let (sender, receiver) = mpsc::channel(ACCEPT_QUEUE_MAX);
+    let acceptor = Arc::new(Acceptor {
+        places: ConnectionQuotas::new(port, max),
         may_serve: BoundedSet::default(),
         port,
         tls,
         trust,
         metrics,
     });
-    tokio::spawn(door.accept(listener, Handshakes::new(most), sender));
+    tokio::spawn(acceptor.accept(listener, Handshakes::new(max), sender));
     receiver
 }
 
@@ -122,23 +122,23 @@ impl Acceptor {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::debug!(%error, "accept failed");
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
                     continue;
                 }
             };
-            let (door, sender) = (Arc::clone(&self), sender.clone());
+            let (acceptor, sender) = (Arc::clone(&self), sender.clone());
             let shake = |shaking| async move {
-                match door.let_in(tcp, address, shaking).await {
+                match acceptor.let_in(tcp, address, shaking).await {
                     // Where the server is that far behind, the client connects again.
                     Ok(connection) => {
                         if sender.try_send(connection).is_err() {
-                            door.failed("full");
+                            acceptor.failed("full");
                         }
                     }
-                    Err(why) => door.failed(why),
+                    Err(reason) => acceptor.failed(reason),
                 }
             };
-            if handshakes.begin(address.ip(), shake).await {
+            if handshakes.start(address.ip(), shake).await {
                 self.failed("full");
             }
         }
@@ -159,15 +159,15 @@ impl Acceptor {
             "tls"
         })?;
         // A certificate that names nobody may ask nothing: it takes no place. Nor does one that was revoked.
-        let place = match (&caller.identity, &caller.shown) {
+        let place = match (&caller.identity, &caller.credential) {
             (Ok(identity), _) => {
                 self.trust.check(&caller).map_err(|_| "revoked")?;
-                self.look_at_uses(identity, &caller.shown);
+                self.look_at_uses(identity, &caller.credential);
                 self.places.place(identity)
             }
             // Its requests bring keys.
-            (Err(_), PresentedCredential::Nothing) if self.port == Port::Https => {
-                self.places.agents.take(&caller.who, 1)
+            (Err(_), PresentedCredential::Absent) if self.port == Port::Https => {
+                self.places.agents.take(&caller.quota_key, 1)
             }
             (Err(_), _) => return Err("nameless"),
         };
@@ -175,7 +175,7 @@ impl Acceptor {
         Ok(Connection {
             stream,
             caller,
-            held: ConnectionPermit::new(place, &self.metrics, self.port.word()),
+            permit: ConnectionPermit::new(place, &self.metrics, self.port.as_str()),
         })
     }
 
@@ -186,18 +186,18 @@ impl Acceptor {
         };
         let name = identity.to_string();
         if matches!(identity, Identity::Node(_))
-            || !chain.first().is_some_and(|own| may_serve(own))
-            || self.may_serve.has(&name)
+            || !chain.first().is_some_and(|own| allows_server_auth(own))
+            || self.may_serve.contains(&name)
         {
             return;
         }
         tracing::warn!(%name, "this client's certificate allows serverAuth, too: issue one for clientAuth alone");
-        self.may_serve.note(name);
+        self.may_serve.insert(name);
     }
 
-    fn failed(&self, why: &str) {
+    fn failed(&self, reason: &str) {
         let failures = &self.metrics.handshake_failures_total;
-        failures.with_label_values(&[self.port.word(), why]).inc();
+        failures.with_label_values(&[self.port.as_str(), reason]).inc();
     }
 }
 
@@ -210,15 +210,15 @@ struct ConnectionQuotas {
 }
 
 impl ConnectionQuotas {
-    fn new(port: Port, most: usize) -> Self {
-        let part = |sixteenths| (most / 16).saturating_mul(sixteenths).max(1);
+    fn new(port: Port, max: usize) -> Self {
+        let part = |sixteenths| (max / 16).saturating_mul(sixteenths).max(1);
         let (people, cluster) = match port {
             Port::Clients | Port::Https => (part(PEOPLE_SIXTEENTHS), part(CLUSTER_SIXTEENTHS)),
             // Whoever is no node is turned away there.
-            Port::Peers => (1, most),
+            Port::Peers => (1, max),
         };
         Self {
-            agents: QuotaPool::new(most.saturating_sub(people.saturating_add(cluster)).max(1)),
+            agents: QuotaPool::new(max.saturating_sub(people.saturating_add(cluster)).max(1)),
             people: QuotaPool::new(people),
             cluster: QuotaPool::new(cluster),
         }
@@ -228,16 +228,16 @@ impl ConnectionQuotas {
     fn place(&self, identity: &Identity) -> Option<Permit> {
         let room = match identity {
             Identity::Agent(..) | Identity::Sidecar { .. } => &self.agents,
-            Identity::Person {
+            Identity::User {
                 organization: Some(_),
                 ..
             } => &self.people,
-            Identity::Person {
+            Identity::User {
                 organization: None, ..
             }
             | Identity::Node(_) => &self.cluster,
         };
-        room.take(&quota_key::of(identity), 1)
+        room.take(&quota_key::for_identity(identity), 1)
     }
 }
 
@@ -245,8 +245,8 @@ impl ConnectionQuotas {
 pub fn split_agent_connections(
     mut incoming: mpsc::Receiver<Connection>,
 ) -> (mpsc::Receiver<Connection>, mpsc::Receiver<Connection>) {
-    let (to_agents, agents) = mpsc::channel(WAITING);
-    let (to_others, others) = mpsc::channel(WAITING);
+    let (to_agents, agents) = mpsc::channel(ACCEPT_QUEUE_MAX);
+    let (to_others, others) = mpsc::channel(ACCEPT_QUEUE_MAX);
     tokio::spawn(async move {
         while let Some(connection) = incoming.recv().await {
             let to = if connection.caller.is_agent() {
@@ -273,7 +273,7 @@ async fn shake(
     tcp.set_nodelay(true)?;
     let greeted = Box::pin(LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp)).await?;
     let generation = tls.generation();
-    let stream = shaking.answer(|| greeted.into_stream(tls.server(port))).await?;
+    let stream = shaking.respond(|| greeted.into_stream(tls.server(port))).await?;
     let chain: Vec<CertificateDer<'static>> = stream
         .get_ref()
         .1
@@ -284,8 +284,8 @@ async fn shake(
         .collect();
     let certificate = chain.first();
     let identity = match certificate {
-        Some(certificate) => Identity::of_certificate(tls.trust_domain(), certificate),
-        None => Err(NoIdentity::Nothing),
+        Some(certificate) => Identity::from_certificate(tls.trust_domain(), certificate),
+        None => Err(IdentityError::Missing),
     };
     let shown = match certificate {
         Some(certificate) => PresentedCredential::Certificate {
@@ -293,20 +293,20 @@ async fn shake(
             chain: chain.clone(),
             verified_at: AtomicU64::new(generation),
         },
-        None => PresentedCredential::Nothing,
+        None => PresentedCredential::Absent,
     };
     let mut marks = certificate
         .map(|certificate| audit::signed_command::marks(certificate))
         .unwrap_or_default();
     marks.extend(identity.as_ref().ok().map(ToString::to_string));
     let caller = Arc::new(Caller {
-        who: match &identity {
-            Ok(identity) => quota_key::of(identity),
-            Err(_) => quota_key::at(address),
+        quota_key: match &identity {
+            Ok(identity) => quota_key::for_identity(identity),
+            Err(_) => quota_key::for_address(address),
         },
         identity,
         address,
-        shown,
+        credential: shown,
         revocation_keys: marks,
     });
     Ok((stream, caller))
@@ -336,7 +336,7 @@ mod tests {
     use crate::identity::Identity;
 
     fn somebody(path: &str) -> Identity {
-        Identity::of_uris("haltgate", [&*format!("spiffe://haltgate/{path}")].into_iter()).unwrap()
+        Identity::from_uris("haltgate", [&*format!("spiffe://haltgate/{path}")].into_iter()).unwrap()
     }
 
     #[tokio::test]
@@ -350,11 +350,11 @@ mod tests {
 
     #[test]
     fn whoever_takes_all_they_can_leaves_places_for_everybody_else() {
-        let door = ConnectionQuotas::new(Port::Clients, 4_096);
+        let acceptor = ConnectionQuotas::new(Port::Clients, 4_096);
         let mut taken = Vec::new();
         for greedy in ["agent/a", "sidecar/s", "auditor/a", "auditor/b", "admin/a"] {
             let greedy = somebody(&format!("org/acme/{greedy}"));
-            taken.extend(std::iter::from_fn(|| door.place(&greedy)));
+            taken.extend(std::iter::from_fn(|| acceptor.place(&greedy)));
         }
         assert!(
             taken.len() > 2_048,
@@ -368,7 +368,7 @@ mod tests {
             "cluster/admin/root",
             "node/2",
         ] {
-            assert!(door.place(&somebody(next)).is_some(), "{next}");
+            assert!(acceptor.place(&somebody(next)).is_some(), "{next}");
         }
     }
 }

@@ -11,9 +11,9 @@ use cluster::{QuotaKey, QuotaPool};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 
-use crate::identity::NoIdentity;
+use crate::identity::IdentityError;
 use crate::identity::caller::{Caller, PresentedCredential};
-use crate::net::listener::{AGAIN, Connection, ConnectionPermit, WAITING};
+use crate::net::listener::{ACCEPT_RETRY_INTERVAL, Connection, ConnectionPermit, ACCEPT_QUEUE_MAX};
 use crate::telemetry::metrics::Metrics;
 
 /// As open as a port of this machine: a key says who asks.
@@ -38,10 +38,10 @@ pub async fn bind(path: &Path) -> io::Result<UnixListener> {
 pub fn incoming(
     listener: UnixListener,
     metrics: Metrics,
-    most: usize,
+    max: usize,
 ) -> mpsc::Receiver<Connection<UnixStream>> {
-    let (sender, receiver) = mpsc::channel(WAITING);
-    let places = QuotaPool::new(most);
+    let (sender, receiver) = mpsc::channel(ACCEPT_QUEUE_MAX);
+    let places = QuotaPool::new(max);
     tokio::spawn(async move {
         loop {
             let accepted = tokio::select! {
@@ -49,27 +49,27 @@ pub fn incoming(
                 accepted = listener.accept() => accepted,
             };
             let Ok((stream, _)) = accepted else {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
                 continue;
             };
             // Those whose user is not told are one.
             let user = stream.peer_cred().map_or(u32::MAX, |peer| peer.uid());
             let caller = Arc::new(Caller {
-                identity: Err(NoIdentity::Nothing),
+                identity: Err(IdentityError::Missing),
                 address: IpAddr::V4(Ipv4Addr::LOCALHOST),
-                who: QuotaKey::new(None, &format!("user {user}")),
-                shown: PresentedCredential::Nothing,
+                quota_key: QuotaKey::new(None, &format!("user {user}")),
+                credential: PresentedCredential::Absent,
                 revocation_keys: Vec::new(),
             });
             // Who finds no room connects again.
-            let room = places.take(&caller.who, 1).zip(sender.try_reserve().ok());
+            let room = places.take(&caller.quota_key, 1).zip(sender.try_reserve().ok());
             let Some((place, next)) = room else {
                 let failures = &metrics.handshake_failures_total;
                 failures.with_label_values(&[PORT, "full"]).inc();
                 continue;
             };
             let held = ConnectionPermit::new(place, &metrics, PORT);
-            next.send(Connection { stream, caller, held });
+            next.send(Connection { stream, caller, permit: held });
         }
     });
     receiver

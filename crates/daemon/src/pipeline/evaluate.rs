@@ -16,16 +16,16 @@ use wire::agent::{ParsedPreExec, RuleInput};
 use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
-use crate::state::proposal::{PreExecOutcome, Proposal, answer_to};
+use crate::state::proposal::{PreExecOutcome, Proposal, parse_reply};
 use crate::state::{ServerState, log_index};
 
 /// Decides over the state as it is and keeps nothing of it. Whatever comes out is answered as a DENY.
 pub async fn dry_run(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     question: &ParsedPreExec<'_>,
 ) -> Result<VerdictReply, RpcError> {
-    let supposed = door.read(ask, |view| {
+    let supposed = state.read(ctx, |view| {
         let next = |session: Session| session.highest_call.saturating_add(1);
         let asked = &question.call;
         let call = PreExec {
@@ -39,12 +39,12 @@ pub async fn dry_run(
                 0 => random_nonce(),
                 own => own,
             },
-            rules: evaluate_rules(door, view, question)?,
+            rules: evaluate_rules(state, view, question)?,
             ..asked.clone()
         };
         apply_speculatively(&mut Overlay::over(view), log_index(view), call)
     });
-    let mut answer = verdict(supposed.await??)?;
+    let mut answer = expect_verdict(supposed.await??)?;
     answer.verdict = Verdict::Deny;
     answer.reason = Reason::DryRun(Box::new(answer.reason));
     answer.approval_id = None;
@@ -55,22 +55,22 @@ pub async fn dry_run(
 }
 
 /// What was judged by the rules that were read with it is answered at once.
-pub fn verdict(judged: PreExecOutcome) -> Result<VerdictReply, RpcError> {
+pub fn expect_verdict(judged: PreExecOutcome) -> Result<VerdictReply, RpcError> {
     judged.map_err(|_| {
-        let why = "a call was judged by other rules than were read with it";
-        RpcError::new(Code::Internal, why)
+        let reason = "a call was judged by other rules than were read with it";
+        RpcError::new(Code::Internal, reason)
     })
 }
 
 /// What the rules above the call's session say; none where there are none.
 pub fn evaluate_rules<R: Rows>(
-    door: &ServerState,
+    state: &ServerState,
     rows: &R,
     question: &ParsedPreExec<'_>,
 ) -> Result<Option<RuleFacts>, Fault> {
     let mut inspectors = Inspectors::default();
     let found = evaluate_call(rows, &question.call, &question.looked_at, &mut inspectors);
-    door.metrics
+    state.metrics
         .inspector_faults_total
         .inc_by(inspectors.faults.into());
     found
@@ -126,5 +126,5 @@ pub fn apply_speculatively<R: Rows, O: Proposal>(
     // Under the leader at work: another one would begin with a period of grace.
     let term = cluster.led.map_or(0, |led| led.term);
     let applied = machine::apply(working, Position { term, index }, &batch)?;
-    Ok(answer_to::<O>(applied.replies.into_iter().next()))
+    Ok(parse_reply::<O>(applied.replies.into_iter().next()))
 }

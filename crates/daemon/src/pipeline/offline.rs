@@ -10,7 +10,7 @@ use machine::{Batch, Command, Guard, Overlay, PauseScope, Position, Reply, VERSI
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError, ValidationError, agent};
 
-use crate::pipeline::evaluate::{apply_speculatively, evaluate_call, verdict};
+use crate::pipeline::evaluate::{apply_speculatively, evaluate_call, expect_verdict};
 use crate::state::proposal::Proposal;
 
 static NO_ROWS: BTreeMap<Key, Row> = BTreeMap::new();
@@ -26,7 +26,7 @@ pub struct Offline {
 
 impl Offline {
     /// Opens a session under a guard, which stands alone. Nobody answers questions here, so one holds up no other call.
-    pub fn under(config: &proto::GuardConfig, organization: &str, agent: &str) -> Result<Self, RpcError> {
+    pub fn new(config: &proto::GuardConfig, organization: &str, agent: &str) -> Result<Self, RpcError> {
         let named = |error: decision::InvalidId| ValidationError::new(error.kind, error.to_string());
         let by = Principal::agent(
             &OrganizationId::parse(organization).map_err(named)?,
@@ -72,7 +72,7 @@ impl Offline {
     }
 
     /// Decides the session's next call; gives its signals too. What is allowed succeeds at once.
-    pub fn ask(
+    pub fn decide(
         &mut self,
         call: proto::PreExecRequest,
     ) -> Result<(proto::PreExecResponse, Signals), RpcError> {
@@ -95,7 +95,7 @@ impl Offline {
             .flat_map(|facts| &facts.inspected)
             .map(|inspected| inspected.signals)
             .collect();
-        let answer = verdict(self.order(call)?)?;
+        let answer = expect_verdict(self.order(call)?)?;
         if answer.verdict == Verdict::Allow {
             let report = proto::PostExecNotification {
                 session_id,

@@ -29,65 +29,65 @@ const MAX_REEVALUATIONS: usize = 4;
 
 /// Answers whether one call may run. An [`RequestContext`] is only had by being admitted; whatever fails is no verdict.
 pub async fn pre_exec(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::PreExecRequest,
 ) -> Result<proto::PreExecResponse, RpcError> {
-    door.emergency.check()?;
-    let question = parse(door, ask, &message)?;
-    limit(door, ask, &question.call).await?;
+    state.emergency.check()?;
+    let question = parse(state, ctx, &message)?;
+    limit(state, ctx, &question.call).await?;
     let answer = if question.dry_run {
-        evaluate::dry_run(door, ask, &question).await?
+        evaluate::dry_run(state, ctx, &question).await?
     } else {
-        let waiting = shed(door, ask)?;
-        let answer = decide(door, ask, &question).await?;
-        waiting.into_iter().for_each(InFlightGuard::decided);
-        let answer = recheck_halts(door, ask, &question, answer).await?;
-        hold(door, ask, &answer, &message.params_json).await;
+        let waiting = shed(state, ctx)?;
+        let answer = decide(state, ctx, &question).await?;
+        waiting.into_iter().for_each(InFlightGuard::mark_decided);
+        let answer = recheck_halts(state, ctx, &question, answer).await?;
+        hold(state, ctx, &answer, &message.params_json).await;
         answer
     };
     let response = proto::PreExecResponse {
         request_id: message.request_id,
-        approval_expires_at_ns: expiry(door, ask, &answer).await?,
-        ..sign(door, &answer)?
+        approval_expires_at_ns: expiry(state, ctx, &answer).await?,
+        ..sign(state, &answer)?
     };
-    count(&door.metrics, &answer);
-    otlp::decided(&response);
+    count(&state.metrics, &answer);
+    otlp::record_verdict(&response);
     Ok(response)
 }
 
 /// Reads the message, once. Parameters stay here; the call has what the log may know of them.
 fn parse<'m>(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     message: &'m proto::PreExecRequest,
 ) -> Result<ParsedPreExec<'m>, RpcError> {
-    let most = door.config.limits.pre_exec_bytes;
-    if message.encoded_len() > most {
-        let why = format!("a question may have {most} bytes: send the digest of larger parameters");
-        return Err(RpcError::new(Code::MessageTooLarge, why));
+    let max = state.config.limits.pre_exec_bytes;
+    if message.encoded_len() > max {
+        let reason = format!("a question may have {max} bytes: send the digest of larger parameters");
+        return Err(RpcError::new(Code::MessageTooLarge, reason));
     }
-    Ok(wire::agent::pre_exec(message, ask.principal())?)
+    Ok(wire::agent::pre_exec(message, ctx.principal())?)
 }
 
 /// Refuses what comes too often, or is about a session that is not the caller's.
-async fn limit(door: &ServerState, ask: &RequestContext, call: &PreExec) -> Result<(), RpcError> {
-    let bucket = (ask.caller.who.name(), call.session.clone());
-    door.take(ask, "calls", &door.calls, bucket)?;
-    door.check_session_owner(ask, &call.session).await
+async fn limit(state: &ServerState, ctx: &RequestContext, call: &PreExec) -> Result<(), RpcError> {
+    let bucket = (ctx.caller.quota_key.name(), call.session.clone());
+    state.take(ctx, "calls", &state.calls, bucket)?;
+    state.check_session_owner(ctx, &call.session).await
 }
 
 /// Refuses a single call that would wait too long. A stream is slowed down instead.
-fn shed<'d>(door: &'d ServerState, ask: &RequestContext) -> Result<Option<InFlightGuard<'d>>, RpcError> {
-    if ask.rpc == Rpc::PreExecStream {
+fn shed<'d>(state: &'d ServerState, ctx: &RequestContext) -> Result<Option<InFlightGuard<'d>>, RpcError> {
+    if ctx.rpc == Rpc::PreExecStream {
         return Ok(None);
     }
-    let waiting = door
+    let waiting = state
         .overload
-        .enter(ask.identity.organization(), ask.caller.who.name(), Instant::now());
+        .enter(ctx.identity.organization(), ctx.caller.quota_key.name(), Instant::now());
     waiting
         .map(Some)
-        .ok_or_else(|| door.unavailable(&Unavailable::Overloaded))
+        .ok_or_else(|| state.unavailable(&Unavailable::Overloaded))
 }
 
 /// Judges the call by the rules above its session and has it decided, by those that are current at its place in the log.
@@ -95,13 +95,13 @@ fn shed<'d>(door: &'d ServerState, ask: &RequestContext) -> Result<Option<InFlig
 /// INVARIANT: rules that are no longer current decide nothing. The facts name what they were derived from, and the state
 /// machine sends back what is not current.
 async fn decide(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     question: &ParsedPreExec<'_>,
 ) -> Result<VerdictReply, RpcError> {
-    let mut rules = if door.rules_are_used() {
+    let mut rules = if state.rules_are_used() {
         // Rows of two positions may not fit together: then the call comes back as well.
-        evaluate::evaluate_rules(door, &door.node.reader().glance(), question).unwrap_or_default()
+        evaluate::evaluate_rules(state, &state.node.reader().glance(), question).unwrap_or_default()
     } else {
         None
     };
@@ -110,14 +110,14 @@ async fn decide(
             rules,
             ..question.call.clone()
         };
-        match door.propose(ask, call).await? {
+        match state.propose(ctx, call).await? {
             Ok(answer) => return Ok(answer),
             Err(place) => {
-                door.use_rules();
-                if !door.wait_applied(ask, place.log_index).await {
+                state.use_rules();
+                if !state.wait_applied(ctx, place.log_index).await {
                     break;
                 }
-                rules = door.read_local(|view| evaluate::evaluate_rules(door, view, question))?;
+                rules = state.read_local(|view| evaluate::evaluate_rules(state, view, question))?;
             }
         }
     }
@@ -131,8 +131,8 @@ async fn decide(
 ///
 /// INVARIANT: no ALLOW is sent for a scope that this node knows as halted.
 async fn recheck_halts(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     question: &ParsedPreExec<'_>,
     mut answer: VerdictReply,
 ) -> Result<VerdictReply, RpcError> {
@@ -141,37 +141,37 @@ async fn recheck_halts(
         if answer.verdict != Verdict::Allow {
             return Ok(answer);
         }
-        door.emergency.check()?;
-        if !halted_since(door, ask, &answer.session, answer.place.halt_epoch).await? {
+        state.emergency.check()?;
+        if !halted_since(state, ctx, &answer.session, answer.place.halt_epoch).await? {
             return Ok(answer);
         }
-        door.metrics.withheld_allows_total.inc();
+        state.metrics.withheld_allows_total.inc();
         if !may_ask_again {
             break;
         }
-        answer = decide(door, ask, question).await?;
+        answer = decide(state, ctx, question).await?;
     }
-    Err(overtaken())
+    Err(halted_in_flight())
 }
 
 /// The same for an answer that had to wait before it was written: who asked may count no more, either.
 pub async fn revalidate(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     answer: &proto::PreExecResponse,
 ) -> Result<(), RpcError> {
     if answer.verdict() != proto::Verdict::Allow {
         return Ok(());
     }
-    door.emergency.check()?;
-    door.admission.authenticate(&ask.caller)?;
+    state.emergency.check()?;
+    state.admission.authenticate(&ctx.caller)?;
     let session =
         SessionId::parse(&answer.session_id).map_err(|_| RpcError::new(Code::Internal, "no session"))?;
-    match halted_since(door, ask, &session, answer.halt_epoch).await? {
+    match halted_since(state, ctx, &session, answer.halt_epoch).await? {
         false => Ok(()),
         true => {
-            door.metrics.withheld_allows_total.inc();
-            Err(overtaken())
+            state.metrics.withheld_allows_total.inc();
+            Err(halted_in_flight())
         }
     }
 }
@@ -183,25 +183,25 @@ pub const LOCAL_STATE_MAX_AGE: Duration = Duration::from_millis(150);
 /// Says whether a halt that was engaged since an epoch stops a session: one that this node has applied, or, where it may have
 /// hung meanwhile, that the leader has.
 pub async fn halted_since(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     id: &SessionId,
     epoch: u64,
 ) -> Result<bool, RpcError> {
-    if ask.arrived.elapsed() >= LOCAL_STATE_MAX_AGE {
-        door.read(ask, |_| Ok(())).await?;
+    if ctx.arrived.elapsed() >= LOCAL_STATE_MAX_AGE {
+        state.read(ctx, |_| Ok(())).await?;
     }
-    if door.node.progress().halt_epoch <= epoch {
+    if state.node.progress().halt_epoch <= epoch {
         return Ok(false);
     }
-    door.read_local(|view| match view.session(id)? {
+    state.read_local(|view| match view.session(id)? {
         Some(session) => Ok(query::halted(view, id, &session)?.is_some()),
         // Gone already: whatever runs now runs unseen.
         None => Ok(true),
     })
 }
 
-pub fn overtaken() -> RpcError {
+pub fn halted_in_flight() -> RpcError {
     RpcError::new(
         Code::DaemonUnavailable,
         "a halt was engaged while the answer was on its way: nothing may run",
@@ -210,24 +210,24 @@ pub fn overtaken() -> RpcError {
 
 /// Keeps the arguments of a call that now waits, beside the log, for its approvers to see. A call that is sent again
 /// brings them again where they were lost.
-async fn hold(door: &ServerState, ask: &RequestContext, answer: &VerdictReply, params: &[u8]) {
-    let (Some(approval), Some(organization)) = (answer.approval_id.clone(), ask.principal().organization)
+async fn hold(state: &ServerState, ctx: &RequestContext, answer: &VerdictReply, params: &[u8]) {
+    let (Some(approval), Some(organization)) = (answer.approval_id.clone(), ctx.principal().organization)
     else {
         return;
     };
     if answer.verdict != Verdict::Hitl
         || params.is_empty()
-        || answer.replayed && door.node.holds_arguments(&approval)
+        || answer.replayed && state.node.holds_arguments(&approval)
     {
         return;
     }
-    door.node
+    state.node
         .put_pending_params(organization, approval, ParamsKind::Call, params.to_vec())
         .await;
 }
 
 /// Until when people can decide about a call that waits; 0 where none does.
-async fn expiry(door: &ServerState, ask: &RequestContext, answer: &VerdictReply) -> Result<i64, RpcError> {
+async fn expiry(state: &ServerState, ctx: &RequestContext, answer: &VerdictReply) -> Result<i64, RpcError> {
     let Some(id) = answer
         .approval_id
         .as_ref()
@@ -235,18 +235,18 @@ async fn expiry(door: &ServerState, ask: &RequestContext, answer: &VerdictReply)
     else {
         return Ok(0);
     };
-    door.wait_applied(ask, answer.place.log_index).await;
-    let approval = door.read_local(|view| view.approval(id))?;
+    state.wait_applied(ctx, answer.place.log_index).await;
+    let approval = state.read_local(|view| view.approval(id))?;
     Ok(approval.map_or(0, |approval| wire::agent::nanoseconds(approval.expires_at)))
 }
 
 /// Writes the answer, with a signed ticket where an ALLOW has one.
-fn sign(door: &ServerState, answer: &VerdictReply) -> Result<proto::PreExecResponse, RpcError> {
+fn sign(state: &ServerState, answer: &VerdictReply) -> Result<proto::PreExecResponse, RpcError> {
     let mut response = wire::agent::pre_exec_response(answer);
     if let Some(allowed) = &answer.authorization {
-        let cluster = door.read_local(|view| view.cluster())?;
+        let cluster = state.read_local(|view| view.cluster())?;
         let chain_id = cluster.map(|cluster| cluster.chain_id).unwrap_or_default();
-        response.authorization = wire::agent::ticket::authorization(allowed, &chain_id, &door.node.signer());
+        response.authorization = wire::agent::ticket::authorization(allowed, &chain_id, &state.node.signer());
     }
     Ok(response)
 }

@@ -17,7 +17,7 @@ use wire::{Code, RpcError};
 /// Present while the stop is engaged.
 const FILE: &str = "EMERGENCY_STOP";
 /// What stands against readiness then.
-pub const ENGAGED: &str = "the emergency stop of this node is engaged: `haltgate emergency-stop --lift --config FILE`";
+pub const ENGAGED_MESSAGE: &str = "the emergency stop of this node is engaged: `haltgate emergency-stop --lift --config FILE`";
 /// Where a node takes orders from this machine; of the service's user only.
 const SOCKET: &str = "control.sock";
 /// How long one order may take.
@@ -28,7 +28,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 pub enum ControlCommand {
     Stop,
     Lift,
-    Tell,
+    Query,
 }
 
 impl ControlCommand {
@@ -36,12 +36,12 @@ impl ControlCommand {
         match self {
             Self::Stop => "stop",
             Self::Lift => "lift",
-            Self::Tell => "tell",
+            Self::Query => "tell",
         }
     }
 
     fn parse(word: &str) -> Option<Self> {
-        [Self::Stop, Self::Lift, Self::Tell]
+        [Self::Stop, Self::Lift, Self::Query]
             .into_iter()
             .find(|order| order.word() == word)
     }
@@ -49,12 +49,12 @@ impl ControlCommand {
 
 /// The stop of a running node.
 #[derive(Debug)]
-pub struct Emergency {
+pub struct EmergencyStop {
     file: PathBuf,
     engaged: AtomicBool,
 }
 
-impl Emergency {
+impl EmergencyStop {
     /// As the last run left it.
     pub fn open(data_dir: &Path) -> Self {
         let file = data_dir.join(FILE);
@@ -102,7 +102,7 @@ impl Emergency {
                 self.engaged.store(false, Ordering::SeqCst);
                 tracing::warn!("the emergency stop is lifted");
             }
-            ControlCommand::Tell => {}
+            ControlCommand::Query => {}
         }
         Ok(self.is_engaged())
     }
@@ -201,7 +201,7 @@ fn sync_directory(file: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// The node did not carry it out, or the file could not be changed.
-pub fn order(data_dir: &Path, order: ControlCommand) -> io::Result<(bool, bool)> {
+pub fn send_command(data_dir: &Path, order: ControlCommand) -> io::Result<(bool, bool)> {
     let socket = data_dir.join(SOCKET);
     match std::os::unix::net::UnixStream::connect(&socket) {
         Ok(mut stream) => {
@@ -222,7 +222,7 @@ pub fn order(data_dir: &Path, order: ControlCommand) -> io::Result<(bool, bool)>
                 io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
             ) =>
         {
-            let engaged = Emergency::open(data_dir).execute(order)?;
+            let engaged = EmergencyStop::open(data_dir).execute(order)?;
             Ok((engaged, false))
         }
         Err(error) => Err(error),
@@ -233,7 +233,7 @@ pub fn order(data_dir: &Path, order: ControlCommand) -> io::Result<(bool, bool)>
 ///
 /// # Errors
 /// The directory cannot be written.
-pub fn lead(from: &Path, to: &Path) -> io::Result<()> {
+pub fn redirect_socket(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(from)?;
     let socket = from.join(SOCKET);
     if std::os::unix::net::UnixStream::connect(&socket).is_ok() {
@@ -253,7 +253,7 @@ fn hangs(error: io::Error, data_dir: &Path, order: ControlCommand) -> io::Error 
         return error;
     }
     let words = match order {
-        ControlCommand::Tell => "the node's process hangs: whether it is stopped shows when it wakes",
+        ControlCommand::Query => "the node's process hangs: whether it is stopped shows when it wakes",
         ControlCommand::Lift => "the node's process hangs, and goes on when it wakes",
         ControlCommand::Stop => match write_mark(&data_dir.join(FILE)) {
             Ok(()) => {
@@ -270,23 +270,23 @@ fn hangs(error: io::Error, data_dir: &Path, order: ControlCommand) -> io::Error 
 mod tests {
     use std::sync::Arc;
 
-    use super::{ControlCommand, Emergency, lead, order};
+    use super::{ControlCommand, EmergencyStop, redirect_socket, send_command};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn it_is_obeyed_at_once_and_kept() {
         let dir = std::env::temp_dir().join(format!("haltgate-emergency-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         // No node runs: the file alone.
-        assert_eq!(order(&dir, ControlCommand::Tell).unwrap(), (false, false));
-        assert_eq!(order(&dir, ControlCommand::Stop).unwrap(), (true, false));
-        let emergency = Arc::new(Emergency::open(&dir));
+        assert_eq!(send_command(&dir, ControlCommand::Query).unwrap(), (false, false));
+        assert_eq!(send_command(&dir, ControlCommand::Stop).unwrap(), (true, false));
+        let emergency = Arc::new(EmergencyStop::open(&dir));
         assert!(emergency.is_engaged() && emergency.check().is_err());
 
         let listening = tokio::spawn(Arc::clone(&emergency).listen());
         let orders = [
-            (ControlCommand::Tell, true),
+            (ControlCommand::Query, true),
             (ControlCommand::Lift, false),
-            (ControlCommand::Tell, false),
+            (ControlCommand::Query, false),
             (ControlCommand::Stop, true),
         ];
         for (given, engaged) in orders {
@@ -296,16 +296,16 @@ mod tests {
                 while !at.join(super::SOCKET).exists() {
                     std::thread::yield_now();
                 }
-                order(&at, given)
+                send_command(&at, given)
             });
             assert_eq!(told.await.unwrap().unwrap(), (engaged, true), "{given:?}");
             assert_eq!(emergency.is_engaged(), engaged);
-            assert_eq!(Emergency::open(&dir).is_engaged(), engaged, "kept");
+            assert_eq!(EmergencyStop::open(&dir).is_engaged(), engaged, "kept");
         }
         // By the directory that the node's file names, where its data is elsewhere.
         let named = dir.join("named");
-        lead(&named, &dir).unwrap();
-        let told = tokio::task::spawn_blocking(move || order(&named, ControlCommand::Tell));
+        redirect_socket(&named, &dir).unwrap();
+        let told = tokio::task::spawn_blocking(move || send_command(&named, ControlCommand::Query));
         assert_eq!(told.await.unwrap().unwrap(), (true, true));
         listening.abort();
         std::fs::remove_dir_all(&dir).unwrap();

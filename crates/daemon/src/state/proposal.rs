@@ -14,7 +14,7 @@ use machine::row::{Account, SessionStatus};
 use machine::{AccountId, Command, Guard, Reply};
 use wire::{Code, RpcError};
 
-use crate::auth::rbac::{Target, of_account, of_guard_change, of_holder, of_scope};
+use crate::auth::rbac::{Target, account_target, guard_write_target, holder_target, scope_target};
 
 /// A command that somebody gives.
 pub trait Proposal: Sized {
@@ -30,7 +30,7 @@ pub trait Proposal: Sized {
 }
 
 /// Reads the reply to an order.
-pub fn answer_to<O: Proposal>(reply: Option<Reply>) -> Result<O::Answer, RpcError> {
+pub fn parse_reply<O: Proposal>(reply: Option<Reply>) -> Result<O::Answer, RpcError> {
     match reply {
         Some(Reply::Refused(refusal)) => Err(refusal.into()),
         // A bug, and nothing was allowed.
@@ -79,30 +79,30 @@ orders! {
     Decide      => Decide      { Reply::Approval(it) => it } -> ApprovalReply, about |_| Target::InState;
     SessionAct  => Session     { Reply::Session(it, at) => (it, at) } -> (SessionStatus, CommitPosition),
                                                                                about |_| Target::InState;
-    Engage      => Engage      { Reply::Halt(it) => it } -> HaltReply,         about |it| of_scope(&it.scope);
-    Release     => Release     { Reply::Halt(it) => it } -> HaltReply,         about |it| of_scope(&it.scope);
-    SetBudget   => SetBudget   { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| of_account(&it.account);
-    GrantBudget => GrantBudget { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| of_account(&it.account);
-    AdjustSpend     => AdjustSpend     { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| of_account(&it.account);
-    SetMeter    => SetMeter    { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| of_account(&it.account);
+    Engage      => Engage      { Reply::Halt(it) => it } -> HaltReply,         about |it| scope_target(&it.scope);
+    Release     => Release     { Reply::Halt(it) => it } -> HaltReply,         about |it| scope_target(&it.scope);
+    SetBudget   => SetBudget   { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| account_target(&it.account);
+    GrantBudget => GrantBudget { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| account_target(&it.account);
+    AdjustSpend     => AdjustSpend     { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| account_target(&it.account);
+    SetMeter    => SetMeter    { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| account_target(&it.account);
     AllocateBudget       => AllocateBudget       { Reply::Allocated(of, it, at) => (of, it, at) } -> (Account, Account, CommitPosition),
-        about |it| of_account(&it.account);
+        about |it| account_target(&it.account);
     ReturnAllocation => ReturnAllocation { Reply::Returned(id, it, at) => (id, it, at) } -> (AccountId, Account, CommitPosition),
-        about |it| of_account(&it.account);
-    ResetLatch  => ResetLatch  { Reply::Done(it) => it } -> CommitPosition,             about |it| of_account(&it.scope);
+        about |it| account_target(&it.account);
+    ResetLatch  => ResetLatch  { Reply::Done(it) => it } -> CommitPosition,             about |it| account_target(&it.scope);
     ClearLabels => ClearLabels { Reply::Done(it) => it } -> CommitPosition,             about |_| Target::InState;
     PutBundle   => PutBundle   { Reply::Bundle(it, at) => (it, at) } -> (Vec<u64>, CommitPosition), about |_| Target::InState;
     RetireKey   => RetireKey   { Reply::Done(it) => it } -> CommitPosition,             about |_| Target::Cluster;
     SetAuthorities => SetAuthorities { Reply::Done(it) => it } -> CommitPosition,       about |_| Target::Cluster;
     SetRevocation  => SetRevocation  { Reply::Done(it) => (it, false), Reply::NeedsSecondApprover(it) => (it, true) } -> (CommitPosition, bool),
                                                                                about |_| Target::InState;
-    IssueCredential  => IssueCredential  { Reply::Issued(it) => it } -> Issued, about |it| of_holder(&it.holder);
+    IssueCredential  => IssueCredential  { Reply::Issued(it) => it } -> Issued, about |it| holder_target(&it.holder);
     RevokeCredential => RevokeCredential { Reply::Done(it) => it } -> CommitPosition,    about |_| Target::InState;
     OpenConsole => OpenConsole { Reply::Issued(it) => it } -> Issued,          about |_| Target::InState;
     // A person's own is theirs whatever their reach; another's is the machine's to compare.
     EndConsole  => EndConsole  { Reply::Done(it) => it } -> CommitPosition,             about |_| Target::InState;
     PutGuard    => PutGuard    { Reply::Guard(it, at) => (*it, at) } -> (Guard, CommitPosition),
-                                                                               about |it| of_guard_change(&it.scope);
+                                                                               about |it| guard_write_target(&it.scope);
 }
 
 /// What came of a call; an error, where nothing was decided: the guards that are current as of this place are others

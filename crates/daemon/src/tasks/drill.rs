@@ -18,7 +18,7 @@ use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
-use crate::pipeline::evaluate::{apply_speculatively, evaluate_call, verdict};
+use crate::pipeline::evaluate::{apply_speculatively, evaluate_call, expect_verdict};
 use crate::state::{ServerState, node_id};
 
 const AGENT: &str = "drill";
@@ -35,43 +35,43 @@ const AGAIN: Duration = Duration::from_millis(20);
 /// Runs the real path: a session of the reserved organization, an engagement, calls through every node, a release. It
 /// goes on to its end where the caller has gone.
 pub async fn drill(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     _: proto::HaltsDrillRequest,
 ) -> Result<proto::HaltsDrillResponse, RpcError> {
-    let (door, ask) = (Arc::clone(door), ask.clone());
-    let whole = tokio::spawn(async move { run(&door, &ask).await });
+    let (state, ctx) = (Arc::clone(state), ctx.clone());
+    let whole = tokio::spawn(async move { run(&state, &ctx).await });
     whole
         .await
         .map_err(|error| RpcError::new(Code::Internal, error.to_string()))?
 }
 
-async fn run(door: &Arc<ServerState>, ask: &RequestContext) -> Result<proto::HaltsDrillResponse, RpcError> {
+async fn run(state: &Arc<ServerState>, ctx: &RequestContext) -> Result<proto::HaltsDrillResponse, RpcError> {
     let probe = probe()?;
-    let session = door.propose(ask, register(&probe)?).await?.session;
+    let session = state.propose(ctx, register(&probe)?).await?.session;
     let begun = Instant::now();
     // As one of the drill's organization: what a cluster-wide role engages, only its signature releases.
     let by = Principal {
         organization: probe.organization.clone(),
-        ..ask.principal()
+        ..ctx.principal()
     };
     let (engaged, nodes) = tokio::join!(
-        door.propose(ask, engage(by, &session)?),
-        ask_nodes(door, &probe, &session, begun),
+        state.propose(ctx, engage(by, &session)?),
+        ask_nodes(state, &probe, &session, begun),
     );
     let engaged = engaged.map(|halt| (halt, begun.elapsed()));
     // Whatever came out, and however late it is, nothing of it stays.
-    let ask = &ask.clone().once_more(PATIENCE);
-    let released = door.propose(ask, release(probe.clone(), &session)?).await;
+    let ctx = &ctx.clone().with_timeout(PATIENCE);
+    let released = state.propose(ctx, release(probe.clone(), &session)?).await;
     let ended = EndSession {
         by: probe.clone(),
         session: session.clone(),
     };
-    door.propose(ask, ended).await?;
+    state.propose(ctx, ended).await?;
     let ((halt, engaged_after), _, nodes) = (engaged?, released?, nodes?);
     let passed = passed(&nodes);
     if passed {
-        door.drilled.send_replace(Some(Instant::now()));
+        state.drilled.send_replace(Some(Instant::now()));
     }
     Ok(proto::HaltsDrillResponse {
         passed,
@@ -89,12 +89,12 @@ fn passed(nodes: &[proto::NodeDrill]) -> bool {
 
 /// Asks every node side by side until it denies.
 async fn ask_nodes(
-    door: &Arc<ServerState>,
+    state: &Arc<ServerState>,
     probe: &Principal,
     session: &SessionId,
     begun: Instant,
 ) -> Result<Vec<proto::NodeDrill>, RpcError> {
-    let members = door.node.status().members;
+    let members = state.node.status().members;
     let asking = members.into_iter().zip(1..).map(|(known, place)| async move {
         let mut told = proto::NodeDrill {
             node_id: node_id(&known.member),
@@ -106,8 +106,8 @@ async fn ask_nodes(
                 break;
             }
             let call = call(probe, session, number)?;
-            let call = Command::PreExec(door.read_local(|view| judged(view, call))?);
-            let answer = door
+            let call = Command::PreExec(state.read_local(|view| judged(view, call))?);
+            let answer = state
                 .node
                 .probe(known.raft_id, known.member.clone(), &call, QUESTION)
                 .await;
@@ -124,8 +124,8 @@ async fn ask_nodes(
                     told.answer = format!("{other:?}");
                     break;
                 }
-                Err(why) => {
-                    told.answer = why;
+                Err(reason) => {
+                    told.answer = reason;
                     tokio::time::sleep(AGAIN).await;
                     continue;
                 }
@@ -146,7 +146,7 @@ async fn ask_nodes(
 }
 
 /// The same on this node's own state, of which nothing is kept: before a node is ready, its kill switch has to hold.
-pub fn holds<R: Rows>(rows: &R) -> Result<Result<(), String>, Fault> {
+pub fn self_test<R: Rows>(rows: &R) -> Result<Result<(), String>, Fault> {
     if rows.cluster()?.is_none() {
         return Ok(Err("the cluster is being formed".to_owned()));
     }
@@ -175,7 +175,7 @@ fn halted_on<R: Rows>(rows: &R) -> Result<Result<(), RpcError>, Fault> {
     }
     let question = judged(&working, question)?;
     Ok(
-        match apply_speculatively(&mut working, 0, question)?.and_then(verdict) {
+        match apply_speculatively(&mut working, 0, question)?.and_then(expect_verdict) {
             Ok(reply) if reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_)) => {
                 Ok(())
             }
@@ -294,7 +294,7 @@ mod tests {
     use machine::{Batch, Command, Guard, Position};
     use machine::{Change, Overlay};
 
-    use super::holds;
+    use super::self_test;
 
     /// A guard for everybody with a rule: whoever is asked by other rules than these is asked again.
     fn ruled() -> Guard {
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn a_fresh_state_passes_its_drill_and_one_without_a_cluster_does_not() {
-        assert!(holds(&BTreeMap::<Key, Row>::new()).unwrap().is_err());
+        assert!(self_test(&BTreeMap::<Key, Row>::new()).unwrap().is_err());
         for default_guard in [Guard::default(), ruled()] {
             passes(default_guard);
         }
@@ -340,7 +340,7 @@ mod tests {
             }
         }
         let before = rows.clone();
-        assert_eq!(holds(&rows).unwrap(), Ok(()));
+        assert_eq!(self_test(&rows).unwrap(), Ok(()));
         assert_eq!(rows, before, "nothing is kept");
     }
 }

@@ -22,8 +22,8 @@ const KEYS_EVERY: Duration = Duration::from_secs(300);
 const ENDS_SOON: DurationNs = DurationNs::from_secs(7 * 86_400);
 
 /// Sets the gauges to what is true now; for a scrape.
-pub fn now(door: &ServerState) {
-    let (metrics, status, progress) = (&door.metrics, door.node.status(), door.node.progress());
+pub fn refresh_gauges(state: &ServerState) {
+    let (metrics, status, progress) = (&state.metrics, state.node.status(), state.node.progress());
     let voters = status.members.iter().filter(|member| member.voter).count();
     let learners = status.members.len().saturating_sub(voters);
     metrics
@@ -42,23 +42,23 @@ pub fn now(door: &ServerState) {
     metrics.raft_applied_index.set(gauge(progress.applied_index));
     metrics.raft_snapshot_index.set(gauge(status.snapshot));
     metrics.raft_purged_index.set(gauge(status.purged));
-    let standing = door.node.standing();
+    let standing = state.node.standing();
     metrics
         .raft_uncommitted_seconds
         .set(standing.uncommitted_for().as_secs_f64());
     metrics.snapshot_failures.set(gauge(standing.snapshots_failed()));
-    let disk = door.node.disk_space();
+    let disk = state.node.disk_space();
     metrics.disk_free_bytes.set(gauge(disk.free_bytes));
     metrics.disk_bytes.set(gauge(disk.total_bytes));
     metrics.disk_min_free_bytes.set(gauge(disk.wanted_bytes));
     metrics
         .disk_space_low
-        .set(i64::from(door.node.lacks_room().is_some()));
+        .set(i64::from(state.node.lacks_room().is_some()));
     metrics.out_of_service.reset();
-    if let Err(why) = door.node.in_service() {
-        metrics.out_of_service.with_label_values(&[why.word()]).set(1);
+    if let Err(reason) = state.node.in_service() {
+        metrics.out_of_service.with_label_values(&[reason.word()]).set(1);
     }
-    for channel in &door.channels {
+    for channel in &state.channels {
         let failing = channel
             .failing()
             .map_or(0, |failing| failing.since.elapsed().as_secs());
@@ -71,33 +71,33 @@ pub fn now(door: &ServerState) {
             family.with_label_values(&[channel.name(), outcome]).inc_by(more);
         }
     }
-    let drilled = door.drilled.borrow().map(|at| at.elapsed().as_secs_f64());
+    let drilled = state.drilled.borrow().map(|at| at.elapsed().as_secs_f64());
     metrics.drill_age_seconds.set(drilled.unwrap_or(f64::NAN));
-    let backed_up = door.backed_up.borrow().map(|at| at.elapsed().as_secs_f64());
+    let backed_up = state.backed_up.borrow().map(|at| at.elapsed().as_secs_f64());
     metrics.backup_age_seconds.set(backed_up.unwrap_or(f64::NAN));
     metrics.halt_epoch.set(gauge(progress.halt_epoch));
     metrics.audit_sequence.set(gauge(progress.head_sequence));
     metrics
         .audit_missing_entries
-        .set(gauge(door.node.missing_entries()));
+        .set(gauge(state.node.missing_entries()));
     metrics
         .log_time_seconds
         .set(gauge(DurationNs::from_nanos(progress.log_time.nanos()).secs()));
     metrics
         .clock_skew_seconds
-        .set(door.node.clock_skew().map_or(f64::NAN, seconds));
+        .set(state.node.clock_skew().map_or(f64::NAN, seconds));
     metrics
         .log_time_ahead_seconds
-        .set(Duration::from_nanos(door.node.log_time_ahead().nanos()).as_secs_f64());
-    metrics.calls_in_flight.set(gauge(door.admission.calls.taken()));
-    if let Ok(Some(chain)) = door.node.reader().chain() {
+        .set(Duration::from_nanos(state.node.log_time_ahead().nanos()).as_secs_f64());
+    metrics.calls_in_flight.set(gauge(state.admission.in_flight.taken()));
+    if let Ok(Some(chain)) = state.node.reader().chain() {
         metrics.audit_sealed_sequence.set(gauge(chain.sealed_to));
     }
 }
 
 /// Looks at what this process uses, as Linux says it (proc(5)).
-fn look_at_process(door: &ServerState) {
-    let metrics = &door.metrics;
+fn look_at_process(state: &ServerState) {
+    let metrics = &state.metrics;
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mut words = status.split_whitespace().skip_while(|word| *word != "VmRSS:");
     let kib: u64 = words.nth(1).and_then(|word| word.parse().ok()).unwrap_or(0);
@@ -114,9 +114,9 @@ fn look_at_process(door: &ServerState) {
 }
 
 /// Looks at how far RocksDB is behind. A scrape does not: this takes a lock that writers take.
-fn look_at_storage(door: &ServerState) {
-    let metrics = &door.metrics;
-    for (database, backlog) in door.node.reader().backlogs() {
+fn look_at_storage(state: &ServerState) {
+    let metrics = &state.metrics;
+    for (database, backlog) in state.node.reader().backlogs() {
         let stalled = metrics.storage_stalled.with_label_values(&[database]);
         stalled.set(i64::from(backlog.stalls));
         let pending = &metrics.storage_compaction_pending_bytes;
@@ -126,9 +126,9 @@ fn look_at_storage(door: &ServerState) {
     }
 }
 
-fn look_at_console(door: &ServerState) {
-    if let Ok(browsers) = door.read_local(signed_in) {
-        door.metrics.console_sessions.set(gauge(browsers));
+fn look_at_console(state: &ServerState) {
+    if let Ok(browsers) = state.read_local(signed_in) {
+        state.metrics.console_sessions.set(gauge(browsers));
     }
 }
 
@@ -146,28 +146,28 @@ fn signed_in(view: &StateView<'_>) -> Result<usize, Fault> {
 }
 
 /// Looks at what is stopped, by mode.
-fn look_at_halts(door: &ServerState) {
+fn look_at_halts(state: &ServerState) {
     let first = Page {
         limit: COUNTED_MAX,
         after: None,
     };
     let by = Principal::of_cluster("metrics");
-    let Ok(halts) = door.read_local(|view| query::halts(view, &by, first)) else {
+    let Ok(halts) = state.read_local(|view| query::halts(view, &by, first)) else {
         return;
     };
     for mode in [HaltMode::Drain, HaltMode::Pause, HaltMode::Halt] {
         let of_mode = halts.items.iter().filter(|(_, halt)| halt.mode == mode).count();
-        let family = &door.metrics.halts_active;
+        let family = &state.metrics.halts_active;
         family.with_label_values(&[mode.as_str()]).set(gauge(of_mode));
     }
 }
 
 /// Looks at what waits for people. A scrape does not: anybody may ask for one, and this reads many rows.
-fn look_at_approvals(door: &ServerState) {
-    let Ok(waits) = door.read_local(waiting_for_people) else {
+fn look_at_approvals(state: &ServerState) {
+    let Ok(waits) = state.read_local(waiting_for_people) else {
         return;
     };
-    let (metrics, now) = (&door.metrics, door.node.progress().log_time);
+    let (metrics, now) = (&state.metrics, state.node.progress().log_time);
     metrics.approvals_open.set(gauge(waits.len()));
     let waited = now.since(waits.into_iter().min().unwrap_or(now));
     metrics
@@ -190,16 +190,16 @@ fn waiting_for_people(view: &StateView<'_>) -> Result<Vec<Timestamp>, Fault> {
 }
 
 /// Looks at keys that end soon: whoever shows them needs others until then.
-fn look_at_keys(door: &ServerState) {
+fn look_at_keys(state: &ServerState) {
     let by = Principal::of_cluster("metrics");
-    let soon = door.node.progress().log_time.plus(ENDS_SOON);
+    let soon = state.node.progress().log_time.plus(ENDS_SOON);
     let (mut after, mut ending) = (None, 0_usize);
     loop {
         let page = Page {
             limit: COUNTED_MAX,
             after,
         };
-        let Ok(keys) = door.read_local(|view| query::credentials(view, &by, page)) else {
+        let Ok(keys) = state.read_local(|view| query::credentials(view, &by, page)) else {
             return;
         };
         let these = keys.items.iter().filter(|(_, key)| key.expires_at < soon);
@@ -209,12 +209,12 @@ fn look_at_keys(door: &ServerState) {
             break;
         }
     }
-    door.metrics.api_keys_expiring.set(gauge(ending));
+    state.metrics.api_keys_expiring.set(gauge(ending));
 }
 
 /// Counts what happens, until the state ends.
-pub async fn keep_counting(door: &ServerState) {
-    let metrics = &door.metrics;
+pub async fn run(state: &ServerState) {
+    let metrics = &state.metrics;
     metrics
         .build_info
         .with_label_values(&[env!("CARGO_PKG_VERSION")])
@@ -223,8 +223,8 @@ pub async fn keep_counting(door: &ServerState) {
     for decision in ["approve", "reject", "modify", "defer", "escalate"] {
         let _zero = metrics.approvals_decided_total.with_label_values(&[decision]);
     }
-    let mut events = door.node.reader().events();
-    let mut changed = door.node.changed();
+    let mut events = state.node.reader().events();
+    let mut changed = state.node.changed();
     let mut leader = None;
     let mut look = tokio::time::interval(LOOK_EVERY);
     let mut keys = tokio::time::interval(KEYS_EVERY);
@@ -233,15 +233,15 @@ pub async fn keep_counting(door: &ServerState) {
     loop {
         tokio::select! {
             _ = look.tick() => {
-                look_at_approvals(door);
-                look_at_halts(door);
-                look_at_console(door);
-                look_at_storage(door);
-                look_at_process(door);
+                look_at_approvals(state);
+                look_at_halts(state);
+                look_at_console(state);
+                look_at_storage(state);
+                look_at_process(state);
             }
-            _ = keys.tick() => look_at_keys(door),
+            _ = keys.tick() => look_at_keys(state),
             happened = events.recv() => match happened {
-                Ok(happened) => happened.iter().for_each(|event| count(door, event)),
+                Ok(happened) => happened.iter().for_each(|event| count(state, event)),
                 // Counters may miss some: they are for looking at, the chain has all.
                 Err(RecvError::Lagged(missed)) => tracing::debug!(missed, "events were missed"),
                 Err(RecvError::Closed) => return,
@@ -260,8 +260,8 @@ pub async fn keep_counting(door: &ServerState) {
     }
 }
 
-fn count(door: &ServerState, event: &Event) {
-    let metrics = &door.metrics;
+fn count(state: &ServerState, event: &Event) {
+    let metrics = &state.metrics;
     match event {
         Event::Approval { .. } | Event::CircuitReset { .. } | Event::GuardsMoved => {}
         Event::Settled { uncharged } => {

@@ -10,7 +10,7 @@ use tonic_health::server::HealthReporter;
 use crate::state::ServerState;
 use crate::state::emergency_stop;
 use crate::tasks::drill;
-use crate::tls::wall_seconds;
+use crate::tls::unix_now;
 
 /// How far behind the commit index a node may be and count as caught up: less than a second of full load.
 const BEHIND_MAX: u64 = 5_000;
@@ -24,14 +24,14 @@ const PROBE_EVERY: Duration = Duration::from_secs(1);
 const PROBE_SOON: Duration = Duration::from_millis(200);
 
 /// Looks again and again, and tells the metric and the health service.
-pub async fn keep_current(door: &ServerState, health: &HealthReporter, mut draining: watch::Receiver<bool>) {
+pub async fn run(state: &ServerState, health: &HealthReporter, mut draining: watch::Receiver<bool>) {
     loop {
-        let obstacles = obstacles(door).await;
+        let obstacles = obstacles(state).await;
         let ready = obstacles.is_empty();
-        if door.set_obstacles(&obstacles) {
+        if state.set_obstacles(&obstacles) {
             tracing::info!(ready, obstacles = obstacles.join("; "), "readiness changed");
         }
-        tell(door, health, ready).await;
+        tell(state, health, ready).await;
         let pause = if ready { PROBE_EVERY } else { PROBE_SOON };
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
@@ -40,11 +40,11 @@ pub async fn keep_current(door: &ServerState, health: &HealthReporter, mut drain
     }
 }
 
-async fn tell(door: &ServerState, health: &HealthReporter, ready: bool) {
-    door.metrics.ready.set(i64::from(ready));
-    door.metrics
+async fn tell(state: &ServerState, health: &HealthReporter, ready: bool) {
+    state.metrics.ready.set(i64::from(ready));
+    state.metrics
         .emergency_stop
-        .set(i64::from(door.emergency.is_engaged()));
+        .set(i64::from(state.emergency.is_engaged()));
     let serving = if ready {
         ServingStatus::Serving
     } else {
@@ -56,9 +56,9 @@ async fn tell(door: &ServerState, health: &HealthReporter, ready: bool) {
 }
 
 /// What hinders the node in nothing yet, and has to be seen to: by its clock, its certificate and its disk.
-pub fn warnings(door: &ServerState) -> Vec<String> {
+pub fn warnings(state: &ServerState) -> Vec<String> {
     let mut found = Vec::new();
-    let skew = door.node.clock_skew().unwrap_or(0);
+    let skew = state.node.clock_skew().unwrap_or(0);
     let off = Duration::from_nanos(skew.unsigned_abs());
     if off > SKEW_MAX {
         let way = if skew > 0 { "ahead of" } else { "behind" };
@@ -67,7 +67,7 @@ pub fn warnings(door: &ServerState) -> Vec<String> {
             off.as_secs_f64()
         ));
     }
-    let left = door.admission.trust.own_end().saturating_sub(wall_seconds());
+    let left = state.admission.revocation.own_not_after().saturating_sub(unix_now());
     if left < ENDS_SOON_DAYS * 86_400 {
         let (number, unit) = if left < 2 * 86_400 {
             (left / 3_600, "hours")
@@ -78,13 +78,13 @@ pub fn warnings(door: &ServerState) -> Vec<String> {
             "its certificate ends in {number} {unit}: put another in place of tls.cert and tls.key, which are read again"
         ));
     }
-    if let Ok(Some(row)) = door.node.reader().row::<TrustStore>(&())
-        && crate::auth::signing_cas::differ(&door.config, &row)
+    if let Ok(Some(row)) = state.node.reader().row::<TrustStore>(&())
+        && crate::auth::signing_cas::differs_from(&state.config, &row)
     {
         let words = "its tls.ca has other authorities than `haltgate command-signing show` lists: finish replacing one (docs/runbooks/replace-ca.md)";
         found.push(words.to_owned());
     }
-    let disk = door.node.disk_space();
+    let disk = state.node.disk_space();
     if disk.free_bytes < disk.wanted_bytes.saturating_add(disk.wanted_bytes / 2) {
         found.push(format!(
             "its disk has {} MiB left, and agents are refused below {}: make room",
@@ -92,29 +92,29 @@ pub fn warnings(door: &ServerState) -> Vec<String> {
             disk.wanted_bytes >> 20
         ));
     }
-    for channel in &door.channels {
+    for channel in &state.channels {
         if let Some(failing) = channel.failing() {
-            let (name, why) = (channel.name(), failing.why);
+            let (name, reason) = (channel.name(), failing.why);
             let minutes = failing.since.elapsed().as_secs() / 60;
             found.push(format!(
-                "the approval channel {name} has not taken a message for {minutes} min: {why}; until that is mended, `haltgate approvals list` has what waits"
+                "the approval channel {name} has not taken a message for {minutes} min: {reason}; until that is mended, `haltgate approvals list` has what waits"
             ));
         }
     }
     found
 }
 
-async fn obstacles(door: &ServerState) -> Vec<String> {
-    let status = door.node.status();
+async fn obstacles(state: &ServerState) -> Vec<String> {
+    let status = state.node.status();
     let mut found = Vec::new();
-    if let Some(why) = &status.stopped {
-        found.push(format!("Raft has ended: {why}"));
+    if let Some(reason) = &status.stopped {
+        found.push(format!("Raft has ended: {reason}"));
     }
-    if *door.draining.borrow() {
+    if *state.draining.borrow() {
         found.push("stopping".to_owned());
     }
-    if door.emergency.is_engaged() {
-        found.push(emergency_stop::ENGAGED.to_owned());
+    if state.emergency.is_engaged() {
+        found.push(emergency_stop::ENGAGED_MESSAGE.to_owned());
     }
     if status.cluster_id.is_none() {
         found.push(
@@ -124,13 +124,13 @@ async fn obstacles(door: &ServerState) -> Vec<String> {
         );
         return found;
     }
-    if let Err(why) = door.node.in_service() {
-        found.push(format!("{}: {why}", why.word()));
+    if let Err(reason) = state.node.in_service() {
+        found.push(format!("{}: {reason}", reason.word()));
     }
-    if let Some(why) = door.node.lacks_room() {
-        found.push(format!("storage: {why}"));
+    if let Some(reason) = state.node.lacks_room() {
+        found.push(format!("storage: {reason}"));
     }
-    if door.node.standing().is_stuck() {
+    if state.node.standing().is_stuck() {
         found.push("stuck: the leader's oldest entry is not committed within two seconds".to_owned());
     }
     let behind = status.committed.saturating_sub(status.applied);
@@ -141,9 +141,9 @@ async fn obstacles(door: &ServerState) -> Vec<String> {
         return found;
     }
     // The one question that counts: does a leader confirm itself, and has this node applied what it has?
-    match door.node.read(PROBE, |view| drill::holds(view)).await {
+    match state.node.read(PROBE, |view| drill::self_test(view)).await {
         Ok(Ok(Ok(()))) => {}
-        Ok(Ok(Err(why))) => found.push(why),
+        Ok(Ok(Err(reason))) => found.push(reason),
         Ok(Err(fault)) => found.push(fault.to_string()),
         Err(unavailable) => found.push(unavailable.to_string()),
     }

@@ -22,13 +22,13 @@ pub enum KeyError {
     #[error("{}: {source}", .path.display())]
     File { path: PathBuf, source: io::Error },
     #[error("{}: others may read it (mode {mode:o}): chmod 600", .path.display())]
-    Open { path: PathBuf, mode: u32 },
+    Permissions { path: PathBuf, mode: u32 },
     #[error("{}: must be 64 hexadecimal digits in lower case", .path.display())]
     Malformed { path: PathBuf },
 }
 
 /// Reads the key, or makes one where there is no file.
-pub fn load_or_make(path: &Path) -> Result<[u8; 32], KeyError> {
+pub fn load_or_create(path: &Path) -> Result<[u8; 32], KeyError> {
     let failed = |source| KeyError::File {
         path: path.to_owned(),
         source,
@@ -38,7 +38,7 @@ pub fn load_or_make(path: &Path) -> Result<[u8; 32], KeyError> {
             // A mounted secret is often readable by the service's group; never by everyone.
             let mode = about.permissions().mode() & 0o777;
             if mode & 0o037 != 0 {
-                return Err(KeyError::Open {
+                return Err(KeyError::Permissions {
                     path: path.to_owned(),
                     mode,
                 });
@@ -62,13 +62,13 @@ pub fn load_or_make(path: &Path) -> Result<[u8; 32], KeyError> {
 /// # Errors
 /// The file is malformed, or open to others, or cannot be made.
 pub fn load_or_renew(path: &Path, known: &KeyRing) -> Result<Signer, KeyError> {
-    let signer = Signer::from_seed(&load_or_make(path)?);
+    let signer = Signer::from_seed(&load_or_create(path)?);
     let signs = known.signing(signer.key_id(), u64::MAX);
     if !matches!(signs, Err(audit::Error::RetiredKey { .. })) {
         return Ok(signer);
     }
     match fs::rename(path, path.with_extension("retired")) {
-        Ok(()) => Ok(Signer::from_seed(&load_or_make(path)?)),
+        Ok(()) => Ok(Signer::from_seed(&load_or_create(path)?)),
         // A mounted secret is renewed where it comes from.
         Err(error) => {
             tracing::error!(%error, path = %path.display(), "this node's signing key was retired: give it another");
@@ -78,17 +78,17 @@ pub fn load_or_renew(path: &Path, known: &KeyRing) -> Result<Signer, KeyError> {
 }
 
 /// Gives the node another key as soon as its own is retired.
-pub async fn keep_current(door: &ServerState) {
+pub async fn run_renewal_loop(state: &ServerState) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        if !door.node.is_key_retired() {
+        if !state.node.is_key_retired() {
             continue;
         }
-        let known = door.node.reader().keys().unwrap_or_default();
-        match load_or_renew(&door.config.signing_key(), &known) {
-            Ok(signer) if signer.key_id() != door.node.signer().key_id() => {
+        let known = state.node.reader().keys().unwrap_or_default();
+        match load_or_renew(&state.config.signing_key(), &known) {
+            Ok(signer) if signer.key_id() != state.node.signer().key_id() => {
                 tracing::info!(key_id = signer.key_id(), "this node signs with a new key");
-                door.node.sign_with(signer);
+                state.node.sign_with(signer);
             }
             Ok(_) => tokio::time::sleep(LOOK_AGAIN).await,
             Err(error) => {
@@ -117,7 +117,7 @@ fn make(path: &Path) -> io::Result<[u8; 32]> {
 
 #[cfg(test)]
 mod tests {
-    use super::{KeyError, load_or_make, load_or_renew};
+    use super::{KeyError, load_or_create, load_or_renew};
     use audit::KeyRing;
     use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
@@ -143,8 +143,8 @@ mod tests {
     fn a_key_is_made_once_and_read_only_where_it_is_kept_secret() {
         let folder = std::env::temp_dir().join(format!("haltgate-key-{}", std::process::id()));
         let path = folder.join("deep/audit.key");
-        let made = load_or_make(&path).unwrap();
-        assert_eq!(load_or_make(&path).unwrap(), made);
+        let made = load_or_create(&path).unwrap();
+        assert_eq!(load_or_create(&path).unwrap(), made);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         for (mode, passes) in [
             (0o400, true),
@@ -154,14 +154,14 @@ mod tests {
             (0o606, false),
         ] {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
-            let read = load_or_make(&path);
+            let read = load_or_create(&path);
             assert_eq!(read.is_ok(), passes, "{mode:o} {read:?}");
         }
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         for text in ["", "00", &"g".repeat(64), &"A".repeat(64), &"0".repeat(65)] {
             fs::write(&path, text).unwrap();
             assert!(
-                matches!(load_or_make(&path), Err(KeyError::Malformed { .. })),
+                matches!(load_or_create(&path), Err(KeyError::Malformed { .. })),
                 "{text}"
             );
         }

@@ -22,7 +22,7 @@ pub enum Port {
 }
 
 impl Port {
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Clients => "clients",
             Self::Https => "https",

@@ -21,7 +21,7 @@ const TRACEPARENT: &str = "traceparent";
 ///
 /// # Errors
 /// The collector's address is none.
-pub fn begin(section: &TracesSection, node: u32) -> Result<Option<SdkTracerProvider>, String> {
+pub fn init(section: &TracesSection, node: u32) -> Result<Option<SdkTracerProvider>, String> {
     let Some(endpoint) = &section.endpoint else {
         return Ok(None);
     };
@@ -47,7 +47,7 @@ pub fn begin(section: &TracesSection, node: u32) -> Result<Option<SdkTracerProvi
 }
 
 /// Begins the span of a request.
-pub fn request(rpc: &'static str, headers: &HeaderMap) -> Context {
+pub fn start_span(rpc: &'static str, headers: &HeaderMap) -> Context {
     let named = headers.get(TRACEPARENT).and_then(|value| value.to_str().ok());
     let named: HashMap<_, _> = named
         .map(|value| (TRACEPARENT.to_owned(), value.to_owned()))
@@ -60,7 +60,7 @@ pub fn request(rpc: &'static str, headers: &HeaderMap) -> Context {
 }
 
 /// Ends it.
-pub fn answered(request: &Context, status: Grpc) {
+pub fn end_span(request: &Context, status: Grpc) {
     let span = request.span();
     span.set_attribute(KeyValue::new(
         "rpc.grpc.status_code",
@@ -70,7 +70,7 @@ pub fn answered(request: &Context, status: Grpc) {
 }
 
 /// Says in the current span what was decided. A denial is no error.
-pub fn decided(answer: &proto::PreExecResponse) {
+pub fn record_verdict(answer: &proto::PreExecResponse) {
     Context::map_current(|request| {
         let span = request.span();
         if span.is_recording() {

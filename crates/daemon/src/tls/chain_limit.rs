@@ -11,7 +11,7 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 struct ShortChains(Arc<dyn ClientCertVerifier>);
 
 /// The same verifier, for chains that are short enough.
-pub fn only(verifier: Arc<dyn ClientCertVerifier>) -> Arc<dyn ClientCertVerifier> {
+pub fn wrap(verifier: Arc<dyn ClientCertVerifier>) -> Arc<dyn ClientCertVerifier> {
     Arc::new(ShortChains(verifier))
 }
 

@@ -156,9 +156,9 @@ impl Site {
         fs::write(&file, text)?;
         let node = Running::start(Config::load(&file)?).await?;
         let until = Instant::now() + Duration::from_secs(20);
-        while !node.obstacles().is_empty() {
+        while !node.readiness_failures().is_empty() {
             if Instant::now() > until {
-                return Err(format!("not ready: {:?}", node.obstacles()).into());
+                return Err(format!("not ready: {:?}", node.readiness_failures()).into());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

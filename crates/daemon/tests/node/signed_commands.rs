@@ -145,7 +145,7 @@ async fn a_browser_releases_where_its_person_signed_for_its_link() {
 
     let mut credentials = CredentialsClient::new(site.connect_with(Some(&root)).await.unwrap());
     for is_signed in [false, true] {
-        let secret = daemon::ConsoleToken::draw().secret().to_owned();
+        let secret = daemon::ConsoleToken::generate().secret().to_owned();
         let key = decision::hex(&::audit::signed_command::browser_key(&secret).public());
         let open = admin::CredentialsOpenConsoleRequest { secret };
         let open = || match is_signed {

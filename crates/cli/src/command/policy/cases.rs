@@ -64,7 +64,7 @@ pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), Cl
 fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> {
     let (mut sessions, mut failed) = (BTreeMap::new(), Vec::new());
     let open = || {
-        Offline::under(
+        Offline::new(
             guard,
             cases.org.as_deref().unwrap_or("local"),
             cases.agent.as_deref().unwrap_or("agent"),
@@ -88,7 +88,7 @@ fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> 
                 .map(|cost| cost.nanos()),
             ..PreExecRequest::default()
         };
-        let (answer, signals) = session.ask(call).map_err(wrong)?;
+        let (answer, signals) = session.decide(call).map_err(wrong)?;
         let (verdict, reason) = (answer.verdict().as_str_name(), answer.reason);
         if !verdict.eq_ignore_ascii_case(&case.verdict)
             || case.reason.as_ref().is_some_and(|expected| *expected != reason)

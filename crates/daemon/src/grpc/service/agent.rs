@@ -25,26 +25,26 @@ pub use crate::pipeline::pre_exec::pre_exec;
 const CATCH_UP: Duration = Duration::from_millis(50);
 
 pub async fn register(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::RegisterRequest,
 ) -> Result<proto::RegisterResponse, RpcError> {
-    door.emergency.check()?;
-    let (register, spoken) = wire::agent::register(&message, ask.principal())?;
+    state.emergency.check()?;
+    let (register, spoken) = wire::agent::register(&message, ctx.principal())?;
     if !register.by.speaks_for(&register.organization, &register.agent) {
         let named = format!("org/{}/agent/{}", register.organization, register.agent);
-        return Err(door.admission.refuse(
-            ask,
+        return Err(state.admission.deny(
+            ctx,
             "agent",
-            format!("{} may not register {named}", ask.identity),
+            format!("{} may not register {named}", ctx.identity),
         ));
     }
-    let registered = match found_again(door, ask, &register).await? {
+    let registered = match found_again(state, ctx, &register).await? {
         Some(registered) => registered,
         None => {
-            let bucket = (ask.caller.address, ask.caller.who.name());
-            door.take(ask, "registers", &door.registers, bucket)?;
-            door.propose(ask, register).await?
+            let bucket = (ctx.caller.address, ctx.caller.quota_key.name());
+            state.take(ctx, "registers", &state.registers, bucket)?;
+            state.propose(ctx, register).await?
         }
     };
     Ok(wire::agent::register_response(
@@ -56,32 +56,32 @@ pub async fn register(
 
 /// Whoever names a run again, with each call perhaps, costs the log nothing.
 async fn found_again(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     register: &Register,
 ) -> Result<Option<Registered>, RpcError> {
     if register.session_key.is_none() {
         return Ok(None);
     }
-    door.take(ask, "identity", &door.identities, ask.caller.who.name())?;
-    door.read(ask, |view| query::found_again(view, register, log_index(view)))
+    state.take(ctx, "identity", &state.identities, ctx.caller.quota_key.name())?;
+    state.read(ctx, |view| query::found_again(view, register, log_index(view)))
         .await
 }
 
 pub async fn post_exec(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::PostExecNotification,
 ) -> Result<(), RpcError> {
-    let report = wire::agent::post_exec(&message, ask.principal())?;
-    door.check_session_owner(ask, &report.session).await?;
-    door.propose(ask, report).await.map(drop)
+    let report = wire::agent::post_exec(&message, ctx.principal())?;
+    state.check_session_owner(ctx, &report.session).await?;
+    state.propose(ctx, report).await.map(drop)
 }
 
 /// Costs no log entry: what is compared is what this node knows, and the leader is told some seconds later.
 pub async fn heartbeat(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::Heartbeat,
 ) -> Result<proto::HeartbeatAck, RpcError> {
     let pulse = wire::agent::heartbeat(&message)?;
@@ -98,18 +98,18 @@ pub async fn heartbeat(
         Ok(Some((session, left, halt, now.unwrap_or_default())))
     };
     // A session that was opened elsewhere a moment ago may not be here yet.
-    let heard = match door.read_local(read)? {
+    let heard = match state.read_local(read)? {
         Some(heard) => Some(heard),
-        None => door.read(ask, read).await?,
+        None => state.read(ctx, read).await?,
     };
     let (session, left, halt, now) = heard.ok_or(Refusal::SessionNotFound)?;
-    door.admission.speaks_for(ask, &pulse.session, &session)?;
-    door.node.seen(pulse.session.clone());
+    state.admission.check_may_act_on(ctx, &pulse.session, &session)?;
+    state.node.seen(pulse.session.clone());
     let ack = wire::agent::heartbeat_ack(&pulse, left, halt, now);
     // The agent hears of its last call before this node's rows do.
     if ack.drift_detected
         && let Ok(Ok(Some((_, left, halt, now)))) =
-            door.node.read(CATCH_UP.min(ask.time_left() / 2), read).await
+            state.node.read(CATCH_UP.min(ctx.time_left() / 2), read).await
     {
         return Ok(wire::agent::heartbeat_ack(&pulse, left, halt, now));
     }
@@ -117,31 +117,31 @@ pub async fn heartbeat(
 }
 
 pub async fn get_session_state(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::GetSessionStateRequest,
 ) -> Result<proto::SessionState, RpcError> {
     let id = wire::agent::session_id(&message.session_id)?;
     let read = |view: &StateView<'_>| query::session_view(view, &id, log_index(view));
     let found = if message.allow_stale {
-        door.read_local(read)?
+        state.read_local(read)?
     } else {
-        door.read(ask, read).await?
+        state.read(ctx, read).await?
     };
     let found = found.ok_or(Refusal::SessionNotFound)?;
-    door.admission.speaks_for(ask, &id, &found.session)?;
+    state.admission.check_may_act_on(ctx, &id, &found.session)?;
     Ok(wire::agent::session::state(&found, DetailLevel::Whole))
 }
 
 pub async fn end_session(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::EndSessionRequest,
 ) -> Result<proto::EndSessionResponse, RpcError> {
-    let end = wire::agent::end_session(&message, ask.principal())?;
-    door.check_session_owner(ask, &end.session).await?;
+    let end = wire::agent::end_session(&message, ctx.principal())?;
+    state.check_session_owner(ctx, &end.session).await?;
     let session_id = end.session.as_str().to_owned();
-    let status = door.propose(ask, end).await?;
+    let status = state.propose(ctx, end).await?;
     Ok(proto::EndSessionResponse {
         session_id,
         status: wire::enum_map::session_status(status).into(),

@@ -18,7 +18,7 @@ use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::admission::RequestContext;
 use crate::grpc::service::{Streamed, approvals};
-use crate::grpc::subscription::{LOOK_AGAIN, Subscription, WAITING};
+use crate::grpc::subscription::{RESYNC_INTERVAL, Subscription, SEND_BUFFER_MAX};
 use crate::limits::fair_scheduler;
 use crate::state::{ServerState, log_index};
 
@@ -31,8 +31,8 @@ type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
 /// Follows one approval until the agent can act on it.
 pub async fn wait_approval(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::WaitApprovalRequest,
 ) -> Result<Streamed<proto::WaitApprovalResponse>, RpcError> {
     let id = approval::approval_id(&message.approval_id)?;
@@ -40,23 +40,23 @@ pub async fn wait_approval(
         "" => None,
         named => Some(wire::agent::session_id(named)?),
     };
-    let follow = Subscription::new(door, ask);
+    let follow = Subscription::new(state, ctx);
     if let Some(session) = &session {
-        door.check_session_owner(ask, session).await?;
+        state.check_session_owner(ctx, session).await?;
     }
-    let found = door.read(ask, |view| view.approval(&id)).await?;
+    let found = state.read(ctx, |view| view.approval(&id)).await?;
     // Of what is another's nobody learns whether it is there.
     let found = found.filter(|found| match &session {
         Some(session) => found.session == *session,
-        None => ask.principal().speaks_for(&found.organization, &found.agent),
+        None => ctx.principal().speaks_for(&found.organization, &found.agent),
     });
     let found =
         found.ok_or_else(|| RpcError::new(Code::NotFound, format!("no approval {id} of this caller")))?;
     let session = found.session.clone();
     let agent = (found.organization, found.agent);
-    let (sender, receiver) = mpsc::channel(WAITING);
+    let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
     fair_scheduler::spawn(tell_approval(
-        Arc::clone(door),
+        Arc::clone(state),
         session,
         agent,
         id,
@@ -67,7 +67,7 @@ pub async fn wait_approval(
 }
 
 async fn tell_approval(
-    door: Arc<ServerState>,
+    state: Arc<ServerState>,
     session: SessionId,
     agent: (OrganizationId, AgentId),
     id: ApprovalId,
@@ -78,11 +78,11 @@ async fn tell_approval(
     let mut told = None;
     let mut alive = KeepAliveGuard::default();
     loop {
-        alive.tell(&door, [&session]);
-        let found = door.read_local(|view| Ok((query::awaited(view, &id)?, log_index(view))));
+        alive.tell(&state, [&session]);
+        let found = state.read_local(|view| Ok((query::awaited(view, &id)?, log_index(view))));
         let now = match found {
             Ok((Some(row), index)) => {
-                let arguments = approvals::arguments(&door, &id, &row).await;
+                let arguments = approvals::load_params(&state, &id, &row).await;
                 Ok(approval::waited(&id, &row, arguments, index))
             }
             // Kept for an hour after it is over: an agent that comes later asks PreExec.
@@ -119,8 +119,8 @@ async fn tell_approval(
 
 /// Follows what stops some sessions.
 pub async fn watch_control(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::WatchControlRequest,
 ) -> Result<Streamed<proto::WatchControlResponse>, RpcError> {
     if message.session_ids.is_empty() || message.session_ids.len() > SESSIONS_MAX {
@@ -132,9 +132,9 @@ pub async fn watch_control(
         .map(|id| wire::agent::session_id(id))
         .collect::<Result<BTreeSet<_>, _>>()?;
     let ids = Vec::from_iter(ids);
-    let follow = Subscription::new(door, ask);
-    let sessions = door
-        .read(ask, |view| {
+    let follow = Subscription::new(state, ctx);
+    let sessions = state
+        .read(ctx, |view| {
             ids.iter()
                 .map(|id| view.session(id))
                 .collect::<Result<Vec<_>, Fault>>()
@@ -143,16 +143,16 @@ pub async fn watch_control(
     let mut agents = BTreeSet::new();
     for (id, session) in ids.iter().zip(sessions) {
         let session = session.ok_or(machine::Refusal::SessionNotFound)?;
-        door.admission.speaks_for(ask, id, &session)?;
+        state.admission.check_may_act_on(ctx, id, &session)?;
         agents.insert((session.organization, session.agent));
     }
-    let (sender, receiver) = mpsc::channel(WAITING);
-    fair_scheduler::spawn(tell_control(Arc::clone(door), ids, agents, follow, sender));
+    let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
+    fair_scheduler::spawn(tell_control(Arc::clone(state), ids, agents, follow, sender));
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
 async fn tell_control(
-    door: Arc<ServerState>,
+    state: Arc<ServerState>,
     ids: Vec<SessionId>,
     agents: BTreeSet<(OrganizationId, AgentId)>,
     mut follow: Subscription,
@@ -162,8 +162,8 @@ async fn tell_control(
     let mut alive = KeepAliveGuard::default();
     let mut is_open = false;
     loop {
-        alive.tell(&door, &ids);
-        let looked = door.read_local(|view| {
+        alive.tell(&state, &ids);
+        let looked = state.read_local(|view| {
             let at = (
                 view.cluster()?.map_or(0, |cluster| cluster.halt_epoch),
                 log_index(view),
@@ -253,7 +253,7 @@ async fn wait<T>(
     let since = Instant::now();
     loop {
         match follow.next(sender).await? {
-            Some(events) if since.elapsed() < LOOK_AGAIN && !events.iter().any(&concerns) => {}
+            Some(events) if since.elapsed() < RESYNC_INTERVAL && !events.iter().any(&concerns) => {}
             Some(_) | None => return Ok(()),
         }
     }
@@ -264,13 +264,13 @@ async fn wait<T>(
 struct KeepAliveGuard(Option<Instant>);
 
 impl KeepAliveGuard {
-    fn tell<'s>(&mut self, door: &ServerState, sessions: impl IntoIterator<Item = &'s SessionId>) {
+    fn tell<'s>(&mut self, state: &ServerState, sessions: impl IntoIterator<Item = &'s SessionId>) {
         if self.0.is_some_and(|last| last.elapsed() < ALIVE) {
             return;
         }
         self.0 = Some(Instant::now());
         for session in sessions {
-            door.node.seen(session.clone());
+            state.node.seen(session.clone());
         }
     }
 }

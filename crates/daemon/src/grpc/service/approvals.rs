@@ -18,7 +18,7 @@ use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::grpc::service::Streamed;
-use crate::grpc::subscription::{Subscription, WAITING};
+use crate::grpc::subscription::{Subscription, SEND_BUFFER_MAX};
 use crate::limits::fair_scheduler;
 use crate::state::ServerState;
 
@@ -26,14 +26,14 @@ use crate::state::ServerState;
 const OPEN_MAX: usize = 1_000;
 
 pub async fn list(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::ApprovalsListRequest,
 ) -> Result<proto::ApprovalsListResponse, RpcError> {
     let page = approval::approvals_page(&message)?;
-    let by = ask.principal();
-    let (listed, log_index) = door
-        .read_at(ask, |view, _| query::approvals(view, &by, message.all, page))
+    let by = ctx.principal();
+    let (listed, log_index) = state
+        .read_at(ctx, |view, _| query::approvals(view, &by, message.all, page))
         .await?;
     Ok(proto::ApprovalsListResponse {
         approvals: listed
@@ -50,21 +50,21 @@ pub async fn list(
 }
 
 pub async fn get(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::ApprovalsGetRequest,
 ) -> Result<proto::ApprovalsGetResponse, RpcError> {
     let id = approval::approval_id(&message.approval_id)?;
-    let (found, log_index) = door.read_at(ask, |view, _| view.approval(&id)).await?;
-    let by = ask.principal();
+    let (found, log_index) = state.read_at(ctx, |view, _| view.approval(&id)).await?;
+    let by = ctx.principal();
     let absent = || RpcError::new(Code::NotFound, format!("no approval {id}"));
     let found = found.ok_or_else(absent)?;
     if !by.reaches(&found.organization) {
-        return Err(door
+        return Err(state
             .admission
-            .deny_as_not_found(ask, &format!("approval/{id}"), absent()));
+            .deny_as_not_found(ctx, &format!("approval/{id}"), absent()));
     }
-    let arguments = arguments(door, &id, &found).await;
+    let arguments = load_params(state, &id, &found).await;
     Ok(proto::ApprovalsGetResponse {
         approval: Some(approval::approval(&id, &found, arguments)),
         log_index,
@@ -72,22 +72,22 @@ pub async fn get(
 }
 
 pub async fn decide(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::ApprovalsDecideRequest,
 ) -> Result<proto::ApprovalsDecideResponse, RpcError> {
-    let decide = approval::decide(&message, ask.principal())?;
-    bring_arguments(door, ask, &decide, &message).await?;
+    let decide = approval::decide(&message, ctx.principal())?;
+    bring_arguments(state, ctx, &decide, &message).await?;
     let decision = decide.decision.word();
-    let reply = door.propose(ask, decide).await?;
-    let decided = &door.metrics.approvals_decided_total;
+    let reply = state.propose(ctx, decide).await?;
+    let decided = &state.metrics.approvals_decided_total;
     decided.with_label_values(&[decision]).inc();
-    door.wait_applied(ask, reply.place.log_index).await;
-    if let Ok(Some(row)) = door.read_local(|view| view.approval(&reply.id))
+    state.wait_applied(ctx, reply.place.log_index).await;
+    if let Ok(Some(row)) = state.read_local(|view| view.approval(&reply.id))
         && let Some(said) = &row.decided
     {
         let waited = Duration::from_nanos(said.at.since(row.opened_at).nanos());
-        door.metrics
+        state.metrics
             .approvals_waited_seconds_total
             .inc_by(waited.as_secs_f64());
     }
@@ -96,29 +96,29 @@ pub async fn decide(
 
 /// An approver has seen what runs, or says that nobody could; what runs in its place is kept before it is decided.
 async fn bring_arguments(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     decide: &Decide,
     message: &proto::ApprovalsDecideRequest,
 ) -> Result<(), RpcError> {
     let id = &decide.approval;
-    let found = door.read(ask, |view| view.approval(id)).await?;
+    let found = state.read(ctx, |view| view.approval(id)).await?;
     // What is not there, or not theirs, or decided already, is the machine's to answer.
-    let Some(row) = found.filter(|row| row.status.is_open() && ask.principal().reaches(&row.organization))
+    let Some(row) = found.filter(|row| row.status.is_open() && ctx.principal().reaches(&row.organization))
     else {
         return Ok(());
     };
     match &decide.decision {
-        ApprovalDecision::Approve if !message.without_params && arguments(door, id, &row).await.call.is_empty() => {
-            let why =
+        ApprovalDecision::Approve if !message.without_params && load_params(state, id, &row).await.call.is_empty() => {
+            let reason =
                 "no node that answers has the call's arguments: send the call again, or approve it unseen";
-            Err(RpcError::new(Code::FailedPrecondition, why))
+            Err(RpcError::new(Code::FailedPrecondition, reason))
         }
         ApprovalDecision::Modify(successor) => {
             let params = message.successor.clone().unwrap_or_default().params_json;
             let organization = row.organization.clone();
             let part = ParamsKind::Successor(successor.digest);
-            let kept = door.node.put_pending_params(organization, id.clone(), part, params);
+            let kept = state.node.put_pending_params(organization, id.clone(), part, params);
             match kept.await {
                 true => Ok(()),
                 false => Err(RpcError::new(
@@ -135,10 +135,10 @@ async fn bring_arguments(
 }
 
 /// The arguments that belong to an approval as it stands, from whichever node has them; checked against their digests.
-pub async fn arguments(door: &ServerState, id: &ApprovalId, row: &Approval) -> Arguments {
+pub async fn load_params(state: &ServerState, id: &ApprovalId, row: &Approval) -> Arguments {
     let held = async |part: fn(Digest) -> ParamsKind, digest: Option<Digest>, wanted: bool| {
         let digest = digest.filter(|_| wanted)?;
-        let params = door
+        let params = state
             .node
             .held_arguments(&row.organization, id, part(digest))
             .await?;
@@ -158,28 +158,28 @@ pub async fn arguments(door: &ServerState, id: &ApprovalId, row: &Approval) -> A
 }
 
 pub async fn watch(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     _: proto::ApprovalsWatchRequest,
 ) -> Result<Streamed<proto::ApprovalsWatchResponse>, RpcError> {
     // From before the first look, so that nothing falls in between.
-    let follow = Subscription::new(door, ask);
-    let by = ask.principal();
+    let follow = Subscription::new(state, ctx);
+    let by = ctx.principal();
     let page = wire::pagination::Page {
         limit: OPEN_MAX,
         after: None,
     };
-    let open = door
-        .read(ask, |view| query::approvals(view, &by, false, page))
+    let open = state
+        .read(ctx, |view| query::approvals(view, &by, false, page))
         .await?;
-    let (sender, receiver) = mpsc::channel(WAITING);
-    fair_scheduler::spawn(tell(Arc::clone(door), by, follow, open.items, sender));
+    let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
+    fair_scheduler::spawn(tell(Arc::clone(state), by, follow, open.items, sender));
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
 /// Tells what is open, then every change of what the caller may see.
 async fn tell(
-    door: Arc<ServerState>,
+    state: Arc<ServerState>,
     by: Principal,
     mut follow: Subscription,
     open: Vec<(ApprovalId, Approval)>,
@@ -187,7 +187,7 @@ async fn tell(
 ) {
     let told = |approval: Option<proto::Approval>| proto::ApprovalsWatchResponse {
         approval,
-        log_index: door.node.progress().applied_index,
+        log_index: state.node.progress().applied_index,
     };
     for (id, row) in &open {
         if sender
@@ -218,7 +218,7 @@ async fn tell(
             }
         };
         for id in changed {
-            let found = door.read_local(|view| view.approval(&id));
+            let found = state.read_local(|view| view.approval(&id));
             let Ok(Some(row)) = found else { continue };
             if by.reaches(&row.organization)
                 && sender

@@ -41,26 +41,26 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const LOOK_LATER: Duration = Duration::from_secs(1);
 
 pub async fn stream(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::AuditStreamRequest,
 ) -> Result<Streamed<proto::AuditStreamResponse>, RpcError> {
     let range = wire::audit::range(&message)?;
     // Where a quorum answers, the stream holds all that was ever acknowledged; otherwise what is here.
-    let head = match door.read(ask, |view| view.chain()).await {
+    let head = match state.read(ctx, |view| view.chain()).await {
         Ok(chain) => chain.map_or(0, |chain| chain.head.sequence),
-        Err(_unavailable) => door.node.progress().head_sequence,
+        Err(_unavailable) => state.node.progress().head_sequence,
     };
     // A node that joined fetches them from the others: they answer meanwhile.
-    let first = door.node.reader().at(|view| view.entry(range.from.max(1)));
+    let first = state.node.reader().at(|view| view.entry(range.from.max(1)));
     let first = first.and_then(|entry| entry);
     first.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
     let (sender, receiver) = mpsc::channel(WAITING);
     let reading = Reading {
-        door: Arc::clone(door),
-        caller: Arc::clone(&ask.caller),
-        leave: StreamLiveness::new(door, &ask.caller),
-        only: ask.identity.organization().cloned(),
+        state: Arc::clone(state),
+        caller: Arc::clone(&ctx.caller),
+        leave: StreamLiveness::new(state, &ctx.caller),
+        only: ctx.identity.organization().cloned(),
         next: range.from,
         end: match range {
             Range { follow: true, .. } => End::Never,
@@ -75,12 +75,12 @@ pub async fn stream(
 }
 
 pub async fn get_entry(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::AuditGetEntryRequest,
 ) -> Result<proto::AuditGetEntryResponse, RpcError> {
     let sequence = message.sequence;
-    let read = door.read(ask, |view| {
+    let read = state.read(ctx, |view| {
         let read = || Ok((view.entry(sequence)?, view.seals_from(sequence, 1)?));
         Ok(read())
     });
@@ -88,10 +88,10 @@ pub async fn get_entry(
     let (entry, seals) = found.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
     let absent = || RpcError::new(Code::NotFound, format!("there is no audit entry {sequence}"));
     let entry = entry.ok_or_else(absent)?;
-    if !is_theirs(&entry, ask.identity.organization()) {
-        return Err(door
+    if !is_theirs(&entry, ctx.identity.organization()) {
+        return Err(state
             .admission
-            .deny_as_not_found(ask, &format!("audit entry {sequence}"), absent()));
+            .deny_as_not_found(ctx, &format!("audit entry {sequence}"), absent()));
     }
     let seal = seals.first().filter(|seal| seal.signature(sequence).is_some());
     Ok(proto::AuditGetEntryResponse {
@@ -103,22 +103,22 @@ pub async fn get_entry(
 
 /// States how long the chain is and what is in it, signed with this node's key.
 pub async fn get_checkpoint(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::AuditGetCheckpointRequest,
 ) -> Result<proto::AuditGetCheckpointResponse, RpcError> {
-    let (chain, keys) = door.read(ask, |view| Ok((view.chain()?, view.keys()?))).await?;
+    let (chain, keys) = state.read(ctx, |view| Ok((view.chain()?, view.keys()?))).await?;
     let chain = chain.ok_or(machine::Refusal::NotInitialized)?;
     let (tree, head) = match message.size {
         0 => (chain.frontier, chain.head.hash),
         size => {
-            door.admission.permit(ask, Target::Cluster)?;
-            earlier(door, chain.frontier, size).await?
+            state.admission.check_role(ctx, Target::Cluster)?;
+            earlier(state, chain.frontier, size).await?
         }
     };
     let size = tree.size();
     let known = keys.unwrap_or_default();
-    let signer = door.node.signer();
+    let signer = state.node.signer();
     known.signing(signer.key_id(), size).map_err(|error| {
         RpcError::new(
             Code::DaemonUnavailable,
@@ -135,7 +135,7 @@ pub async fn get_checkpoint(
 }
 
 /// The tree at an earlier size, and the hash of its last entry, from this node's own entries.
-async fn earlier(door: &ServerState, now: Frontier, size: u64) -> Result<(Frontier, [u8; 32]), RpcError> {
+async fn earlier(state: &ServerState, now: Frontier, size: u64) -> Result<(Frontier, [u8; 32]), RpcError> {
     let has = now.size();
     let absent = || {
         RpcError::new(
@@ -149,7 +149,7 @@ async fn earlier(door: &ServerState, now: Frontier, size: u64) -> Result<(Fronti
     }
     // The reading goes on where its caller has left: so for one at a time.
     static TURN: Mutex<()> = Mutex::const_new(());
-    let (reader, turn) = (door.node.reader().clone(), TURN.lock().await);
+    let (reader, turn) = (state.node.reader().clone(), TURN.lock().await);
     let read = tokio::task::spawn_blocking(move || {
         let _turn = turn;
         // Singly: some have the bodies of guards.
@@ -166,11 +166,11 @@ async fn earlier(door: &ServerState, now: Frontier, size: u64) -> Result<(Fronti
 }
 
 pub async fn list_keys(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     _: proto::AuditListKeysRequest,
 ) -> Result<proto::AuditListKeysResponse, RpcError> {
-    let (keys, cluster) = door.read(ask, |view| Ok((view.keys()?, view.cluster()?))).await?;
+    let (keys, cluster) = state.read(ctx, |view| Ok((view.keys()?, view.cluster()?))).await?;
     Ok(proto::AuditListKeysResponse {
         keys: keys
             .unwrap_or_default()
@@ -188,7 +188,7 @@ fn is_theirs(entry: &Entry, only: Option<&OrganizationId>) -> bool {
 
 /// One reader's way along the chain.
 struct Reading {
-    door: Arc<ServerState>,
+    state: Arc<ServerState>,
     caller: Arc<Caller>,
     leave: StreamLiveness,
     only: Option<OrganizationId>,
@@ -224,16 +224,16 @@ struct Gone;
 
 impl Reading {
     async fn run(mut self) {
-        let mut progress = self.door.node.reader().progress();
-        let mut draining = self.door.draining.clone();
+        let mut progress = self.state.node.reader().progress();
+        let mut draining = self.state.draining.clone();
         let mut complete_since = None;
         loop {
             let holds = match self.end {
-                End::Never => self.leave.holds(),
+                End::Never => self.leave.check(),
                 // What is here is read also where the cluster has no leader.
                 End::At(_) | End::Head(_) => {
-                    let counts = self.door.admission.authenticate(&self.caller);
-                    counts.map(drop).map_err(|failure| self.door.status(failure))
+                    let counts = self.state.admission.authenticate(&self.caller);
+                    counts.map(drop).map_err(|failure| self.state.status(failure))
                 }
             };
             if let Err(status) = holds {
@@ -272,12 +272,12 @@ impl Reading {
     async fn send_what_is_there(&mut self) -> Result<bool, Gone> {
         let begun_at = (self.next, self.sealed);
         let left = self.end.last().saturating_sub(self.next.saturating_sub(1));
-        let most = usize::try_from(left.min(CHUNK)).unwrap_or(usize::MAX);
+        let max = usize::try_from(left.min(CHUNK)).unwrap_or(usize::MAX);
         let (next, sealed) = begun_at;
-        let reader = self.door.node.reader().clone();
+        let reader = self.state.node.reader().clone();
         let read = tokio::task::spawn_blocking(move || {
             Ok::<_, store::StoreError>((
-                audit::entry::up_to_bytes(reader.entries(next, most)?, CHUNK_FACTS_BYTES),
+                audit::entry::up_to_bytes(reader.entries(next, max)?, CHUNK_FACTS_BYTES),
                 reader.seals_from(sealed.saturating_add(1), SEALS)?,
             ))
         });
@@ -327,8 +327,8 @@ impl Reading {
         self.sender.send(Ok(message)).await.map_err(|_closed| Gone)
     }
 
-    async fn fail(&self, why: String) -> Result<bool, Gone> {
-        let status = self.door.status(RpcError::new(Code::DaemonUnavailable, why));
+    async fn fail(&self, reason: String) -> Result<bool, Gone> {
+        let status = self.state.status(RpcError::new(Code::DaemonUnavailable, reason));
         // Whoever has gone needs no reason.
         let _gone = self.sender.send(Err(status)).await;
         Err(Gone)

@@ -16,48 +16,48 @@ use crate::state::ServerState;
 use crate::state::proposal::Proposal;
 
 pub async fn set(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::BudgetsSetRequest,
 ) -> Result<proto::BudgetsSetResponse, RpcError> {
-    let (account, log_index) = if let Some(set) = admin::set_meter(&message, ask.principal())? {
-        change(door, ask, set.account.clone(), set).await?
+    let (account, log_index) = if let Some(set) = admin::set_meter(&message, ctx.principal())? {
+        change(state, ctx, set.account.clone(), set).await?
     } else {
-        let set = admin::set_budget(&message, ask.principal())?;
-        change(door, ask, set.account.clone(), set).await?
+        let set = admin::set_budget(&message, ctx.principal())?;
+        change(state, ctx, set.account.clone(), set).await?
     };
     Ok(proto::BudgetsSetResponse { account, log_index })
 }
 
 pub async fn grant(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::BudgetsGrantRequest,
 ) -> Result<proto::BudgetsGrantResponse, RpcError> {
-    let grant = admin::grant_budget(&message, ask.principal())?;
-    let (account, log_index) = change(door, ask, grant.account.clone(), grant).await?;
+    let grant = admin::grant_budget(&message, ctx.principal())?;
+    let (account, log_index) = change(state, ctx, grant.account.clone(), grant).await?;
     Ok(proto::BudgetsGrantResponse { account, log_index })
 }
 
 pub async fn adjust(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::BudgetsAdjustRequest,
 ) -> Result<proto::BudgetsAdjustResponse, RpcError> {
-    let adjust = admin::adjust_budget(&message, ask.principal())?;
-    let (account, log_index) = change(door, ask, adjust.account.clone(), adjust).await?;
+    let adjust = admin::adjust_budget(&message, ctx.principal())?;
+    let (account, log_index) = change(state, ctx, adjust.account.clone(), adjust).await?;
     Ok(proto::BudgetsAdjustResponse { account, log_index })
 }
 
 pub async fn allocate(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::BudgetsAllocateRequest,
 ) -> Result<proto::BudgetsAllocateResponse, RpcError> {
-    let allocate = admin::allocate(&message, ask.principal())?;
+    let allocate = admin::allocate(&message, ctx.principal())?;
     let (id, guard) = (allocate.account.clone(), allocate.guard.clone());
-    let (source, allocation, place) = door.propose(ask, allocate).await?;
-    let (account, log_index) = changed(door, ask, &id, &source, place).await?;
+    let (source, allocation, place) = state.propose(ctx, allocate).await?;
+    let (account, log_index) = changed(state, ctx, &id, &source, place).await?;
     let of_guard = id.organization().map(|of| AccountId::Guard(of.clone(), guard));
     let allocation = of_guard.map(|id| admin::account(&id, &allocation, 0, place.time));
     Ok(proto::BudgetsAllocateResponse {
@@ -68,35 +68,35 @@ pub async fn allocate(
 }
 
 pub async fn r#return(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::BudgetsReturnRequest,
 ) -> Result<proto::BudgetsReturnResponse, RpcError> {
-    let order = admin::return_allocation(&message, ask.principal())?;
-    let (id, source, place) = door.propose(ask, order).await?;
-    let (account, log_index) = changed(door, ask, &id, &source, place).await?;
+    let order = admin::return_allocation(&message, ctx.principal())?;
+    let (id, source, place) = state.propose(ctx, order).await?;
+    let (account, log_index) = changed(state, ctx, &id, &source, place).await?;
     Ok(proto::BudgetsReturnResponse { account, log_index })
 }
 
 async fn change(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     id: AccountId,
     order: impl Proposal<Answer = (Account, CommitPosition)>,
 ) -> Result<(Option<proto::Account>, u64), RpcError> {
-    let (account, place) = door.propose(ask, order).await?;
-    changed(door, ask, &id, &account, place).await
+    let (account, place) = state.propose(ctx, order).await?;
+    changed(state, ctx, &id, &account, place).await
 }
 
 async fn changed(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     id: &AccountId,
     account: &Account,
     place: CommitPosition,
 ) -> Result<(Option<proto::Account>, u64), RpcError> {
-    door.wait_applied(ask, place.log_index).await;
-    let open_holds = door.read_local(|view| query::open_holds(view, id, account))?;
+    state.wait_applied(ctx, place.log_index).await;
+    let open_holds = state.read_local(|view| query::open_holds(view, id, account))?;
     Ok((
         Some(admin::account(id, account, open_holds, place.time)),
         place.log_index,
@@ -104,15 +104,15 @@ async fn changed(
 }
 
 pub async fn get(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::BudgetsGetRequest,
 ) -> Result<proto::BudgetsGetResponse, RpcError> {
     let id = admin::account_id("scope", &message.scope)?;
-    door.admission.permit(ask, rbac::of_account(&id))?;
-    let by = ask.principal();
-    let ((reached, found), log_index) = door
-        .read_at(ask, |view, _| {
+    state.admission.check_role(ctx, rbac::account_target(&id))?;
+    let by = ctx.principal();
+    let ((reached, found), log_index) = state
+        .read_at(ctx, |view, _| {
             let found = match view.account(&id)? {
                 Some(account) => {
                     let open_holds = query::open_holds(view, &id, &account)?;
@@ -124,9 +124,9 @@ pub async fn get(
         })
         .await?;
     if !reached {
-        return Err(door
+        return Err(state
             .admission
-            .refuse(ask, "organization", format!("this identity may not see {id}")));
+            .deny(ctx, "organization", format!("this identity may not see {id}")));
     }
     let account = found.ok_or_else(|| RpcError::new(Code::NotFound, format!("{id} has no account")))?;
     Ok(proto::BudgetsGetResponse {
@@ -136,17 +136,17 @@ pub async fn get(
 }
 
 pub async fn list(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::BudgetsListRequest,
 ) -> Result<proto::BudgetsListResponse, RpcError> {
     let wanted = admin::accounts_wanted(&message)?;
     if let Some(below) = &wanted.below {
-        door.admission.permit(ask, rbac::of_account(below))?;
+        state.admission.check_role(ctx, rbac::account_target(below))?;
     }
-    let by = ask.principal();
-    let ((accounts, next), log_index) = door
-        .read_at(ask, |view, _| {
+    let by = ctx.principal();
+    let ((accounts, next), log_index) = state
+        .read_at(ctx, |view, _| {
             let listed = query::accounts(view, &by, wanted)?;
             let accounts = listed.items.iter().map(|(id, account)| shown(view, id, account));
             Ok((accounts.collect::<Result<_, _>>()?, listed.next))

@@ -25,40 +25,40 @@ use crate::tasks::readiness::warnings;
 const ASK_NODE: Duration = Duration::from_millis(500);
 
 pub async fn init(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::ClusterInitRequest,
 ) -> Result<proto::ClusterInitResponse, RpcError> {
-    if let Identity::Node(id) = ask.identity
-        && id != door.config.node.id
+    if let Identity::Node(id) = ctx.identity
+        && id != state.config.node.id
     {
-        let why = "a node forms its own configuration's cluster only".to_owned();
-        return Err(door.admission.refuse(ask, "role", why));
+        let reason = "a node forms its own configuration's cluster only".to_owned();
+        return Err(state.admission.deny(ctx, "role", reason));
     }
-    let members = wanted_members(door, &message)?;
+    let members = wanted_members(state, &message)?;
     wire::request_id(&message.request_id)?;
-    let is_formed = door.read_local(|view| machine::row::Read::chain(view))?.is_some();
+    let is_formed = state.read_local(|view| machine::row::Read::chain(view))?.is_some();
     if is_formed {
-        same_members(door, &members)?;
+        same_members(state, &members)?;
     } else {
-        let founding = founding(door, ask.principal(), members)?;
-        door.node
+        let founding = bootstrap_config(state, ctx.principal(), members)?;
+        state.node
             // Who does not answer is told before the caller's time is up.
-            .bootstrap(founding, ask.time_left() * 9 / 10)
+            .bootstrap(founding, ctx.time_left() * 9 / 10)
             .await
-            .map_err(|error| door.member_failure(&error))?;
+            .map_err(|error| state.membership_error(&error))?;
     }
     Ok(proto::ClusterInitResponse {
-        cluster_id: door.node.cluster_id(),
-        members: listed(door).await,
+        cluster_id: state.node.cluster_id(),
+        members: list_members(state).await,
         created: !is_formed,
     })
 }
 
 /// Those that the message names, else those of the configuration: all different, this node among them.
-fn wanted_members(door: &ServerState, message: &proto::ClusterInitRequest) -> Result<Vec<Member>, RpcError> {
+fn wanted_members(state: &ServerState, message: &proto::ClusterInitRequest) -> Result<Vec<Member>, RpcError> {
     let members = if message.members.is_empty() {
-        door.config.members()
+        state.config.members()
     } else {
         message
             .members
@@ -66,18 +66,18 @@ fn wanted_members(door: &ServerState, message: &proto::ClusterInitRequest) -> Re
             .map(|member| named(member).map_err(|error| error.within("members")))
             .collect::<Result<Vec<_>, _>>()?
     };
-    let own = &door.node.member().name;
+    let own = &state.node.member().name;
     let names = names(&members);
     if names.len() != members.len() || !names.contains(own.as_str()) {
-        let why = format!("must be different nodes, this one ({own}) among them");
-        return Err(ValidationError::new("members", why).into());
+        let reason = format!("must be different nodes, this one ({own}) among them");
+        return Err(ValidationError::new("members", reason).into());
     }
     Ok(members)
 }
 
 /// Forming a cluster again is no error where it is the same one.
-fn same_members(door: &ServerState, members: &[Member]) -> Result<(), RpcError> {
-    let known: Vec<Member> = door
+fn same_members(state: &ServerState, members: &[Member]) -> Result<(), RpcError> {
+    let known: Vec<Member> = state
         .node
         .status()
         .members
@@ -96,21 +96,21 @@ fn names(members: &[Member]) -> BTreeSet<&str> {
 }
 
 pub async fn status(
-    door: &Arc<ServerState>,
+    state: &Arc<ServerState>,
     _: &RequestContext,
     message: proto::ClusterStatusRequest,
 ) -> Result<proto::ClusterStatusResponse, RpcError> {
-    let node = &door.node;
+    let node = &state.node;
     let hash = if message.with_state_hash {
         let hash = node.reader().state_hash().await;
         Some(hash.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?)
     } else {
         None
     };
-    let members = listed(door).await;
-    let chain = door.read_local(|view| machine::row::Read::chain(view))?;
+    let members = list_members(state).await;
+    let chain = state.read_local(|view| machine::row::Read::chain(view))?;
     let (status, progress) = (node.status(), node.progress());
-    let not_ready = door.readiness_failures();
+    let not_ready = state.readiness_failures();
     Ok(proto::ClusterStatusResponse {
         node_id: node_id(node.member()),
         raft_id: node.raft_id(),
@@ -140,29 +140,29 @@ pub async fn status(
         newest_version: machine::VERSION,
         log_time_ahead_ms: node.log_time_ahead().nanos() / 1_000_000,
         membership_changing: status.membership_changing,
-        warnings: warnings(door),
+        warnings: warnings(state),
         ready: not_ready.is_empty(),
         not_ready,
     })
 }
 
 pub async fn members(
-    door: &Arc<ServerState>,
+    state: &Arc<ServerState>,
     _: &RequestContext,
     _: proto::ClusterMembersRequest,
 ) -> Result<proto::ClusterMembersResponse, RpcError> {
-    let members = listed(door).await;
-    let status = door.node.status();
+    let members = list_members(state).await;
+    let status = state.node.status();
     Ok(proto::ClusterMembersResponse {
         members,
         leader_id: status.leader.map_or(0, |(raft_id, _)| raft_id),
-        log_index: door.node.progress().applied_index,
+        log_index: state.node.progress().applied_index,
     })
 }
 
 pub async fn add_learner(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::ClusterAddLearnerRequest,
 ) -> Result<proto::ClusterAddLearnerResponse, RpcError> {
     let member = message
@@ -172,79 +172,79 @@ pub async fn add_learner(
     let member = named(&member).map_err(|error| error.within("member"))?;
     known("raft_id", raft_id).map_err(|error| error.within("member"))?;
     wire::request_id(&message.request_id)?;
-    leads(door)?;
-    let by = ask.principal();
-    let log_index = within(door, ask, Box::pin(door.node.add_learner(&by, raft_id, member))).await?;
+    require_leader(state)?;
+    let by = ctx.principal();
+    let log_index = within(state, ctx, Box::pin(state.node.add_learner(&by, raft_id, member))).await?;
     Ok(proto::ClusterAddLearnerResponse { log_index })
 }
 
 pub async fn promote(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::ClusterPromoteRequest,
 ) -> Result<proto::ClusterPromoteResponse, RpcError> {
     let raft_id = message.raft_id;
     known("raft_id", raft_id)?;
     wire::request_id(&message.request_id)?;
-    leads(door)?;
-    is_member(door, raft_id)?;
-    let log_index = within(door, ask, Box::pin(door.node.promote(&ask.principal(), raft_id))).await?;
+    require_leader(state)?;
+    is_member(state, raft_id)?;
+    let log_index = within(state, ctx, Box::pin(state.node.promote(&ctx.principal(), raft_id))).await?;
     Ok(proto::ClusterPromoteResponse { log_index })
 }
 
 pub async fn remove(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::ClusterRemoveRequest,
 ) -> Result<proto::ClusterRemoveResponse, RpcError> {
     let raft_id = message.raft_id;
     known("raft_id", raft_id)?;
     admin::justification(&message.justification)?;
     wire::request_id(&message.request_id)?;
-    leads(door)?;
-    is_member(door, raft_id)?;
+    require_leader(state)?;
+    is_member(state, raft_id)?;
     let force = if message.force { Force::Yes } else { Force::No };
-    let by = ask.principal();
-    let removed = door.node.remove(&by, raft_id, force, &message.justification);
-    let log_index = within(door, ask, Box::pin(removed)).await?;
+    let by = ctx.principal();
+    let removed = state.node.remove(&by, raft_id, force, &message.justification);
+    let log_index = within(state, ctx, Box::pin(removed)).await?;
     Ok(proto::ClusterRemoveResponse { log_index })
 }
 
 pub async fn transfer_leader(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::ClusterTransferLeaderRequest,
 ) -> Result<proto::ClusterTransferLeaderResponse, RpcError> {
     let to = message.to_raft_id;
     wire::request_id(&message.request_id)?;
-    leads(door)?;
+    require_leader(state)?;
     let to = (to != 0).then_some(to);
-    let moved = door.node.transfer_leader(to, ask.time_left()).await;
-    let leader_id = moved.map_err(|error| door.member_failure(&error))?;
-    let term = door.node.status().term;
+    let moved = state.node.transfer_leader(to, ctx.time_left()).await;
+    let leader_id = moved.map_err(|error| state.membership_error(&error))?;
+    let term = state.node.status().term;
     Ok(proto::ClusterTransferLeaderResponse { leader_id, term })
 }
 
 pub async fn activate_version(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::ClusterActivateVersionRequest,
 ) -> Result<proto::ClusterActivateVersionResponse, RpcError> {
     let wanted = message.version;
     wire::request_id(&message.request_id)?;
     let wanted = (wanted != 0).then_some(wanted);
-    let activated = door.node.activate_version(&ask.principal(), wanted).await;
-    let (version, log_index) = activated.map_err(|error| door.member_failure(&error))?;
+    let activated = state.node.activate_version(&ctx.principal(), wanted).await;
+    let (version, log_index) = activated.map_err(|error| state.membership_error(&error))?;
     Ok(proto::ClusterActivateVersionResponse { version, log_index })
 }
 
 pub async fn retire_key(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::ClusterRetireKeyRequest,
 ) -> Result<proto::ClusterRetireKeyResponse, RpcError> {
-    let place = door
-        .propose(ask, admin::retire_key(&message, ask.principal())?)
+    let place = state
+        .propose(ctx, admin::retire_key(&message, ctx.principal())?)
         .await?;
     Ok(proto::ClusterRetireKeyResponse {
         log_index: place.log_index,
@@ -252,69 +252,69 @@ pub async fn retire_key(
 }
 
 pub async fn snapshot(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::ClusterSnapshotRequest,
 ) -> Result<proto::ClusterSnapshotResponse, RpcError> {
     wire::request_id(&message.request_id)?;
-    let applied = door.node.progress().applied_index;
-    let begun = door.node.snapshot().await;
-    begun.map_err(|error| door.unavailable(&error))?;
-    let mut changed = door.node.changed();
+    let applied = state.node.progress().applied_index;
+    let begun = state.node.snapshot().await;
+    begun.map_err(|error| state.unavailable(&error))?;
+    let mut changed = state.node.changed();
     let built = changed.wait_for(|status| status.snapshot >= applied || status.stopped.is_some());
-    match tokio::time::timeout(ask.time_left(), built).await {
+    match tokio::time::timeout(ctx.time_left(), built).await {
         Ok(Ok(status)) if status.stopped.is_none() => Ok(proto::ClusterSnapshotResponse {
             snapshot_index: status.snapshot,
         }),
-        Ok(_) => Err(door.unavailable(&Unavailable::Stopped("Raft ended".to_owned()))),
-        Err(_elapsed) => Err(door.unavailable(&Unavailable::Deadline)),
+        Ok(_) => Err(state.unavailable(&Unavailable::Stopped("Raft ended".to_owned()))),
+        Err(_elapsed) => Err(state.unavailable(&Unavailable::Deadline)),
     }
 }
 
 pub async fn backup(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::ClusterBackupRequest,
 ) -> Result<Streamed<proto::ClusterBackupResponse>, RpcError> {
     let chain = match message.local {
-        true => door.read_local(|view| machine::row::Read::chain(view))?,
-        false => door.read(ask, |view| machine::row::Read::chain(view)).await?,
+        true => state.read_local(|view| machine::row::Read::chain(view))?,
+        false => state.read(ctx, |view| machine::row::Read::chain(view)).await?,
     };
     chain.ok_or(machine::Refusal::NotInitialized)?;
-    tracing::info!(by = ask.principal().name, message.local, "a backup is taken");
-    let (door, caller) = (Arc::clone(door), Arc::clone(&ask.caller));
+    tracing::info!(by = ctx.principal().name, message.local, "a backup is taken");
+    let (state, caller) = (Arc::clone(state), Arc::clone(&ctx.caller));
     let (sender, receiver) = mpsc::channel(1);
     // A large state takes longer to write down than anybody waits for the beginning of an answer.
     tokio::spawn(async move {
-        if let Err(failure) = send_backup(&door, &caller, &sender).await {
-            let _gone = sender.send(Err(door.status(failure))).await;
+        if let Err(failure) = send_backup(&state, &caller, &sender).await {
+            let _gone = sender.send(Err(state.status(failure))).await;
         }
     });
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
 async fn send_backup(
-    door: &ServerState,
+    state: &ServerState,
     caller: &Arc<Caller>,
     to: &mpsc::Sender<Result<proto::ClusterBackupResponse, Status>>,
 ) -> Result<(), RpcError> {
     let began = Instant::now();
-    let built = door.node.backup().await;
-    for data in built.map_err(|error| door.unavailable(&error))?.file() {
-        door.admission.authenticate(caller)?;
+    let built = state.node.backup().await;
+    for data in built.map_err(|error| state.unavailable(&error))?.file() {
+        state.admission.authenticate(caller)?;
         let data = data.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
         if to.send(Ok(proto::ClusterBackupResponse { data })).await.is_err() {
             return Ok(());
         }
     }
-    door.backed_up.send_replace(Some(began));
+    state.backed_up.send_replace(Some(began));
     Ok(())
 }
 
 /// The members, and which of them answer.
-pub async fn listed(door: &ServerState) -> Vec<proto::Member> {
-    let heard = door.node.hear(ASK_NODE).await;
-    let status = door.node.status();
+pub async fn list_members(state: &ServerState) -> Vec<proto::Member> {
+    let heard = state.node.hear(ASK_NODE).await;
+    let status = state.node.status();
     let of = |raft_id| heard.iter().find(|node| node.raft_id == raft_id);
     let shown = |known: &MemberStatus| proto::Member {
         node_id: node_id(&known.member),
@@ -333,8 +333,8 @@ pub async fn listed(door: &ServerState) -> Vec<proto::Member> {
 }
 
 /// Members and authorities are the leader's to change: whoever asks another node is sent there.
-pub fn leads(door: &ServerState) -> Result<(), RpcError> {
-    if door.node.status().leads() {
+pub fn require_leader(state: &ServerState) -> Result<(), RpcError> {
+    if state.node.status().leads() {
         return Ok(());
     }
     Err(RpcError::new(
@@ -343,8 +343,8 @@ pub fn leads(door: &ServerState) -> Result<(), RpcError> {
     ))
 }
 
-fn is_member(door: &ServerState, raft_id: u64) -> Result<(), RpcError> {
-    match door.node.status().member(raft_id) {
+fn is_member(state: &ServerState, raft_id: u64) -> Result<(), RpcError> {
+    match state.node.status().member(raft_id) {
         Some(_) => Ok(()),
         None => Err(RpcError::new(
             Code::NotFound,
@@ -355,35 +355,35 @@ fn is_member(door: &ServerState, raft_id: u64) -> Result<(), RpcError> {
 
 /// Waits for a change of membership, and gives the log index that this node has then.
 async fn within(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     change: impl Future<Output = Result<(), cluster::MemberError>>,
 ) -> Result<u64, RpcError> {
-    match tokio::time::timeout(ask.time_left(), change).await {
-        Ok(Ok(())) => Ok(door.node.progress().applied_index),
-        Ok(Err(error)) => Err(door.member_failure(&error)),
-        Err(_elapsed) => Err(door.unavailable(&Unavailable::Deadline)),
+    match tokio::time::timeout(ctx.time_left(), change).await {
+        Ok(Ok(())) => Ok(state.node.progress().applied_index),
+        Ok(Err(error)) => Err(state.membership_error(&error)),
+        Err(_elapsed) => Err(state.unavailable(&Unavailable::Deadline)),
     }
 }
 
 /// What a cluster of these members begins with, by this node's configuration.
-pub fn founding(
-    door: &ServerState,
+pub fn bootstrap_config(
+    state: &ServerState,
     by: Principal,
     members: Vec<Member>,
 ) -> Result<BootstrapConfig, RpcError> {
-    let default_guard = door
+    let default_guard = state
         .config
         .default_guard()
         .map_err(|error| RpcError::new(Code::FailedPrecondition, error.to_string()))?;
     let authorities =
-        signing_cas::first(&door.config).map_err(|why| RpcError::new(Code::FailedPrecondition, why))?;
+        signing_cas::initial(&state.config).map_err(|reason| RpcError::new(Code::FailedPrecondition, reason))?;
     Ok(BootstrapConfig {
         authorities: Some(authorities),
         by,
         members,
         default_guard,
-        allow_unbudgeted_organizations: door.config.cluster.allow_unbudgeted_organizations,
+        allow_unbudgeted_organizations: state.config.cluster.allow_unbudgeted_organizations,
     })
 }
 

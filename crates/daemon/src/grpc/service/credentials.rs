@@ -18,40 +18,40 @@ use crate::identity::caller::PresentedCredential;
 use crate::state::ServerState;
 
 pub async fn issue(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::CredentialsIssueRequest,
 ) -> Result<proto::CredentialsIssueResponse, RpcError> {
-    let holder = Identity::of_names(&message.identity, &message.agents)
+    let holder = Identity::for_api_key(&message.identity, &message.agents)
         .map_err(|error| ValidationError::new("identity", error.to_string()))?;
-    let key = ApiKey::draw();
+    let key = ApiKey::generate();
     let named = (key.id.clone(), key.digest());
-    let order = admin::issue_credential(&message, ask.principal(), holder.principal(), named)?;
-    let issued = door.propose(ask, order).await?;
+    let order = admin::issue_credential(&message, ctx.principal(), holder.principal(), named)?;
+    let issued = state.propose(ctx, order).await?;
     if issued.id != key.id {
-        let why = format!(
+        let reason = format!(
             "this request made the key {} before, and its secret was shown then: revoke it, and issue another",
             issued.id
         );
-        return Err(RpcError::new(Code::FailedPrecondition, why));
+        return Err(RpcError::new(Code::FailedPrecondition, reason));
     }
     Ok(proto::CredentialsIssueResponse {
         key_id: key.id.as_str().to_owned(),
-        key: key.shown(),
+        key: key.expose(),
         expires_at_ns: wire::agent::nanoseconds(issued.expires_at),
         log_index: issued.place.log_index,
     })
 }
 
 pub async fn list(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::CredentialsListRequest,
 ) -> Result<proto::CredentialsListResponse, RpcError> {
     let page = admin::credentials_page(&message)?;
-    let by = ask.principal();
-    let (listed, log_index) = door
-        .read_at(ask, |view, _| query::credentials(view, &by, page))
+    let by = ctx.principal();
+    let (listed, log_index) = state
+        .read_at(ctx, |view, _| query::credentials(view, &by, page))
         .await?;
     Ok(proto::CredentialsListResponse {
         credentials: listed
@@ -65,54 +65,54 @@ pub async fn list(
 }
 
 pub async fn revoke(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::CredentialsRevokeRequest,
 ) -> Result<proto::CredentialsRevokeResponse, RpcError> {
-    let order = admin::revoke_credential(&message, ask.principal())?;
-    let place = door.propose(ask, order).await?;
+    let order = admin::revoke_credential(&message, ctx.principal())?;
+    let place = state.propose(ctx, order).await?;
     Ok(proto::CredentialsRevokeResponse {
         log_index: place.log_index,
     })
 }
 
 pub async fn open_console(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::CredentialsOpenConsoleRequest,
 ) -> Result<proto::CredentialsOpenConsoleResponse, RpcError> {
-    let url = door.config.console_url().ok_or_else(|| {
-        let why = "this node serves no console: set listen.https and console.enabled, or ask another node";
-        RpcError::new(Code::FailedPrecondition, why)
+    let url = state.config.console_url().ok_or_else(|| {
+        let reason = "this node serves no console: set listen.https and console.enabled, or ask another node";
+        RpcError::new(Code::FailedPrecondition, reason)
     })?;
-    let until = match &ask.caller.shown {
+    let until = match &ctx.caller.credential {
         PresentedCredential::Certificate { not_after, .. } => u64::try_from(*not_after).ok(),
-        PresentedCredential::Nothing
-        | PresentedCredential::Provider
-        | PresentedCredential::Key(_)
+        PresentedCredential::Absent
+        | PresentedCredential::Oidc
+        | PresentedCredential::ApiKey(_)
         | PresentedCredential::Console(..) => None,
     };
     let pass = match message.secret.as_str() {
-        "" => ConsoleToken::draw(),
+        "" => ConsoleToken::generate(),
         drawn => ConsoleToken::parse(drawn)
             .ok_or_else(|| ValidationError::new("secret", "must be 43 letters and digits"))?,
     };
     let order = OpenConsole {
-        by: ask.principal(),
+        by: ctx.principal(),
         id: pass.id().clone(),
         secret: pass.digest(),
         key: Some(browser_key(pass.secret()).public().into()),
-        marks: ask.caller.revocation_keys.clone(),
+        marks: ctx.caller.revocation_keys.clone(),
         until: until.map(|seconds| Timestamp::from_nanos(seconds.saturating_mul(1_000_000_000))),
     };
-    let opened = door.propose(ask, order).await?;
+    let opened = state.propose(ctx, order).await?;
     // The next request finds it here.
-    door.wait_applied(ask, opened.place.log_index).await;
-    let signing_unavailable = door.read_local(|view| {
+    state.wait_applied(ctx, opened.place.log_index).await;
+    let signing_unavailable = state.read_local(|view| {
         let proof = view
             .get::<Credential>(pass.id())?
             .and_then(|opened| opened.console?.proof);
-        let has_to = |known: TrustStore| known.demand(CommandKind::Release, &ask.identity.to_string());
+        let has_to = |known: TrustStore| known.demand(CommandKind::Release, &ctx.identity.to_string());
         Ok(proof.is_none() && view.get(&())?.is_some_and(has_to))
     })?;
     Ok(proto::CredentialsOpenConsoleResponse {
@@ -125,18 +125,18 @@ pub async fn open_console(
 }
 
 pub async fn leave_console(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     _: proto::CredentialsLeaveConsoleRequest,
 ) -> Result<proto::CredentialsLeaveConsoleResponse, RpcError> {
     let order = EndConsole {
-        by: ask.principal(),
-        person: ask.identity.principal(),
-        only: ask.principal().credential,
+        by: ctx.principal(),
+        person: ctx.identity.principal(),
+        only: ctx.principal().credential,
         reason: "signed out".to_owned(),
     };
-    let place = door.propose(ask, order).await?;
-    door.wait_applied(ask, place.log_index).await;
+    let place = state.propose(ctx, order).await?;
+    state.wait_applied(ctx, place.log_index).await;
     Ok(proto::CredentialsLeaveConsoleResponse {
         log_index: place.log_index,
         ended: place.sequence > 0,
@@ -144,14 +144,14 @@ pub async fn leave_console(
 }
 
 pub async fn end_console(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::CredentialsEndConsoleRequest,
 ) -> Result<proto::CredentialsEndConsoleResponse, RpcError> {
-    let person = Identity::of_person(&message.identity)
+    let person = Identity::parse_user(&message.identity)
         .map_err(|error| ValidationError::new("identity", error.to_string()))?;
-    let order = admin::end_console(&message, ask.principal(), person.principal())?;
-    let place = door.propose(ask, order).await?;
+    let order = admin::end_console(&message, ctx.principal(), person.principal())?;
+    let place = state.propose(ctx, order).await?;
     Ok(proto::CredentialsEndConsoleResponse {
         log_index: place.log_index,
         ended: place.sequence > 0,

@@ -24,13 +24,13 @@ use crate::pipeline::evaluate;
 use crate::state::{ServerState, log_index};
 
 pub async fn put(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::GuardsPutRequest,
 ) -> Result<proto::GuardsPutResponse, RpcError> {
-    let put = admin::put_guard(&message, ask.principal())?;
+    let put = admin::put_guard(&message, ctx.principal())?;
     if !message.signature.is_empty() {
-        let mut answer = put_bundle(door, ask, bundle::of_one(message)).await?;
+        let mut answer = put_bundle(state, ctx, bundle::of_one(message)).await?;
         return Ok(proto::GuardsPutResponse {
             guard: answer.guards.pop(),
             log_index: answer.log_index,
@@ -38,33 +38,33 @@ pub async fn put(
         });
     }
     let scope = put.scope.clone();
-    let (guard, place) = door.propose(ask, put).await?;
-    door.wait_applied(ask, place.log_index).await;
+    let (guard, place) = state.propose(ctx, put).await?;
+    state.wait_applied(ctx, place.log_index).await;
     Ok(proto::GuardsPutResponse {
         guard: Some(admin::stored_guard(&scope, &guard)),
         log_index: place.log_index,
-        lint_warnings: door.read_local(|view| lint_warnings(view, &scope, &guard))?,
+        lint_warnings: state.read_local(|view| lint_warnings(view, &scope, &guard))?,
     })
 }
 
 pub async fn put_bundle(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::GuardsPutBundleRequest,
 ) -> Result<proto::GuardsPutBundleResponse, RpcError> {
-    let bundle = bundle::put_bundle(&message, ask.principal())?;
+    let bundle = bundle::put_bundle(&message, ctx.principal())?;
     let guards = bundle.guards.clone();
     for (scope, _) in &guards {
-        door.admission.permit(ask, rbac::of_guard_change(scope))?;
+        state.admission.check_role(ctx, rbac::guard_write_target(scope))?;
     }
-    let (versions, place) = door.propose(ask, bundle).await?;
-    door.wait_applied(ask, place.log_index).await;
+    let (versions, place) = state.propose(ctx, bundle).await?;
+    state.wait_applied(ctx, place.log_index).await;
     let mut answer = proto::GuardsPutBundleResponse {
         log_index: place.log_index,
         ..Default::default()
     };
     for ((scope, guard), version) in guards.into_iter().zip(versions) {
-        let said = door.read_local(|view| lint_warnings(view, &scope, &guard))?;
+        let said = state.read_local(|view| lint_warnings(view, &scope, &guard))?;
         answer
             .lint_warnings
             .extend(said.iter().map(|words| format!("{scope}: {words}")));
@@ -76,14 +76,14 @@ pub async fn put_bundle(
 }
 
 pub async fn get(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::GuardsGetRequest,
 ) -> Result<proto::GuardsGetResponse, RpcError> {
     let scope = admin::guard_scope("scope", &message.scope)?;
-    door.admission.permit(ask, rbac::of_guard(&scope))?;
-    let (found, log_index) = door
-        .read_at(ask, |view, _| query::guard(view, &scope, message.effective))
+    state.admission.check_role(ctx, rbac::guard_read_target(&scope))?;
+    let (found, log_index) = state
+        .read_at(ctx, |view, _| query::guard(view, &scope, message.effective))
         .await?;
     let (of, guard) =
         found.ok_or_else(|| RpcError::new(Code::NotFound, format!("{scope} has no guard of its own")))?;
@@ -94,14 +94,14 @@ pub async fn get(
 }
 
 pub async fn list(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::GuardsListRequest,
 ) -> Result<proto::GuardsListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
-    let by = ask.principal();
-    let (listed, log_index) = door
-        .read_at(ask, |view, _| query::guards(view, &by, page))
+    let by = ctx.principal();
+    let (listed, log_index) = state
+        .read_at(ctx, |view, _| query::guards(view, &by, page))
         .await?;
     Ok(proto::GuardsListResponse {
         guards: listed
@@ -116,25 +116,25 @@ pub async fn list(
 
 /// Decides a call over what is current and keeps nothing of it.
 pub async fn check(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::GuardsCheckRequest,
 ) -> Result<proto::GuardsCheckResponse, RpcError> {
     let (subject, call) = dry_run::check(message)?;
     if let Subject::Agent { organization, .. } = &subject {
-        door.admission.permit(ask, Target::Organization(organization))?;
+        state.admission.check_role(ctx, Target::Organization(organization))?;
     }
-    let question = wire::agent::pre_exec(&call, ask.principal())?;
-    let checked = door
-        .read(ask, |view| checked(door, view, ask, &subject, &question))
+    let question = wire::agent::pre_exec(&call, ctx.principal())?;
+    let checked = state
+        .read(ctx, |view| checked(state, view, ctx, &subject, &question))
         .await?;
     Ok(dry_run::checked(&checked?))
 }
 
 fn checked(
-    door: &ServerState,
+    state: &ServerState,
     view: &StateView<'_>,
-    ask: &RequestContext,
+    ctx: &RequestContext,
     subject: &Subject,
     question: &ParsedPreExec<'_>,
 ) -> Result<Result<Checked, RpcError>, Fault> {
@@ -147,10 +147,10 @@ fn checked(
     let Some(session) = working.session(&id)? else {
         return Ok(Err(Refusal::SessionNotFound.into()));
     };
-    if !ask.principal().reaches(&session.organization) {
+    if !ctx.principal().reaches(&session.organization) {
         let what = format!("session/{id}");
-        return Ok(Err(door.admission.deny_as_not_found(
-            ask,
+        return Ok(Err(state.admission.deny_as_not_found(
+            ctx,
             &what,
             Refusal::SessionNotFound,
         )));
@@ -168,7 +168,7 @@ fn checked(
     let now = working.cluster()?.unwrap_or_default().now;
     let weighed = RuleEvaluation::of(&working, &leash, &session, &call, now)?;
     let judged = evaluate::apply_speculatively(&mut working, log_index.saturating_add(2), call)?;
-    let answer = match judged.and_then(evaluate::verdict) {
+    let answer = match judged.and_then(evaluate::expect_verdict) {
         Ok(answer) => answer,
         Err(failure) => return Ok(Err(failure)),
     };

@@ -27,70 +27,70 @@ const ASK_NODE: Duration = Duration::from_millis(300);
 const AGAIN: Duration = Duration::from_millis(20);
 
 pub async fn engage(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::HaltsEngageRequest,
 ) -> Result<proto::HaltsEngageResponse, RpcError> {
-    let engage = admin::engage(&message, ask.principal())?;
+    let engage = admin::engage(&message, ctx.principal())?;
     let scope = engage.scope.clone();
-    let reply = door.propose(ask, engage).await?;
-    let nodes = confirm(door, ask, ask.arrived, reply.place.halt_epoch).await;
-    door.metrics
+    let reply = state.propose(ctx, engage).await?;
+    let nodes = confirm(state, ctx, ctx.arrived, reply.place.halt_epoch).await;
+    state.metrics
         .halt_confirm_seconds
-        .observe(ask.arrived.elapsed().as_secs_f64());
-    door.wait_applied(ask, reply.place.log_index).await;
+        .observe(ctx.arrived.elapsed().as_secs_f64());
+    state.wait_applied(ctx, reply.place.log_index).await;
     let halt = match reply.halt {
         Some(halt) => Some(*halt),
         // Answered by a leader of the release before.
-        None => door.read_local(|view| view.halt(&scope))?,
+        None => state.read_local(|view| view.halt(&scope))?,
     };
-    let is_there = door.read_local(|view| query::exists(view, &scope))?;
+    let is_there = state.read_local(|view| query::exists(view, &scope))?;
     let epoch = reply.place.halt_epoch;
     Ok(proto::HaltsEngageResponse {
         halt: halt.as_ref().map(|halt| admin::halt(&scope, halt)),
         log_index: reply.place.log_index,
         halt_epoch: epoch,
-        nodes: nodes.iter().map(told).collect(),
+        nodes: nodes.iter().map(node_epoch).collect(),
         already_engaged: halt.is_some_and(|halt| halt.stood_before(epoch)),
         scope_not_found: !is_there,
     })
 }
 
 pub async fn release(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::HaltsReleaseRequest,
 ) -> Result<proto::HaltsReleaseResponse, RpcError> {
-    let release = admin::release(&message, ask.principal())?;
-    let reply = door.propose(ask, release).await?;
-    let nodes = confirm(door, ask, Instant::now(), reply.place.halt_epoch).await;
-    door.wait_applied(ask, reply.place.log_index).await;
+    let release = admin::release(&message, ctx.principal())?;
+    let reply = state.propose(ctx, release).await?;
+    let nodes = confirm(state, ctx, Instant::now(), reply.place.halt_epoch).await;
+    state.wait_applied(ctx, reply.place.log_index).await;
     Ok(proto::HaltsReleaseResponse {
         log_index: reply.place.log_index,
         halt_epoch: reply.place.halt_epoch,
-        nodes: nodes.iter().map(told).collect(),
+        nodes: nodes.iter().map(node_epoch).collect(),
         needs_second_approver: reply.needs_second_approver,
     })
 }
 
 pub async fn list(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::HaltsListRequest,
 ) -> Result<proto::HaltsListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
-    let by = ask.principal();
-    let ((listed, halt_epoch), log_index) = door
-        .read_at(ask, |view, _| {
+    let by = ctx.principal();
+    let ((listed, halt_epoch), log_index) = state
+        .read_at(ctx, |view, _| {
             let epoch = view.cluster()?.map_or(0, |cluster| cluster.halt_epoch);
             Ok((query::halts(view, &by, page)?, epoch))
         })
         .await?;
-    let nodes = door.node.hear(ASK_NODE.min(ask.time_left())).await;
+    let nodes = state.node.hear(ASK_NODE.min(ctx.time_left())).await;
     Ok(proto::HaltsListResponse {
-        nodes: voters_first(nodes, &door.node.status())
+        nodes: voters_first(nodes, &state.node.status())
             .iter()
-            .map(told)
+            .map(node_epoch)
             .collect(),
         halts: listed
             .items
@@ -106,20 +106,20 @@ pub async fn list(
 /// Asks the nodes until each that answers has applied the epoch, or time is up. What a node has not said is not
 /// said for it.
 pub async fn confirm(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     begun: Instant,
     epoch: u64,
 ) -> Vec<MemberReport> {
-    let until = (begun + ANSWER).max(Instant::now() + CONFIRM.min(ask.time_left()));
+    let until = (begun + ANSWER).max(Instant::now() + CONFIRM.min(ctx.time_left()));
     loop {
         let left = until.saturating_duration_since(Instant::now());
-        let nodes = door.node.hear(ASK_NODE.min(left)).await;
+        let nodes = state.node.hear(ASK_NODE.min(left)).await;
         let behind = nodes
             .iter()
             .any(|node| node.halt_epoch.is_some_and(|applied| applied < epoch));
         if !behind || Instant::now() + AGAIN >= until {
-            return voters_first(nodes, &door.node.status());
+            return voters_first(nodes, &state.node.status());
         }
         tokio::time::sleep(AGAIN).await;
     }
@@ -136,7 +136,7 @@ fn voters_first(mut nodes: Vec<MemberReport>, status: &cluster::Status) -> Vec<M
     nodes
 }
 
-pub fn told(node: &MemberReport) -> proto::NodeHaltEpoch {
+pub fn node_epoch(node: &MemberReport) -> proto::NodeHaltEpoch {
     proto::NodeHaltEpoch {
         node_id: node_id(&node.member),
         applied_epoch: node.halt_epoch.unwrap_or(0),

@@ -14,8 +14,8 @@ use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::admission::RequestContext;
-use crate::grpc::service::cluster::{leads, listed};
-use crate::grpc::service::halts::{confirm, told};
+use crate::grpc::service::cluster::{require_leader, list_members};
+use crate::grpc::service::halts::{confirm, node_epoch};
 use crate::identity::parse_uri;
 use crate::state::ServerState;
 
@@ -23,21 +23,21 @@ use crate::state::ServerState;
 const JUDGED_MAX: usize = 4;
 
 pub async fn revoke(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::IdentitiesRevokeRequest,
 ) -> Result<proto::IdentitiesRevokeResponse, RpcError> {
     let order = SetRevocation {
-        own: ask.caller.revocation_keys.clone(),
-        ..admin::revoke(&message, ask.principal())?
+        own: ctx.caller.revocation_keys.clone(),
+        ..admin::revoke(&message, ctx.principal())?
     };
     may_be_somebody(&order.mark)?;
-    let (place, _) = in_turn(door, ask, order).await?;
-    let nodes = confirm(door, ask, ask.arrived, place.halt_epoch).await;
+    let (place, _) = in_turn(state, ctx, order).await?;
+    let nodes = confirm(state, ctx, ctx.arrived, place.halt_epoch).await;
     Ok(proto::IdentitiesRevokeResponse {
         log_index: place.log_index,
         halt_epoch: place.halt_epoch,
-        nodes: nodes.iter().map(told).collect(),
+        nodes: nodes.iter().map(node_epoch).collect(),
     })
 }
 
@@ -62,19 +62,19 @@ fn may_be_somebody(mark: &str) -> Result<(), ValidationError> {
 
 /// Has a revocation recorded. That of a node is judged again where another order came between.
 async fn in_turn(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     order: SetRevocation,
 ) -> Result<(CommitPosition, bool), RpcError> {
     let mut tries = JUDGED_MAX;
     loop {
         tries -= 1;
-        let judged_at = leaves_a_quorum(door, ask, &order.mark).await?;
+        let judged_at = leaves_a_quorum(state, ctx, &order.mark).await?;
         let judged = SetRevocation {
             judged_at,
             ..order.clone()
         };
-        match door.propose(ask, judged).await {
+        match state.propose(ctx, judged).await {
             Err(failure) if tries > 0 && judged_at.is_some() && failure.code == Code::FailedPrecondition => {}
             recorded => return recorded,
         }
@@ -84,25 +84,25 @@ async fn in_turn(
 /// Nodes that are cut off reach each other no more, and it takes a quorum of them to undo that. Answers at which halt epoch
 /// enough would be left; nothing where no node is meant.
 async fn leaves_a_quorum(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     mark: &str,
 ) -> Result<Option<u64>, RpcError> {
-    let trust = &door.admission.trust;
-    let known = door.node.status().members;
-    let names = |name: &str| trust.marks_of(name).iter().any(|own| own == mark);
+    let trust = &state.admission.revocation;
+    let known = state.node.status().members;
+    let names = |name: &str| trust.node_revocation_keys(name).iter().any(|own| own == mark);
     // Nobody else's revocation waits for nodes that do not answer.
-    if ask.identity.organization().is_some() || !known.iter().any(|known| names(&known.member.name)) {
+    if ctx.identity.organization().is_some() || !known.iter().any(|known| names(&known.member.name)) {
         return Ok(None);
     }
     let judge = |view: &StateView<'_>| {
         let epoch = view.cluster()?.map_or(0, |cluster| cluster.halt_epoch);
         Ok((epoch, query::revoked_marks(view)?))
     };
-    let (epoch, revoked) = door.read(ask, judge).await?;
-    let marks_of = |node: &proto::Member| trust.marks_of(&node.node_id.to_string());
+    let (epoch, revoked) = state.read(ctx, judge).await?;
+    let marks_of = |node: &proto::Member| trust.node_revocation_keys(&node.node_id.to_string());
     let counts = |node: &proto::Member| !marks_of(node).iter().any(|own| revoked.contains(own));
-    let members = listed(door).await;
+    let members = list_members(state).await;
     let voters = || members.iter().filter(|member| member.voter);
     let all = voters().count();
     let able = voters().filter(|voter| voter.reachable && counts(voter));
@@ -110,42 +110,42 @@ async fn leaves_a_quorum(
     if lost.is_empty() || left.len() > all / 2 {
         return Ok(Some(epoch));
     }
-    let why = format!(
+    let reason = format!(
         "{} of {all} voters would be left that answer, which is no quorum, and nothing could undo it: start the others, or \
          remove the node first",
         left.len()
     );
-    Err(RpcError::new(Code::FailedPrecondition, why))
+    Err(RpcError::new(Code::FailedPrecondition, reason))
 }
 
 pub async fn reinstate(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::IdentitiesReinstateRequest,
 ) -> Result<proto::IdentitiesReinstateResponse, RpcError> {
     let order = SetRevocation {
-        own: ask.caller.revocation_keys.clone(),
-        ..admin::reinstate(&message, ask.principal())?
+        own: ctx.caller.revocation_keys.clone(),
+        ..admin::reinstate(&message, ctx.principal())?
     };
-    let (place, needs_second_approver) = door.propose(ask, order).await?;
-    let nodes = confirm(door, ask, ask.arrived, place.halt_epoch).await;
+    let (place, needs_second_approver) = state.propose(ctx, order).await?;
+    let nodes = confirm(state, ctx, ctx.arrived, place.halt_epoch).await;
     Ok(proto::IdentitiesReinstateResponse {
         needs_second_approver,
         log_index: place.log_index,
         halt_epoch: place.halt_epoch,
-        nodes: nodes.iter().map(told).collect(),
+        nodes: nodes.iter().map(node_epoch).collect(),
     })
 }
 
 pub async fn list(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::IdentitiesListRequest,
 ) -> Result<proto::IdentitiesListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
-    let by = ask.principal();
-    let (listed, log_index) = door
-        .read_at(ask, |view, _| query::revoked(view, &by, page))
+    let by = ctx.principal();
+    let (listed, log_index) = state
+        .read_at(ctx, |view, _| query::revoked(view, &by, page))
         .await?;
     Ok(proto::IdentitiesListResponse {
         identities: listed
@@ -159,13 +159,13 @@ pub async fn list(
 }
 
 pub async fn get_authorities(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     _: proto::IdentitiesGetAuthoritiesRequest,
 ) -> Result<proto::IdentitiesGetAuthoritiesResponse, RpcError> {
-    let (found, log_index) = door.read_at(ask, |view, _| view.get::<TrustStore>(&())).await?;
+    let (found, log_index) = state.read_at(ctx, |view, _| view.get::<TrustStore>(&())).await?;
     // Nobody learns the names of another organization's people.
-    let own = ask
+    let own = ctx
         .identity
         .organization()
         .map_or(String::new(), |own| format!("org/{own}/"));
@@ -174,19 +174,19 @@ pub async fn get_authorities(
         signed_command::authorities(found)
     });
     Ok(proto::IdentitiesGetAuthoritiesResponse {
-        cluster_id: door.node.cluster_id(),
+        cluster_id: state.node.cluster_id(),
         authorities: shown,
         log_index,
     })
 }
 
 pub async fn set_authorities(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::IdentitiesSetAuthoritiesRequest,
 ) -> Result<proto::IdentitiesSetAuthoritiesResponse, RpcError> {
-    let set = signed_command::set_authorities(&message, ask.principal())?;
-    leads(door)?;
-    let log_index = door.propose(ask, set).await?.log_index;
+    let set = signed_command::set_authorities(&message, ctx.principal())?;
+    require_leader(state)?;
+    let log_index = state.propose(ctx, set).await?.log_index;
     Ok(proto::IdentitiesSetAuthoritiesResponse { log_index })
 }

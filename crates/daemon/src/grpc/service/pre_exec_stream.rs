@@ -15,7 +15,7 @@ use wire::{Code, RpcError};
 use crate::auth::admission::RequestContext;
 use crate::grpc::middleware::with_detail;
 use crate::grpc::service::Streamed;
-use crate::grpc::subscription::{LOOK, StreamLiveness};
+use crate::grpc::subscription::{LIVENESS_INTERVAL, StreamLiveness};
 use crate::identity::caller::Caller;
 use crate::limits::fair_scheduler;
 use crate::pipeline::pre_exec;
@@ -41,25 +41,25 @@ const QUESTION: usize = 1 << 10;
 
 /// Answers a stream. A question that fails ends it.
 pub async fn pre_exec_stream(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     incoming: Streaming<proto::PreExecRequest>,
 ) -> Result<Streamed<proto::PreExecResponse>, RpcError> {
     let (ahead, waiting) = mpsc::unbounded_channel();
-    let (decided, in_order) = mpsc::channel(door.config.limits.stream_in_flight);
-    let (door, caller) = (Arc::clone(door), Arc::clone(&ask.caller));
+    let (decided, in_order) = mpsc::channel(state.config.limits.stream_in_flight);
+    let (state, caller) = (Arc::clone(state), Arc::clone(&ctx.caller));
     fair_scheduler::spawn(read(
-        Arc::clone(&door),
-        ask.caller.who.clone(),
+        Arc::clone(&state),
+        ctx.caller.quota_key.clone(),
         Arc::clone(&caller),
         incoming,
         ahead,
     ));
-    fair_scheduler::spawn(decide(Arc::clone(&door), caller, waiting, decided));
+    fair_scheduler::spawn(decide(Arc::clone(&state), caller, waiting, decided));
     let answers = Answers {
-        door,
+        state,
         in_order,
-        told: ask.arrived,
+        told: ctx.arrived,
     };
     Ok(Box::pin(stream::unfold(Some(answers), |answers| async {
         let mut answers = answers?;
@@ -72,27 +72,27 @@ pub async fn pre_exec_stream(
 /// Takes in what was written ahead: HTTP/2 gives a connection up that leaves many small frames unread. Where too much of it
 /// waits on this node, the client's stream does.
 async fn read(
-    door: Arc<ServerState>,
+    state: Arc<ServerState>,
     who: QuotaKey,
     caller: Arc<Caller>,
     mut incoming: Streaming<proto::PreExecRequest>,
     ahead: mpsc::UnboundedSender<Waiting>,
 ) {
-    let mut draining = door.draining.clone();
+    let mut draining = state.draining.clone();
     loop {
         let message = tokio::select! {
             message = incoming.message() => message.transpose(),
             _ = draining.wait_for(|draining| *draining) => return,
             () = ahead.closed() => return,
             // Whoever asks nothing has to go as well.
-            status = no_longer_holds(&door, &caller) => Some(Err(status)),
+            status = no_longer_holds(&state, &caller) => Some(Err(status)),
         };
         let Some(message) = message else { return };
         let is_last = message.is_err();
         let bytes = message.as_ref().map_or(0, prost::Message::encoded_len);
         let bytes = bytes.saturating_add(QUESTION);
         let (begun, begins) = oneshot::channel();
-        let place = door.admission.ahead.take(&who, bytes).ok_or(begun);
+        let place = state.admission.stream_buffer.take(&who, bytes).ok_or(begun);
         let has_room = place.is_ok();
         if ahead.send((message, place)).is_err() || is_last || (!has_room && begins.await.is_err()) {
             return;
@@ -102,21 +102,21 @@ async fn read(
 
 /// Has the questions decided side by side, so many at once, all in one task.
 async fn decide(
-    door: Arc<ServerState>,
+    state: Arc<ServerState>,
     caller: Arc<Caller>,
     waiting: mpsc::UnboundedReceiver<Waiting>,
     decided: mpsc::Sender<Decided>,
 ) {
-    let most = door.config.limits.stream_in_flight;
-    let places = Arc::new(Semaphore::new(most));
+    let max = state.config.limits.stream_in_flight;
+    let places = Arc::new(Semaphore::new(max));
     let mut answers = UnboundedReceiverStream::new(waiting)
         .then(|waiting| async {
             let place = Arc::clone(&places).acquire_owned().await.ok();
-            (admit(&door, &caller, waiting).await, place)
+            (admit(&state, &caller, waiting).await, place)
         })
         .take_until(decided.closed())
-        .map(|(admitted, place)| answer(&door, admitted).map(|answer| (answer, place)))
-        .buffered(most)
+        .map(|(admitted, place)| answer(&state, admitted).map(|answer| (answer, place)))
+        .buffered(max)
         .boxed();
     // INVARIANT: what was admitted goes its whole road, or a held call would lack its arguments. A slow reader holds up none:
     // there is room for an answer to each place.
@@ -127,7 +127,7 @@ async fn decide(
 
 /// Each question is admitted by itself: the stream may outlive the certificate.
 async fn admit(
-    door: &ServerState,
+    state: &ServerState,
     caller: &Arc<Caller>,
     (message, ahead): Waiting,
 ) -> Asked<proto::PreExecRequest> {
@@ -136,28 +136,28 @@ async fn admit(
         let _gone = begun.send(());
     }
     let message = message.map_err(|status| with_detail(&status))?;
-    let within = Duration::from_millis(door.config.limits.deadline_ms);
-    let ask = door.admit_in_turn(caller, &message.session_id, within).await;
-    Ok((message, ask.map_err(|failure| door.status(failure))?))
+    let timeout = Duration::from_millis(state.config.limits.deadline_ms);
+    let ctx = state.admit_streamed(caller, &message.session_id, timeout).await;
+    Ok((message, ctx.map_err(|failure| state.status(failure))?))
 }
 
 /// Ends when the caller's certificate does, or the trust in it, or when nobody leads this node.
-async fn no_longer_holds(door: &Arc<ServerState>, caller: &Arc<Caller>) -> Status {
-    let mut leave = StreamLiveness::new(door, caller);
+async fn no_longer_holds(state: &Arc<ServerState>, caller: &Arc<Caller>) -> Status {
+    let mut leave = StreamLiveness::new(state, caller);
     loop {
-        tokio::time::sleep(LOOK).await;
-        if let Err(status) = leave.holds() {
+        tokio::time::sleep(LIVENESS_INTERVAL).await;
+        if let Err(status) = leave.check() {
             return status;
         }
     }
 }
 
 async fn answer(
-    door: &Arc<ServerState>,
+    state: &Arc<ServerState>,
     admitted: Asked<proto::PreExecRequest>,
 ) -> Asked<proto::PreExecResponse> {
-    let (message, ask) = admitted?;
-    let answer = AssertUnwindSafe(pre_exec::pre_exec(door, &ask, message)).catch_unwind();
+    let (message, ctx) = admitted?;
+    let answer = AssertUnwindSafe(pre_exec::pre_exec(state, &ctx, message)).catch_unwind();
     let broken = |_panic| {
         Err(RpcError::new(
             Code::Internal,
@@ -165,12 +165,12 @@ async fn answer(
         ))
     };
     let answer = answer.await.unwrap_or_else(broken);
-    Ok((answer.map_err(|failure| door.status(failure))?, ask.answered()))
+    Ok((answer.map_err(|failure| state.status(failure))?, ctx.completed()))
 }
 
 /// Answers in the order of their questions.
 struct Answers {
-    door: Arc<ServerState>,
+    state: Arc<ServerState>,
     in_order: mpsc::Receiver<Decided>,
     /// When this node was last told by the leader what stands.
     told: Instant,
@@ -180,16 +180,16 @@ impl Answers {
     /// The next one, when HTTP/2 has room for it: what it says is looked at then, as it may have waited long for those before
     /// it, and for its reader.
     async fn next(&mut self) -> Option<Answer> {
-        let (answer, mut ask) = match self.in_order.recv().await?.0 {
+        let (answer, mut ctx) = match self.in_order.recv().await?.0 {
             Ok(answered) => answered,
             Err(status) => return Some(Err(status)),
         };
         let now = Instant::now();
-        ask.arrived = ask.arrived.max(self.told);
-        let asks_leader = ask.arrived.elapsed() >= pre_exec::LOCAL_STATE_MAX_AGE;
-        let ask = ask.once_more(Duration::from_millis(self.door.config.limits.deadline_ms));
-        if let Err(failure) = pre_exec::revalidate(&self.door, &ask, &answer).await {
-            return Some(Err(self.door.status(failure)));
+        ctx.arrived = ctx.arrived.max(self.told);
+        let asks_leader = ctx.arrived.elapsed() >= pre_exec::LOCAL_STATE_MAX_AGE;
+        let ctx = ctx.with_timeout(Duration::from_millis(self.state.config.limits.deadline_ms));
+        if let Err(failure) = pre_exec::revalidate(&self.state, &ctx, &answer).await {
+            return Some(Err(self.state.status(failure)));
         }
         if asks_leader && answer.verdict() == proto::Verdict::Allow {
             self.told = now;

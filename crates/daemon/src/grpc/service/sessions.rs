@@ -15,17 +15,17 @@ use crate::auth::rbac;
 use crate::state::ServerState;
 
 pub async fn list(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::SessionsListRequest,
 ) -> Result<proto::SessionsListResponse, RpcError> {
     let wanted = admin::sessions_wanted(&message)?;
     if let Some(of) = &wanted.of {
-        door.admission.permit(ask, rbac::of_scope(of))?;
+        state.admission.check_role(ctx, rbac::scope_target(of))?;
     }
-    let by = ask.principal();
-    let ((listed, latched), log_index) = door
-        .read_at(ask, |view, index| {
+    let by = ctx.principal();
+    let ((listed, latched), log_index) = state
+        .read_at(ctx, |view, index| {
             let latched = match wanted.page.after {
                 None => query::latched(view, &by)?,
                 Some(_) => Vec::new(),
@@ -46,20 +46,20 @@ pub async fn list(
 }
 
 pub async fn get(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::SessionsGetRequest,
 ) -> Result<proto::SessionsGetResponse, RpcError> {
     let id = agent::session_id(&message.session_id)?;
-    let (found, log_index) = door
-        .read_at(ask, |view, index| query::session_view(view, &id, index))
+    let (found, log_index) = state
+        .read_at(ctx, |view, index| query::session_view(view, &id, index))
         .await?;
     let found = found.ok_or(Refusal::SessionNotFound)?;
-    if !ask.principal().reaches(&found.session.organization) {
+    if !ctx.principal().reaches(&found.session.organization) {
         let what = format!("session/{id}");
-        return Err(door
+        return Err(state
             .admission
-            .deny_as_not_found(ask, &what, Refusal::SessionNotFound));
+            .deny_as_not_found(ctx, &what, Refusal::SessionNotFound));
     }
     Ok(proto::SessionsGetResponse {
         session: Some(wire::agent::session::state(&found, DetailLevel::Whole)),
@@ -68,13 +68,13 @@ pub async fn get(
 }
 
 pub async fn clear_labels(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::SessionsClearLabelsRequest,
 ) -> Result<proto::SessionsClearLabelsResponse, RpcError> {
-    let clear = admin::clear_labels(&message, ask.principal())?;
-    let log_index = door.propose(ask, clear).await?.log_index;
-    door.wait_applied(ask, log_index).await;
+    let clear = admin::clear_labels(&message, ctx.principal())?;
+    let log_index = state.propose(ctx, clear).await?.log_index;
+    state.wait_applied(ctx, log_index).await;
     Ok(proto::SessionsClearLabelsResponse { log_index })
 }
 
@@ -82,8 +82,8 @@ pub async fn clear_labels(
 macro_rules! orders {
     ($($function:ident($request:ident) -> $response:ident: $act:ident;)*) => {
         $(pub async fn $function(
-            door: &Arc<ServerState>,
-            ask: &RequestContext,
+            state: &Arc<ServerState>,
+            ctx: &RequestContext,
             message: proto::$request,
         ) -> Result<proto::$response, RpcError> {
             let order = SessionOrder {
@@ -92,7 +92,7 @@ macro_rules! orders {
                 session_id: &message.session_id,
                 justification: &message.justification,
             };
-            let (status, log_index) = act(door, ask, order).await?;
+            let (status, log_index) = act(state, ctx, order).await?;
             Ok(proto::$response { log_index, status })
         })*
     };
@@ -100,16 +100,16 @@ macro_rules! orders {
 
 /// Closes a session's circuit, or lifts what sessions have latched above them.
 pub async fn reset_circuit(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::SessionsResetCircuitRequest,
 ) -> Result<proto::SessionsResetCircuitResponse, RpcError> {
     if message.scope.is_empty() {
-        return reset_session(door, ask, message).await;
+        return reset_session(state, ctx, message).await;
     }
-    let reset = admin::reset_latch(&message, ask.principal())?;
-    let place = door.propose(ask, reset).await?;
-    door.wait_applied(ask, place.log_index).await;
+    let reset = admin::reset_latch(&message, ctx.principal())?;
+    let place = state.propose(ctx, reset).await?;
+    state.wait_applied(ctx, place.log_index).await;
     Ok(proto::SessionsResetCircuitResponse {
         log_index: place.log_index,
         ..Default::default()
@@ -125,12 +125,12 @@ orders! {
 
 /// Has an order about a session carried out; gives its status then, and the log index.
 async fn act(
-    door: &ServerState,
-    ask: &RequestContext,
+    state: &ServerState,
+    ctx: &RequestContext,
     order: SessionOrder<'_>,
 ) -> Result<(i32, u64), RpcError> {
-    let act = admin::session_act(order, ask.principal())?;
-    let (status, place) = door.propose(ask, act).await?;
-    door.wait_applied(ask, place.log_index).await;
+    let act = admin::session_act(order, ctx.principal())?;
+    let (status, place) = state.propose(ctx, act).await?;
+    state.wait_applied(ctx, place.log_index).await;
     Ok((wire::enum_map::session_status(status).into(), place.log_index))
 }

@@ -14,19 +14,19 @@ use crate::state::ServerState;
 
 /// Uses a ticket up; only `redeemed` means that the call may run.
 pub async fn redeem(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::RedeemRequest,
 ) -> Result<proto::RedeemResponse, RpcError> {
-    door.emergency.check()?;
-    let ticket = read(door, ask, &message.authorization).await?;
-    let redeem = wire::agent::ticket::redeem(&message, &ticket, ask.principal())?;
-    let reply = door.propose(ask, redeem).await?;
+    state.emergency.check()?;
+    let ticket = read(state, ctx, &message.authorization).await?;
+    let redeem = wire::agent::ticket::redeem(&message, &ticket, ctx.principal())?;
+    let reply = state.propose(ctx, redeem).await?;
     if reply.refused.is_none() {
         // The last look before the word leaves: what this node has applied since must not be overtaken.
-        door.emergency.check()?;
-        if pre_exec::halted_since(door, ask, &ticket.session, reply.place.halt_epoch).await? {
-            return Err(pre_exec::overtaken());
+        state.emergency.check()?;
+        if pre_exec::halted_since(state, ctx, &ticket.session, reply.place.halt_epoch).await? {
+            return Err(pre_exec::halted_in_flight());
         }
     }
     Ok(wire::agent::ticket::redeemed(&reply))
@@ -34,14 +34,14 @@ pub async fn redeem(
 
 /// Says what Redeem would say now.
 pub async fn verify_authorization(
-    door: &Arc<ServerState>,
-    ask: &RequestContext,
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
     message: proto::VerifyAuthorizationRequest,
 ) -> Result<proto::VerifyAuthorizationResponse, RpcError> {
-    let ticket = read(door, ask, &message.authorization).await?;
-    let by = ask.principal();
-    let (found, log_index) = door
-        .read_at(ask, |view, _| {
+    let ticket = read(state, ctx, &message.authorization).await?;
+    let by = ctx.principal();
+    let (found, log_index) = state
+        .read_at(ctx, |view, _| {
             let Some(session) = view.session(&ticket.session)? else {
                 return Ok(None);
             };
@@ -64,9 +64,9 @@ pub async fn verify_authorization(
     let (session, against, halt_epoch) = found.ok_or(Refusal::SessionNotFound)?;
     if by.organization.as_ref() != Some(&session.organization) {
         let what = format!("session/{}", ticket.session);
-        return Err(door
+        return Err(state
             .admission
-            .deny_as_not_found(ask, &what, Refusal::SessionNotFound));
+            .deny_as_not_found(ctx, &what, Refusal::SessionNotFound));
     }
     Ok(proto::VerifyAuthorizationResponse {
         redeemable: against.is_none(),
@@ -77,17 +77,17 @@ pub async fn verify_authorization(
 }
 
 /// Reads a ticket and checks its signature with the keys that this node knows, else with those of the cluster.
-async fn read(door: &Arc<ServerState>, ask: &RequestContext, bytes: &[u8]) -> Result<Ticket, RpcError> {
+async fn read(state: &Arc<ServerState>, ctx: &RequestContext, bytes: &[u8]) -> Result<Ticket, RpcError> {
     let keys = |view: &store::StateView<'_>| {
         let chain_id = view.cluster()?.map(|cluster| cluster.chain_id);
         Ok((view.keys()?.unwrap_or_default(), chain_id.unwrap_or_default()))
     };
-    let (ring, chain_id) = door.read_local(keys)?;
+    let (ring, chain_id) = state.read_local(keys)?;
     match wire::agent::ticket::ticket(bytes, &chain_id, &ring) {
         Ok(ticket) => Ok(ticket),
         // A node that has just joined may have signed it.
         Err(_) => {
-            let (ring, chain_id) = door.read(ask, keys).await?;
+            let (ring, chain_id) = state.read(ctx, keys).await?;
             Ok(wire::agent::ticket::ticket(bytes, &chain_id, &ring)?)
         }
     }

@@ -93,8 +93,8 @@ fn a_row_that_fits_goes_before_the_claims() {
 fn words_of_others_are_short_and_can_be_seen() {
     let section = section(r#"claims = { organization = "org", role = "role" }"#);
     let claims = json!({ "org": "acme", "role": "admin", "sub": format!("\u{202e}{}", "a".repeat(65_536)) });
-    let why = section.person(claims.as_object().unwrap()).unwrap_err();
-    assert!(why.len() < 300 && why.contains("\\u{202e}aaa"), "{why}");
+    let reason = section.person(claims.as_object().unwrap()).unwrap_err();
+    assert!(reason.len() < 300 && reason.contains("\\u{202e}aaa"), "{reason}");
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn a_row_makes_people_and_leaves_nobody_the_choice_of_a_role() {
     ];
     for (identity, holds) in rows {
         let text = format!("role_mappings = [{{ claim = \"sub\", value = \"x\", identity = \"{identity}\" }}]");
-        assert_eq!(section(&text).role_mappings[0].names_people(), holds, "{identity}");
+        assert_eq!(section(&text).role_mappings[0].is_valid(), holds, "{identity}");
     }
 }
 
