@@ -41,6 +41,7 @@ class Cluster(Protocol):
 
     def exchange(self, client: Haltgate, attempt: Attempt) -> Response:
         """Returns the response to one request."""
+        ...
 
     def decide(self, approval: str, decision: str) -> None:
         """Applies a decision: `approved`, `rejected`, `expired` or `modified JSON`."""
