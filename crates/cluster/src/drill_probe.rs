@@ -1,43 +1,85 @@
-//! Drills: the same question put to every node, each having it decided as it does its own clients' calls.
+//! Sends a drill's test call through each node.
+//!
+//! A drill is a self-test of the kill switch. It halts a session of a reserved organization and
+//! then checks that a call is denied on every node. Each node submits the call in the same way as a
+//! call from one of its own clients.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use decision::OrganizationId;
+pub use machine::command::PROBE_ORGANIZATION;
 use machine::{Command, Reply};
 use store::Member;
 use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::probe_response::Outcome;
 
-use crate::node::Node;
+use crate::error::Unavailable;
 use crate::proposal::batcher::Priority;
+use crate::proposal::forward_queue::millis;
+use crate::proposal::submit::Submitter;
+use crate::replica::Replica;
 use crate::transport::connection::TrafficClass;
+use crate::transport::peers::Peers;
 
-pub use machine::command::PROBE_ORGANIZATION;
-
-/// What one node answered.
+/// The result of probing one node.
 #[derive(Debug)]
 pub struct NodeProbe {
+    /// The node's Raft ID.
     pub raft_id: u64,
+    /// The node's name and addresses.
     pub member: Member,
-    /// Its reply, or in words why there is none.
-    pub outcome: Result<Reply, String>,
-    /// What it had applied of the kill switch then.
+    /// The state machine's reply to the call.
+    pub outcome: Result<Reply, ProbeError>,
+    /// The halt epoch that the node had applied when it responded, or 0 if it did not respond.
     pub halt_epoch: u64,
 }
 
-impl Node {
-    /// Has one member decide a call of the reserved organization.
-    pub async fn probe(
-        &self,
-        raft_id: u64,
-        member: Member,
-        command: &Command,
-        within: Duration,
-    ) -> NodeProbe {
-        let (outcome, halt_epoch) = if raft_id == self.raft_id() {
-            self.probe_here(command.clone(), within).await
+/// The reason why a probe returned no reply.
+#[derive(Debug, thiserror::Error)]
+pub enum ProbeError {
+    /// The local node could not propose the call.
+    #[error(transparent)]
+    Unavailable(#[from] Unavailable),
+    /// The request to a remote node failed, or that node could not propose the call.
+    #[error("{0}")]
+    Remote(String),
+    /// The remote node did not respond in time.
+    #[error("the node did not respond in time")]
+    Timeout,
+    /// The remote node's response had neither a reply nor an error.
+    #[error("the node returned an empty response")]
+    EmptyResponse,
+    /// The remote node's reply could not be decoded.
+    #[error("failed to decode the node's reply: {0}")]
+    Decode(#[from] minicbor::decode::Error),
+}
+
+/// The outcome of a probe and the halt epoch of the probed node.
+type ProbeResult = (Result<Reply, ProbeError>, u64);
+
+/// Submits probes locally or through another node.
+pub(crate) struct Prober {
+    replica: Arc<Replica>,
+    peers: Peers,
+    submitter: Arc<Submitter>,
+}
+
+impl Prober {
+    pub fn new(replica: &Arc<Replica>, peers: &Peers, submitter: &Arc<Submitter>) -> Arc<Self> {
+        Arc::new(Self {
+            replica: replica.clone(),
+            peers: peers.clone(),
+            submitter: submitter.clone(),
+        })
+    }
+
+    /// Implements [`Node::probe`](crate::Node::probe).
+    pub async fn probe(&self, raft_id: u64, member: Member, call: &Command, timeout: Duration) -> NodeProbe {
+        let (outcome, halt_epoch) = if raft_id == self.replica.raft_id() {
+            self.probe_local(call.clone(), timeout).await
         } else {
-            self.probe_there(raft_id, &member, command, within).await
+            self.probe_remote(raft_id, &member, call, timeout).await
         };
         NodeProbe {
             raft_id,
@@ -47,51 +89,39 @@ impl Node {
         }
     }
 
-    /// Decides it here, and says what this node has applied once the answer is there.
-    pub(crate) async fn probe_here(
-        &self,
-        command: Command,
-        within: Duration,
-    ) -> (Result<Reply, String>, u64) {
-        let reply = self.propose(command, Priority::Urgent, within).await;
-        (
-            reply.map_err(|unavailable| unavailable.to_string()),
-            self.progress().halt_epoch,
-        )
+    /// Submits the call from this node. The halt epoch is read after the reply has arrived.
+    pub async fn probe_local(&self, call: Command, timeout: Duration) -> ProbeResult {
+        let reply = self.submitter.propose(call, Priority::Urgent, timeout).await;
+        (reply.map_err(ProbeError::from), self.replica.progress().halt_epoch)
     }
 
-    async fn probe_there(
-        &self,
-        raft_id: u64,
-        member: &Member,
-        command: &Command,
-        within: Duration,
-    ) -> (Result<Reply, String>, u64) {
+    async fn probe_remote(&self, raft_id: u64, member: &Member, call: &Command, timeout: Duration) -> ProbeResult {
         let request = peer::ProbeRequest {
-            sender: Some(self.whoami().sender(raft_id)),
-            command: machine::row::bytes(command).into(),
-            deadline_ms: u32::try_from(within.as_millis()).unwrap_or(u32::MAX),
+            sender: self.peers.sender(raft_id),
+            command: machine::row::bytes(call).into(),
+            deadline_ms: millis(timeout),
         };
-        let mut client = self.peers().client(member, TrafficClass::Urgent);
-        let answer = match tokio::time::timeout(within, client.probe(request)).await {
-            Ok(Ok(answer)) => answer.into_inner(),
-            Ok(Err(status)) => return (Err(status.message().to_owned()), 0),
+        let mut client = self.peers.client(member, TrafficClass::Urgent);
+        let response = match tokio::time::timeout(timeout, client.probe(request)).await {
+            Ok(Ok(response)) => response.into_inner(),
+            Ok(Err(status)) => return (Err(ProbeError::Remote(status.message().to_owned())), 0),
             Err(_elapsed) => {
-                self.peers().no_answer(member, TrafficClass::Urgent);
-                return (Err("does not answer".to_owned()), 0);
+                self.peers.pool.drop_if_unresponsive(member, TrafficClass::Urgent);
+                return (Err(ProbeError::Timeout), 0);
             }
         };
-        let outcome = match answer.outcome {
-            Some(Outcome::Reply(reply)) => minicbor::decode(&reply).map_err(|error| error.to_string()),
-            Some(Outcome::Error(error)) => Err(error),
-            None => Err("answered nothing".to_owned()),
+        let outcome = match response.outcome {
+            Some(Outcome::Reply(reply)) => minicbor::decode(&reply).map_err(ProbeError::from),
+            Some(Outcome::Error(message)) => Err(ProbeError::Remote(message)),
+            None => Err(ProbeError::EmptyResponse),
         };
-        (outcome, answer.halt_epoch)
+        (outcome, response.halt_epoch)
     }
 }
 
-/// Says whether a command is a drill's question: nothing else comes by this way.
+/// Returns whether a command is a call from the drill organization. The `Probe` RPC accepts no
+/// other commands.
 pub(crate) fn is_probe(command: &Command) -> bool {
-    let of_drills = |organization: &OrganizationId| organization.as_str() == PROBE_ORGANIZATION;
-    matches!(command, Command::PreExec(call) if call.by.organization.as_ref().is_some_and(of_drills))
+    let is_reserved = |organization: &OrganizationId| organization.as_str() == PROBE_ORGANIZATION;
+    matches!(command, Command::PreExec(call) if call.by.organization.as_ref().is_some_and(is_reserved))
 }

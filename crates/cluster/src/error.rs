@@ -1,61 +1,122 @@
-//! Why a command or a read got no answer. None of these is a verdict, and none changed anything for sure.
+//! The errors of proposals, reads, startup and membership changes.
+//!
+//! None of these errors is a verdict. A caller must not execute a tool call after receiving one,
+//! and in general it cannot assume that its command was not applied.
 
+use machine::{Refusal, Reply};
+use openraft::errors::Fatal;
 use store::{Member, StoreError};
 use wire::proto::haltgate::peer::v1 as peer;
 
-/// What the caller can do: try again, here or at the leader, within its deadline; or give up.
+/// The reason why a proposal or a read returned no result. The caller may retry on any node until
+/// its deadline.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
-    #[error("no leader is known: the cluster has no quorum, or is electing one")]
+    /// This node is not the leader and cannot reach one.
+    #[error("no leader is known: the cluster has no quorum or is holding an election")]
     NoLeader,
-    #[error("the leader does not reach a quorum of its members")]
+    /// The leader is isolated from a majority of the voters.
+    #[error("the leader cannot reach a quorum; check that a majority of the voters is running and connected")]
     NoQuorum,
-    /// The leader does not know yet what time it is.
-    #[error("the clocks of a majority of the voters are not known to the leader yet")]
+    /// The leader cannot determine log time yet.
+    #[error("the leader has not yet received clock readings from a majority of the voters; retry shortly")]
     NoClock,
-    #[error("the queue of calls is full")]
+    /// The proposal queue, or the caller's share of it, is full. The command was not proposed.
+    #[error("the proposal queue is full; retry shortly")]
     Overloaded,
-    /// It would not fit into a log entry.
-    #[error("the command is too large: {bytes} bytes of at most {most}")]
-    TooLarge { bytes: usize, most: usize },
-    /// The command may or may not have been carried out: ask again with the same request id.
-    #[error("the deadline passed before an answer")]
+    /// The command does not fit into a log entry and was not proposed.
+    #[error("the command is too large: {bytes} bytes exceeds the limit of {max} bytes")]
+    TooLarge {
+        /// The encoded size of the command, or 0 if another node rejected it.
+        bytes: usize,
+        /// The size limit, or 0 if another node rejected the command.
+        max: usize,
+    },
+    /// The deadline passed. The command may have been applied, so a retry must use the same request
+    /// ID.
+    #[error("the request timed out and may have been applied; retry with the same request ID")]
     Deadline,
-    /// Leadership moved before the answer. As `Deadline`.
-    #[error("leadership moved before an answer: the call may have been decided")]
-    Lost,
-    #[error("storage refused: {0}")]
+    /// The leader changed before it replied. The command may have been applied, so a retry must use
+    /// the same request ID.
+    #[error("the leader changed and the request may have been applied; retry with the same request ID")]
+    LeaderChanged,
+    /// A disk is full or a storage operation failed.
+    #[error("storage error: {0}")]
     Storage(String),
-    /// This node must not answer, whatever the cluster does.
+    /// This node must not serve requests, although other nodes may.
     #[error("{0}")]
     OutOfService(#[from] OutOfService),
+    /// This node is shutting down for the given reason.
     #[error("this node is stopping: {0}")]
     Stopped(String),
 }
 
-/// Why a node that runs answers nothing: what it holds is not what its cluster holds.
+impl Unavailable {
+    /// Returns the value of the metric label for this error.
+    pub fn as_str(&self) -> &'static str {
+        match self {
+            Self::NoLeader => "no_leader",
+            Self::NoQuorum => "no_quorum",
+            Self::NoClock => "no_clock",
+            Self::Overloaded => "overloaded",
+            Self::TooLarge { .. } => "too_large",
+            Self::Deadline => "deadline",
+            Self::LeaderChanged => "lost",
+            Self::Storage(_) => "storage",
+            Self::OutOfService(reason) => reason.as_str(),
+            Self::Stopped(_) => "stopped",
+        }
+    }
+
+    pub(crate) fn storage(error: impl ToString) -> Self {
+        Self::Storage(error.to_string())
+    }
+
+    pub(crate) fn raft_stopped(fatal: Fatal<store::Raft>) -> Self {
+        Self::Stopped(fatal.to_string())
+    }
+}
+
+/// The reason why a running node serves no requests: its data does not match its cluster's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OutOfService {
-    /// The volume of another cluster was mounted, or the configuration names another cluster's nodes.
-    #[error("this data directory is of cluster {own}, the members that answer are of cluster {theirs}")]
-    OtherCluster { own: String, theirs: String },
+    /// Another cluster's volume is mounted, or the configuration lists another cluster's nodes.
     #[error(
-        "this data directory was removed from its cluster: add the node again with an empty directory, or end it"
+        "this data directory belongs to cluster {local}, but the responding peers belong to cluster {remote}; \
+         check the mounted volume and the configured members"
+    )]
+    OtherCluster {
+        /// The cluster ID in this node's data directory.
+        local: String,
+        /// The cluster ID that the peers report.
+        remote: String,
+    },
+    /// The leader no longer lists this node's Raft ID as a member.
+    #[error(
+        "this data directory was removed from its cluster; add the node again with an empty directory, or shut \
+         it down"
     )]
     Removed,
-    /// Equal entries gave another state than a majority has.
+    /// Applying the same log entries produced a different state than on a majority of the nodes.
     #[error(
-        "the state diverged from the other nodes' at log entry {index}: keep this directory for analysis and join again with an empty one"
+        "the state diverged from the other nodes at log index {index}; keep this data directory for analysis \
+         and rejoin with an empty one"
     )]
-    Diverged { index: u64 },
-    /// The nodes that answer disagree, and none of the states is a majority's.
-    #[error("the nodes' states differ at log entry {index} and no majority has one of them: nobody serves")]
-    NoMajority { index: u64 },
+    Diverged {
+        /// The log index at which the difference was detected.
+        index: u64,
+    },
+    /// The responding nodes disagree, and no state is shared by a majority of them.
+    #[error("the nodes' states differ at log index {index} and no majority agrees, so no node serves requests")]
+    NoMajority {
+        /// The log index at which the difference was detected.
+        index: u64,
+    },
 }
 
 impl OutOfService {
-    /// One word for readiness, metrics and peers.
-    pub fn word(&self) -> &'static str {
+    /// Returns the short name that readiness checks and metrics use for this reason.
+    pub fn as_str(&self) -> &'static str {
         match self {
             Self::OtherCluster { .. } => "other_cluster",
             Self::Removed => "removed",
@@ -64,138 +125,231 @@ impl OutOfService {
     }
 }
 
-impl Unavailable {
-    /// One word for metrics.
-    pub fn word(&self) -> &'static str {
-        match self {
-            Self::NoLeader => "no_leader",
-            Self::NoQuorum => "no_quorum",
-            Self::NoClock => "no_clock",
-            Self::Overloaded => "overloaded",
-            Self::TooLarge { .. } => "too_large",
-            Self::Deadline => "deadline",
-            Self::Lost => "lost",
-            Self::Storage(_) => "storage",
-            Self::OutOfService(why) => why.word(),
-            Self::Stopped(_) => "stopped",
-        }
-    }
-}
-
-/// Why the leader's queue gave no reply.
+/// The reason why one attempt to propose a command returned no reply.
 #[derive(Debug)]
 pub(crate) enum ProposeError {
-    /// This node does not lead; nothing was proposed.
+    /// The node is not the leader. The command was not applied and can always be sent again.
     NotLeader,
-    /// It led when the command came, and no longer: it may have been carried out all the same.
-    Moved,
+    /// The node lost leadership after it accepted the command, which may have been applied.
+    LeaderChanged,
     Unavailable(Unavailable),
 }
 
+impl From<Unavailable> for ProposeError {
+    fn from(reason: Unavailable) -> Self {
+        Self::Unavailable(reason)
+    }
+}
+
 impl ProposeError {
-    /// As it is told between nodes.
+    /// Converts the error to its code in the peer protocol.
     pub fn to_wire(&self) -> peer::Unavailable {
         match self {
             Self::NotLeader => peer::Unavailable::NotLeader,
-            Self::Moved => peer::Unavailable::Moved,
-            Self::Unavailable(why) => match why {
+            Self::LeaderChanged => peer::Unavailable::Moved,
+            Self::Unavailable(reason) => match reason {
                 Unavailable::NoLeader => peer::Unavailable::NotLeader,
                 Unavailable::NoQuorum => peer::Unavailable::NoQuorum,
                 Unavailable::NoClock => peer::Unavailable::NoClock,
                 Unavailable::Overloaded => peer::Unavailable::Overloaded,
                 Unavailable::TooLarge { .. } => peer::Unavailable::TooLarge,
                 Unavailable::Deadline => peer::Unavailable::Deadline,
-                Unavailable::Lost => peer::Unavailable::Moved,
+                Unavailable::LeaderChanged => peer::Unavailable::Moved,
                 Unavailable::Storage(_) => peer::Unavailable::Storage,
                 Unavailable::OutOfService(_) | Unavailable::Stopped(_) => peer::Unavailable::Stopped,
             },
         }
     }
 
-    /// What another node says; a word of a newer version may have been carried out for all that is known here.
-    pub fn from_wire(word: i32) -> Self {
-        let unavailable = match peer::Unavailable::try_from(word) {
+    /// Converts a code from another node. An unknown code is treated as "may have been applied".
+    pub fn from_wire(code: i32) -> Self {
+        let unavailable = match peer::Unavailable::try_from(code) {
             Ok(peer::Unavailable::NotLeader) => return Self::NotLeader,
             Ok(peer::Unavailable::NoQuorum) => Unavailable::NoQuorum,
             Ok(peer::Unavailable::NoClock) => Unavailable::NoClock,
             Ok(peer::Unavailable::Overloaded) => Unavailable::Overloaded,
-            Ok(peer::Unavailable::TooLarge) => Unavailable::TooLarge { bytes: 0, most: 0 },
+            Ok(peer::Unavailable::TooLarge) => Unavailable::TooLarge { bytes: 0, max: 0 },
             Ok(peer::Unavailable::Deadline) => Unavailable::Deadline,
-            Ok(peer::Unavailable::Storage) => Unavailable::Storage("at the leader".to_owned()),
+            Ok(peer::Unavailable::Storage) => Unavailable::storage("the leader cannot write to its disk"),
             Ok(peer::Unavailable::Moved | peer::Unavailable::Stopped | peer::Unavailable::Unspecified)
-            | Err(_) => return Self::Moved,
+            | Err(_) => return Self::LeaderChanged,
         };
         Self::Unavailable(unavailable)
     }
 }
 
+/// The reason why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
+    /// The store could not be read.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The configuration does not fit together, or not to the data.
-    #[error("{0}")]
+    /// The timings or limits in [`Options`](crate::Options) are inconsistent.
+    #[error("invalid Raft options: {0}")]
     Options(String),
-    #[error("Raft did not start: {0}")]
+    /// The data directory belongs to another node.
+    #[error("this data directory belongs to node {stored}, but the configuration is for node {configured}")]
+    WrongNode {
+        /// The name that the stored membership has for the directory's Raft ID.
+        stored: String,
+        /// The name in the configuration.
+        configured: String,
+    },
+    /// openraft returned a fatal error.
+    #[error("failed to start Raft: {0}")]
     Raft(String),
 }
 
-/// Why a change of membership, or the cluster's first one, was not made.
+/// The reason why a bootstrap, a membership change or a leadership transfer failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
-    #[error("{} already belongs to cluster {cluster}: a new one cannot take it", .member.name)]
-    Taken { member: Member, cluster: String },
-    #[error("{} at {} does not answer: {why}", .member.name, .member.peer)]
-    Unreachable { member: Member, why: String },
+    /// A node that was listed for a new cluster already belongs to one.
+    #[error("node {} already belongs to cluster {cluster} and cannot be part of a new one", .member.name)]
+    AlreadyInCluster {
+        /// The node.
+        member: Member,
+        /// The ID of the node's cluster.
+        cluster: String,
+    },
+    /// A node that must take part did not respond.
+    #[error("node {} at {} is unreachable: {reason}", .member.name, .member.peer)]
+    Unreachable {
+        /// The node.
+        member: Member,
+        /// The transport error, or a description of the information that is missing.
+        reason: String,
+    },
+    /// No member has the given name or Raft ID.
     #[error("{0} is not a member of this cluster")]
     Unknown(String),
-    #[error("{0}")]
-    Refused(String),
+    /// A precondition of the change is not met.
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    /// The cluster could not process the change.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
+    /// The local store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
+}
+
+/// An unmet precondition of a membership change or a leadership transfer.
+#[derive(Debug, thiserror::Error)]
+pub enum Rejection {
+    /// The node at the given address has a different Raft ID than the request specifies.
+    #[error("{member} has Raft ID {actual}, not {expected}")]
+    RaftIdMismatch {
+        /// The node.
+        member: Member,
+        /// The Raft ID that the node reports.
+        actual: u64,
+        /// The Raft ID in the request.
+        expected: u64,
+    },
+    /// A node does not support the state machine version that is active or is being activated.
+    #[error(
+        "state machine version {required} is required, but {member} only supports versions up to {supported}; \
+         upgrade that node first"
+    )]
+    UnsupportedVersion {
+        /// The node.
+        member: Member,
+        /// The newest version that the node supports.
+        supported: u32,
+        /// The version that the node must support.
+        required: u32,
+    },
+    /// The joining node still has the log of a member that was removed.
+    #[error("{0} has the log of a removed member; start it with an empty data directory")]
+    RemovedLog(Member),
+    /// A node asked to replace the given member, which is still running.
+    #[error("two nodes have the same name: {0} is still running with Raft ID {1}; stop one of them")]
+    DuplicateName(Member, u64),
+    /// The removal would leave the cluster without redundancy.
+    #[error(
+        "only one voter would be left, so a single disk failure would lose data; add another voter first, or \
+         force the removal"
+    )]
+    SingleVoter,
+    /// The voters that result from the change could not commit an entry.
+    #[error(
+        "the change would leave no quorum: only {available} of {voters} voters are available ({problems}); \
+         repair or remove the unavailable nodes first. After a forced removal, the cluster is unavailable \
+         until they recover"
+    )]
+    NoQuorum {
+        /// The number of resulting voters that are reachable and have caught up.
+        available: usize,
+        /// The number of resulting voters.
+        voters: usize,
+        /// A description of each unavailable voter.
+        problems: String,
+    },
+    /// The removal would leave the complete audit log on only a minority of the voters.
+    #[error(
+        "only {complete} of the {voters} remaining voters have the complete audit log; wait until `haltgate \
+         status` shows that they have fetched it, or force the removal"
+    )]
+    IncompleteAuditLog {
+        /// The number of remaining voters that have the complete audit log.
+        complete: usize,
+        /// The number of remaining voters.
+        voters: usize,
+    },
+    /// The named target of a leadership transfer is a learner.
+    #[error("node {0} is not a voter; promote it first")]
+    NotVoter(String),
+    /// No voter is eligible to take over leadership.
+    #[error("cannot transfer leadership: no other voter is reachable, healthy and caught up")]
+    NoSuccessor,
+    /// Raft rejected the change with the given message.
+    #[error("{0}")]
+    Raft(String),
+    /// The state machine refused the command that records the change.
+    #[error("{0}")]
+    StateMachine(Refusal),
+    /// The state machine returned a reply that does not belong to the command.
+    #[error("unexpected reply from the state machine: {0:?}")]
+    UnexpectedReply(Box<Reply>),
 }
 
 #[cfg(test)]
 mod tests {
     use super::{OutOfService, ProposeError, Unavailable};
 
-    /// What may have been carried out is never told as something that was not.
+    /// A command that may have been applied must never be reported as not applied.
     #[test]
-    fn what_a_node_says_is_heard_as_no_less_than_it_was() {
-        let told = |lost: ProposeError| ProposeError::from_wire(lost.to_wire().into());
+    fn wire_round_trip_preserves_uncertain_outcomes() {
+        let round_trip = |error: ProposeError| ProposeError::from_wire(error.to_wire().into());
         let rows = [
             (Unavailable::NoQuorum, "no_quorum"),
             (Unavailable::NoClock, "no_clock"),
             (Unavailable::Overloaded, "overloaded"),
-            (Unavailable::TooLarge { bytes: 2, most: 1 }, "too_large"),
+            (Unavailable::TooLarge { bytes: 2, max: 1 }, "too_large"),
             (Unavailable::Deadline, "deadline"),
             (Unavailable::Storage("full".to_owned()), "storage"),
         ];
-        for (unavailable, word) in rows {
-            match told(ProposeError::Unavailable(unavailable)) {
-                ProposeError::Unavailable(heard) => assert_eq!(heard.word(), word),
-                other => panic!("{word} was heard as {other:?}"),
+        for (unavailable, label) in rows {
+            match round_trip(unavailable.into()) {
+                ProposeError::Unavailable(decoded) => assert_eq!(decoded.as_str(), label),
+                other => panic!("{label} was decoded as {other:?}"),
             }
         }
-        assert!(matches!(told(ProposeError::NotLeader), ProposeError::NotLeader));
-        assert!(matches!(
-            told(ProposeError::Unavailable(Unavailable::NoLeader)),
-            ProposeError::NotLeader
-        ));
-        let maybe = [
-            ProposeError::Moved,
-            ProposeError::Unavailable(Unavailable::Lost),
-            ProposeError::Unavailable(Unavailable::Stopped(String::new())),
-            ProposeError::Unavailable(Unavailable::OutOfService(OutOfService::Removed)),
+        for error in [ProposeError::NotLeader, Unavailable::NoLeader.into()] {
+            assert!(matches!(round_trip(error), ProposeError::NotLeader));
+        }
+        let uncertain = [
+            ProposeError::LeaderChanged,
+            Unavailable::LeaderChanged.into(),
+            Unavailable::Stopped(String::new()).into(),
+            Unavailable::OutOfService(OutOfService::Removed).into(),
         ];
-        for lost in maybe {
-            assert!(matches!(told(lost), ProposeError::Moved));
+        for error in uncertain {
+            assert!(matches!(round_trip(error), ProposeError::LeaderChanged));
         }
         assert!(
-            matches!(ProposeError::from_wire(99), ProposeError::Moved),
-            "a newer version's word"
+            matches!(ProposeError::from_wire(99), ProposeError::LeaderChanged),
+            "an unknown code means that the command may have been applied"
         );
     }
 }

@@ -1,55 +1,76 @@
-//! One node of the cluster: commands in, replies out, wherever the leader is.
+//! Replicates the Haltgate state machine across the nodes of a cluster with Raft.
+//!
+//! A process starts one [`Node`] over its [`store::Store`]. Callers then use [`Node::propose`] to
+//! have a command committed and applied, and [`Node::read`] for linearizable reads. Both work on
+//! every node, because a follower contacts the leader on the caller's behalf.
 //!
 //! ```text
-//!   propose(command) ─┬─ leader here ──► proposer: queues ──► batch, stamp ──► Raft ──► apply ──► reply
-//!                     └─ elsewhere ───► one hop ──────────► its queues
-//!   read() ──► the leader's index and time ──► this node has applied it ──► a view
-//!   watch: clocks and states of the others, and whether this node still leads anyone ──► standing
-//!   succession: the leader's process has ended, and who takes over
-//!   room: what the nodes' disks still have room for
-//!   chores: due work · seals · snapshots · heartbeats · this node's key · changes of members left half-way
-//!   found, member: founded · taken in again · learner → voter → removed · leader transfer
-//!   held: arguments of calls that wait for people, beside the log
-//!   probe: one question to every node, for drills
-//!   peer ◄── the other nodes (connect: whatever bytes the connector brings)
+//! propose ─┬─ on the leader ──► queue ──► batch ──► Raft log ──► apply ──► reply
+//!          └─ on a follower ──► forward to the leader's queue
+//!
+//! read ──► get the read index from the leader ──► wait until it is applied ──► read local state
 //! ```
 //!
-//! Each file uses only those above it in this list. Clock, randomness and network are given to it, so that a whole
-//! cluster runs in one thread, by a seed. Every openraft type stays inside this crate and `store`.
+//! `Node` is a facade over components that each have one job. The modules are listed here from the
+//! lowest layer up, and each one depends only on those before it.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `status`, `error`, `quota` | Plain value types, errors and fair sharing of resources |
+//! | `supervisor` | Runs background tasks and stops the node if one panics |
+//! | `transport` | Connections and outgoing requests to other nodes |
+//! | `raft`, `replica` | The Raft instance, its status and the current leader |
+//! | `time` | Clocks and log time |
+//! | `health` | Divergence, disk space, leadership transfer and fast failover |
+//! | `proposal`, `read` | The write path and the read path |
+//! | `signing` | The key that signs the audit log |
+//! | `membership` | Bootstrap, rejoin and membership changes |
+//! | `tasks`, `pending_params`, `drill_probe` | Background work and data that bypasses the log |
+//! | `peer_service` | The gRPC service that other nodes call |
+//! | `node`, `start` | The facade and its construction |
+//!
+//! The clock, the random number generator and the network are injected through [`Setup`], so a test
+//! can run a cluster deterministically on one thread. The openraft types are confined to this crate
+//! and `store`.
 
-mod error;
-mod quota;
-mod status;
-
-mod raft;
-
-mod node;
-
-mod read;
+#![deny(missing_docs)]
 
 mod drill_probe;
-
-mod pending_params;
-
+mod error;
 mod health;
 mod membership;
+mod node;
+mod peer_service;
+mod pending_params;
 mod proposal;
+mod quota;
+mod raft;
+mod read;
+mod replica;
+mod signing;
 mod start;
+mod status;
+mod supervisor;
 mod tasks;
 mod time;
 mod transport;
 
-pub use drill_probe::{NodeProbe, PROBE_ORGANIZATION};
-pub use error::{MemberError, OutOfService, StartError, Unavailable};
+pub use drill_probe::{NodeProbe, PROBE_ORGANIZATION, ProbeError};
+pub use error::{MemberError, OutOfService, Rejection, StartError, Unavailable};
+pub use health::disk_space::DiskSpaceError;
 pub use health::state::NodeHealth;
 pub use membership::bootstrap::{BootstrapConfig, Rejoined};
-pub use membership::change::Force;
+pub use membership::change::{Force, Membership};
 pub use node::Node;
+pub use peer_service::PeerService;
+pub use peer_service::auth::PeerIdentity;
+pub use pending_params::ParamsReplicator;
 pub use proposal::batcher::Priority;
 pub use quota::{Permit, QuotaKey, QuotaPool};
 pub use raft::Options;
+pub use signing::SigningKey;
 pub use start::Setup;
 pub use status::{MemberReport, MemberStatus, Role, Status};
+pub use tasks::snapshot_scheduler::SnapshotScheduler;
 pub use time::source::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use transport::connection::{Connecting, Connector, Io, PEER_MESSAGE_MAX};
-pub use transport::peer_service::{PeerIdentity, PeerService};

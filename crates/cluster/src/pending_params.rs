@@ -1,7 +1,12 @@
-//! The arguments of calls that wait for people: on every node that could be told, in no log. Whoever shows them compares
-//! them with the digest that the log has.
+//! Replicates the parameters of calls that are waiting for approval.
+//!
+//! Approvers need to see a call's parameters, but the parameters are never written to the Raft log,
+//! which contains only their digest. They are copied directly to every reachable node instead, and
+//! deleted when they are no longer needed. Code that displays them must first compare them with the
+//! digest.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use decision::{ApprovalId, Digest, OrganizationId};
@@ -9,226 +14,213 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use machine::Event;
 use machine::row::{Approval, ApprovalStatus, Read as _};
-use store::{Member, ParamsKind, StoreError};
+use store::{ParamsKind, PendingParams, StoreError};
 use tokio::sync::broadcast::error::RecvError;
 use wire::proto::haltgate::peer::v1 as peer;
 
-use crate::node::Node;
+use crate::replica::Replica;
+use crate::status::MemberStatus;
 use crate::transport::connection::TrafficClass;
+use crate::transport::peers::Peers;
 
-/// How long a HITL answer waits until one other node has the arguments, too.
-const SECOND_COPY: Duration = Duration::from_millis(100);
-/// How long another node may take to keep them, or to give them.
-const ASK: Duration = Duration::from_secs(2);
-/// How often what is no open approval's is looked for: arguments may come before the entry that opens it.
-const SWEEP_EVERY: Duration = Duration::from_secs(60);
+/// How long a HITL response waits for one other node to store the parameters.
+const SECOND_COPY_TIMEOUT: Duration = Duration::from_millis(100);
+/// The timeout of a request that stores parameters on a peer or fetches them from one.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often orphaned parameters are collected. They cannot be deleted on arrival, because they may
+/// arrive before the log entry that creates their approval.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
-impl Node {
-    /// Keeps arguments here and at the other members. Returns once one of them has them, or soon after; they are told
-    /// all the same. Says whether there was room for them here.
-    pub async fn put_pending_params(
+/// Stores the parameters of pending calls on all nodes and fetches them from any node.
+#[expect(missing_debug_implementations, reason = "holds confidential call parameters")]
+pub struct ParamsReplicator {
+    replica: Arc<Replica>,
+    peers: Peers,
+    store: PendingParams,
+}
+
+impl ParamsReplicator {
+    pub(crate) fn new(replica: &Arc<Replica>, peers: &Peers, store: PendingParams) -> Arc<Self> {
+        Arc::new(Self {
+            replica: replica.clone(),
+            peers: peers.clone(),
+            store,
+        })
+    }
+
+    /// Stores parameters on this node and sends them to the other members. Returns whether this
+    /// node was able to store them.
+    ///
+    /// Waits up to 100 ms for one other member to confirm. The remaining requests continue in the
+    /// background.
+    pub async fn put(
         &self,
         organization: OrganizationId,
         approval: ApprovalId,
-        part: ParamsKind,
+        kind: ParamsKind,
         params: Vec<u8>,
     ) -> bool {
-        let kept = self.keep_held(&organization, &approval, part, &params);
-        if let Err(error) = &kept {
-            tracing::warn!(%error, %approval, "approvers at this node may not see a held call's arguments");
+        let stored = self.put_local(&organization, &approval, kind, &params);
+        if let Err(error) = &stored {
+            tracing::warn!(%error, %approval, "failed to store the parameters of a pending call; approvers may not see them");
         }
         let request = peer::PutPendingParamsRequest {
             sender: None,
             organization_id: organization.as_str().to_owned(),
             approval_id: approval.as_str().to_owned(),
-            successor: part != ParamsKind::Call,
+            successor: kind != ParamsKind::Call,
             params: params.into(),
         };
-        let mut telling: FuturesUnordered<_> = self
-            .other_members()
-            .into_iter()
-            .map(|(raft_id, member)| {
-                let (node, request) = (self.clone(), request.clone());
-                tokio::spawn(async move { node.tell_to_hold(raft_id, &member, request).await })
-            })
-            .collect();
-        let one_has_them = async {
-            while let Some(told) = telling.next().await {
-                if told.unwrap_or(false) {
+        let send = |other| tokio::spawn(put_remote(self.peers.clone(), other, request.clone()));
+        let mut requests: FuturesUnordered<_> = self.replica.other_members().into_iter().map(send).collect();
+        let first_copy = async {
+            while let Some(confirmed) = requests.next().await {
+                if confirmed.unwrap_or(false) {
                     return;
                 }
             }
         };
-        // Who was not told in time is told behind this answer.
-        let _late = tokio::time::timeout(SECOND_COPY, one_has_them).await;
-        kept.is_ok()
+        let _best_effort = tokio::time::timeout(SECOND_COPY_TIMEOUT, first_copy).await;
+        stored.is_ok()
     }
 
-    /// Whether this node has a held call's arguments itself.
-    pub fn holds_arguments(&self, approval: &ApprovalId) -> bool {
-        self.held().get(approval, ParamsKind::Call).is_some()
+    /// Returns whether this node has the original parameters of a pending call.
+    pub fn contains(&self, approval: &ApprovalId) -> bool {
+        self.store.get(approval, ParamsKind::Call).is_some()
     }
 
-    async fn tell_to_hold(&self, raft_id: u64, member: &Member, request: peer::PutPendingParamsRequest) -> bool {
-        let request = peer::PutPendingParamsRequest {
-            sender: Some(self.whoami().sender(raft_id)),
-            ..request
-        };
-        let mut client = self.peers().client(member, TrafficClass::Calls);
-        let told = tokio::time::timeout(ASK, client.put_pending_params(request)).await;
-        told.is_ok_and(|told| told.is_ok_and(|told| told.into_inner().held))
-    }
-
-    /// The arguments of a held call: this node's, or the first that another has. None where nobody has them.
-    pub async fn held_arguments(
+    /// Returns the parameters from this node or from the first peer that has them, or `None` if no
+    /// reachable node does.
+    pub async fn get(
         &self,
         organization: &OrganizationId,
         approval: &ApprovalId,
-        part: ParamsKind,
+        kind: ParamsKind,
     ) -> Option<Vec<u8>> {
-        if let Some(params) = self.held().get(approval, part) {
+        if let Some(params) = self.store.get(approval, kind) {
             return Some(params);
         }
-        let mut asking: FuturesUnordered<_> = self
-            .other_members()
-            .into_iter()
-            .map(async |(raft_id, member)| self.ask_for_held(raft_id, &member, approval, part).await)
-            .collect();
-        while let Some(answer) = asking.next().await {
-            if let Some(params) = answer {
-                // The next one who asks here need not wait for another node.
-                let _no_room = self.keep_held(organization, approval, part, &params);
+        let fetch = |other| self.get_remote(other, approval, kind);
+        let mut requests: FuturesUnordered<_> = self.replica.other_members().into_iter().map(fetch).collect();
+        while let Some(response) = requests.next().await {
+            if let Some(params) = response {
+                // Keep a copy so that the next lookup is local.
+                let _best_effort = self.put_local(organization, approval, kind, &params);
                 return Some(params);
             }
         }
         None
     }
 
-    async fn ask_for_held(
-        &self,
-        raft_id: u64,
-        member: &Member,
-        approval: &ApprovalId,
-        part: ParamsKind,
-    ) -> Option<Vec<u8>> {
+    async fn get_remote(&self, other: MemberStatus, approval: &ApprovalId, kind: ParamsKind) -> Option<Vec<u8>> {
         let request = peer::GetPendingParamsRequest {
-            sender: Some(self.whoami().sender(raft_id)),
+            sender: self.peers.sender(other.raft_id),
             approval_id: approval.as_str().to_owned(),
-            successor: part != ParamsKind::Call,
-            digest: match part {
+            successor: kind != ParamsKind::Call,
+            digest: match kind {
                 ParamsKind::Call => Vec::new(),
                 ParamsKind::Successor(digest) => digest.as_bytes().to_vec(),
             }
             .into(),
         };
-        let mut client = self.peers().client(member, TrafficClass::Calls);
-        let answer = tokio::time::timeout(ASK, client.get_pending_params(request))
-            .await
-            .ok()?;
-        let answer = answer.ok()?.into_inner();
-        // A release that keeps one successor gives whichever came last.
-        let is_meant = part == ParamsKind::Call || ParamsKind::successor(&answer.params) == Some(part);
-        (answer.held && is_meant).then(|| answer.params.to_vec())
+        let mut client = self.peers.client(&other.member, TrafficClass::Calls);
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, client.get_pending_params(request)).await;
+        let response = response.ok()?.ok()?.into_inner();
+        // An approval can have several proposed successors, so check that this is the requested
+        // one.
+        let matches = kind == ParamsKind::Call || ParamsKind::successor(&response.params) == Some(kind);
+        (response.held && matches).then(|| response.params.to_vec())
     }
 
-    /// What another node asks for.
-    pub(crate) fn give_held(
-        &self,
-        approval: &ApprovalId,
-        asked: &peer::GetPendingParamsRequest,
-    ) -> Option<Vec<u8>> {
-        let decided = || Some(self.approval(approval)?.successor?.digest);
-        let part = match asked.successor {
-            true => ParamsKind::Successor(Digest::from_slice(&asked.digest).or_else(decided)?),
+    /// Serves a peer's request from the local store. A request for a successor without a digest
+    /// refers to the successor that the approver chose.
+    pub(crate) fn get_local(&self, approval: &ApprovalId, request: &peer::GetPendingParamsRequest) -> Option<Vec<u8>> {
+        let chosen = || Some(self.approval(approval)?.successor?.digest);
+        let kind = match request.successor {
+            true => ParamsKind::Successor(Digest::from_slice(&request.digest).or_else(chosen)?),
             false => ParamsKind::Call,
         };
-        self.held().get(approval, part)
+        self.store.get(approval, kind)
     }
 
-    fn approval(&self, id: &ApprovalId) -> Option<Approval> {
-        self.reader().at(|view| view.approval(id)).ok()?.ok()?
-    }
-
-    pub(crate) fn other_members(&self) -> Vec<(u64, Member)> {
-        let status = self.status();
-        let others = status.members.into_iter();
-        others
-            .filter(|known| known.raft_id != status.raft_id)
-            .map(|known| (known.raft_id, known.member))
-            .collect()
-    }
-
-    /// Keeps arguments here, unless their approval is over: what comes late must not outlive the decision.
-    pub(crate) fn keep_held(
+    /// Stores parameters on this node. If they arrive after their approval has been decided, they
+    /// are deleted again immediately.
+    pub(crate) fn put_local(
         &self,
         organization: &OrganizationId,
         approval: &ApprovalId,
-        part: ParamsKind,
+        kind: ParamsKind,
         params: &[u8],
     ) -> Result<(), StoreError> {
-        let kept = self.held().put(organization, approval, part, params);
-        if self.is_of_use(approval, part) == Some(false) {
-            self.held().remove(approval, part);
-        }
-        kept
+        let stored = self.store.put(organization, approval, kind, params);
+        self.remove_if_unneeded(approval, kind);
+        stored
     }
 
-    /// Whether an approval's arguments are still of use; none where this node does not know the approval.
-    fn is_of_use(&self, approval: &ApprovalId, part: ParamsKind) -> Option<bool> {
-        self.approval(approval).map(|found| match part {
-            ParamsKind::Call => found.status.is_open(),
-            // It is kept before the decision that names it.
+    /// Deletes parameters as soon as they are no longer needed, until the node stops.
+    pub(crate) async fn run_cleanup_loop(self: Arc<Self>) {
+        let mut subscription = self.replica.reader.followed();
+        let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
+        let mut orphans = BTreeSet::new();
+        while self.replica.is_running() {
+            tokio::select! {
+                _ = sweep.tick() => self.sweep(&mut orphans),
+                events = subscription.recv() => match events {
+                    Ok(events) => for event in events.iter() {
+                        if let Event::Approval { id, .. } = event {
+                            for kind in self.store.parts(id) {
+                                self.remove_if_unneeded(id, kind);
+                            }
+                        }
+                    },
+                    Err(RecvError::Lagged(_)) => self.sweep(&mut orphans),
+                    Err(RecvError::Closed) => return,
+                },
+            }
+        }
+    }
+
+    /// Deletes parameters that are no longer needed, and those that had no approval in two
+    /// consecutive sweeps. Such an approval was never committed or has long been deleted.
+    fn sweep(&self, orphans: &mut BTreeSet<(ApprovalId, ParamsKind)>) {
+        let previous = std::mem::take(orphans);
+        self.store.retain(|approval, kind| {
+            self.is_needed(approval, kind).unwrap_or_else(|| {
+                let key = (approval.clone(), kind);
+                let is_new = !previous.contains(&key);
+                orphans.insert(key);
+                is_new
+            })
+        });
+    }
+
+    fn remove_if_unneeded(&self, approval: &ApprovalId, kind: ParamsKind) {
+        if self.is_needed(approval, kind) == Some(false) {
+            self.store.remove(approval, kind);
+        }
+    }
+
+    /// Returns whether parameters are still needed, or `None` if this node has no such approval.
+    fn is_needed(&self, approval: &ApprovalId, kind: ParamsKind) -> Option<bool> {
+        self.approval(approval).map(|row| match kind {
+            ParamsKind::Call => row.status.is_open(),
+            // A successor's parameters are stored before the decision that refers to them.
             ParamsKind::Successor(digest) => {
-                let has_won = found
-                    .successor
-                    .is_some_and(|successor| successor.digest == digest);
-                found.status.is_open() || (found.status == ApprovalStatus::Modified && has_won)
+                let was_chosen = row.successor.is_some_and(|successor| successor.digest == digest);
+                row.status.is_open() || (row.status == ApprovalStatus::Modified && was_chosen)
             }
         })
     }
-}
 
-/// Lets go of arguments as soon as they are of no more use.
-pub(crate) async fn forget(node: Node) {
-    let mut events = node.reader().followed();
-    let mut sweep = tokio::time::interval(SWEEP_EVERY);
-    let mut unknown = BTreeSet::new();
-    while node.is_running() {
-        tokio::select! {
-            _ = sweep.tick() => sweep_all(&node, &mut unknown),
-            happened = events.recv() => match happened {
-                Ok(happened) => for event in happened.iter() {
-                    if let Event::Approval { id, .. } = event {
-                        forget_one(&node, id);
-                    }
-                },
-                Err(RecvError::Lagged(_)) => sweep_all(&node, &mut unknown),
-                Err(RecvError::Closed) => return,
-            },
-        }
+    fn approval(&self, id: &ApprovalId) -> Option<Approval> {
+        self.replica.reader.at(|view| view.approval(id)).ok()?.ok()?
     }
 }
 
-fn forget_one(node: &Node, approval: &ApprovalId) {
-    for part in node.held().parts(approval) {
-        if node.is_of_use(approval, part) == Some(false) {
-            node.held().remove(approval, part);
-        }
-    }
-}
-
-/// What belongs to no approval at two looks in a row does so for good: its entry was never made, or is long over.
-fn sweep_all(node: &Node, unknown: &mut BTreeSet<(ApprovalId, ParamsKind)>) {
-    let mut now_unknown = BTreeSet::new();
-    node.held()
-        .retain(|approval, part| match node.is_of_use(approval, part) {
-            Some(of_use) => of_use,
-            None => {
-                let key = (approval.clone(), part);
-                let again = unknown.contains(&key);
-                now_unknown.insert(key);
-                !again
-            }
-        });
-    *unknown = now_unknown;
+/// Sends parameters to a peer and returns whether the peer has stored them.
+async fn put_remote(peers: Peers, other: MemberStatus, mut request: peer::PutPendingParamsRequest) -> bool {
+    request.sender = peers.sender(other.raft_id);
+    let mut client = peers.client(&other.member, TrafficClass::Calls);
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, client.put_pending_params(request)).await;
+    matches!(response, Ok(Ok(response)) if response.get_ref().held)
 }

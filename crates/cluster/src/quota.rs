@@ -1,54 +1,61 @@
-//! Room that many share: places of connections, calls under way and in the leader's queue, bytes that are still coming in.
+//! Fair sharing of a limited resource, such as connections, in-flight calls, queue capacity or
+//! request buffers.
 //!
-//! Whoever asks may have as much as is left for everybody else, an organization twice that: alone, one identity fills half
-//! of a room and one organization two thirds; the more there are who want much, the less each of them has, and whoever
-//! comes next finds room. Fixed shares would keep places empty that an honest fleet under one certificate needs.
+//! The pool uses dynamic thresholds, like the shared buffer of a network switch. An identity may
+//! use at most as much as remains free, and an organization twice as much. A single identity can
+//! therefore take half of a pool, and a single organization two thirds. Each share shrinks as more
+//! tenants compete, which leaves capacity for new clients. Fixed shares would waste capacity that a
+//! large fleet of agents with one certificate needs.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// What one identity, and one organization with all of its identities, may have of what is left.
-const IDENTITY_TIMES: usize = 1;
-const ORGANIZATION_TIMES: usize = 2;
-/// Whoever waits looks again so often: somebody else may have been told of the place that was left.
-const AGAIN: Duration = Duration::from_millis(50);
+/// An identity may use this multiple of the free capacity.
+const IDENTITY_FACTOR: usize = 1;
+/// All identities of an organization together may use this multiple of the free capacity.
+const ORGANIZATION_FACTOR: usize = 2;
+/// How often a waiting caller retries. A notification wakes only one caller, which may not be the
+/// one that can use the released capacity.
+const ACQUIRE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A room of so many places or bytes.
+/// A fixed amount of a resource that identities and organizations share.
 #[derive(Debug)]
 pub struct QuotaPool {
-    most: usize,
-    taken: Mutex<Usage>,
-    /// Tells one who waits that something was given back.
-    left: Notify,
+    capacity: usize,
+    usage: Mutex<Usage>,
+    /// Wakes one waiting caller when a permit is dropped.
+    released: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Usage {
-    all: usize,
-    /// By organization and by identity; what has nothing is not there.
+    total: usize,
+    /// The usage of each organization and identity. Keys with no usage are removed.
     shares: HashMap<Arc<str>, usize>,
 }
 
-/// Part of a room, until it is dropped.
+/// An amount acquired from a [`QuotaPool`]. Dropping the permit returns it to the pool.
 #[derive(Debug)]
 pub struct Permit {
-    room: Arc<QuotaPool>,
-    who: QuotaKey,
+    pool: Arc<QuotaPool>,
+    key: QuotaKey,
     amount: usize,
 }
 
-/// Whose share something is taken from.
+/// The identity and organization whose shares a permit counts against.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct QuotaKey {
-    /// None of cluster-wide roles and nodes: they are few, and answer for themselves.
+    /// `None` for nodes and cluster-wide roles, which are few and are limited only individually.
     organization: Option<Arc<str>>,
     identity: Arc<str>,
 }
 
 impl QuotaKey {
+    /// Creates the key for an identity, which may belong to an organization.
     pub fn new(organization: Option<&str>, identity: &str) -> Self {
         Self {
             organization: organization.map(|organization| format!("org/{organization}").into()),
@@ -56,94 +63,91 @@ impl QuotaKey {
         }
     }
 
-    /// The identity's.
+    /// Returns the name of the identity's share.
     pub fn name(&self) -> Arc<str> {
         Arc::clone(&self.identity)
     }
 
-    /// The identity's, then its organization's.
+    /// Returns the name of the identity's share, followed by the organization's if there is one.
     pub fn names(&self) -> impl Iterator<Item = &Arc<str>> {
         [&self.identity].into_iter().chain(&self.organization)
     }
 }
 
 impl QuotaPool {
-    pub fn new(most: usize) -> Arc<Self> {
+    /// Creates a pool with the given capacity, in any unit.
+    pub fn new(capacity: usize) -> Arc<Self> {
         Arc::new(Self {
-            most,
-            taken: Mutex::default(),
-            left: Notify::new(),
+            capacity,
+            usage: Mutex::default(),
+            released: Notify::new(),
         })
     }
 
-    /// Takes a part; none where the room, or the share of whoever asks, has no such part left. Who has nothing yet gets
-    /// what there is.
-    pub fn take(self: &Arc<Self>, who: &QuotaKey, amount: usize) -> Option<Permit> {
-        let mut taken = self.lock();
-        let all = taken.all.saturating_add(amount);
-        let left = self.most.checked_sub(all)?;
-        let fits = |name: &Arc<str>, times: usize| {
-            let held = taken.shares.get(name).copied().unwrap_or(0);
-            held == 0 || held.saturating_add(amount) <= left.saturating_mul(times)
+    /// Acquires `amount`, or returns `None` if that would exceed the pool's capacity or one of the
+    /// key's shares. A share that is currently unused is limited only by the free capacity.
+    pub fn take(self: &Arc<Self>, key: &QuotaKey, amount: usize) -> Option<Permit> {
+        let mut usage = self.usage.lock();
+        let total = usage.total.saturating_add(amount);
+        let free = self.capacity.checked_sub(total)?;
+        let fits = |name: &Arc<str>, factor: usize| {
+            let used = usage.shares.get(name).copied().unwrap_or(0);
+            used == 0 || used.saturating_add(amount) <= free.saturating_mul(factor)
         };
-        let organization = who.organization.as_ref();
-        if !fits(&who.identity, IDENTITY_TIMES)
-            || !organization.is_none_or(|organization| fits(organization, ORGANIZATION_TIMES))
+        let organization = key.organization.as_ref();
+        if !fits(&key.identity, IDENTITY_FACTOR)
+            || !organization.is_none_or(|organization| fits(organization, ORGANIZATION_FACTOR))
         {
             return None;
         }
-        taken.all = all;
-        for name in who.names() {
-            let share = taken.shares.entry(Arc::clone(name)).or_default();
+        usage.total = total;
+        for name in key.names() {
+            let share = usage.shares.entry(Arc::clone(name)).or_default();
             *share = share.saturating_add(amount);
         }
-        drop(taken);
+        drop(usage);
         Some(Permit {
-            room: Arc::clone(self),
-            who: who.clone(),
+            pool: Arc::clone(self),
+            key: key.clone(),
             amount,
         })
     }
 
-    /// Takes a part as soon as there is one.
-    pub async fn wait(self: &Arc<Self>, who: &QuotaKey, amount: usize) -> Permit {
+    /// Waits until `amount` is available to the key and acquires it.
+    pub async fn wait(self: &Arc<Self>, key: &QuotaKey, amount: usize) -> Permit {
         loop {
-            if let Some(place) = self.take(who, amount) {
-                return place;
+            if let Some(permit) = self.take(key, amount) {
+                return permit;
             }
-            let _left_or_late = tokio::time::timeout(AGAIN, self.left.notified()).await;
+            let _notified = tokio::time::timeout(ACQUIRE_RETRY_INTERVAL, self.released.notified()).await;
         }
     }
 
-    /// Whether somebody has a part of it.
-    pub fn has(&self, who: &QuotaKey) -> bool {
-        self.lock().shares.contains_key(&who.identity)
+    /// Returns whether the key's identity currently holds a permit.
+    pub fn has(&self, key: &QuotaKey) -> bool {
+        self.usage.lock().shares.contains_key(&key.identity)
     }
 
-    /// How much of it is taken.
+    /// Returns the total amount in use.
     pub fn taken(&self) -> usize {
-        self.lock().all
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Usage> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock().total
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut taken = self.room.lock();
-        taken.all = taken.all.saturating_sub(self.amount);
-        for name in self.who.names() {
-            if let Some(share) = taken.shares.get_mut(name) {
+        let mut usage = self.pool.usage.lock();
+        usage.total = usage.total.saturating_sub(self.amount);
+        for name in self.key.names() {
+            if let Some(share) = usage.shares.get_mut(name) {
                 *share = share.saturating_sub(self.amount);
                 if *share == 0 {
-                    taken.shares.remove(name);
+                    usage.shares.remove(name);
                 }
             }
         }
-        drop(taken);
-        self.room.left.notify_one();
+        drop(usage);
+        self.pool.released.notify_one();
     }
 }
 
@@ -154,57 +158,57 @@ mod tests {
 
     use super::{QuotaKey, QuotaPool};
 
-    fn who(organization: &str, identity: &str) -> QuotaKey {
+    fn key(organization: &str, identity: &str) -> QuotaKey {
         let named = (!organization.is_empty()).then_some(organization);
         QuotaKey::new(named, &format!("{organization}/{identity}"))
     }
 
     #[test]
-    fn the_more_want_much_the_less_each_has() {
-        let room = QuotaPool::new(120);
-        let mut kept = Vec::new();
-        let mut takes = |organization: &str, identity: &str| {
-            let who = who(organization, identity);
-            let got: Vec<_> = (0..120).map_while(|_| room.take(&who, 1)).collect();
-            let count = got.len();
-            kept.extend(got);
+    fn shares_shrink_as_tenants_compete() {
+        let pool = QuotaPool::new(120);
+        let mut permits = Vec::new();
+        let mut acquire_all = |organization: &str, identity: &str| {
+            let key = key(organization, identity);
+            let acquired: Vec<_> = (0..120).map_while(|_| pool.take(&key, 1)).collect();
+            let count = acquired.len();
+            permits.extend(acquired);
             count
         };
-        assert_eq!(takes("acme", "a"), 60, "alone, an identity has half");
-        assert_eq!(takes("acme", "b"), 20, "an organization has two thirds");
-        assert_eq!(takes("acme", "c"), 0, "and no more, however many they are");
-        assert_eq!(takes("globex", "a"), 20, "others have half of what is left");
-        assert_eq!(takes("", "root"), 10);
-        assert_eq!(takes("initech", "a"), 5);
-        kept.clear();
-        assert_eq!(room.lock().all, 0);
-        assert!(room.lock().shares.is_empty());
+        assert_eq!(acquire_all("acme", "a"), 60, "a single identity gets half");
+        assert_eq!(acquire_all("acme", "b"), 20, "an organization gets two thirds");
+        assert_eq!(acquire_all("acme", "c"), 0, "more identities do not increase an organization's share");
+        assert_eq!(acquire_all("globex", "a"), 20, "another organization gets half of the remainder");
+        assert_eq!(acquire_all("", "root"), 10);
+        assert_eq!(acquire_all("initech", "a"), 5);
+        permits.clear();
+        assert_eq!(pool.usage.lock().total, 0);
+        assert!(pool.usage.lock().shares.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_waits_has_the_next_place() {
-        let room = QuotaPool::new(2);
-        let (greedy, next) = (who("acme", "a"), who("globex", "b"));
-        let (first, second) = (room.wait(&greedy, 1).await, room.wait(&next, 1).await);
-        let begun = tokio::time::Instant::now();
+    async fn waiter_acquires_released_capacity_immediately() {
+        let pool = QuotaPool::new(2);
+        let (greedy, next) = (key("acme", "a"), key("globex", "b"));
+        let (first, second) = (pool.wait(&greedy, 1).await, pool.wait(&next, 1).await);
+        let started = tokio::time::Instant::now();
         let waiting = tokio::spawn({
-            let (room, greedy) = (Arc::clone(&room), greedy.clone());
-            async move { room.wait(&greedy, 1).await }
+            let (pool, greedy) = (Arc::clone(&pool), greedy.clone());
+            async move { pool.wait(&greedy, 1).await }
         });
         tokio::task::yield_now().await;
         drop(first);
         drop(waiting.await.unwrap());
-        assert_eq!(begun.elapsed(), Duration::ZERO, "it was told");
+        assert_eq!(started.elapsed(), Duration::ZERO, "the waiter is woken without polling");
         drop(second);
-        assert_eq!(room.taken(), 0);
+        assert_eq!(pool.taken(), 0);
     }
 
     #[test]
-    fn the_smallest_room_lets_one_in() {
-        let room = QuotaPool::new(1);
-        let place = room.take(&who("acme", "a"), 1);
-        assert!(place.is_some() && room.take(&who("globex", "b"), 1).is_none());
-        drop(place);
-        assert!(room.take(&who("globex", "b"), 1).is_some());
+    fn pool_of_one_grants_one_permit() {
+        let pool = QuotaPool::new(1);
+        let permit = pool.take(&key("acme", "a"), 1);
+        assert!(permit.is_some() && pool.take(&key("globex", "b"), 1).is_none());
+        drop(permit);
+        assert!(pool.take(&key("globex", "b"), 1).is_some());
     }
 }

@@ -1,7 +1,11 @@
-//! Reads that people act on: the leader confirms that it still leads and says what time it is, then the read waits
-//! until this node has applied what was committed by then. No lease decides anything.
+//! Linearizable reads with Raft's ReadIndex protocol.
+//!
+//! The leader confirms with a quorum that it is still the leader, and returns its commit index and
+//! the current log time. The reading node waits until it has applied that index and then reads its
+//! local state. Reads never rely on a leader lease.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use decision::Timestamp;
@@ -11,130 +15,163 @@ use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::error::{ProposeError, Unavailable};
-use crate::node::Node;
-use crate::raft::{Leader, ReadIndex};
+use crate::health::state::NodeHealth;
+use crate::replica::Replica;
+use crate::replica::leadership::Leader;
+use crate::time::cluster_clock::ClusterClock;
 use crate::transport::connection::TrafficClass;
+use crate::transport::peers::Peers;
 
-/// How long the leader may take to say it: the connection to it may be dead, or its quorum gone.
-const ASK: Duration = Duration::from_millis(500);
+/// The timeout of one read index request. The connection to the leader may be dead, or the leader
+/// may have lost its quorum.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(500);
+/// The pause before a failed read index request is retried.
+const READ_INDEX_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-impl Node {
-    /// Reads from a view that contains everything answered before the call, at the leader's time.
-    ///
-    /// # Errors
-    /// No leader confirmed itself, or this node did not catch up, within `within`.
+/// The log position and time at which a linearizable read takes place.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReadIndex {
+    /// The read must see all entries up to this index.
+    pub index: u64,
+    /// The leader's current log time. On an idle cluster, the last entry's time would be too old.
+    pub now: Timestamp,
+}
+
+/// Performs linearizable reads.
+pub(crate) struct LinearizableReader {
+    replica: Arc<Replica>,
+    peers: Peers,
+    health: Arc<NodeHealth>,
+    clock: Arc<ClusterClock>,
+    /// The number of read index requests that have been started.
+    requests: AtomicU64,
+    /// The sequence number and result of the latest successful request. The lock is held while a
+    /// request is in flight.
+    latest: tokio::sync::Mutex<Option<(u64, ReadIndex)>>,
+}
+
+impl LinearizableReader {
+    pub fn new(
+        replica: &Arc<Replica>,
+        peers: &Peers,
+        health: &Arc<NodeHealth>,
+        clock: &Arc<ClusterClock>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            replica: replica.clone(),
+            peers: peers.clone(),
+            health: health.clone(),
+            clock: clock.clone(),
+            requests: AtomicU64::default(),
+            latest: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Implements [`Node::read`](crate::Node::read).
     pub async fn read<T>(
         &self,
-        within: Duration,
+        timeout: Duration,
         read: impl FnOnce(&StateView<'_>) -> T,
     ) -> Result<T, Unavailable> {
-        self.in_service()?;
-        let deadline = Instant::now() + within;
+        self.health.check_in_service()?;
+        let deadline = Instant::now() + timeout;
         let reading = async {
             let point = loop {
-                match self.read_point().await {
+                match self.read_index().await {
                     Ok(point) => break point,
                     Err(Unavailable::NoQuorum) => return Err(Unavailable::NoQuorum),
-                    Err(unavailable) if self.is_leaderless() => return Err(unavailable),
-                    Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+                    Err(unavailable) if self.replica.leadership.is_leaderless() => return Err(unavailable),
+                    Err(_) => tokio::time::sleep(READ_INDEX_RETRY_INTERVAL).await,
                 }
             };
-            let mut progress = self.reader().progress();
+            let mut progress = self.replica.reader.progress();
             let _applied = progress
                 .wait_for(|progress| progress.applied_index >= point.index || Bug::StaleRead.is_planted())
                 .await
-                .map_err(|_closed| Unavailable::Stopped("the state machine ended".to_owned()))?;
+                .map_err(|_closed| Unavailable::Stopped("the state machine stopped".to_owned()))?;
             let now = match Bug::ReadAtOldTime.is_planted() {
-                true => self.progress().log_time,
+                true => self.replica.progress().log_time,
                 false => point.now,
             };
-            self.reader()
-                .at_time(now, read)
-                .map_err(|error| Unavailable::Storage(error.to_string()))
+            self.replica.reader.at_time(now, read).map_err(Unavailable::storage)
         };
         tokio::time::timeout_at(deadline, reading)
             .await
             .unwrap_or(Err(Unavailable::Deadline))
     }
 
-    /// One question to the leader, which costs a round to a quorum, answers all who came before it was asked: who reads what
-    /// is not there as fast as it can must not keep the others waiting.
-    async fn read_point(&self) -> Result<ReadIndex, Unavailable> {
-        if matches!(self.leader(), Leader::HereAlone) {
+    /// Returns a read index that was requested after this call began.
+    ///
+    /// Each request costs a round trip to a quorum, so one result is shared by all callers that
+    /// were waiting when the request started. This keeps a client that floods the node with reads
+    /// from delaying other clients.
+    async fn read_index(&self) -> Result<ReadIndex, Unavailable> {
+        if matches!(self.replica.leadership.leader(), Leader::Isolated) {
             return Err(Unavailable::NoQuorum);
         }
-        let points = &self.0.read_points;
-        let before = points.asked.load(Ordering::Acquire);
-        let mut last = points.last.lock().await;
-        if let Some((number, point)) = *last
-            && number > before
+        let started_before = self.requests.load(Ordering::Acquire);
+        let mut latest = self.latest.lock().await;
+        if let Some((number, point)) = *latest
+            && number > started_before
         {
             return Ok(point);
         }
-        let number = points.asked.fetch_add(1, Ordering::AcqRel).wrapping_add(1);
-        let point = match self.leader() {
-            Leader::Here => {
-                let confirming = tokio::time::timeout(ASK, self.read_point_here());
+        let number = self.requests.fetch_add(1, Ordering::AcqRel).wrapping_add(1);
+        let point = match self.replica.leadership.leader() {
+            Leader::Local => {
+                let confirming = tokio::time::timeout(READ_INDEX_TIMEOUT, self.local_read_index());
                 confirming.await.unwrap_or(Err(Unavailable::Deadline))?
             }
-            Leader::HereAlone => return Err(Unavailable::NoQuorum),
-            Leader::There(raft_id, member) => self.read_point_there(raft_id, &member).await?,
+            Leader::Isolated => return Err(Unavailable::NoQuorum),
+            Leader::Remote(raft_id, member) => self.remote_read_index(raft_id, &member).await?,
             Leader::Unknown => return Err(Unavailable::NoLeader),
         };
-        *last = Some((number, point));
+        *latest = Some((number, point));
         Ok(point)
     }
 
-    /// Confirms with a quorum that this node leads, and gives the index that its answers reach to.
-    pub(crate) async fn read_point_here(&self) -> Result<ReadIndex, Unavailable> {
-        self.in_service()?;
-        match self.leader() {
-            Leader::Here => {}
-            Leader::HereAlone => return Err(Unavailable::NoQuorum),
-            Leader::There(..) | Leader::Unknown => return Err(Unavailable::NoLeader),
+    /// Confirms with a quorum that this node is the leader, and returns its read index.
+    pub async fn local_read_index(&self) -> Result<ReadIndex, Unavailable> {
+        self.health.check_in_service()?;
+        match self.replica.leadership.leader() {
+            Leader::Local => {}
+            Leader::Isolated => return Err(Unavailable::NoQuorum),
+            Leader::Remote(..) | Leader::Unknown => return Err(Unavailable::NoLeader),
         }
-        let (read, _applied) = self
-            .raft()
-            .get_read_log_id(ReadPolicy::ReadIndex)
-            .await
-            .map_err(|_not_leader| Unavailable::NoLeader)?;
+        let confirmed = self.replica.raft.get_read_log_id(ReadPolicy::ReadIndex).await;
+        let (read, _applied) = confirmed.map_err(|_not_leader| Unavailable::NoLeader)?;
         Ok(ReadIndex {
             index: read.index(),
-            now: self.log_time().ok_or(Unavailable::NoClock)?,
+            now: self.clock.log_time().ok_or(Unavailable::NoClock)?,
         })
     }
 
-    /// Asks the leader for an index that covers every answer given before, and for its time.
-    async fn read_point_there(&self, raft_id: u64, leader: &Member) -> Result<ReadIndex, Unavailable> {
-        let request = peer::ReadIndexRequest {
-            sender: Some(self.whoami().sender(raft_id)),
-        };
-        let mut client = self.peers().client(leader, TrafficClass::Calls);
-        match tokio::time::timeout(ASK, client.read_index(request)).await {
-            Ok(Ok(answer)) => {
-                self.leader_found();
-                let peer::ReadIndexResponse {
-                    index,
-                    now_ns,
-                    unavailable,
-                } = answer.into_inner();
-                if unavailable != 0 {
-                    return Err(match ProposeError::from_wire(unavailable) {
-                        ProposeError::NotLeader | ProposeError::Moved => Unavailable::NoLeader,
+    /// Requests the read index from a remote leader.
+    async fn remote_read_index(&self, raft_id: u64, leader: &Member) -> Result<ReadIndex, Unavailable> {
+        let sender = self.peers.sender(raft_id);
+        let mut client = self.peers.client(leader, TrafficClass::Calls);
+        let request = client.read_index(peer::ReadIndexRequest { sender });
+        match tokio::time::timeout(READ_INDEX_TIMEOUT, request).await {
+            Ok(Ok(response)) => {
+                self.replica.leadership.mark_reachable();
+                let response = response.into_inner();
+                if response.unavailable != 0 {
+                    return Err(match ProposeError::from_wire(response.unavailable) {
+                        ProposeError::NotLeader | ProposeError::LeaderChanged => Unavailable::NoLeader,
                         ProposeError::Unavailable(unavailable) => unavailable,
                     });
                 }
                 Ok(ReadIndex {
-                    index,
-                    now: Timestamp::from_nanos(now_ns),
+                    index: response.index,
+                    now: Timestamp::from_nanos(response.now_ns),
                 })
             }
             Ok(Err(_status)) => {
-                self.leader_lost();
+                self.replica.leadership.mark_unreachable();
                 Err(Unavailable::NoLeader)
             }
             Err(_elapsed) => {
-                self.peers().no_answer(leader, TrafficClass::Calls);
+                self.peers.pool.drop_if_unresponsive(leader, TrafficClass::Calls);
                 Err(Unavailable::Deadline)
             }
         }

@@ -1,54 +1,62 @@
-//! Starts a node: everything is put together here, and nothing knows this file.
+//! Constructs a node's components and starts its background tasks.
 
 use std::fmt;
-use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use audit::Signer;
-use futures::FutureExt as _;
 use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt_tokio::TokioRuntime;
-use store::{Member, Store};
-use tokio::sync::watch;
-use tokio::time::Instant;
-use wire::proto::haltgate::peer::v1::peer_server::PeerServer;
+use store::{Member, StateReader, Store};
 
+use crate::drill_probe::Prober;
 use crate::error::StartError;
-use crate::health::disk_space;
-use crate::health::fast_failover;
-use crate::health::monitor as minding;
+use crate::health::disk_space::DiskAdmission;
+use crate::health::fast_failover::FastFailover;
+use crate::health::leader_transfer::LeaderTransfer;
+use crate::health::monitor::Monitor;
 use crate::health::state::NodeHealth;
-use crate::node::{Leading, Node, NodeInner};
-use crate::pending_params;
-use crate::proposal::batcher::Proposer;
-use crate::proposal::forward_queue::ForwardQueue;
-use crate::proposal::submit;
-use crate::raft::{self, LastLeaderContact, Options, ReadPoints};
-use crate::status::Status;
-use crate::tasks::audit_archiver;
+use crate::membership::bootstrap::Bootstrapper;
+use crate::membership::change::Membership;
+use crate::node::{Components, Node};
+use crate::peer_service::PeerService;
+use crate::peer_service::auth::PeerAuthorizer;
+use crate::pending_params::ParamsReplicator;
+use crate::proposal::batcher::Batcher;
+use crate::proposal::forward_stream;
+use crate::proposal::submit::Submitter;
+use crate::raft::Options;
+use crate::read::LinearizableReader;
+use crate::replica::Replica;
+use crate::signing::SigningKey;
+use crate::supervisor::Supervisor;
+use crate::tasks::audit_archiver::AuditArchiver;
 use crate::tasks::heartbeat_buffer::HeartbeatBuffer;
 use crate::tasks::maintenance;
-use crate::tasks::snapshot_scheduler;
-use crate::time::peer_clocks::Clocks;
+use crate::tasks::snapshot_scheduler::SnapshotScheduler;
+use crate::time::cluster_clock::ClusterClock;
 use crate::time::source::{Clock, Entropy};
-use crate::transport::connection::{Connector, PEER_MESSAGE_MAX, Peers};
-use crate::transport::local_identity::{LocalIdentity, VerifiedLeaderCache};
-use crate::transport::peer_service::PeerService;
-use crate::transport::raft_client::Network;
+use crate::transport::connection::Connector;
+use crate::transport::local_identity::LocalIdentity;
+use crate::transport::peers::Peers;
 
-/// Everything a node is made of.
+/// The configuration and dependencies of a node.
 pub struct Setup {
     /// This node's name and addresses.
     pub member: Member,
-    /// The members that the configuration lists: besides those of the membership it knows, this node takes Raft's
-    /// messages from them.
-    pub listed: Vec<Member>,
+    /// The members listed in the configuration file. The node accepts Raft messages from them even
+    /// if they are not in the membership that it has stored.
+    pub configured_members: Vec<Member>,
+    /// The Raft log, the state and the other persistent data.
     pub store: Store,
+    /// Raft timings and log limits.
     pub options: Options,
+    /// Opens connections to other nodes.
     pub connector: Arc<dyn Connector>,
+    /// This node's wall clock.
     pub clock: Arc<dyn Clock>,
+    /// The source of all randomness.
     pub entropy: Arc<dyn Entropy>,
-    /// Signs the audit chain when this node leads.
+    /// Signs the audit log while this node is the leader.
     pub signer: Signer,
 }
 
@@ -62,173 +70,122 @@ impl fmt::Debug for Setup {
 }
 
 impl Node {
-    /// Starts Raft over the store. The node answers to peers once its `peer_service` is served.
+    /// Starts Raft and the background tasks. Other nodes can reach this node once the caller serves
+    /// [`Node::peer_service`].
     ///
     /// # Errors
-    /// The store cannot be read, or the timings do not fit each other.
+    /// Fails if the store is unreadable or belongs to another node, or if the timings are
+    /// inconsistent.
     pub async fn start(setup: Setup) -> Result<Self, StartError> {
-        let Setup {
-            member,
-            listed,
-            store,
-            options,
-            connector,
-            clock,
-            entropy,
-            signer,
-        } = setup;
-        let peers = Peers::new(connector);
-        let network = Network {
-            whoami: LocalIdentity::new(&store.owner, &member),
-            peers: peers.clone(),
-        };
-        let raft_id = own_raft_id(&store, &member)?;
-        let config = Arc::new(options.raft_config()?);
-        // Elections draw from the injected source, so that a simulation repeats them.
-        let starting = openraft::Raft::new(raft_id, config, network, store.log, store.state);
+        let (store, entropy, configured) = (setup.store, setup.entropy, setup.configured_members);
+        let identity = LocalIdentity::new(store.owner, setup.member);
+        check_data_dir_owner(&store.reader, &identity)?;
+        let peers = Peers::new(identity.clone(), setup.connector, store.reader.progress());
+        let config = Arc::new(setup.options.raft_config()?);
+        // Election timeouts are seeded from the injected source so that simulations are repeatable.
+        let starting = openraft::Raft::new(identity.raft_id, config, peers.clone(), store.log, store.state);
         let raft = DeterministicRng::<TokioRuntime>::scope(entropy.number(), starting)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
 
-        let clocks = Arc::new(Clocks::new(clock));
-        let progress = store.reader.progress();
-        let (queues, proposer) =
-            Proposer::new(raft.clone(), clocks.clone(), entropy.clone(), progress, &options);
-        let leader_heard = LastLeaderContact::default();
-        let unknown = Status {
-            raft_id,
-            ..Status::default()
-        };
-        let (status_out, status) = watch::channel(unknown);
-        let watching = raft::watch_status(
-            raft.clone(),
-            store.owner.clone(),
-            options.clone(),
-            leader_heard.clone(),
-            status_out,
-        );
-        let node = Self(Arc::new(NodeInner {
-            raft,
-            raft_id,
-            member,
-            signer: watch::Sender::new(Arc::new(signer)),
-            owner: store.owner,
-            snapshots: store.snapshots,
-            archive: store.archive,
-            held: store.held,
-            room: store.room,
-            reader: store.reader,
-            options,
-            peers,
-            names_listed: listed.iter().map(|member| member.name.clone()).collect(),
-            listed,
-            vouched: VerifiedLeaderCache::default(),
-            clocks,
-            entropy,
-            queues,
-            relay: ForwardQueue::default(),
-            read_points: ReadPoints::default(),
-            heard: HeartbeatBuffer::default(),
-            leader_heard,
-            standing: NodeHealth::default(),
-            status,
-            leading: watch::Sender::new(Leading::No),
-            ended: watch::Sender::new(None),
-            leaderless: Mutex::new(Some(Instant::now())),
-            membership_turn: Arc::default(),
-            tasks: Mutex::default(),
-        }));
-        node.keep_up("the status watcher", watching);
-        node.keep_up("the proposer", proposer.run());
-        node.begin_chores();
-        Ok(node)
-    }
+        let tasks = Supervisor::default();
+        let replica = Replica::start(raft, identity, setup.options, store.reader, &tasks);
+        let health = Arc::new(NodeHealth::default());
+        let clock = ClusterClock::new(&replica, setup.clock);
+        let disk = DiskAdmission::new(&replica, store.room);
+        let transfer = LeaderTransfer::new(&replica, &clock, &disk);
+        let failover = FastFailover::new(&replica, &peers, &health, &clock, &disk);
+        let (queues, batcher) = Batcher::new(&replica, &clock, &entropy);
+        let submitter = Submitter::new(&replica, &peers, &health, &disk, queues);
+        let reads = LinearizableReader::new(&replica, &peers, &health, &clock);
+        let key = SigningKey::new(&replica, setup.signer);
+        let membership = Membership::new(&replica, &peers, &submitter, &store.archive);
+        let heartbeats = Arc::new(HeartbeatBuffer::default());
+        let snapshots = SnapshotScheduler::new(&replica, &peers, store.snapshots);
+        let archiver = AuditArchiver::new(&replica, &peers, store.archive);
+        let params = ParamsReplicator::new(&replica, &peers, store.held);
+        let prober = Prober::new(&replica, &peers, &submitter);
+        let auth = PeerAuthorizer::new(&replica, &peers, &configured);
+        let monitor = Arc::new(Monitor {
+            replica: replica.clone(),
+            peers: peers.clone(),
+            health: health.clone(),
+            clock: clock.clone(),
+            disk: disk.clone(),
+            transfer: transfer.clone(),
+            configured,
+        });
+        let forwarding = forward_stream::run(replica.clone(), peers.clone(), submitter.clone());
+        let timers = maintenance::run_timer_loop(replica.clone(), clock.clone(), submitter.clone());
+        let sealing =
+            maintenance::run_seal_loop(replica.clone(), key.clone(), submitter.clone(), transfer.clone());
+        let registration = maintenance::run_key_loop(replica.clone(), key.clone(), submitter.clone());
+        let flushing = heartbeats.clone().run(replica.clone(), disk.clone(), submitter.clone());
 
-    fn begin_chores(&self) {
-        let node = || self.clone();
-        self.keep_up("the watch over leadership", minding::leading(node()));
-        self.keep_up("the watch over the peers", minding::peers(node()));
-        self.keep_up("the watch over the leader", fast_failover::watch(node()));
-        self.keep_up("the way of calls to the leader", submit::carry_calls(node()));
-        self.keep_up("the watch over the disk", disk_space::watch(node()));
-        self.keep_up("due work", maintenance::due(node()));
-        self.keep_up("sealing", maintenance::seal(node()));
-        self.keep_up("the registration of the key", maintenance::register_key(node()));
-        self.keep_up("heartbeats", maintenance::write_seen(node()));
-        self.keep_up("snapshots", snapshot_scheduler::keep(node()));
-        self.keep_up("the archive", audit_archiver::keep(node()));
-        self.keep_up("held arguments", pending_params::forget(node()));
-        self.keep_up("changes of members", maintenance::finish_changes(node()));
-    }
+        tasks.spawn("the batcher", batcher.run());
+        tasks.spawn("the leadership monitor", monitor.clone().run_leadership_loop());
+        tasks.spawn("the peer monitor", monitor.run_peer_loop());
+        tasks.spawn("the fast failover task", failover.clone().run());
+        tasks.spawn("the forwarding task", forwarding);
+        tasks.spawn("the disk monitor", disk.clone().run());
+        tasks.spawn("the timer task", timers);
+        tasks.spawn("the sealing task", sealing);
+        tasks.spawn("the key registration task", registration);
+        tasks.spawn("the session heartbeat task", flushing);
+        tasks.spawn("the snapshot scheduler", snapshots.clone().run());
+        tasks.spawn("the audit archiver", archiver.clone().run());
+        tasks.spawn("the parameter cleanup task", params.clone().run_cleanup_loop());
+        tasks.spawn("the membership recovery task", membership.clone().run_recovery_loop());
 
-    fn keep_up(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let minding = tokio::spawn(self.minded(name, task));
-        let mut tasks = self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        tasks.push(minding);
-    }
-
-    /// A task that the node cannot do without: where it panics, the node ends. One that returns has nothing left to do.
-    pub fn minded<F>(&self, name: &'static str, task: F) -> impl Future<Output = ()> + Send + 'static + use<F>
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
-        minded(name, task, self.0.ended.clone())
-    }
-
-    /// Says that the node cannot go on, and why: [`Node::stopped`] tells whoever runs it.
-    pub fn ends(&self, why: String) {
-        self.0.ended.send_replace(Some(why));
-    }
-
-    /// The service that peers call; the TLS layer puts a `PeerIdentity` into every request.
-    pub fn peer_service(&self) -> PeerServer<PeerService> {
-        PeerServer::new(PeerService::new(self.clone()))
-            .max_decoding_message_size(PEER_MESSAGE_MAX)
-            .max_encoding_message_size(PEER_MESSAGE_MAX)
+        Ok(Self(Arc::new(Components {
+            peer_service: PeerService {
+                auth,
+                replica: replica.clone(),
+                health: health.clone(),
+                clock: clock.clone(),
+                disk: disk.clone(),
+                failover,
+                submitter: submitter.clone(),
+                reads: reads.clone(),
+                membership: membership.clone(),
+                snapshots: snapshots.clone(),
+                archiver: archiver.clone(),
+                params: params.clone(),
+                prober: prober.clone(),
+            },
+            bootstrapper: Bootstrapper {
+                replica: replica.clone(),
+                peers,
+                submitter: submitter.clone(),
+                key: key.clone(),
+                entropy,
+            },
+            supervisor: tasks,
+            replica,
+            clock,
+            health,
+            disk,
+            transfer,
+            submitter,
+            reads,
+            key,
+            membership,
+            heartbeats,
+            snapshots,
+            archiver,
+            params,
+            prober,
+        })))
     }
 }
 
-/// The Raft id of the data directory, which must be this member's.
-fn own_raft_id(store: &Store, member: &Member) -> Result<u64, StartError> {
-    let raft_id = store.owner.identity().raft_id;
-    let known = store
-        .reader
-        .at(|view| view.membership().membership().get_node(&raft_id).cloned())?;
-    match known {
-        Some(known) if known.name != member.name => Err(StartError::Options(format!(
-            "this data directory is node {}'s, the configuration is node {}'s",
-            known.name, member.name
-        ))),
-        Some(_) | None => Ok(raft_id),
-    }
-}
-
-fn minded(
-    name: &'static str,
-    task: impl Future<Output = ()> + Send + 'static,
-    ended: watch::Sender<Option<String>>,
-) -> impl Future<Output = ()> + Send + 'static {
-    let task = AssertUnwindSafe(task).catch_unwind();
-    async move {
-        if task.await.is_err() {
-            ended.send_replace(Some(format!("{name} panicked")));
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::sync::watch;
-
-    use super::minded;
-
-    #[tokio::test]
-    async fn a_task_that_panics_ends_the_node_and_one_that_returns_does_not() {
-        let ended = watch::Sender::new(None);
-        minded("a change of members", async {}, ended.clone()).await;
-        assert_eq!(*ended.borrow(), None);
-        let panics = async { panic!("as a bug does") };
-        minded("due work", panics, ended.clone()).await;
-        assert_eq!(ended.borrow().as_deref(), Some("due work panicked"));
+/// Rejects a data directory whose Raft ID belongs to a member with a different name.
+fn check_data_dir_owner(reader: &StateReader, identity: &LocalIdentity) -> Result<(), StartError> {
+    match reader.at(|view| view.membership().membership().get_node(&identity.raft_id).cloned())? {
+        Some(stored) if stored.name != identity.member.name => Err(StartError::WrongNode {
+            stored: stored.name,
+            configured: identity.member.name.clone(),
+        }),
+        Some(_) | None => Ok(()),
     }
 }

@@ -1,42 +1,58 @@
-//! What a node knows of itself and its cluster, in plain values.
+//! A node's view of itself and its cluster, as plain values that do not depend on openraft.
 
 use store::Member;
 
-/// Where a node stands.
+/// The Raft state of a node. A log index is 0 if there is no such entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Status {
+    /// This node's Raft ID.
     pub raft_id: u64,
-    /// None until the node belongs to a cluster.
+    /// The cluster ID, or `None` until the node belongs to a cluster.
     pub cluster_id: Option<String>,
+    /// This node's Raft role.
     pub role: Role,
+    /// The current Raft term.
     pub term: u64,
-    /// The Raft id and addresses of the leader, where one is heard from.
+    /// The leader's Raft ID and addresses, or `None` if no responsive leader is known.
     pub leader: Option<(u64, Member)>,
+    /// All voters and learners.
     pub members: Vec<MemberStatus>,
-    /// A change of the voters is under way: both the old set and the new one are needed for every decision.
+    /// Whether the cluster is in joint consensus, in which every commit needs a majority of both
+    /// the old and the new voters.
     pub membership_changing: bool,
+    /// The index of the last entry in this node's log.
     pub last_log: u64,
+    /// The highest log index that this node knows to be committed.
     pub committed: u64,
+    /// The highest log index that this node has applied.
     pub applied: u64,
+    /// The highest log index included in the current snapshot.
     pub snapshot: u64,
+    /// The highest log index that has been deleted from the log.
     pub purged: u64,
-    /// Why Raft has ended; nothing may go on answering once this is set.
+    /// The reason why Raft has stopped. The node must not serve requests once this is set.
     pub stopped: Option<String>,
 }
 
+/// The Raft role of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Role {
-    /// Not a member yet, or no longer.
+    /// The node does not vote. It is catching up, has not joined yet or has been removed.
     #[default]
     Learner,
+    /// The node votes and replicates the leader's log.
     Follower,
+    /// The node has started an election.
     Candidate,
+    /// The node is the leader.
     Leader,
+    /// Raft has shut down.
     Stopped,
 }
 
 impl Role {
-    pub fn word(self) -> &'static str {
+    /// Returns the role's name in lowercase.
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Learner => "learner",
             Self::Follower => "follower",
@@ -47,41 +63,53 @@ impl Role {
     }
 }
 
+/// One member of the cluster, as recorded in the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
+    /// The member's Raft ID.
     pub raft_id: u64,
+    /// The member's name and addresses.
     pub member: Member,
+    /// Whether the member is a voter, as opposed to a learner.
     pub voter: bool,
-    /// The highest log index known to be on it; the leader alone knows, 0 elsewhere.
+    /// The highest log index known to be replicated to the member. Only the leader tracks this; it
+    /// is 0 on other nodes.
     pub matched: u64,
 }
 
-/// What one member said of itself, where it answered in time.
+/// The result of polling one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberReport {
+    /// The member's Raft ID.
     pub raft_id: u64,
+    /// The member's name and addresses.
     pub member: Member,
-    /// That it has applied; none where it did not answer.
+    /// The halt epoch that the member has applied, or `None` if it did not respond in time.
     pub halt_epoch: Option<u64>,
-    /// Audit entries that it has still to fetch from others.
+    /// The number of archived audit entries that the member has yet to fetch from its peers.
     pub missing_entries: u64,
 }
 
 impl Status {
-    pub fn leads(&self) -> bool {
+    /// Returns whether this node has the leader role. It may still be unable to reach a quorum.
+    pub fn is_leader(&self) -> bool {
         self.role == Role::Leader
     }
 
+    /// Returns whether this node is a voter.
     pub fn is_voter(&self) -> bool {
-        self.members
-            .iter()
-            .any(|member| member.raft_id == self.raft_id && member.voter)
+        self.voters().any(|voter| voter.raft_id == self.raft_id)
     }
 
+    /// Returns the member with the given Raft ID.
     pub fn member(&self, raft_id: u64) -> Option<&Member> {
         self.members
             .iter()
             .find(|member| member.raft_id == raft_id)
             .map(|found| &found.member)
+    }
+
+    pub(crate) fn voters(&self) -> impl Iterator<Item = &MemberStatus> {
+        self.members.iter().filter(|member| member.voter)
     }
 }

@@ -1,5 +1,9 @@
+//! The client side of the peer protocol: connections and outgoing requests to other nodes.
+//!
+//! Nodes communicate with gRPC over byte streams that an injected `Connector` opens. The server
+//! side is in `peer_service`.
+
 pub(crate) mod connection;
-pub(crate) mod hello;
 pub(crate) mod local_identity;
-pub(crate) mod peer_service;
+pub(crate) mod peers;
 pub(crate) mod raft_client;

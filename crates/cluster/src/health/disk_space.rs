@@ -1,174 +1,202 @@
-//! Room on the nodes' disks: where too little is left, writing stops before a disk is full, and leadership goes to a
-//! node that has room.
+//! Rejects writes before a disk fills up.
 //!
-//! Every node minds its own disk and says in Hello what it has room for. What a majority has room for decides for all:
-//! one full node does not stop the others, and nobody fills the disks that a quorum needs.
+//! Each node measures its own disk and reports the resulting pressure level in `Hello`. A write is
+//! admitted if both this node and a majority of the voters have space for it. One full node
+//! therefore does not stop the others, and the disks that a quorum needs never fill up. A leader
+//! with less space than the majority transfers leadership (see `monitor`).
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use machine::Command;
-use store::{DiskPressure, DiskSpace};
+use parking_lot::Mutex;
+use store::{DiskMonitor, DiskPressure, DiskSpace};
+use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
-use crate::error::Unavailable;
-use crate::node::Node;
-use crate::proposal::batcher::Priority;
+use crate::replica::Replica;
 
-/// How often the own disk is looked at: at full load some megabytes are written meanwhile.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How often the local disk is measured. At full load, a few megabytes are written in this time.
+const DISK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a peer's report stays valid. Peers are polled once per second.
+const REPORT_TTL: Duration = Duration::from_secs(4);
 
-/// What is written, by who must be able to write it when little room is left.
+/// The kinds of writes, in the order in which they are rejected as a disk fills up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteClass {
-    Calls,
-    /// What the cluster does by itself: it waits as long as it must.
-    Upkeep,
-    Orders,
+    /// A call from an agent.
+    Call,
+    /// The cluster's background work, which can be postponed until there is space.
+    Maintenance,
+    /// An admin command, which is never rejected for lack of space.
+    Admin,
 }
 
 impl WriteClass {
-    pub fn of(command: &Command, urgency: Priority) -> Self {
-        match command {
-            Command::Due | Command::Seal(_) | Command::RecordHeartbeats(_) => Self::Upkeep,
-            _ if urgency == Priority::Urgent => Self::Orders,
-            _ => Self::Calls,
-        }
-    }
-
-    fn fits(self, disk_pressure: DiskPressure) -> bool {
-        match disk_pressure {
+    fn is_allowed_at(self, pressure: DiskPressure) -> bool {
+        match pressure {
             DiskPressure::Everything => true,
-            DiskPressure::NoCalls => self != Self::Calls,
-            DiskPressure::AdminOnly => self == Self::Orders,
+            DiskPressure::NoCalls => self != Self::Call,
+            DiskPressure::AdminOnly => self == Self::Admin,
         }
     }
 }
 
-/// Minds this node's disk.
-pub(crate) async fn watch(node: Node) {
-    // In a simulation there is nothing to mind.
-    while node.is_running() && node.room().has_an_end() {
-        let room = node.room().clone();
-        room.look();
-        // Writing the file that keeps some back may take a while; where it fails, there is less in need.
-        let _done = tokio::task::spawn_blocking(move || room.create_reserve()).await;
-        let status = node.status();
-        let voters = status.members.iter().filter(|member| member.voter);
-        let said: Vec<Option<DiskPressure>> = voters.map(|voter| node.room_of(voter.raft_id)).collect();
-        node.standing().majority_has_room_for(of_majority(&said));
-        tokio::time::sleep(LOOK_EVERY).await;
-    }
+/// The reason why a write is rejected for lack of disk space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum DiskSpaceError {
+    /// This node's disk is too full.
+    #[error(
+        "disk space is low: {} MiB free of {} MiB, but agent calls require {} MiB; free up space",
+        .0.free_bytes >> 20, .0.total_bytes >> 20, .0.wanted_bytes >> 20
+    )]
+    Local(DiskSpace),
+    /// No majority of the voters has enough space.
+    #[error("disk space is low on too many nodes to form a quorum; free up space on them")]
+    Quorum,
 }
 
-impl Node {
-    /// This node's disk.
-    pub fn disk_space(&self) -> DiskSpace {
-        self.room().space()
+/// Admits or rejects writes according to the free disk space on this node and its peers.
+pub(crate) struct DiskAdmission {
+    replica: Arc<Replica>,
+    local: DiskMonitor,
+    /// The latest pressure level of each peer, by Raft ID, and when it was reported.
+    reports: Mutex<BTreeMap<u64, (DiskPressure, Instant)>>,
+    /// The latest result of [`quorum_pressure`].
+    quorum: Mutex<Option<DiskPressure>>,
+}
+
+impl DiskAdmission {
+    pub fn new(replica: &Arc<Replica>, local: DiskMonitor) -> Arc<Self> {
+        Arc::new(Self {
+            replica: replica.clone(),
+            local,
+            reports: Mutex::default(),
+            quorum: Mutex::default(),
+        })
     }
 
-    /// Why agents' calls are refused for want of room; none where they are not.
-    pub fn lacks_room(&self) -> Option<String> {
-        self.check_room(WriteClass::Calls).err()
-    }
-
-    /// Refuses what this node's disk, or those that a quorum needs, have no room for.
-    pub(crate) fn has_room_for(&self, writes: WriteClass) -> Result<(), Unavailable> {
-        self.check_room(writes).map_err(Unavailable::Storage)
-    }
-
-    fn check_room(&self, writes: WriteClass) -> Result<(), String> {
-        let space = self.disk_space();
-        if !writes.fits(space.disk_pressure) {
-            let mib = |bytes: u64| bytes >> 20;
-            return Err(format!(
-                "the disk has {} MiB free of {}, calls need {}",
-                mib(space.free_bytes),
-                mib(space.total_bytes),
-                mib(space.wanted_bytes)
-            ));
+    /// Measures the local disk and updates the quorum's pressure level until the node stops.
+    /// Returns immediately in a simulation, which has no disk.
+    pub async fn run(self: Arc<Self>) {
+        while self.replica.is_running() && self.local.has_an_end() {
+            let local = self.local.clone();
+            local.look();
+            // Writing the reserve file can be slow. A failure only leaves less space for
+            // emergencies.
+            let _done = tokio::task::spawn_blocking(move || local.create_reserve()).await;
+            let status = self.replica.status();
+            let levels: Vec<_> = status.voters().map(|voter| self.pressure_of(voter.raft_id)).collect();
+            *self.quorum.lock() = quorum_pressure(&levels);
+            tokio::time::sleep(DISK_POLL_INTERVAL).await;
         }
-        match self.standing().majority_room() {
-            Some(disk_pressure) if !writes.fits(disk_pressure) => {
-                Err("the disks of too many nodes have too little room".to_owned())
-            }
+    }
+
+    /// Rejects a write if this node or the quorum has too little space for it.
+    pub fn check(&self, class: WriteClass) -> Result<(), DiskSpaceError> {
+        let space = self.space();
+        if !class.is_allowed_at(space.disk_pressure) {
+            return Err(DiskSpaceError::Local(space));
+        }
+        match *self.quorum.lock() {
+            Some(pressure) if !class.is_allowed_at(pressure) => Err(DiskSpaceError::Quorum),
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Whether others can do what this node's disk has no room for: it should not lead.
-    pub(crate) fn has_less_space_than_quorum(&self) -> bool {
-        let majority = self.standing().majority_room();
-        majority.is_some_and(|majority| majority < self.disk_space().disk_pressure)
+    /// Returns the latest measurement of the local disk.
+    pub fn space(&self) -> DiskSpace {
+        self.local.space()
     }
 
-    /// Whether this node may leave the log's entries to the others: they have room, and this one has none to spare.
-    pub(crate) fn leaves_entries_to_others(&self) -> bool {
-        self.disk_space().disk_pressure == DiskPressure::AdminOnly
-            && self.standing().majority_room() == Some(DiskPressure::Everything)
+    /// Returns the local disk's pressure level.
+    pub fn pressure(&self) -> DiskPressure {
+        self.space().disk_pressure
     }
 
-    /// What a node has room for; none where nothing was heard from it lately.
-    pub(crate) fn room_of(&self, raft_id: u64) -> Option<DiskPressure> {
-        match raft_id == self.raft_id() {
-            true => Some(self.disk_space().disk_pressure),
-            false => self.standing().room_of(raft_id),
+    /// Returns a node's pressure level, or `None` if its last report has expired.
+    pub fn pressure_of(&self, raft_id: u64) -> Option<DiskPressure> {
+        if raft_id == self.replica.raft_id() {
+            return Some(self.pressure());
         }
+        let (pressure, reported) = *self.reports.lock().get(&raft_id)?;
+        (reported.elapsed() < REPORT_TTL).then_some(pressure)
+    }
+
+    /// Stores the pressure level that a peer has reported.
+    pub fn record_report(&self, raft_id: u64, pressure: DiskPressure) {
+        let mut reports = self.reports.lock();
+        reports.retain(|_, (_, reported)| reported.elapsed() < REPORT_TTL);
+        reports.insert(raft_id, (pressure, Instant::now()));
+    }
+
+    /// Returns whether a quorum could accept writes that this node cannot, in which case this node
+    /// should not be the leader.
+    pub fn has_less_space_than_quorum(&self) -> bool {
+        let quorum = *self.quorum.lock();
+        quorum.is_some_and(|quorum| quorum < self.pressure())
+    }
+
+    /// Returns whether this node should reject replicated entries, because its disk is almost full
+    /// and a quorum can commit without it.
+    pub fn should_reject_entries(&self) -> bool {
+        self.pressure() == DiskPressure::AdminOnly && *self.quorum.lock() == Some(DiskPressure::Everything)
+    }
+
+    /// Makes writes that are waiting for disk space give up, so that the node can shut down.
+    pub fn close(&self) {
+        self.local.close();
     }
 }
 
-/// As it is told between nodes.
-pub(crate) fn to_wire(disk_pressure: DiskPressure) -> peer::DiskPressure {
-    match disk_pressure {
+/// Converts a pressure level to its value in the peer protocol.
+pub(crate) fn to_wire(pressure: DiskPressure) -> peer::DiskPressure {
+    match pressure {
         DiskPressure::Everything => peer::DiskPressure::Unspecified,
         DiskPressure::NoCalls => peer::DiskPressure::NoCalls,
         DiskPressure::AdminOnly => peer::DiskPressure::AdminOnly,
     }
 }
 
-/// What another node says. One that says nothing of it knows nothing of it.
-pub(crate) fn from_wire(disk_pressure: peer::DiskPressure) -> DiskPressure {
-    match disk_pressure {
+/// Converts a pressure level from the peer protocol. An unspecified level means no pressure.
+pub(crate) fn from_wire(pressure: peer::DiskPressure) -> DiskPressure {
+    match pressure {
         peer::DiskPressure::Unspecified => DiskPressure::Everything,
         peer::DiskPressure::NoCalls => DiskPressure::NoCalls,
         peer::DiskPressure::AdminOnly => DiskPressure::AdminOnly,
     }
 }
 
-/// What a majority of the voters has room for; none where no majority says anything, which is another trouble.
-fn of_majority(said: &[Option<DiskPressure>]) -> Option<DiskPressure> {
-    let mut heard: Vec<DiskPressure> = said.iter().copied().flatten().collect();
-    heard.sort();
-    // The last of the best that make a majority.
-    heard.get(said.len() / 2).copied()
+/// Returns the highest pressure level within the majority that has the most space. `levels` has one
+/// element per voter. Returns `None` if no majority has reported, which is a connectivity problem
+/// and not a disk problem.
+fn quorum_pressure(levels: &[Option<DiskPressure>]) -> Option<DiskPressure> {
+    let mut reported: Vec<DiskPressure> = levels.iter().copied().flatten().collect();
+    reported.sort();
+    reported.get(levels.len() / 2).copied()
 }
 
 #[cfg(test)]
 mod tests {
     use store::DiskPressure::{self, Everything, NoCalls, AdminOnly};
 
-    use super::of_majority;
+    use super::quorum_pressure;
 
     #[test]
-    fn one_full_disk_stops_nobody_and_two_of_three_stop_calls() {
-        type Said<'s> = &'s [Option<DiskPressure>];
-        let rows: &[(Said<'_>, Option<DiskPressure>)] = &[
+    fn quorum_pressure_ignores_a_full_minority() {
+        type Levels<'a> = &'a [Option<DiskPressure>];
+        let rows: &[(Levels<'_>, Option<DiskPressure>)] = &[
             (&[Some(Everything)], Some(Everything)),
-            (
-                &[Some(AdminOnly), Some(Everything), Some(Everything)],
-                Some(Everything),
-            ),
-            (
-                &[Some(AdminOnly), Some(Everything), Some(NoCalls)],
-                Some(NoCalls),
-            ),
+            (&[Some(AdminOnly), Some(Everything), Some(Everything)], Some(Everything)),
+            (&[Some(AdminOnly), Some(Everything), Some(NoCalls)], Some(NoCalls)),
             (&[Some(AdminOnly), Some(Everything), None], Some(AdminOnly)),
             (&[Some(Everything), Some(Everything), None], Some(Everything)),
             (&[Some(Everything), None, None], None),
             (&[Some(NoCalls), Some(Everything)], Some(NoCalls)),
             (&[], None),
         ];
-        for (said, expected) in rows {
-            assert_eq!(of_majority(said), *expected, "{said:?}");
+        for (levels, expected) in rows {
+            assert_eq!(quorum_pressure(levels), *expected, "{levels:?}");
         }
     }
 }

@@ -1,129 +1,177 @@
-//! Who takes over when the leader's process ends. Its connections close at once, while its silence is noticed only after
-//! an election's length. So whoever follows a leader keeps a request open there; once that breaks and the leader is gone,
-//! those who saw it agree, and one after the other asks to be elected.
+//! Starts an election early when the leader's process exits.
+//!
+//! Raft detects a failed leader only after the election timeout, but the connections of a process
+//! close as soon as it exits. Each follower therefore keeps an idle stream open to the leader. If
+//! the stream breaks and the leader is gone, the followers check that a majority has observed the
+//! same, and then start elections one after another in the order of their Raft IDs. If any step
+//! fails, the normal election timeout still applies.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
+use parking_lot::Mutex;
 use store::{Member, Vote};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
-use crate::node::Node;
+use crate::health::disk_space::DiskAdmission;
+use crate::health::state::NodeHealth;
+use crate::replica::Replica;
 use crate::status::Status;
-use crate::time::log_time::is_off;
+use crate::time::cluster_clock::ClusterClock;
 use crate::transport::connection::TrafficClass;
+use crate::transport::peers::Peers;
 
-/// How long the request stays open, so that no connection lasts for its sake.
-pub(crate) const ATTENDED: Duration = Duration::from_secs(60);
-/// How long an answer may take of somebody who is there.
-const ASK: Duration = Duration::from_millis(150);
-const AGAIN: Duration = Duration::from_millis(10);
-/// The pause where the request ends and the leader is there: it may be of a release that does not know it.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// How long the others may take to see it, too; after that silence decides.
-const AGREE: Duration = Duration::from_millis(500);
-/// How long one has to be elected before the next one tries.
-const TURN: Duration = Duration::from_millis(150);
+/// The leader closes each stream after this time, so that it does not keep an obsolete connection
+/// open.
+pub(crate) const WATCH_DURATION: Duration = Duration::from_secs(60);
+/// The time within which a running node is expected to respond.
+const POLL_TIMEOUT: Duration = Duration::from_millis(150);
+/// The pause between two polls.
+const POLL_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// The pause before the stream is opened again if the leader has not changed.
+const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long to wait for a majority to observe the leader's exit.
+const AGREEMENT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time that each candidate has to win before the next one starts an election.
+const ELECTION_STAGGER: Duration = Duration::from_millis(150);
+/// How long a node reports an observed exit. The report expires so that one false observation
+/// cannot combine with a later one to form a majority.
+const OBSERVATION_TTL: Duration = Duration::from_secs(1);
 
-/// Minds the leader that this node follows, until Raft ends.
-pub(crate) async fn watch(node: Node) {
-    let mut changed = node.changed();
-    while node.is_running() {
-        let status = changed.borrow_and_update().clone();
-        let Some((raft_id, leader)) = status.leader.as_ref().filter(|(id, _)| *id != status.raft_id) else {
-            if changed.changed().await.is_err() {
-                return;
+/// Watches the leader's process and takes over when it exits.
+pub(crate) struct FastFailover {
+    replica: Arc<Replica>,
+    peers: Peers,
+    health: Arc<NodeHealth>,
+    clock: Arc<ClusterClock>,
+    disk: Arc<DiskAdmission>,
+    /// The latest term whose leader this node saw exit, and the time of the observation.
+    observed_exit: Mutex<Option<(u64, Instant)>>,
+}
+
+impl FastFailover {
+    pub fn new(
+        replica: &Arc<Replica>,
+        peers: &Peers,
+        health: &Arc<NodeHealth>,
+        clock: &Arc<ClusterClock>,
+        disk: &Arc<DiskAdmission>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            replica: replica.clone(),
+            peers: peers.clone(),
+            health: health.clone(),
+            clock: clock.clone(),
+            disk: disk.clone(),
+            observed_exit: Mutex::default(),
+        })
+    }
+
+    /// Returns the term whose leader this node has just seen exit, or 0 if there is none.
+    pub fn exited_term(&self) -> u64 {
+        let observed = *self.observed_exit.lock();
+        observed
+            .filter(|(_, at)| at.elapsed() < OBSERVATION_TTL)
+            .map_or(0, |(term, _)| term)
+    }
+
+    /// Watches each successive remote leader until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let mut updates = self.replica.watch_status();
+        while self.replica.is_running() {
+            let status = updates.borrow_and_update().clone();
+            let Some((raft_id, leader)) = status.leader.as_ref().filter(|(id, _)| *id != status.raft_id) else {
+                if updates.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            };
+            let vote = self.current_vote();
+            let is_replaced = |now: &Status| now.leader != status.leader || now.term != status.term;
+            let broke = tokio::select! {
+                broke = self.watch_leader(*raft_id, leader) => broke,
+                _ = updates.wait_for(is_replaced) => false,
+            };
+            if broke && self.has_exited(leader).await {
+                self.take_over(&status, *raft_id, vote).await;
             }
-            continue;
-        };
-        let vote = node.raft().metrics().borrow_watched().vote;
-        let is_replaced = |now: &Status| now.leader != status.leader || now.term != status.term;
-        let broke = tokio::select! {
-            broke = watch_leader(&node, *raft_id, leader) => broke,
-            _ = changed.wait_for(is_replaced) => false,
-        };
-        if broke && has_ended(&node, leader).await {
-            take_over(&node, &status, *raft_id, vote).await;
-        }
-        let replaced = changed.wait_for(is_replaced);
-        let _or_it_is_there = tokio::time::timeout(LOOK_AGAIN, replaced).await.is_ok();
-    }
-}
-
-/// Waits until the request breaks that is kept open at the leader; false where it never was open, as at a release that
-/// does not know it.
-async fn watch_leader(node: &Node, raft_id: u64, leader: &Member) -> bool {
-    let request = || peer::WatchLeaderRequest {
-        sender: Some(node.whoami().sender(raft_id)),
-    };
-    loop {
-        let mut client = node.peers().client(leader, TrafficClass::Urgent);
-        let Ok(attending) = client.watch_leader(request()).await else {
-            return false;
-        };
-        // It says nothing; its end in order is only the time to ask again.
-        if attending.into_inner().message().await.is_err() {
-            return true;
+            let replaced = updates.wait_for(is_replaced);
+            let _replaced = tokio::time::timeout(WATCH_RETRY_INTERVAL, replaced).await.is_ok();
         }
     }
-}
 
-/// Whether nobody answers there any more, or somebody who does not lead.
-async fn has_ended(node: &Node, leader: &Member) -> bool {
-    // The first question may still go to the connection that broke.
-    for _ in 0..2 {
-        match node.ask(leader, ASK).await {
-            Ok(hello) => return hello.leader_id != hello.raft_id,
-            Err(_) => tokio::time::sleep(AGAIN).await,
+    /// Keeps a stream open to the leader. Returns `true` when the stream breaks, or `false` if it
+    /// cannot be opened.
+    async fn watch_leader(&self, raft_id: u64, leader: &Member) -> bool {
+        loop {
+            let mut client = self.peers.client(leader, TrafficClass::Urgent);
+            let sender = self.peers.sender(raft_id);
+            let Ok(stream) = client.watch_leader(peer::WatchLeaderRequest { sender }).await else {
+                return false;
+            };
+            // The leader sends no messages. A clean end only means that the stream has expired.
+            if stream.into_inner().message().await.is_err() {
+                return true;
+            }
         }
     }
-    true
-}
 
-/// Has this node elected in its turn, once a majority has seen the leader of this term end. An election that a leader asks
-/// for, as this one would have, waits for nobody's lease.
-async fn take_over(node: &Node, led: &Status, ended: u64, vote: Vote) {
-    let seen = Instant::now();
-    // Whoever has voted since is about to have another leader.
-    let is_over = || vote.leader_id().term != led.term || node.raft().metrics().borrow_watched().vote != vote;
-    node.standing().sees_end_of(led.term);
-    let voters = || led.members.iter().filter(|member| member.voter);
-    let others = || voters().filter(|voter| ![ended, node.raft_id()].contains(&voter.raft_id));
-    while !is_over() && seen.elapsed() < AGREE {
-        let asking = others().map(async |voter| (voter.raft_id, node.ask(&voter.member, ASK).await));
-        let answers = futures::future::join_all(asking).await;
-        let agrees = |hello: &peer::HelloResponse| hello.leader_ended_in_term == led.term;
-        let agree: Vec<u64> = answers
-            .iter()
-            .filter(|(_, hello)| hello.as_ref().is_ok_and(agrees))
-            .map(|(raft_id, _)| *raft_id)
-            .collect();
-        if agree.len().saturating_add(1) <= voters().count() / 2 {
-            tokio::time::sleep(AGAIN).await;
-            continue;
+    /// Returns whether the leader's address is unresponsive or belongs to a node that is not the
+    /// leader.
+    async fn has_exited(&self, leader: &Member) -> bool {
+        // The first attempt may still use the broken connection.
+        for _ in 0..2 {
+            match self.peers.hello(leader, POLL_TIMEOUT).await {
+                Ok(hello) => return hello.leader_id != hello.raft_id,
+                Err(_) => tokio::time::sleep(POLL_RETRY_INTERVAL).await,
+            }
         }
-        let before = agree.iter().filter(|other| **other < node.raft_id()).count();
-        tokio::time::sleep(TURN * u32::try_from(before).unwrap_or(u32::MAX)).await;
-        if !is_over() && node.may_lead() && voters().any(|voter| voter.raft_id == node.raft_id()) {
-            tracing::info!(
-                ended,
-                "the leader's process has ended: this node asks to be elected"
-            );
-            // Where it cannot be, silence decides.
-            let asked = TransferLeaderRequest::new(vote, node.raft_id(), None);
-            let _asked = node.raft().handle_transfer_leader(asked).await;
-        }
-        return;
+        true
     }
-}
 
-impl Node {
-    /// Whether this node stands for election where others can lead, too.
-    fn may_lead(&self) -> bool {
-        self.in_service().is_ok()
-            && !self.has_less_space_than_quorum()
-            && !self.clock_skew().is_some_and(is_off)
+    /// Starts an election once a majority has observed the exit of `old_leader`. `status` and
+    /// `vote` are from the time when that node was the leader.
+    ///
+    /// The election is started as if the old leader had transferred leadership to this node, so the
+    /// voters do not wait for its lease to expire.
+    async fn take_over(&self, status: &Status, old_leader: u64, vote: Vote) {
+        let (started, local_id) = (Instant::now(), self.replica.raft_id());
+        // A changed vote means that an election is already in progress.
+        let is_obsolete = || vote.leader_id().term != status.term || self.current_vote() != vote;
+        *self.observed_exit.lock() = Some((status.term, Instant::now()));
+        let others = || status.voters().filter(|voter| ![old_leader, local_id].contains(&voter.raft_id));
+        while !is_obsolete() && started.elapsed() < AGREEMENT_TIMEOUT {
+            let requests = others().map(async |voter| (voter.raft_id, self.peers.hello(&voter.member, POLL_TIMEOUT).await));
+            let responses = futures::future::join_all(requests).await;
+            let agrees = |hello: &peer::HelloResponse| hello.leader_ended_in_term == status.term;
+            let agreeing: Vec<u64> = responses
+                .iter()
+                .filter(|(_, hello)| hello.as_ref().is_ok_and(agrees))
+                .map(|(raft_id, _)| *raft_id)
+                .collect();
+            if agreeing.len().saturating_add(1) <= status.voters().count() / 2 {
+                tokio::time::sleep(POLL_RETRY_INTERVAL).await;
+                continue;
+            }
+            let rank = agreeing.iter().filter(|other| **other < local_id).count();
+            tokio::time::sleep(ELECTION_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX)).await;
+            if !is_obsolete() && self.is_fit_to_lead() && status.is_voter() {
+                tracing::info!(old_leader, "the leader's process has exited; starting an election");
+                let request = TransferLeaderRequest::new(vote, local_id, None);
+                let _best_effort = self.replica.raft.handle_transfer_leader(request).await;
+            }
+            return;
+        }
+    }
+
+    fn current_vote(&self) -> Vote {
+        self.replica.raft.metrics().borrow_watched().vote
+    }
+
+    fn is_fit_to_lead(&self) -> bool {
+        self.health.check_in_service().is_ok() && !self.disk.has_less_space_than_quorum() && !self.clock.is_skewed()
     }
 }

@@ -1,6 +1,11 @@
-//! Membership: one change at a time, and none left half-way.
+//! Membership changes and state machine version activation, which run on the leader.
+//!
+//! Only one change runs at a time. Each change is recorded in the audit log before Raft performs
+//! it, so the log shows the principal behind a change even if the change is interrupted. If a
+//! leader fails in the middle of joint consensus, the next leader completes the change.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use machine::command::{ActivateVersion, Members, Principal};
@@ -8,442 +13,442 @@ use machine::{Command, Refusal, Reply};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use store::{Bug, Member, StoreError};
+use store::{Archive, Bug, Member};
 use tokio::time::Instant;
+use wire::proto::haltgate::peer::v1 as peer;
 
-use crate::error::{MemberError, Unavailable};
-use crate::health::monitor::BEHIND_MAX;
-use crate::node::Node;
+use crate::error::{MemberError, Rejection, Unavailable};
+use crate::health::leader_transfer::MAX_LAG_ENTRIES;
 use crate::proposal::batcher::Priority;
-use crate::status::MemberReport;
-use crate::transport::hello::{AGAIN, HELLO};
+use crate::proposal::submit::Submitter;
+use crate::replica::Replica;
+use crate::replica::leadership::Leader;
+use crate::status::{MemberReport, MemberStatus};
+use crate::transport::peers::{HELLO_TIMEOUT, MEMBERSHIP_RETRY_INTERVAL, Peers};
 
-/// How long a new leader may take to be elected, the state's first entry to be applied, and a change of membership
-/// that is under way to be committed.
-pub(crate) const FOUNDING: Duration = Duration::from_secs(30);
-/// How long a new node may take to catch up, a snapshot included; it is asked to come again after that.
-const CATCH_UP: Duration = Duration::from_secs(300);
-/// How long a leader waits to hear how far the others are: one that was just elected does not know.
-const FIRST_ANSWERS: Duration = Duration::from_millis(500);
+/// The timeout of one step of a change, such as electing a leader, applying an entry or committing
+/// the previous change.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a new node may take to catch up, including a snapshot transfer. After that, the request
+/// must be repeated.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
+/// How often the leader checks for an interrupted change.
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether a member is removed even where the others cannot go on without it.
+/// Whether to skip the safety checks when a voter is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Force {
+    /// Remove the voter even if the remaining voters cannot form a quorum.
     Yes,
+    /// Reject an unsafe removal.
     No,
 }
 
-impl Node {
-    /// Adds a node that replicates but does not vote, and waits until it has caught up.
+/// Adds, promotes, removes and polls the members of the cluster.
+#[expect(missing_debug_implementations, reason = "holds the Raft instance and connections")]
+pub struct Membership {
+    replica: Arc<Replica>,
+    peers: Peers,
+    submitter: Arc<Submitter>,
+    archive: Archive,
+    /// Held for the duration of a change.
+    change_lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Membership {
+    pub(crate) fn new(
+        replica: &Arc<Replica>,
+        peers: &Peers,
+        submitter: &Arc<Submitter>,
+        archive: &Archive,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            replica: replica.clone(),
+            peers: peers.clone(),
+            submitter: submitter.clone(),
+            archive: archive.clone(),
+            change_lock: Arc::default(),
+        })
+    }
+
+    /// Adds a learner, which replicates the log but does not vote, and waits until it has caught
+    /// up.
     ///
     /// # Errors
-    /// This node does not lead, or the change did not commit.
+    /// Fails if this node is not the leader, the new node is unreachable or unsuitable, or the
+    /// change is not committed.
     pub async fn add_learner(&self, by: &Principal, raft_id: u64, member: Member) -> Result<(), MemberError> {
-        let _turn = self.membership_turn().lock_owned().await;
-        self.learn(by, raft_id, member).await
+        let _lock = self.change_lock.lock().await;
+        self.add_learner_locked(by, raft_id, member).await
     }
 
-    /// As `add_learner`, with the turn taken.
-    pub(crate) async fn learn(
-        &self,
-        by: &Principal,
-        raft_id: u64,
-        member: Member,
-    ) -> Result<(), MemberError> {
-        let name = member.name.clone();
-        // The node takes the cluster's id before it takes the log, and is the one that was meant.
-        let hello = self.hello_until(&member, true, Instant::now() + FOUNDING).await?;
+    async fn add_learner_locked(&self, by: &Principal, raft_id: u64, member: Member) -> Result<(), MemberError> {
+        // The node must adopt the cluster ID before it accepts log entries.
+        let hello = self.peers.hello_until(&member, true, Instant::now() + STEP_TIMEOUT).await?;
         if hello.raft_id != raft_id {
-            return Err(MemberError::Refused(format!(
-                "{member} has the Raft id {}, not {raft_id}",
-                hello.raft_id
-            )));
+            let (actual, expected) = (hello.raft_id, raft_id);
+            return Err(Rejection::RaftIdMismatch { member, actual, expected }.into());
         }
-        self.may_join(raft_id, &member, hello.applied_index, hello.machine_version)?;
-        self.record(by, Members::adding(name, raft_id)).await?;
-        self.once_committed(|| self.raft().add_learner(raft_id, member.clone(), false))
-            .await?;
-        self.caught_up(raft_id).await
+        self.check_can_join(raft_id, &member, hello.applied_index, hello.machine_version)?;
+        self.record(by, Members::adding(member.name.clone(), raft_id)).await?;
+        retry_while_in_progress(|| self.replica.raft.add_learner(raft_id, member.clone(), false)).await?;
+        self.wait_until_caught_up(raft_id).await
     }
 
-    /// Refuses a node that could not follow this cluster, or whose log is that of a removed member.
-    pub(crate) fn may_join(
+    /// Rejects a node that does not support the active state machine version or that has the log of
+    /// a removed member.
+    fn check_can_join(
         &self,
         raft_id: u64,
         member: &Member,
         last_log_index: u64,
-        machine_version: u32,
+        supported: u32,
     ) -> Result<(), MemberError> {
-        let active = self.progress().version;
-        if machine_version < active {
-            return Err(MemberError::Refused(format!(
-                "the cluster runs version {active} of the rules, {member} has none above {machine_version}: start a \
-                 release there that has version {active}"
-            )));
+        let (member, required) = (member.clone(), self.replica.progress().version);
+        if supported < required {
+            return Err(Rejection::UnsupportedVersion { member, supported, required }.into());
         }
-        // A Raft id with a log that is no member's was removed: it is never used again, since what its log promised
-        // was promised to a membership that no longer counts it.
-        if last_log_index > 0 && self.status().member(raft_id).is_none() {
-            return Err(MemberError::Refused(format!(
-                "{member} comes with the log of a removed member: start it with an empty data directory"
-            )));
+        // A node that has a log but is not a member was removed. Its Raft ID is never reused,
+        // because its votes and acknowledgments belong to a membership that no longer includes it.
+        if last_log_index > 0 && self.replica.status().member(raft_id).is_none() {
+            return Err(Rejection::RemovedLog(member).into());
         }
         Ok(())
     }
 
-    /// Waits until a node has what this leader's log holds now: a voter that lacks it counts for nothing.
-    async fn caught_up(&self, raft_id: u64) -> Result<(), MemberError> {
-        let mut metrics = self.raft().metrics();
-        let wanted = metrics.borrow_watched().last_log_index;
+    /// Waits until a node has replicated all entries that this leader has now. A voter that lacks
+    /// them cannot help to commit new entries.
+    async fn wait_until_caught_up(&self, raft_id: u64) -> Result<(), MemberError> {
+        let mut metrics = self.replica.raft.metrics();
+        let target = metrics.borrow_watched().last_log_index;
         let waiting = async {
             loop {
                 {
                     let metrics = metrics.borrow_watched();
                     let matched = metrics.replication.as_ref().and_then(|all| all.get(&raft_id));
-                    if matched.is_some_and(|matched| matched.as_ref().map(|log_id| log_id.index) >= wanted) {
+                    if matched.is_some_and(|matched| matched.as_ref().map(|log_id| log_id.index) >= target) {
                         return Ok(());
                     }
                     if metrics.state != openraft::ServerState::Leader {
                         return Err(Unavailable::NoLeader);
                     }
                 }
-                let ended = |_closed| Unavailable::Stopped("Raft ended".to_owned());
-                metrics.changed().await.map_err(ended)?;
+                let stopped = |_closed| Unavailable::Stopped("Raft stopped".to_owned());
+                metrics.changed().await.map_err(stopped)?;
             }
         };
-        let waited = tokio::time::timeout(CATCH_UP, waiting).await;
-        waited
-            .unwrap_or(Err(Unavailable::Deadline))
-            .map_err(MemberError::Unavailable)
+        let result = tokio::time::timeout(CATCH_UP_TIMEOUT, waiting).await;
+        Ok(result.unwrap_or(Err(Unavailable::Deadline))?)
     }
 
-    /// Makes a learner vote; does nothing where it votes already.
+    /// Promotes a learner to a voter once it has caught up. Does nothing if it is already a voter.
     ///
     /// # Errors
-    /// As `add_learner`.
+    /// Fails if this node is not the leader, the learner is unknown, the resulting voters could not
+    /// form a quorum, or the change is not committed.
     pub async fn promote(&self, by: &Principal, raft_id: u64) -> Result<(), MemberError> {
-        let _turn = self.membership_turn().lock_owned().await;
-        if self.voters().contains(&raft_id) && !self.status().membership_changing {
+        let _lock = self.change_lock.lock().await;
+        if self.voter_ids().contains(&raft_id) && !self.replica.status().membership_changing {
             return Ok(());
         }
-        if self.status().member(raft_id).is_none() {
-            return Err(MemberError::Unknown(format!("Raft id {raft_id}")));
+        if self.replica.status().member(raft_id).is_none() {
+            return Err(MemberError::Unknown(format!("Raft ID {raft_id}")));
         }
-        self.caught_up(raft_id).await?;
-        let mut voters = self.voters();
+        self.wait_until_caught_up(raft_id).await?;
+        let mut voters = self.voter_ids();
         voters.insert(raft_id);
-        self.would_decide(&voters).await?;
+        self.check_quorum(&voters).await?;
         let change = ChangeMembers::AddVoterIds(BTreeSet::from([raft_id]));
-        self.change(by, change, &Members::promoting(raft_id)).await
+        self.change(by, change, Members::promoting(raft_id)).await
     }
 
-    /// Removes a member, voter or not. Refused where those that would be left could not decide anything now or are one
-    /// alone, unless it is forced.
+    /// Removes a voter or a learner. The audit log records `reason`.
     ///
     /// # Errors
-    /// As `add_learner`; the remaining voters do not reach a quorum.
-    pub async fn remove(
-        &self,
-        by: &Principal,
-        raft_id: u64,
-        force: Force,
-        why: &str,
-    ) -> Result<(), MemberError> {
-        let _turn = self.membership_turn().lock_owned().await;
-        let one = BTreeSet::from([raft_id]);
-        let mut voters = self.voters();
+    /// Fails if this node is not the leader or the change is not committed. Unless the removal is
+    /// forced, it also fails if only one voter would remain, if the remaining voters could not form
+    /// a quorum, or if most of them lack part of the audit log.
+    pub async fn remove(&self, by: &Principal, raft_id: u64, force: Force, reason: &str) -> Result<(), MemberError> {
+        let _lock = self.change_lock.lock().await;
+        let removed = BTreeSet::from([raft_id]);
+        let mut voters = self.voter_ids();
         let change = if voters.remove(&raft_id) {
             if force == Force::No {
                 if voters.len() == 1 {
-                    let why =
-                        "one voter would be left, and what it loses is lost: add another first, or force it";
-                    return Err(MemberError::Refused(why.to_owned()));
+                    return Err(Rejection::SingleVoter.into());
                 }
-                self.would_decide(&voters).await?;
-                self.would_remember(&voters, raft_id).await?;
+                self.check_quorum(&voters).await?;
+                self.check_audit_log_survives(&voters, raft_id).await?;
             }
-            ChangeMembers::RemoveVoters(one)
+            ChangeMembers::RemoveVoters(removed)
         } else {
-            ChangeMembers::RemoveNodes(one)
+            ChangeMembers::RemoveNodes(removed)
         };
-        self.change(by, change, &Members::removing(raft_id, force == Force::Yes, why))
-            .await
+        self.change(by, change, Members::removing(raft_id, force == Force::Yes, reason)).await
     }
 
-    /// Makes sure that these voters could decide the next entry: a majority of them answers and has nearly all of this
-    /// leader's log. One that is still catching up commits nothing, however lively it answers.
-    async fn would_decide(&self, voters: &BTreeSet<u64>) -> Result<(), MemberError> {
-        let status = self.status();
-        let members = status
-            .members
-            .iter()
-            .filter(|member| voters.contains(&member.raft_id));
-        let asking = members.map(async |known| {
-            let near = known.matched.saturating_add(BEHIND_MAX) >= status.last_log;
-            if known.raft_id == self.raft_id() {
+    /// Checks that `voters` could commit the next entry, which requires a majority of them to be
+    /// both reachable and caught up.
+    async fn check_quorum(&self, voters: &BTreeSet<u64>) -> Result<(), MemberError> {
+        let status = self.replica.status();
+        let members = status.members.iter().filter(|member| voters.contains(&member.raft_id));
+        let checks = members.map(async |known| {
+            if known.raft_id == self.replica.raft_id() {
                 return None;
             }
-            let answers = self.hello_of(known, HELLO).await.is_some();
-            match (answers, near) {
-                (true, true) => None,
-                (true, false) => Some(format!("{} is still catching up", known.member.name)),
-                (false, _) => Some(format!("{} does not answer", known.member.name)),
+            let is_caught_up = known.matched.saturating_add(MAX_LAG_ENTRIES) >= status.last_log;
+            match self.peers.hello_member(known, HELLO_TIMEOUT).await {
+                Some(_) if is_caught_up => None,
+                Some(_) => Some(format!("node {} is still catching up", known.member.name)),
+                None => Some(format!("node {} is unreachable", known.member.name)),
             }
         });
-        let missing: Vec<String> = futures::future::join_all(asking)
-            .await
-            .into_iter()
-            .flatten()
-            .collect();
-        let able = voters.len().saturating_sub(missing.len());
-        if able > voters.len() / 2 {
+        let problems: Vec<String> = futures::future::join_all(checks).await.into_iter().flatten().collect();
+        let (voters, available) = (voters.len(), voters.len().saturating_sub(problems.len()));
+        if available > voters / 2 {
             return Ok(());
         }
-        Err(MemberError::Refused(format!(
-            "{able} of the {} voters that there would be could decide anything now, which is no quorum ({}): if \
-             that is the one to remove, name it; else see to it first. Forced, nothing is decided until it is back",
-            voters.len(),
-            missing.join(", ")
-        )))
+        let problems = problems.join(", ");
+        Err(Rejection::NoQuorum { available, voters, problems }.into())
     }
 
-    /// Makes sure that most of those that are left have the whole audit chain, where the one that goes has it: a node that joined
-    /// fetches what happened long ago, which takes a while.
-    async fn would_remember(&self, voters: &BTreeSet<u64>, leaving: u64) -> Result<(), MemberError> {
-        let heard = self.hear(HELLO).await;
-        let has_all = |raft_id: &u64| {
-            let mut answer = heard.iter().filter(|node| node.halt_epoch.is_some());
-            answer.any(|node| node.raft_id == *raft_id && node.missing_entries == 0)
+    /// Checks that a majority of `voters` has the complete audit log, if the leaving node has it. A
+    /// node that joined recently may still be fetching old entries.
+    async fn check_audit_log_survives(&self, voters: &BTreeSet<u64>, leaving: u64) -> Result<(), MemberError> {
+        let reports = self.poll(HELLO_TIMEOUT).await;
+        let is_complete = |raft_id: &u64| {
+            let mut responders = reports.iter().filter(|report| report.halt_epoch.is_some());
+            responders.any(|report| report.raft_id == *raft_id && report.missing_entries == 0)
         };
-        let able = voters.iter().filter(|raft_id| has_all(raft_id)).count();
-        if able > voters.len() / 2 || !has_all(&leaving) {
+        let (complete, voters) = (voters.iter().filter(|id| is_complete(id)).count(), voters.len());
+        if complete > voters / 2 || !is_complete(&leaving) {
             return Ok(());
         }
-        Err(MemberError::Refused(format!(
-            "{able} of the {} voters that there would be have the whole audit chain: wait until `haltgate status` no longer says \
-             that others fetch it, or force it",
-            voters.len()
-        )))
+        Err(Rejection::IncompleteAuditLog { complete, voters }.into())
     }
 
-    /// Finishes a change of the voters that whoever began it did not: both sets of a change under way are needed for
-    /// every decision, so a cluster must not stay there.
-    pub(crate) async fn finish_change(&self) -> Result<(), MemberError> {
-        let Ok(_turn) = self.membership_turn().try_lock_owned() else {
+    /// Handles the `Join` request of a wiped node, which has a member's name but a new Raft ID.
+    ///
+    /// A follower redirects the node to the leader. The leader responds immediately and replaces
+    /// the old Raft ID in a background task.
+    pub(crate) fn handle_join(
+        self: &Arc<Self>,
+        raft_id: u64,
+        member: Member,
+        last_log_index: u64,
+        machine_version: u32,
+    ) -> Result<peer::JoinResponse, MemberError> {
+        let status = self.replica.status();
+        match self.replica.leadership.leader() {
+            Leader::Local => {}
+            Leader::Remote(_, leader) => {
+                return Ok(peer::JoinResponse {
+                    cluster_id: self.replica.identity.cluster_id(),
+                    leader_node: leader.name,
+                    leader_peer_addr: leader.peer,
+                });
+            }
+            Leader::Isolated | Leader::Unknown => return Err(Unavailable::NoLeader.into()),
+        }
+        let same_name = status.members.iter().filter(|known| known.member.name == member.name);
+        let mut old_ids: BTreeSet<u64> = same_name.map(|known| known.raft_id).collect();
+        if old_ids.is_empty() {
+            return Err(MemberError::Unknown(member.name));
+        }
+        self.check_can_join(raft_id, &member, last_log_index, machine_version)?;
+        old_ids.remove(&raft_id);
+        // Without an old ID, the node is a learner that an operator added, and it remains a
+        // learner. If another change is in progress, the node repeats its request later.
+        if !old_ids.is_empty()
+            && let Ok(lock) = self.change_lock.clone().try_lock_owned()
+        {
+            let membership = self.clone();
+            tokio::spawn(async move {
+                let node = member.name.clone();
+                match membership.replace(raft_id, member, &old_ids).await {
+                    Ok(()) => tracing::info!(node, raft_id, "a wiped node has rejoined the cluster"),
+                    Err(error) => tracing::warn!(node, raft_id, %error, "a wiped node failed to rejoin; it will retry"),
+                }
+                drop(lock);
+            });
+        }
+        Ok(peer::JoinResponse {
+            cluster_id: self.replica.identity.cluster_id(),
+            ..peer::JoinResponse::default()
+        })
+    }
+
+    /// Adds a wiped node as a learner and, once it has caught up, swaps it for its old Raft IDs in
+    /// a single change. It becomes a voter only if it was one before.
+    async fn replace(&self, raft_id: u64, member: Member, old_ids: &BTreeSet<u64>) -> Result<(), MemberError> {
+        // If two machines use the same certificate by mistake, the running member stays.
+        for known in self.replica.status().members {
+            if old_ids.contains(&known.raft_id) && self.peers.hello_member(&known, HELLO_TIMEOUT).await.is_some() {
+                return Err(Rejection::DuplicateName(known.member, known.raft_id).into());
+            }
+        }
+        let by = Principal::of_cluster(format!("node/{}", member.name));
+        self.add_learner_locked(&by, raft_id, member).await?;
+        let mut voters = self.voter_ids();
+        let change = if voters.is_disjoint(old_ids) {
+            ChangeMembers::RemoveNodes(old_ids.clone())
+        } else {
+            voters.retain(|id| !old_ids.contains(id));
+            voters.insert(raft_id);
+            ChangeMembers::ReplaceAllVoters(voters)
+        };
+        self.change(&by, change, format!("replace {old_ids:?} by {raft_id}")).await
+    }
+
+    /// Completes interrupted changes while this node is the leader. A cluster must not stay in
+    /// joint consensus, because every commit then needs a majority of both sets of voters.
+    pub(crate) async fn run_recovery_loop(self: Arc<Self>) {
+        while self.replica.is_running() {
+            tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
+            if self.replica.leadership.is_leader()
+                && self.replica.status().membership_changing
+                && !Bug::JointStepLost.is_planted()
+                && let Err(error) = self.finish_change().await
+            {
+                tracing::warn!(%error, "failed to complete an interrupted membership change; retrying");
+            }
+        }
+    }
+
+    async fn finish_change(&self) -> Result<(), MemberError> {
+        let Ok(_lock) = self.change_lock.try_lock() else {
             return Ok(());
         };
-        let wanted = {
-            let metrics = self.raft().metrics();
+        let voters = {
+            let metrics = self.replica.raft.metrics();
             let metrics = metrics.borrow_watched();
-            let sets = metrics.membership_config.membership().get_joint_config();
-            match sets.as_slice() {
-                [_, .., wanted] => wanted.clone(),
+            match metrics.membership_config.membership().get_joint_config().as_slice() {
+                [_, .., target] => target.clone(),
                 [] | [_] => return Ok(()),
             }
         };
-        let by = Principal::of_cluster(format!("node/{}", self.member().name));
-        let words = format!("finish change to {wanted:?}");
-        tracing::warn!(?wanted, "finishing a change of members that was left half-way");
-        self.change(&by, ChangeMembers::ReplaceAllVoters(wanted), &words)
-            .await
+        let by = Principal::of_cluster(format!("node/{}", self.replica.member().name));
+        let description = format!("finish change to {voters:?}");
+        tracing::warn!(?voters, "completing an interrupted membership change");
+        self.change(&by, ChangeMembers::ReplaceAllVoters(voters), description).await
     }
 
-    /// Hands leadership to another voter, the one named or any, and waits until it leads.
+    /// Activates a newer state machine version after checking that every member supports it. The
+    /// default is the newest version of this binary. Returns the version and the log index at which
+    /// it took effect.
     ///
     /// # Errors
-    /// This node does not lead, or nobody took over in time.
-    pub async fn transfer_leader(&self, to: Option<u64>, within: Duration) -> Result<u64, MemberError> {
-        let status = self.status();
-        if !status.leads() {
-            return Err(Unavailable::NoLeader.into());
-        }
-        let to = match to {
-            // Also where the order comes again, to whom it has made the leader.
-            Some(to) if to == self.raft_id() => return Ok(to),
-            Some(to) => to,
-            None => self.await_successor().await?,
-        };
-        match status.members.iter().find(|member| member.raft_id == to) {
-            None => return Err(MemberError::Unknown(format!("Raft id {to}"))),
-            // This leader would stop leading, for one that cannot.
-            Some(learner) if !learner.voter => {
-                let why = format!("{} has no vote yet: promote it first", learner.member.name);
-                return Err(MemberError::Refused(why));
+    /// Fails if a member is unreachable or does not support the version, or if the membership
+    /// changes concurrently.
+    pub async fn activate_version(&self, by: &Principal, version: Option<u32>) -> Result<(u32, u64), MemberError> {
+        let _lock = self.change_lock.lock().await;
+        let version = version.unwrap_or(self.replica.options.machine_version);
+        let members = self.replica.status().members;
+        let requests = members.iter().map(async |known| {
+            if known.raft_id == self.replica.raft_id() {
+                return Some(self.replica.options.machine_version);
             }
-            Some(_) => {}
-        }
-        self.raft()
-            .trigger()
-            .transfer_leader(to)
-            .await
-            .map_err(|fatal| Unavailable::Stopped(fatal.to_string()))?;
-        let mut changed = self.changed();
-        let moved = changed.wait_for(|now| now.term > status.term && now.leader.is_some());
-        match tokio::time::timeout(within, moved).await {
-            // The other lost, or handed back at once, as one does whose key nobody has vouched for yet: ask again.
-            Ok(Ok(now)) if now.leads() => Err(Unavailable::NoLeader.into()),
-            Ok(Ok(now)) => Ok(now.leader.as_ref().map_or(0, |(leader, _)| *leader)),
-            Ok(Err(_closed)) => Err(Unavailable::Stopped("the status watcher ended".to_owned()).into()),
-            Err(_elapsed) => Err(Unavailable::Deadline.into()),
-        }
-    }
-
-    async fn await_successor(&self) -> Result<u64, MemberError> {
-        let (mut status, until) = (self.changed(), tokio::time::Instant::now() + FIRST_ANSWERS);
-        while self.status().leads() {
-            if let Some(successor) = self.successor() {
-                return Ok(successor);
-            }
-            let news = tokio::time::timeout_at(until, status.changed());
-            if self.status().members.len() == 1 || !matches!(news.await, Ok(Ok(()))) {
-                let why = "there is no other voter that answers and is near";
-                return Err(MemberError::Refused(why.to_owned()));
-            }
-        }
-        Err(Unavailable::NoLeader.into())
-    }
-
-    /// Goes on with a newer version of the machine's rules, once every member has said that it has it; the newest of
-    /// this binary where none is named. Gives the version and where it is active from.
-    ///
-    /// # Errors
-    /// A member does not answer or lacks the version, or the membership changed meanwhile.
-    pub async fn activate_version(
-        &self,
-        by: &Principal,
-        version: Option<u32>,
-    ) -> Result<(u32, u64), MemberError> {
-        let _turn = self.membership_turn().lock_owned().await;
-        let version = version.unwrap_or(self.options().machine_version);
-        let known = self.status().members;
-        let asking = known.iter().map(async |known| {
-            if known.raft_id == self.raft_id() {
-                return Some(self.options().machine_version);
-            }
-            Some(self.hello_of(known, HELLO).await?.machine_version)
+            Some(self.peers.hello_member(known, HELLO_TIMEOUT).await?.machine_version)
         });
-        let answers = futures::future::join_all(asking).await;
-        for (known, newest) in known.iter().zip(answers) {
-            match newest {
-                Some(newest) if newest >= version || Bug::VersionGateOff.is_planted() => {}
-                Some(newest) => {
-                    return Err(MemberError::Refused(format!(
-                        "{} has no version above {newest}: start a release there that has version {version}",
-                        known.member
-                    )));
-                }
+        let responses = futures::future::join_all(requests).await;
+        for (known, supported) in members.iter().zip(responses) {
+            let (member, required) = (known.member.clone(), version);
+            match supported {
+                Some(supported) if supported >= version || Bug::VersionGateOff.is_planted() => {}
+                Some(supported) => return Err(Rejection::UnsupportedVersion { member, supported, required }.into()),
                 None => {
-                    return Err(MemberError::Unreachable {
-                        member: known.member.clone(),
-                        why: format!("whether it has version {version} is not known"),
-                    });
+                    let reason = format!("cannot confirm that it supports state machine version {version}");
+                    return Err(MemberError::Unreachable { member, reason });
                 }
             }
         }
-        let mut members: Vec<u64> = known.iter().map(|known| known.raft_id).collect();
+        let mut members: Vec<u64> = members.iter().map(|known| known.raft_id).collect();
         members.sort_unstable();
         let activate = Command::ActivateVersion(ActivateVersion {
             by: by.clone(),
             version,
             members,
         });
-        match self.propose(activate, Priority::Urgent, FOUNDING).await? {
-            Reply::Done(place) => Ok((version, place.log_index)),
-            Reply::Refused(refusal) => Err(MemberError::Refused(refusal.to_string())),
-            other => Err(MemberError::Refused(format!("{other:?}"))),
+        match self.submitter.propose(activate, Priority::Urgent, STEP_TIMEOUT).await? {
+            Reply::Done(position) => Ok((version, position.log_index)),
+            Reply::Refused(refusal) => Err(Rejection::StateMachine(refusal).into()),
+            other => Err(Rejection::UnexpectedReply(Box::new(other)).into()),
         }
     }
 
-    /// Asks every member how it stands; one that does not answer is listed, too.
-    pub async fn hear(&self, within: Duration) -> Vec<MemberReport> {
-        let asking = self.status().members.into_iter().map(|known| async move {
-            let said = if known.raft_id == self.raft_id() {
-                Some((self.progress().halt_epoch, self.missing_entries()))
+    /// Polls every member, including this node. The result also lists the members that did not
+    /// respond within `timeout`.
+    pub async fn poll(&self, timeout: Duration) -> Vec<MemberReport> {
+        let poll_one = |known: MemberStatus| async move {
+            let response = if known.raft_id == self.replica.raft_id() {
+                Some((self.replica.progress().halt_epoch, self.archive.lacks()))
             } else {
-                let hello = self.hello_of(&known, within).await;
+                let hello = self.peers.hello_member(&known, timeout).await;
                 hello.map(|hello| (hello.halt_epoch, hello.missing_entries))
             };
             MemberReport {
                 raft_id: known.raft_id,
                 member: known.member,
-                halt_epoch: said.map(|(halt_epoch, _)| halt_epoch),
-                missing_entries: said.map_or(0, |(_, missing)| missing),
+                halt_epoch: response.map(|(halt_epoch, _)| halt_epoch),
+                missing_entries: response.map_or(0, |(_, missing)| missing),
             }
-        });
-        futures::future::join_all(asking).await
+        };
+        futures::future::join_all(self.replica.status().members.into_iter().map(poll_one)).await
     }
 
-    /// Takes a cluster's id; refuses where the node belongs to another.
-    pub(crate) fn adopt(&self, cluster_id: &str) -> Result<(), StoreError> {
-        self.owner().set_cluster_id(cluster_id)
+    fn voter_ids(&self) -> BTreeSet<u64> {
+        self.replica.status().voters().map(|voter| voter.raft_id).collect()
     }
 
-    pub(crate) fn voters(&self) -> BTreeSet<u64> {
-        self.status()
-            .members
-            .iter()
-            .filter(|member| member.voter)
-            .map(|member| member.raft_id)
-            .collect()
-    }
-
-    pub(crate) async fn change(
+    /// Records a change in the audit log and then has Raft perform it.
+    async fn change(
         &self,
         by: &Principal,
         change: ChangeMembers<u64, Member>,
-        words: &str,
+        description: String,
     ) -> Result<(), MemberError> {
-        self.record(by, words.to_owned()).await?;
-        self.once_committed(|| self.raft().change_membership(change.clone(), false))
-            .await?;
-        Ok(())
+        self.record(by, description).await?;
+        retry_while_in_progress(|| self.replica.raft.change_membership(change.clone(), false)).await
     }
 
-    /// Makes a change once the one before it is committed: Raft takes one at a time.
-    async fn once_committed<T, F>(&self, change: impl Fn() -> F) -> Result<T, MemberError>
-    where
-        F: Future<Output = Result<T, RaftError<store::Raft, ClientWriteError<store::Raft>>>>,
-    {
-        let deadline = Instant::now() + FOUNDING;
-        loop {
-            match change().await {
-                Ok(changed) => return Ok(changed),
-                Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
-                    ChangeMembershipError::InProgress(_),
-                ))) if Instant::now() < deadline => tokio::time::sleep(AGAIN).await,
-                Err(error) => return Err(MemberError::Refused(error.to_string())),
-            }
-        }
-    }
-
-    /// Puts a change that Raft is about to make into the audit log: whatever cuts it short, the chain says who wanted it.
+    /// Records a change in the audit log. The change must not proceed if this fails.
     async fn record(&self, by: &Principal, change: String) -> Result<(), MemberError> {
-        let command = Command::Members(Members {
-            by: by.clone(),
-            change,
-        });
-        match self.propose_until(&command, Instant::now() + FOUNDING).await? {
-            // What is not recorded is not done. A cluster that is being founded has no chain yet.
-            Reply::Refused(refusal) if refusal != Refusal::NotInitialized => {
-                Err(MemberError::Refused(refusal.to_string()))
-            }
+        let command = Command::Members(Members { by: by.clone(), change });
+        match propose_with_retry(&self.submitter, &command).await? {
+            // A cluster that is still being bootstrapped has no audit log.
+            Reply::Refused(refusal) if refusal != Refusal::NotInitialized => Err(Rejection::StateMachine(refusal).into()),
             _ => Ok(()),
         }
     }
+}
 
-    /// Proposes again where there was no leader or no quorum: right after a change of membership, a leader has not
-    /// heard from a quorum of the new one yet.
-    pub(crate) async fn propose_until(
-        &self,
-        command: &Command,
-        deadline: Instant,
-    ) -> Result<Reply, Unavailable> {
-        loop {
-            match self.propose(command.clone(), Priority::Urgent, FOUNDING).await {
-                Ok(reply) => return Ok(reply),
-                Err(unavailable) if Instant::now() > deadline => return Err(unavailable),
-                Err(_) => tokio::time::sleep(AGAIN).await,
-            }
+/// Retries a Raft membership change until the previous one has been committed, because Raft accepts
+/// only one at a time.
+async fn retry_while_in_progress<T, F>(change: impl Fn() -> F) -> Result<(), MemberError>
+where
+    F: Future<Output = Result<T, RaftError<store::Raft, ClientWriteError<store::Raft>>>>,
+{
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    loop {
+        match change().await {
+            Ok(_) => return Ok(()),
+            Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
+                ChangeMembershipError::InProgress(_),
+            ))) if Instant::now() < deadline => tokio::time::sleep(MEMBERSHIP_RETRY_INTERVAL).await,
+            Err(error) => return Err(Rejection::Raft(error.to_string()).into()),
+        }
+    }
+}
+
+/// Proposes a command and retries on any error. Immediately after a membership change, the leader
+/// may not have reached a quorum of the new voters yet.
+pub(crate) async fn propose_with_retry(submitter: &Submitter, command: &Command) -> Result<Reply, Unavailable> {
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    loop {
+        match submitter.propose(command.clone(), Priority::Urgent, STEP_TIMEOUT).await {
+            Ok(reply) => return Ok(reply),
+            Err(unavailable) if Instant::now() > deadline => return Err(unavailable),
+            Err(_) => tokio::time::sleep(MEMBERSHIP_RETRY_INTERVAL).await,
         }
     }
 }

@@ -1,7 +1,11 @@
-//! How commands become log entries. Those that wait together travel in one entry; operators' go first, in room of
-//! their own, and organizations take turns. An idle leader takes what there is at once.
+//! Combines queued commands into Raft log entries on the leader.
 //!
-//! Everything is bounded in bytes as well as in number: an entry that no peer would take would stop the cluster.
+//! Commands that are waiting at the same time share one entry. Urgent commands have a separate
+//! queue and go first, and organizations are served round-robin. An idle leader proposes a command
+//! immediately.
+//!
+//! Queues and entries are bounded in bytes as well as in number of commands, because an entry that
+//! is too large for a peer message would stop replication.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -12,284 +16,289 @@ use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use machine::{Batch, Command, Reply};
 use openraft::errors::{ClientWriteError, RaftError};
-use store::{Bug, Payload, Progress};
-use tokio::sync::{oneshot, watch};
+use store::{Bug, Payload};
 use tokio::time::{Instant, sleep_until};
 
 use crate::error::{ProposeError, Unavailable};
-use crate::proposal::queue::{BatchBuilder, Queue, QueueReceiver, QueuedCommand, queue};
+use crate::proposal::queue::{BatchBuilder, Queue, QueueReceiver, QueuedCommand, Responder, queue};
 use crate::proposal::trace::EntrySpans;
-use crate::raft::{Options, RaftNode};
-use crate::time::peer_clocks::{Clocks, Voters};
+use crate::replica::Replica;
+use crate::time::cluster_clock::ClusterClock;
+use crate::time::peer_clocks::Voters;
 use crate::time::source::Entropy;
 
-/// Commands in one log entry: more adds latency for the first without fewer fsyncs for the last.
-const BATCH_MAX: usize = 256;
-/// Of these, calls of one organization where others call, too: what is under way delays them all.
-const CALLS_EACH_MAX: usize = 32;
-/// Batches under way: one being synced, one being replicated, one behind them. An operator's command waits for
-/// these, and for nothing else.
-const IN_FLIGHT_MAX: usize = 3;
-/// After an entry, calls gather for so many times as long as it took to apply: the busier the processors, the fewer entries.
-const LINGER_TIMES: u32 = 4;
-const LINGER_MAX: Duration = Duration::from_millis(5);
-/// But not after one of fewer commands: few callers wait for nobody.
-const LINGER_FROM: usize = 8;
-/// Room for agents' calls that wait on the leader: what it decides in a quarter of a second, after which agents
-/// have given up. Everybody has a share of it; a full one answers at once, and never grows.
-const CALLS_MAX: usize = 1_024;
-/// In bytes: so many full entries.
-const CALLS_ENTRIES_MAX: usize = 32;
-/// Room that only operators' commands may use.
-const URGENT_MAX: usize = 256;
-const URGENT_ENTRIES_MAX: usize = 16;
-/// An order is small. A document (a guard of hundreds of kilobytes) waits with the calls, whoever sends it: it must
-/// not stand between an operator and the kill switch.
-const ORDER_BYTES_MAX: usize = 64 << 10;
+/// The maximum number of commands in one log entry. Larger batches add latency without saving a
+/// significant number of fsyncs.
+const MAX_BATCH_COMMANDS: usize = 256;
+/// The maximum number of calls from one organization in an entry while other organizations are
+/// active, because an entry in flight delays all of them.
+const MAX_CALLS_PER_ORGANIZATION: usize = 32;
+/// The maximum number of entries in flight: one being synced, one being replicated and one waiting.
+/// An urgent command waits only for these.
+const MAX_IN_FLIGHT: usize = 3;
+/// After an entry, calls accumulate for this multiple of the entry's apply time. A busier leader
+/// therefore writes fewer and larger entries.
+const LINGER_FACTOR: u32 = 4;
+/// The upper bound of that delay.
+const MAX_LINGER: Duration = Duration::from_millis(5);
+/// There is no delay after an entry with fewer commands than this, so light traffic is not slowed.
+const LINGER_MIN_COMMANDS: usize = 8;
+/// The capacity of the call queue in commands. The leader decides about this many in 250 ms, after
+/// which agents time out. A full queue rejects calls immediately.
+const CALL_QUEUE_COMMANDS: usize = 1_024;
+/// The capacity of the call queue in bytes, as a number of full entries.
+const CALL_QUEUE_ENTRIES: usize = 32;
+/// The capacity of the urgent queue in commands.
+const URGENT_QUEUE_COMMANDS: usize = 256;
+/// The capacity of the urgent queue in bytes, as a number of full entries.
+const URGENT_QUEUE_ENTRIES: usize = 16;
+/// Larger commands, such as a guard of several hundred kilobytes, use the call queue regardless of
+/// their priority, so that they cannot delay the kill switch.
+const MAX_URGENT_BYTES: usize = 64 << 10;
 
-/// Whether a command waits with the agents' calls or goes before them.
+/// Selects a command's queue and its behavior when that queue is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
+    /// A normal call. It fails immediately if the leader's queue is full.
     Call,
-    /// A call that asks again until its time is over where the leader's queue is full: others wait behind it.
-    Patient,
-    /// Halts, terminations, memberships, and what the cluster needs to go on.
+    /// A normal call that is retried until its deadline if the leader's queue is full. Streams use
+    /// this, because later calls are waiting behind the current one.
+    RetryIfFull,
+    /// A command that goes ahead of calls, such as a halt, a session termination, a membership
+    /// change or the cluster's own maintenance.
     Urgent,
 }
 
-/// Where commands wait on the leader.
+/// The sending side of the leader's two queues.
 pub(crate) struct Queues {
     calls: Queue,
     urgent: Queue,
-    command_bytes: usize,
-    first_version: Arc<AtomicU32>,
+    max_command_bytes: usize,
+    initial_version: Arc<AtomicU32>,
 }
 
 impl Queues {
-    /// The version of the rules that a cluster begins with that is founded here.
-    pub fn first_version(&self) -> u32 {
-        self.first_version.load(Ordering::Relaxed)
+    /// Returns the state machine version of a cluster that this node bootstraps.
+    pub fn initial_version(&self) -> u32 {
+        self.initial_version.load(Ordering::Relaxed)
     }
 
-    /// Of a cluster that is being founded here: the version of the rules that it begins with.
-    pub fn begin_with(&self, version: u32) {
-        self.first_version.store(version, Ordering::Relaxed);
+    pub fn set_initial_version(&self, version: u32) {
+        self.initial_version.store(version, Ordering::Relaxed);
     }
 
-    /// Refuses what no entry could carry, before it waits anywhere.
-    pub fn fits(&self, bytes: usize) -> Result<(), Unavailable> {
-        let most = self.command_bytes;
-        match bytes > most {
-            true => Err(Unavailable::TooLarge { bytes, most }),
+    /// Rejects a command that is too large for a log entry.
+    pub fn check_size(&self, bytes: usize) -> Result<(), Unavailable> {
+        let max = self.max_command_bytes;
+        match bytes > max {
+            true => Err(Unavailable::TooLarge { bytes, max }),
             false => Ok(()),
         }
     }
 
-    /// Queues a command that has so many bytes as it travels; its reply comes once it was applied.
-    pub fn put(
+    /// Queues a command whose encoded size is `bytes`. The returned future completes when the
+    /// command has been applied.
+    pub fn push(
         &self,
-        authenticated_by_node: String,
+        authenticated_by: String,
         command: Command,
         bytes: usize,
-        urgency: Priority,
+        priority: Priority,
     ) -> Result<impl Future<Output = Result<Reply, ProposeError>>, ProposeError> {
-        self.fits(bytes).map_err(ProposeError::Unavailable)?;
-        let queue = match urgency {
-            Priority::Urgent if bytes <= ORDER_BYTES_MAX => &self.urgent,
-            Priority::Urgent | Priority::Call | Priority::Patient => &self.calls,
+        self.check_size(bytes)?;
+        let queue = match priority {
+            Priority::Urgent if bytes <= MAX_URGENT_BYTES => &self.urgent,
+            Priority::Urgent | Priority::Call | Priority::RetryIfFull => &self.calls,
         };
-        let reply = queue.put(authenticated_by_node, command, bytes)?;
-        Ok(async move {
-            reply
-                .await
-                .unwrap_or_else(|_closed| Err(stopped("proposer ended")))
-        })
+        let reply = queue.push(authenticated_by, command, bytes)?;
+        Ok(async move { reply.await.unwrap_or_else(|_closed| Err(stopped("the batcher exited"))) })
     }
 }
 
-fn stopped(why: &str) -> ProposeError {
-    ProposeError::Unavailable(Unavailable::Stopped(why.to_owned()))
-}
-
-/// Takes what waits, stamps it once, and proposes it as one entry.
-pub(crate) struct Proposer {
-    raft: RaftNode,
-    clocks: Arc<Clocks>,
+/// Takes commands from the queues, adds log time and a random seed, and proposes them as one entry.
+pub(crate) struct Batcher {
+    replica: Arc<Replica>,
+    clock: Arc<ClusterClock>,
     entropy: Arc<dyn Entropy>,
-    progress: watch::Receiver<Progress>,
     calls: QueueReceiver,
     urgent: QueueReceiver,
-    entry_bytes: usize,
-    /// What a cluster without a state begins with.
-    first_version: Arc<AtomicU32>,
+    max_entry_bytes: usize,
+    /// The state machine version to use until the cluster has been initialized.
+    initial_version: Arc<AtomicU32>,
 }
 
-impl Proposer {
-    pub fn new(
-        raft: RaftNode,
-        clocks: Arc<Clocks>,
-        entropy: Arc<dyn Entropy>,
-        progress: watch::Receiver<Progress>,
-        options: &Options,
-    ) -> (Queues, Self) {
-        let entry_bytes = match Bug::BatchBoundOff.is_planted() {
+impl Batcher {
+    pub fn new(replica: &Arc<Replica>, clock: &Arc<ClusterClock>, entropy: &Arc<dyn Entropy>) -> (Queues, Self) {
+        let options = &replica.options;
+        let max_entry_bytes = match Bug::BatchBoundOff.is_planted() {
             true => usize::MAX >> 16,
             false => options.entry_bytes,
         };
-        // What no empty queue has room for would be refused for ever, as a seal is asked again and again.
-        let room = |entries: usize| entries.saturating_mul(entry_bytes).max(options.command_bytes);
-        let (calls, waiting_calls) = queue(room(CALLS_ENTRIES_MAX), CALLS_MAX);
-        let (urgent, waiting_urgent) = queue(room(URGENT_ENTRIES_MAX), URGENT_MAX);
-        let proposer = Self {
-            raft,
-            clocks,
-            entropy,
-            progress,
-            calls: waiting_calls,
-            urgent: waiting_urgent,
-            entry_bytes,
-            first_version: Arc::new(AtomicU32::new(machine::VERSION)),
+        // An empty queue must accept the largest valid command. Otherwise, a command that is always
+        // retried, such as a seal, would be rejected forever.
+        let capacity = |entries: usize| entries.saturating_mul(max_entry_bytes).max(options.command_bytes);
+        let (calls, call_receiver) = queue(capacity(CALL_QUEUE_ENTRIES), CALL_QUEUE_COMMANDS);
+        let (urgent, urgent_receiver) = queue(capacity(URGENT_QUEUE_ENTRIES), URGENT_QUEUE_COMMANDS);
+        let batcher = Self {
+            replica: replica.clone(),
+            clock: clock.clone(),
+            entropy: entropy.clone(),
+            calls: call_receiver,
+            urgent: urgent_receiver,
+            max_entry_bytes,
+            initial_version: Arc::new(AtomicU32::new(machine::VERSION)),
         };
         let queues = Queues {
             calls,
             urgent,
-            command_bytes: options.command_bytes,
-            first_version: proposer.first_version.clone(),
+            max_command_bytes: options.command_bytes,
+            initial_version: batcher.initial_version.clone(),
         };
-        (queues, proposer)
+        (queues, batcher)
     }
 
-    /// An entry costs the nodes as much as several calls do. So calls gather while one is under way, or lingers, and wake nobody; only
-    /// an order, or what the last entry had no room for, follows it at once.
+    /// Proposes entries until the queues are closed.
+    ///
+    /// A log entry costs the nodes as much as several calls. New calls therefore do not wake this
+    /// task while an entry is in flight or during the linger delay after it. Only urgent commands,
+    /// and commands that did not fit into the previous entry, are proposed immediately.
     pub async fn run(mut self) {
         let mut in_flight = FuturesUnordered::new();
-        let mut lingers = None;
+        let mut linger_until = None;
         loop {
-            while in_flight.len() < IN_FLIGHT_MAX && !(self.urgent.is_empty() && self.calls.is_empty()) {
-                in_flight.extend(self.propose());
+            while in_flight.len() < MAX_IN_FLIGHT && !(self.urgent.is_empty() && self.calls.is_empty()) {
+                in_flight.extend(self.propose_batch());
             }
-            let has_room = in_flight.len() < IN_FLIGHT_MAX;
-            let is_idle = in_flight.is_empty() && lingers.is_none();
-            let goes_on = tokio::select! {
+            let has_capacity = in_flight.len() < MAX_IN_FLIGHT;
+            let is_idle = in_flight.is_empty() && linger_until.is_none();
+            let is_open = tokio::select! {
                 biased;
                 Some(until) = in_flight.next() => {
-                    lingers = until;
+                    linger_until = until;
                     true
                 }
-                Some(()) = OptionFuture::from(lingers.map(sleep_until)) => {
-                    lingers = None;
+                Some(()) = OptionFuture::from(linger_until.map(sleep_until)) => {
+                    linger_until = None;
                     true
                 }
-                comes = self.urgent.comes(), if has_room => comes,
-                comes = self.calls.comes(), if is_idle => comes,
+                is_open = self.urgent.receive(), if has_capacity => is_open,
+                is_open = self.calls.receive(), if is_idle => is_open,
             };
-            if !goes_on {
+            if !is_open {
                 return;
             }
         }
     }
 
-    /// Makes an entry of what waits; gives its way through the log, at whose end all of it is answered, and
-    /// it is known until when calls gather.
-    fn propose(&mut self) -> Option<impl Future<Output = Option<Instant>> + use<>> {
-        let (mut commands, mut authenticated_by_node, mut answers) = (Vec::new(), Vec::new(), Vec::new());
+    /// Builds an entry from the waiting commands. The returned future commits the entry, responds
+    /// to all of its callers and yields the end of the linger delay, if there is one.
+    fn propose_batch(&mut self) -> Option<impl Future<Output = Option<Instant>> + use<>> {
+        let (mut commands, mut authenticated_by, mut responders) = (Vec::new(), Vec::new(), Vec::new());
         let mut spans = EntrySpans::default();
-        for waiting in self.take() {
-            commands.push(waiting.command);
-            authenticated_by_node.push(Some(waiting.authenticated_by_node));
-            answers.push(waiting.answer);
-            spans.begin(waiting.trace);
+        for queued in self.take_commands() {
+            commands.push(queued.command);
+            authenticated_by.push(Some(queued.authenticated_by));
+            responders.push(queued.responder);
+            spans.begin(queued.trace);
         }
         if commands.is_empty() {
             return None;
         }
-        let Some(batch) = self.stamp(commands, authenticated_by_node) else {
-            refuse_all(answers, || ProposeError::Unavailable(Unavailable::NoClock));
+        let Some(batch) = self.build_batch(commands, authenticated_by) else {
+            fail_all(responders, || Unavailable::NoClock.into());
             return None;
         };
-        let (raft, payload) = (self.raft.clone(), Payload::of(&batch));
+        let (raft, payload) = (self.replica.raft.clone(), Payload::of(&batch));
         Some(async move {
             match raft.client_write(payload).await {
                 Ok(response) => {
                     spans.end(response.data.applied_in);
-                    let span = linger(answers.len(), response.data.applied_in);
-                    answer_all(answers, response.data.replies);
-                    span.map(|span| Instant::now() + span)
+                    let delay = linger(responders.len(), response.data.applied_in);
+                    respond_all(responders, response.data.replies);
+                    delay.map(|delay| Instant::now() + delay)
                 }
                 Err(error) => {
-                    refuse_all(answers, || lost(&error));
+                    fail_all(responders, || write_error(&error));
                     None
                 }
             }
         })
     }
 
-    /// What waits now, operators' commands first, as much as one entry holds.
-    fn take(&mut self) -> Vec<QueuedCommand> {
-        let mut entry = BatchBuilder::new(BATCH_MAX, self.entry_bytes);
-        entry.fill(&mut self.urgent, BATCH_MAX);
-        let each = match self.calls.is_shared() {
-            true => CALLS_EACH_MAX,
-            false => BATCH_MAX,
+    /// Takes as many waiting commands as fit into one entry, urgent ones first.
+    fn take_commands(&mut self) -> Vec<QueuedCommand> {
+        let mut batch = BatchBuilder::new(MAX_BATCH_COMMANDS, self.max_entry_bytes);
+        batch.fill(&mut self.urgent, MAX_BATCH_COMMANDS);
+        let per_organization = match self.calls.is_shared() {
+            true => MAX_CALLS_PER_ORGANIZATION,
+            false => MAX_BATCH_COMMANDS,
         };
-        entry.fill(&mut self.calls, each);
-        entry.commands
+        batch.fill(&mut self.calls, per_organization);
+        batch.commands
     }
 
-    /// None while nobody can say what time it is: nothing is stamped then.
-    fn stamp(&self, commands: Vec<Command>, authenticated_by_node: Vec<Option<String>>) -> Option<Batch> {
-        let progress = *self.progress.borrow();
-        let (proposed, borne_out) = self.clocks.log_time(&Voters::of(&self.raft), progress.log_time)?;
+    /// Adds log time, a random seed and the state machine version to the commands. Returns `None`
+    /// if log time is not known yet.
+    fn build_batch(&self, commands: Vec<Command>, authenticated_by: Vec<Option<String>>) -> Option<Batch> {
+        let progress = self.replica.progress();
+        let voters = Voters::current(&self.replica.raft);
+        let (proposed, clock_time) = self.clock.clocks.log_time(&voters, progress.log_time)?;
         let mut seed = [0; 16];
         self.entropy.fill(&mut seed);
         Some(Batch {
             proposed,
             seed,
             version: match progress.version {
-                0 => self.first_version.load(Ordering::Relaxed),
+                0 => self.initial_version.load(Ordering::Relaxed),
                 active => active,
             },
-            authenticated_by_node,
+            authenticated_by_node: authenticated_by,
             commands,
-            clock: (borne_out < proposed).then_some(borne_out),
+            clock: (clock_time < proposed).then_some(clock_time),
         })
     }
 }
 
-/// None where the entry was small or full, and where the timer is too coarse.
+/// Returns how long calls should accumulate after an entry. Returns `None` if the entry was small
+/// or full, or if the delay is below the timer's resolution of 1 ms.
 fn linger(commands: usize, applied_in: Duration) -> Option<Duration> {
-    let span = applied_in.saturating_mul(LINGER_TIMES).min(LINGER_MAX);
-    ((LINGER_FROM..BATCH_MAX).contains(&commands) && span >= Duration::from_millis(1)).then_some(span)
+    let delay = applied_in.saturating_mul(LINGER_FACTOR).min(MAX_LINGER);
+    let is_partial = (LINGER_MIN_COMMANDS..MAX_BATCH_COMMANDS).contains(&commands);
+    (is_partial && delay >= Duration::from_millis(1)).then_some(delay)
 }
 
-fn answer_all(answers: Vec<oneshot::Sender<Result<Reply, ProposeError>>>, replies: Vec<Reply>) {
+fn respond_all(responders: Vec<Responder>, replies: Vec<Reply>) {
     let mut replies = replies.into_iter();
-    for answer in answers {
-        let reply = match replies.next() {
-            // Another version was activated while this was on its way: nothing was decided, and it is proposed again.
+    for responder in responders {
+        let result = match replies.next() {
+            // A new state machine version was activated while the entry was in flight. The command
+            // had no effect, and `NotLeader` makes the caller propose it again.
             Some(Reply::OtherVersion(_)) => Err(ProposeError::NotLeader),
             Some(reply) => Ok(reply),
-            None => Err(stopped("an applied entry answered too few commands")),
+            None => Err(stopped("the state machine returned fewer replies than commands")),
         };
-        let _gone = answer.send(reply);
+        let _caller_gone = responder.send(result);
     }
 }
 
-fn refuse_all(answers: Vec<oneshot::Sender<Result<Reply, ProposeError>>>, why: impl Fn() -> ProposeError) {
-    for answer in answers {
-        // A caller that has gone away needs no answer.
-        let _gone = answer.send(Err(why()));
+fn fail_all(responders: Vec<Responder>, error: impl Fn() -> ProposeError) {
+    for responder in responders {
+        let _caller_gone = responder.send(Err(error()));
     }
 }
 
-fn lost(error: &RaftError<store::Raft, ClientWriteError<store::Raft>>) -> ProposeError {
+fn write_error(error: &RaftError<store::Raft, ClientWriteError<store::Raft>>) -> ProposeError {
     match error {
         RaftError::APIError(
             ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_),
-        ) => ProposeError::Moved,
+        ) => ProposeError::LeaderChanged,
         RaftError::APIError(other) => stopped(&other.to_string()),
         RaftError::Fatal(fatal) => stopped(&fatal.to_string()),
     }
+}
+
+fn stopped(reason: &str) -> ProposeError {
+    Unavailable::Stopped(reason.to_owned()).into()
 }
 
 #[cfg(test)]
@@ -297,8 +306,8 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn calls_gather_only_on_a_busy_leader_and_briefly() {
-        // commands of the last entry, microseconds that it took to apply, and that the next calls gather
+    fn only_a_busy_leader_lingers_and_the_delay_is_capped() {
+        // Columns: commands in the last entry, its apply time in µs, expected delay in µs.
         let rows = [
             (1, 9_000, None),
             (7, 900, None),
@@ -307,11 +316,11 @@ mod tests {
             (200, 90_000, Some(5_000)),
             (256, 9_000, None),
         ];
-        for (commands, applied_in, gather) in rows {
-            let lingers = super::linger(commands, Duration::from_micros(applied_in));
+        for (commands, applied_in, expected) in rows {
+            let delay = super::linger(commands, Duration::from_micros(applied_in));
             assert_eq!(
-                lingers,
-                gather.map(Duration::from_micros),
+                delay,
+                expected.map(Duration::from_micros),
                 "{commands}, {applied_in}"
             );
         }

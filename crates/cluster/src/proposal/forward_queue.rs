@@ -1,8 +1,12 @@
-//! Where calls wait that go to the leader together.
+//! The queue of calls that a follower is about to forward to the leader.
+//!
+//! Callers put calls into the queue, and `forward_stream` sends them in batches. The queue is open
+//! only while there is a stream to the leader.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use futures::FutureExt as _;
+use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -12,96 +16,104 @@ use crate::error::{ProposeError, Unavailable};
 use crate::proposal::trace;
 use crate::transport::connection::PeerConnection;
 
-/// Calls in one message, each of at most so many bytes: larger commands travel alone. Together they fit into a message.
-pub(crate) const TOGETHER_MAX: usize = 256;
-const CALL_BYTES_MAX: usize = 16 << 10;
-/// Calls that wait to be sent. The leader takes fewer.
-const WAITING_MAX: usize = 4_096;
+/// The maximum number of calls in one stream message.
+pub(crate) const MAX_CALLS_PER_MESSAGE: usize = 256;
+/// Larger commands are forwarded in separate requests, so that a full batch fits into one message.
+const MAX_CALL_BYTES: usize = 16 << 10;
+/// The capacity of the queue, which is more than the leader's queue accepts.
+const MAX_QUEUED_CALLS: usize = 4_096;
 
-/// Where calls are handed over, while there is a stream to the leader.
+/// The sending side of the queue. It contains `None` while there is no stream to the leader.
 #[derive(Default)]
 pub(crate) struct ForwardQueue(Mutex<Option<ForwardSender>>);
 
 struct ForwardSender {
     leader: u64,
-    line: PeerConnection,
+    connection: PeerConnection,
     calls: mpsc::Sender<Call>,
-    /// Ends with this.
+    /// Dropping this completes [`ForwardReceiver::closed`].
     _open: oneshot::Sender<()>,
 }
 
-/// The other end.
+/// The receiving side of the queue.
 pub(crate) struct ForwardReceiver {
     pub calls: mpsc::Receiver<Call>,
-    /// Comes when no more calls do.
+    /// Completes when the queue is closed.
     pub closed: oneshot::Receiver<()>,
 }
 
+/// An encoded command that is waiting for the leader's response.
 pub(crate) struct Call {
     pub command: Bytes,
     pub traceparent: String,
     pub deadline: Instant,
-    pub answer: oneshot::Sender<peer::ForwardResponse>,
+    pub responder: oneshot::Sender<peer::ForwardResponse>,
 }
 
 impl ForwardQueue {
-    /// Sends a command with others. None where it has to travel alone; the answer is none where the stream broke.
+    /// Queues a command for the stream to `leader` and returns a future for the response. The
+    /// future yields `None` if the stream breaks.
+    ///
+    /// Returns `None` if the command must be sent in a separate request, and an error if the queue
+    /// is full.
     pub fn send(
         &self,
         leader: u64,
         command: &Bytes,
         deadline: Instant,
     ) -> Option<Result<impl Future<Output = Option<peer::ForwardResponse>> + use<>, ProposeError>> {
-        let way = self.way();
-        let way = way.as_ref().filter(|way| way.leader == leader)?;
-        if command.len() > CALL_BYTES_MAX {
+        let sender = self.0.lock();
+        let sender = sender.as_ref().filter(|sender| sender.leader == leader)?;
+        if command.len() > MAX_CALL_BYTES {
             return None;
         }
-        let (answer, answered) = oneshot::channel();
+        let (responder, response) = oneshot::channel();
         let call = Call {
             command: command.clone(),
             traceparent: trace::traceparent(),
             deadline,
-            answer,
+            responder,
         };
-        match way.calls.try_send(call) {
-            Ok(()) => Some(Ok(answered.map(Result::ok))),
-            Err(mpsc::error::TrySendError::Full(_)) => {
-                Some(Err(ProposeError::Unavailable(Unavailable::Overloaded)))
-            }
+        match sender.calls.try_send(call) {
+            Ok(()) => Some(Ok(response.map(Result::ok))),
+            Err(mpsc::error::TrySendError::Full(_)) => Some(Err(Unavailable::Overloaded.into())),
             Err(mpsc::error::TrySendError::Closed(_)) => None,
         }
     }
 
-    /// Takes calls for this leader from now on; whoever gives them out carries them over this line.
-    pub fn open(&self, leader: u64, line: PeerConnection) -> ForwardReceiver {
-        let (sender, calls) = mpsc::channel(WAITING_MAX);
+    /// Starts accepting calls for `leader`. The owner of the receiver sends them over `connection`.
+    pub fn open(&self, leader: u64, connection: PeerConnection) -> ForwardReceiver {
+        let (sender, calls) = mpsc::channel(MAX_QUEUED_CALLS);
         let (open, closed) = oneshot::channel();
-        *self.way() = Some(ForwardSender {
+        *self.0.lock() = Some(ForwardSender {
             leader,
-            line,
+            connection,
             calls: sender,
             _open: open,
         });
         ForwardReceiver { calls, closed }
     }
 
-    /// Takes no more calls; another stream is opened. What was sent is still answered.
+    /// Stops accepting calls until a new stream is opened. Calls that were already sent still
+    /// receive their responses.
     pub fn close(&self) {
-        *self.way() = None;
+        *self.0.lock() = None;
     }
 
-    /// For whoever got no answer: closes the way where nobody else got one either, and says so.
-    pub fn no_answer(&self) -> bool {
-        let mut way = self.way();
-        let is_silent = way.as_ref().is_some_and(|way| way.line.is_silent());
-        if is_silent {
-            *way = None;
-        }
-        is_silent
+    /// Closes the queue if its connection is unresponsive, and returns whether it did. A caller
+    /// uses this after its own call received no response.
+    pub fn close_if_unresponsive(&self) -> bool {
+        let closed = self.0.lock().take_if(|sender| sender.connection.is_unresponsive());
+        closed.is_some()
     }
+}
 
-    fn way(&self) -> MutexGuard<'_, Option<ForwardSender>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+/// Returns the time that remains until `deadline`, for a `deadline_ms` field.
+pub(crate) fn millis_until(deadline: Instant) -> u32 {
+    millis(deadline.saturating_duration_since(Instant::now()))
+}
+
+/// Converts a timeout for a `deadline_ms` field.
+pub(crate) fn millis(timeout: Duration) -> u32 {
+    u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX)
 }

@@ -1,4 +1,7 @@
-//! Where commands wait on the leader: bounded in bytes, each sender in its share, and organizations served in turn.
+//! The bounded queue in which commands wait on the leader.
+//!
+//! The capacity is measured in bytes and shared fairly among senders through a [`QuotaPool`].
+//! Commands leave the queue in round-robin order by organization.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,134 +16,143 @@ use crate::proposal::round_robin::RoundRobinQueue;
 use crate::proposal::trace;
 use crate::quota::{Permit, QuotaKey, QuotaPool};
 
-/// A command that waits for its log entry.
+/// The channel on which a command's result is returned to its caller.
+pub(crate) type Responder = oneshot::Sender<Result<Reply, ProposeError>>;
+
+/// A command that is waiting for a log entry.
 pub(crate) struct QueuedCommand {
     pub command: Command,
-    /// The node that vouches for whoever the command says it is from.
-    pub authenticated_by_node: String,
-    pub answer: oneshot::Sender<Result<Reply, ProposeError>>,
+    /// The node that authenticated the command's principal.
+    pub authenticated_by: String,
+    pub responder: Responder,
     pub trace: Option<Context>,
     bytes: usize,
-    _place: Permit,
+    _permit: Permit,
 }
 
-/// The end where commands come in.
+/// The sending side of a queue.
 pub(crate) struct Queue {
     commands: mpsc::UnboundedSender<QueuedCommand>,
-    room: Arc<QuotaPool>,
-    /// What the smallest command takes of the room: it is bounded in number, too.
-    least: usize,
+    capacity: Arc<QuotaPool>,
+    /// Every command is charged at least this many bytes, which also bounds the number of commands.
+    min_charge: usize,
 }
 
-/// The end where log entries are filled.
+/// The receiving side of a queue.
 pub(crate) struct QueueReceiver {
-    coming: mpsc::UnboundedReceiver<QueuedCommand>,
-    in_turn: RoundRobinQueue<Option<OrganizationId>, QueuedCommand>,
+    incoming: mpsc::UnboundedReceiver<QueuedCommand>,
+    ready: RoundRobinQueue<Option<OrganizationId>, QueuedCommand>,
 }
 
-/// A queue of so many bytes, and of so many commands.
-pub(crate) fn queue(bytes: usize, most: usize) -> (Queue, QueueReceiver) {
-    let (commands, coming) = mpsc::unbounded_channel();
+/// Creates a queue with the given limits.
+pub(crate) fn queue(max_bytes: usize, max_commands: usize) -> (Queue, QueueReceiver) {
+    let (commands, incoming) = mpsc::unbounded_channel();
     let queue = Queue {
         commands,
-        room: QuotaPool::new(bytes),
-        least: bytes.checked_div(most).unwrap_or(bytes),
+        capacity: QuotaPool::new(max_bytes),
+        min_charge: max_bytes.checked_div(max_commands).unwrap_or(max_bytes),
     };
-    let in_turn = RoundRobinQueue::new();
-    (queue, QueueReceiver { coming, in_turn })
+    let ready = RoundRobinQueue::new();
+    (queue, QueueReceiver { incoming, ready })
 }
 
 impl Queue {
-    /// Refuses what does not fit, at once; `bytes` are those of the command.
-    pub fn put(
+    /// Queues a command whose encoded size is `bytes`. Fails immediately if the sender's share is
+    /// full.
+    pub fn push(
         &self,
-        authenticated_by_node: String,
+        authenticated_by: String,
         command: Command,
         bytes: usize,
     ) -> Result<oneshot::Receiver<Result<Reply, ProposeError>>, ProposeError> {
-        let who = match command.by() {
+        let key = match command.by() {
             Some(by) => QuotaKey::new(by.organization.as_ref().map(OrganizationId::as_str), &by.name),
-            None => QuotaKey::new(None, &authenticated_by_node),
+            None => QuotaKey::new(None, &authenticated_by),
         };
-        let place = self.room.take(&who, bytes.max(self.least));
-        let (answer, reply) = oneshot::channel();
+        let permit = self.capacity.take(&key, bytes.max(self.min_charge));
+        let (responder, reply) = oneshot::channel();
         let sent = self.commands.send(QueuedCommand {
             command,
-            authenticated_by_node,
-            answer,
+            authenticated_by,
+            responder,
             trace: trace::current(),
             bytes,
-            _place: place.ok_or(ProposeError::Unavailable(Unavailable::Overloaded))?,
+            _permit: permit.ok_or(Unavailable::Overloaded)?,
         });
-        sent.map_err(|_closed| ProposeError::Unavailable(Unavailable::Stopped("proposer ended".to_owned())))?;
+        sent.map_err(|_closed| Unavailable::Stopped("the batcher exited".to_owned()))?;
         Ok(reply)
     }
 }
 
 impl QueueReceiver {
-    /// Of what was taken in: what has only come is not counted before `comes` or an entry looks at it.
+    /// Returns whether no received command is waiting. Commands that are still in the channel do
+    /// not count.
     pub fn is_empty(&self) -> bool {
-        self.in_turn.is_empty()
+        self.ready.is_empty()
     }
 
-    /// Whether more than one organization has commands here, or had some lately.
+    /// Returns whether more than one organization has used the queue recently.
     pub fn is_shared(&mut self) -> bool {
-        self.take_in();
-        self.in_turn.owners().flatten().nth(1).is_some()
+        self.receive_available();
+        self.ready.owners().flatten().nth(1).is_some()
     }
 
-    /// Waits for the next command, and keeps it; false once none can come.
-    pub async fn comes(&mut self) -> bool {
-        let coming = self.coming.recv().await;
-        coming.map(|waiting| self.join(waiting)).is_some()
+    /// Waits for one command and moves it out of the channel. Returns `false` if the channel is
+    /// closed.
+    pub async fn receive(&mut self) -> bool {
+        let received = self.incoming.recv().await;
+        received.map(|queued| self.insert(queued)).is_some()
     }
 
-    fn take_in(&mut self) {
-        while let Ok(waiting) = self.coming.try_recv() {
-            self.join(waiting);
+    fn receive_available(&mut self) {
+        while let Ok(queued) = self.incoming.try_recv() {
+            self.insert(queued);
         }
     }
 
-    fn join(&mut self, waiting: QueuedCommand) {
-        let organization = waiting.command.by().and_then(|by| by.organization.clone());
-        self.in_turn.push(organization, waiting);
+    fn insert(&mut self, queued: QueuedCommand) {
+        let organization = queued.command.by().and_then(|by| by.organization.clone());
+        self.ready.push(organization, queued);
     }
 }
 
-/// The commands of one log entry.
+/// Collects the commands of one log entry.
 pub(crate) struct BatchBuilder {
     pub commands: Vec<QueuedCommand>,
     bytes: usize,
-    most: usize,
-    most_bytes: usize,
+    max_commands: usize,
+    max_bytes: usize,
 }
 
 impl BatchBuilder {
-    pub const fn new(most: usize, most_bytes: usize) -> Self {
+    pub const fn new(max_commands: usize, max_bytes: usize) -> Self {
         Self {
             commands: Vec::new(),
             bytes: 0,
-            most,
-            most_bytes,
+            max_commands,
+            max_bytes,
         }
     }
 
-    /// Takes from a line what the entry has room for, in turn, at most so many commands of each organization; callers
-    /// that gave up are left out. One command alone may be larger than an entry.
-    pub fn fill(&mut self, line: &mut QueueReceiver, each: usize) {
-        line.take_in();
-        line.in_turn.aged();
-        for _round in 0..each {
-            for _turn in 0..line.in_turn.waiting() {
-                let Some(next) = line.in_turn.peek() else { return };
+    /// Moves commands from `queue` into the batch until it is full, taking at most
+    /// `per_organization` from each organization.
+    ///
+    /// Commands whose callers have stopped waiting are dropped. The first command is always
+    /// accepted, even if it exceeds the size limit.
+    pub fn fill(&mut self, queue: &mut QueueReceiver, per_organization: usize) {
+        queue.receive_available();
+        queue.ready.tick();
+        for _round in 0..per_organization {
+            for _owner in 0..queue.ready.active_owners() {
+                let Some(next) = queue.ready.peek() else { return };
                 let bytes = self.bytes.saturating_add(next.bytes);
-                let has_room = self.commands.len() < self.most && bytes <= self.most_bytes;
-                let is_asked = !next.answer.is_closed();
-                if is_asked && !has_room && !self.commands.is_empty() {
+                let fits = self.commands.len() < self.max_commands && bytes <= self.max_bytes;
+                let is_awaited = !next.responder.is_closed();
+                if is_awaited && !fits && !self.commands.is_empty() {
                     return;
                 }
-                let next = line.in_turn.pop();
-                if is_asked {
+                let next = queue.ready.pop();
+                if is_awaited {
                     self.bytes = bytes;
                     self.commands.extend(next);
                 }
@@ -149,7 +161,7 @@ impl BatchBuilder {
     }
 }
 
-/// The bytes of a command as it travels.
+/// Returns the encoded size of a command without allocating.
 pub(crate) fn encoded_bytes(command: &Command) -> usize {
     struct Count(usize);
     impl minicbor::encode::Write for Count {
@@ -160,7 +172,7 @@ pub(crate) fn encoded_bytes(command: &Command) -> usize {
         }
     }
     let mut count = Count(0);
-    // Counting fails nowhere; a command that could not be encoded is as large as any.
+    // The writer cannot fail. If encoding does, the command is treated as too large.
     minicbor::encode(command, &mut count).map_or(usize::MAX, |()| count.0)
 }
 
@@ -174,13 +186,13 @@ mod tests {
     use super::{BatchBuilder, Queue, QueueReceiver, encoded_bytes, queue};
     use crate::error::{ProposeError, Unavailable};
 
-    const LEAST: usize = 8 << 10;
+    const MIN_CHARGE: usize = 8 << 10;
 
     fn session(number: usize) -> SessionId {
         SessionId::parse(&format!("session-{number:032}")).unwrap()
     }
 
-    fn by(organization: &str, agent: usize) -> Command {
+    fn end_session(organization: &str, agent: usize) -> Command {
         Command::EndSession(EndSession {
             by: Principal {
                 name: format!("org/{organization}/agent/{agent}"),
@@ -193,10 +205,10 @@ mod tests {
         })
     }
 
-    /// Puts commands until one is refused; the answers that they wait for.
+    /// Queues copies of a command until one is rejected, and returns their reply channels.
     fn fill(queue: &Queue, command: &Command, bytes: usize) -> Vec<impl Sized + use<>> {
-        let put = || queue.put("node/1".to_owned(), command.clone(), bytes);
-        std::iter::from_fn(|| match put() {
+        let push = || queue.push("node/1".to_owned(), command.clone(), bytes);
+        std::iter::from_fn(|| match push() {
             Ok(reply) => Some(reply),
             Err(ProposeError::Unavailable(Unavailable::Overloaded)) => None,
             Err(other) => panic!("{other:?}"),
@@ -204,18 +216,18 @@ mod tests {
         .collect()
     }
 
-    fn organizations(line: &mut QueueReceiver, entry: &mut BatchBuilder, each: usize) -> Vec<String> {
-        entry.fill(line, each);
-        let of = |command: &Command| command.by().unwrap().organization.clone().unwrap();
-        entry
+    fn organizations(receiver: &mut QueueReceiver, batch: &mut BatchBuilder, per_organization: usize) -> Vec<String> {
+        batch.fill(receiver, per_organization);
+        let organization_of = |command: &Command| command.by().unwrap().organization.clone().unwrap();
+        batch
             .commands
             .iter()
-            .map(|waiting| of(&waiting.command).to_string())
+            .map(|waiting| organization_of(&waiting.command).to_string())
             .collect()
     }
 
     #[test]
-    fn bytes_are_those_that_travel() {
+    fn encoded_bytes_matches_actual_encoding() {
         for sessions in [0, 1, 100, 2_048] {
             let command = Command::RecordHeartbeats(RecordHeartbeats {
                 sessions: (0..sessions).map(session).collect(),
@@ -229,55 +241,55 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_fills_the_queue_for_others() {
-        let (queue, _line) = queue(1_024 * LEAST, 1_024);
-        // As many agents as there are, through as many nodes as there are.
+    async fn one_organization_cannot_fill_the_queue() {
+        let (queue, _receiver) = queue(1_024 * MIN_CHARGE, 1_024);
+        // Using many identities does not increase an organization's share.
         let acme: Vec<_> = (0..40)
-            .flat_map(|agent| fill(&queue, &by("acme", agent), 1))
+            .flat_map(|agent| fill(&queue, &end_session("acme", agent), 1))
             .collect();
-        assert_eq!(acme.len(), 682, "two thirds of the room");
-        assert!(fill(&queue, &by("globex", 1), 1).len() > 100);
+        assert_eq!(acme.len(), 682, "an organization gets two thirds of the capacity");
+        assert!(fill(&queue, &end_session("globex", 1), 1).len() > 100);
         drop(acme);
     }
 
     #[tokio::test]
-    async fn a_queue_is_full_in_bytes_before_it_is_in_number() {
-        let (queue, mut line) = queue(1_024 * LEAST, 1_024);
-        let kept = fill(&queue, &by("acme", 1), 64 * LEAST);
-        assert_eq!(kept.len(), 8, "half of the room, for one alone");
-        assert!(line.comes().await);
-        let mut entry = BatchBuilder::new(1, 1);
-        entry.fill(&mut line, 1);
+    async fn large_commands_reach_the_byte_limit_first() {
+        let (queue, mut receiver) = queue(1_024 * MIN_CHARGE, 1_024);
+        let replies = fill(&queue, &end_session("acme", 1), 64 * MIN_CHARGE);
+        assert_eq!(replies.len(), 8, "a single identity gets half of the capacity");
+        assert!(receiver.receive().await);
+        let mut batch = BatchBuilder::new(1, 1);
+        batch.fill(&mut receiver, 1);
         assert_eq!(
-            entry.commands.len(),
+            batch.commands.len(),
             1,
-            "one command alone may be larger than an entry"
+            "a single command may exceed the size limit of a batch"
         );
-        drop(entry);
-        let again = fill(&queue, &by("acme", 1), 64 * LEAST);
-        assert_eq!(again.len(), 1, "room comes back with the command that had it");
+        drop(batch);
+        let refilled = fill(&queue, &end_session("acme", 1), 64 * MIN_CHARGE);
+        assert_eq!(refilled.len(), 1, "dropping a command releases its capacity");
     }
 
     #[tokio::test]
-    async fn an_entry_holds_so_much_of_each() {
-        let (queue, mut line) = queue(1_024 * LEAST, 1_024);
+    async fn batch_respects_organization_and_size_limits() {
+        let (queue, mut receiver) = queue(1_024 * MIN_CHARGE, 1_024);
         let waiting = [("acme", 5), ("globex", 1), ("initech", 3)].map(|(organization, count)| {
-            let command = by(organization, 1);
-            let put = |_| queue.put("node/1".to_owned(), command.clone(), 10);
-            (0..count).map(put).collect::<Vec<_>>()
+            let command = end_session(organization, 1);
+            let push = |_| queue.push("node/1".to_owned(), command.clone(), 10);
+            (0..count).map(push).collect::<Vec<_>>()
         });
-        let mut entry = BatchBuilder::new(6, 1_000);
-        let first = organizations(&mut line, &mut entry, 2);
+        let mut batch = BatchBuilder::new(6, 1_000);
+        let first = organizations(&mut receiver, &mut batch, 2);
         assert_eq!(first, ["acme", "globex", "initech", "acme", "initech"]);
-        let mut entry = BatchBuilder::new(6, 25);
-        let second = organizations(&mut line, &mut entry, 9);
-        assert_eq!(second, ["acme", "initech"], "no third fits in bytes");
+        let mut batch = BatchBuilder::new(6, 25);
+        let second = organizations(&mut receiver, &mut batch, 9);
+        assert_eq!(second, ["acme", "initech"], "a third command would exceed the size limit");
         drop(waiting);
-        let mut entry = BatchBuilder::new(6, 1_000);
+        let mut batch = BatchBuilder::new(6, 1_000);
         assert!(
-            organizations(&mut line, &mut entry, 9).is_empty(),
-            "nobody waits any longer"
+            organizations(&mut receiver, &mut batch, 9).is_empty(),
+            "abandoned commands are dropped"
         );
-        assert!(line.is_empty());
+        assert!(receiver.is_empty());
     }
 }

@@ -1,122 +1,124 @@
-//! Lines that are served in turn: who sends much waits behind itself, not others behind it.
+//! A round-robin queue. An owner with many items delays only its own items.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// One line for each owner; within a line, first come is first served.
+/// A set of FIFO queues, one per owner, that are served in rotation.
 #[derive(Debug)]
 pub(crate) struct RoundRobinQueue<K, T> {
-    lines: BTreeMap<K, Line<T>>,
-    /// Owners of lines in which something waits, the next one first.
-    turns: VecDeque<K>,
-    /// Counts what was called `aged`.
-    age: u64,
+    queues: BTreeMap<K, OwnerQueue<T>>,
+    /// The owners that have queued items, in the order in which they will be served.
+    rotation: VecDeque<K>,
+    /// The number of calls to `tick`.
+    ticks: u64,
 }
 
-/// A line stays a while after its last item was taken: whoever had one is likely to come again.
+/// One owner's queue. It is retained for a while after it becomes empty, because the owner is
+/// likely to return.
 #[derive(Debug)]
-struct Line<T> {
+struct OwnerQueue<T> {
     items: VecDeque<T>,
-    last: u64,
+    /// The tick of the latest push.
+    last_push: u64,
 }
 
-/// How often `aged` is called before an owner who does not come again is forgotten.
-const AGES: u64 = 256;
+/// The minimum number of ticks after which an idle owner is forgotten.
+const IDLE_TICKS: u64 = 256;
 
 impl<K: Ord + Clone, T> RoundRobinQueue<K, T> {
     pub const fn new() -> Self {
         Self {
-            lines: BTreeMap::new(),
-            turns: VecDeque::new(),
-            age: 0,
+            queues: BTreeMap::new(),
+            rotation: VecDeque::new(),
+            ticks: 0,
         }
     }
 
     pub fn push(&mut self, owner: K, item: T) {
-        let age = self.age;
-        let line = self.lines.entry(owner.clone()).or_insert_with(|| Line {
+        let ticks = self.ticks;
+        let queue = self.queues.entry(owner.clone()).or_insert_with(|| OwnerQueue {
             items: VecDeque::new(),
-            last: age,
+            last_push: ticks,
         });
-        line.last = age;
-        if line.items.is_empty() {
-            self.turns.push_back(owner);
+        queue.last_push = ticks;
+        if queue.items.is_empty() {
+            self.rotation.push_back(owner);
         }
-        line.items.push_back(item);
+        queue.items.push_back(item);
     }
 
     pub fn is_empty(&self) -> bool {
-        self.turns.is_empty()
+        self.rotation.is_empty()
     }
 
-    /// How many have something here.
-    pub fn waiting(&self) -> usize {
-        self.turns.len()
+    /// Returns the number of owners that have queued items.
+    pub fn active_owners(&self) -> usize {
+        self.rotation.len()
     }
 
-    /// Who has, or had lately.
+    /// Returns the owners that have queued items or had some recently.
     pub fn owners(&self) -> impl Iterator<Item = &K> {
-        self.lines.keys()
+        self.queues.keys()
     }
 
-    /// What `pop` takes next.
+    /// Returns the item that `pop` would remove.
     pub fn peek(&self) -> Option<&T> {
-        self.lines.get(self.turns.front()?)?.items.front()
+        self.queues.get(self.rotation.front()?)?.items.front()
     }
 
     pub fn pop(&mut self) -> Option<T> {
-        let owner = self.turns.pop_front()?;
-        let line = self.lines.get_mut(&owner)?;
-        let item = line.items.pop_front();
-        if !line.items.is_empty() {
-            self.turns.push_back(owner);
+        let owner = self.rotation.pop_front()?;
+        let queue = self.queues.get_mut(&owner)?;
+        let item = queue.items.pop_front();
+        if !queue.items.is_empty() {
+            self.rotation.push_back(owner);
         }
         item
     }
 
-    /// Forgets, in time, who does not come again.
-    pub fn aged(&mut self) {
-        self.age = self.age.saturating_add(1);
-        if self.age.is_multiple_of(AGES) {
-            let before = self.age.saturating_sub(AGES);
-            self.lines
-                .retain(|_, line| !line.items.is_empty() || line.last >= before);
+    /// Advances the logical clock and periodically forgets idle owners.
+    pub fn tick(&mut self) {
+        self.ticks = self.ticks.saturating_add(1);
+        if self.ticks.is_multiple_of(IDLE_TICKS) {
+            let cutoff = self.ticks.saturating_sub(IDLE_TICKS);
+            self.queues
+                .retain(|_, queue| !queue.items.is_empty() || queue.last_push >= cutoff);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{AGES, RoundRobinQueue};
+    use super::{IDLE_TICKS, RoundRobinQueue};
 
     #[test]
-    fn one_call_does_not_wait_behind_a_thousand_of_somebody_else() {
-        let mut fair = RoundRobinQueue::new();
+    fn backlog_of_one_owner_does_not_delay_another() {
+        let mut queue = RoundRobinQueue::new();
         for number in 0..1_000 {
-            fair.push("acme", number);
+            queue.push("acme", number);
         }
-        fair.push("globex", 1_000);
-        fair.push("globex", 1_001);
-        let first: Vec<_> = (0..5).filter_map(|_| fair.pop()).collect();
+        queue.push("globex", 1_000);
+        queue.push("globex", 1_001);
+        let first: Vec<_> = (0..5).filter_map(|_| queue.pop()).collect();
         assert_eq!(first, [0, 1_000, 1, 1_001, 2]);
-        let rest: Vec<_> = std::iter::from_fn(|| fair.pop()).collect();
+        let rest: Vec<_> = std::iter::from_fn(|| queue.pop()).collect();
         assert_eq!(rest, (3..1_000).collect::<Vec<_>>());
-        fair.push("acme", 7);
-        assert_eq!((fair.pop(), fair.pop()), (Some(7), None));
+        queue.push("acme", 7);
+        assert_eq!((queue.pop(), queue.pop()), (Some(7), None));
     }
 
     #[test]
-    fn who_does_not_come_again_is_forgotten() {
-        let mut fair = RoundRobinQueue::new();
-        fair.push("acme", 1);
-        fair.push("globex", 2);
+    fn idle_owner_is_forgotten() {
+        let mut queue = RoundRobinQueue::new();
+        queue.push("acme", 1);
+        queue.push("globex", 2);
         assert_eq!(
-            (fair.pop(), fair.waiting(), fair.owners().count()),
+            (queue.pop(), queue.active_owners(), queue.owners().count()),
             (Some(1), 1, 2)
         );
-        (0..2 * AGES).for_each(|_| fair.aged());
-        assert_eq!((fair.waiting(), fair.owners().count()), (1, 1), "one still waits");
-        assert_eq!(fair.pop(), Some(2));
-        (0..AGES).for_each(|_| fair.aged());
-        assert_eq!(fair.owners().count(), 0);
+        (0..2 * IDLE_TICKS).for_each(|_| queue.tick());
+        assert_eq!((queue.active_owners(), queue.owners().count()), (1, 1), "an owner with a queued item is retained");
+        assert_eq!(queue.pop(), Some(2));
+        (0..IDLE_TICKS).for_each(|_| queue.tick());
+        assert_eq!(queue.owners().count(), 0);
     }
 }

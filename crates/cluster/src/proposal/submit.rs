@@ -1,58 +1,74 @@
-//! From a command to its reply, wherever the leader is: into this node's queue where it leads, else one hop to the
-//! leader's, with the identity that this node verified and what is left of the caller's deadline. Calls take that hop
-//! together, in one stream: a request for each would cost both nodes more than the decision.
+//! Routes a command to the leader and returns its reply.
+//!
+//! On the leader, a command goes into the local queue. A follower forwards it to the leader,
+//! together with the principal that the follower has authenticated and the time that remains until
+//! the caller's deadline. A command is forwarded at most once per attempt: a node that receives a
+//! forwarded command and is not the leader rejects it.
 
-use std::collections::BTreeMap;
-use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use machine::{Command, Refusal, Reply};
 use prost::bytes::Bytes;
 use store::{Bug, Member};
-use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Response, Status as Refused, Streaming};
+use tonic::Response;
 use wire::proto::haltgate::peer::v1 as peer;
+use wire::proto::haltgate::peer::v1::forward_response::Outcome;
 
 use crate::error::{ProposeError, Unavailable};
-use crate::health::disk_space::WriteClass;
-use crate::node::{Leading, Node};
-use crate::proposal::batcher::Priority;
-use crate::proposal::forward_queue::{Call, TOGETHER_MAX};
+use crate::health::disk_space::{DiskAdmission, WriteClass};
+use crate::health::state::NodeHealth;
+use crate::proposal::batcher::{Priority, Queues};
+use crate::proposal::forward_queue::{ForwardQueue, millis_until};
 use crate::proposal::queue::encoded_bytes;
 use crate::proposal::trace;
-use crate::raft::Leader;
+use crate::replica::Replica;
+use crate::replica::leadership::{Leader, Leading};
 use crate::status::Status;
-use crate::transport::connection::{PeerConnection, TrafficClass};
+use crate::transport::connection::TrafficClass;
+use crate::transport::peers::Peers;
 
-/// How long a leader may take to open a stream for calls.
-const OPEN: Duration = Duration::from_millis(500);
-/// The pause before it is asked for one again: it may be of a release that has none.
-const AGAIN: Duration = Duration::from_millis(500);
-/// How often it is looked whether this node shows another certificate by now.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// How long to wait before asking for the leader again, when nothing tells of a change.
-const RETRY: Duration = Duration::from_millis(20);
+/// The pause before a failed attempt is retried, unless the status changes first.
+const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-impl Node {
-    /// Has a command decided and recorded, wherever the leader is, and gives its reply.
-    ///
-    /// A command whose answer was lost on the way is sent again where that is harmless: the retry table knows it.
-    ///
-    /// # Errors
-    /// No reply within `within`: the command may or may not have been carried out.
-    pub async fn propose(
-        &self,
-        command: Command,
-        urgency: Priority,
-        within: Duration,
-    ) -> Result<Reply, Unavailable> {
-        let deadline = Instant::now() + within;
-        self.in_service()?;
-        // An order that members of the release before cannot read would end them.
-        let version = match self.progress().version {
-            0 => self.queues().first_version(),
+/// The entry point of the write path.
+pub(crate) struct Submitter {
+    replica: Arc<Replica>,
+    peers: Peers,
+    health: Arc<NodeHealth>,
+    disk: Arc<DiskAdmission>,
+    /// The commands that are waiting for a log entry while this node is the leader.
+    pub queues: Queues,
+    /// The calls that are waiting to be forwarded while another node is the leader.
+    pub forward_queue: ForwardQueue,
+}
+
+impl Submitter {
+    pub fn new(
+        replica: &Arc<Replica>,
+        peers: &Peers,
+        health: &Arc<NodeHealth>,
+        disk: &Arc<DiskAdmission>,
+        queues: Queues,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            replica: replica.clone(),
+            peers: peers.clone(),
+            health: health.clone(),
+            disk: disk.clone(),
+            queues,
+            forward_queue: ForwardQueue::default(),
+        })
+    }
+
+    /// Implements [`Node::propose`](crate::Node::propose).
+    pub async fn propose(&self, command: Command, priority: Priority, timeout: Duration) -> Result<Reply, Unavailable> {
+        let deadline = Instant::now() + timeout;
+        self.health.check_in_service()?;
+        // A member that runs an older binary would stop on a command that it cannot decode.
+        let version = match self.replica.progress().version {
+            0 => self.queues.initial_version(),
             active => active,
         };
         let command = match machine::version::suited(command, version) {
@@ -60,36 +76,36 @@ impl Node {
             Err(refusal) => return Ok(Reply::Refused(refusal)),
         };
         let encoded = Bytes::from(machine::row::bytes(&command));
-        self.queues().fits(encoded.len())?;
-        self.has_room_for(WriteClass::of(&command, urgency))?;
-        let mut changed = self.changed();
+        self.queues.check_size(encoded.len())?;
+        self.check_disk_space(&command, priority)?;
+        let mut updates = self.replica.watch_status();
         loop {
-            let lost = match self.try_once(&command, &encoded, urgency, deadline).await {
+            let error = match self.try_once(&command, &encoded, priority, deadline).await {
                 Ok(reply) => return Ok(reply),
-                Err(lost) => lost,
+                Err(error) => error,
             };
-            let unavailable = match lost {
-                ProposeError::NotLeader if self.is_leaderless() => return Err(Unavailable::NoLeader),
+            let retryable = match error {
+                ProposeError::NotLeader if self.replica.leadership.is_leaderless() => return Err(Unavailable::NoLeader),
                 ProposeError::NotLeader => Unavailable::NoLeader,
-                ProposeError::Moved if may_be_repeated(&command) => Unavailable::Lost,
-                ProposeError::Moved => return Err(Unavailable::Lost),
+                ProposeError::LeaderChanged if is_idempotent(&command) => Unavailable::LeaderChanged,
+                ProposeError::LeaderChanged => return Err(Unavailable::LeaderChanged),
                 ProposeError::Unavailable(Unavailable::NoClock) => Unavailable::NoClock,
-                // It was never queued.
-                ProposeError::Unavailable(Unavailable::Overloaded) if urgency == Priority::Patient => {
+                // The command was never queued, so a retry is safe.
+                ProposeError::Unavailable(Unavailable::Overloaded) if priority == Priority::RetryIfFull => {
                     Unavailable::Overloaded
                 }
                 ProposeError::Unavailable(unavailable) => return Err(unavailable),
             };
-            if let Some(why) = self.ended() {
-                return Err(Unavailable::Stopped(why));
+            if let Some(reason) = self.replica.stop_reason() {
+                return Err(Unavailable::Stopped(reason));
             }
-            let again = (Instant::now() + RETRY).min(deadline);
+            let retry_at = (Instant::now() + PROPOSE_RETRY_INTERVAL).min(deadline);
             tokio::select! {
-                _ = changed.changed() => {}
-                () = tokio::time::sleep_until(again) => {}
+                _ = updates.changed() => {}
+                () = tokio::time::sleep_until(retry_at) => {}
             }
             if Instant::now() >= deadline {
-                return Err(unavailable);
+                return Err(retryable);
             }
         }
     }
@@ -98,297 +114,193 @@ impl Node {
         &self,
         command: &Command,
         encoded: &Bytes,
-        urgency: Priority,
+        priority: Priority,
         deadline: Instant,
     ) -> Result<Reply, ProposeError> {
-        match self.leader() {
-            Leader::Here => {
-                let own = self.member().name.clone();
-                let replying = self.propose_for(own, command.clone(), encoded.len(), urgency);
-                tokio::time::timeout_at(deadline, trace::step("propose", replying))
+        match self.replica.leadership.leader() {
+            Leader::Local => {
+                let node = self.replica.member().name.clone();
+                let reply = self.enqueue(node, command.clone(), encoded.len(), priority);
+                tokio::time::timeout_at(deadline, trace::in_span("propose", reply))
                     .await
-                    .unwrap_or(Err(ProposeError::Unavailable(Unavailable::Deadline)))
+                    .unwrap_or(Err(Unavailable::Deadline.into()))
             }
-            Leader::HereAlone => Err(ProposeError::Unavailable(Unavailable::NoQuorum)),
-            Leader::There(raft_id, member) => {
-                let forwarding = self.forward(raft_id, &member, encoded, urgency, deadline);
-                trace::step("forward", forwarding).await
+            Leader::Isolated => Err(Unavailable::NoQuorum.into()),
+            Leader::Remote(raft_id, member) => {
+                let reply = self.forward(raft_id, &member, encoded, priority, deadline);
+                trace::in_span("forward", reply).await
             }
             Leader::Unknown => Err(ProposeError::NotLeader),
         }
     }
 
-    /// As `propose_for`, of this node's own chores.
-    pub(crate) async fn propose_here(
-        &self,
-        command: Command,
-        urgency: Priority,
-    ) -> Result<Reply, ProposeError> {
-        let (own, bytes) = (self.member().name.clone(), encoded_bytes(&command));
-        self.propose_for(own, command, bytes, urgency).await
+    /// Proposes a command for one of the leader's background tasks. The command is urgent, and it
+    /// is neither forwarded nor retried.
+    pub async fn propose_as_leader(&self, command: Command) -> Result<Reply, ProposeError> {
+        let (node, bytes) = (self.replica.member().name.clone(), encoded_bytes(&command));
+        self.enqueue(node, command, bytes, Priority::Urgent).await
     }
 
-    /// Waits for a place in this node's own log; only the leader has one. Once the leader knows that it reaches no
-    /// quorum, nothing waits there any longer. The node named here vouches for whoever the command says it is from; the
-    /// command has so many bytes as it travels.
-    pub(crate) async fn propose_for(
+    /// Proposes a command that another node has forwarded. `node` must be the name in that node's
+    /// certificate, not a name from its message.
+    pub async fn propose_forwarded(
         &self,
-        authenticated_by_node: String,
+        node: String,
+        encoded: &[u8],
+        priority: Priority,
+        deadline_ms: u32,
+    ) -> Result<peer::ForwardResponse, minicbor::decode::Error> {
+        let command = minicbor::decode(encoded)?;
+        let result = match check_forwardable(&command, &node, self.replica.progress().version) {
+            Err(refusal) => Ok(Reply::Refused(refusal)),
+            Ok(()) => {
+                let timeout = Duration::from_millis(u64::from(deadline_ms));
+                let reply = self.enqueue(node, command, encoded.len(), priority);
+                let result = tokio::time::timeout(timeout, reply).await;
+                result.unwrap_or(Err(Unavailable::Deadline.into()))
+            }
+        };
+        let outcome = Some(match result {
+            Ok(reply) => Outcome::Reply(machine::row::bytes(&reply).into()),
+            Err(error) => Outcome::Unavailable(error.to_wire().into()),
+        });
+        Ok(peer::ForwardResponse { outcome })
+    }
+
+    /// Queues a command on this node, which must be the leader, and waits for the reply. The wait
+    /// ends early if this node loses its leadership or its quorum.
+    ///
+    /// `authenticated_by` is the node that authenticated the command's principal, and `bytes` is
+    /// the encoded size of the command.
+    async fn enqueue(
+        &self,
+        authenticated_by: String,
         command: Command,
         bytes: usize,
-        urgency: Priority,
+        priority: Priority,
     ) -> Result<Reply, ProposeError> {
-        // What this node holds decides: where that is not what the others hold, it decides nothing for anybody.
-        self.in_service().map_err(|_| ProposeError::NotLeader)?;
-        match self.leader() {
-            Leader::Here => self.now_leading(Leading::Yes),
-            Leader::HereAlone => return Err(ProposeError::Unavailable(Unavailable::NoQuorum)),
-            Leader::There(..) | Leader::Unknown => return Err(ProposeError::NotLeader),
+        // The reply is computed from this node's state, so a node with suspect data must not act as
+        // the leader, even for forwarded commands.
+        self.health.check_in_service().map_err(|_| ProposeError::NotLeader)?;
+        let leadership = &self.replica.leadership;
+        match leadership.leader() {
+            Leader::Local => leadership.publish(Leading::Yes),
+            Leader::Isolated => return Err(Unavailable::NoQuorum.into()),
+            Leader::Remote(..) | Leader::Unknown => return Err(ProposeError::NotLeader),
         }
-        let has_room = self.has_room_for(WriteClass::of(&command, urgency));
-        has_room.map_err(ProposeError::Unavailable)?;
-        let reply = self.queues().put(authenticated_by_node, command, bytes, urgency)?;
+        self.check_disk_space(&command, priority)?;
+        let reply = self.queues.push(authenticated_by, command, bytes, priority)?;
         tokio::select! {
             reply = reply => reply,
-            leading = self.stops_leading() => Err(match leading {
-                Leading::Alone => ProposeError::Unavailable(Unavailable::NoQuorum),
-                Leading::Yes | Leading::No => ProposeError::Moved,
+            leading = leadership.lost() => Err(match leading {
+                Leading::Isolated => Unavailable::NoQuorum.into(),
+                Leading::Yes | Leading::No => ProposeError::LeaderChanged,
             }),
         }
     }
 
-    /// As a request of its own.
-    async fn ask_alone(
-        &self,
-        raft_id: u64,
-        leader: &Member,
-        lane: TrafficClass,
-        command: Bytes,
-        deadline: Instant,
-    ) -> Option<peer::ForwardResponse> {
-        let request = peer::ForwardRequest {
-            sender: Some(self.whoami().sender(raft_id)),
-            command,
-            deadline_ms: left(deadline),
-            urgent: lane == TrafficClass::Urgent,
-            traceparent: trace::traceparent(),
+    fn check_disk_space(&self, command: &Command, priority: Priority) -> Result<(), Unavailable> {
+        let class = match command {
+            Command::Due | Command::Seal(_) | Command::RecordHeartbeats(_) => WriteClass::Maintenance,
+            _ if priority == Priority::Urgent => WriteClass::Admin,
+            _ => WriteClass::Call,
         };
-        let answer = self.peers().client(leader, lane).forward(request).await;
-        answer.ok().map(Response::into_inner)
+        self.disk.check(class).map_err(Unavailable::storage)
     }
 
+    /// Forwards a command to the leader. Calls use the shared stream if possible, and urgent
+    /// commands always use a separate request.
     async fn forward(
         &self,
         raft_id: u64,
         leader: &Member,
         command: &Bytes,
-        urgency: Priority,
+        priority: Priority,
         deadline: Instant,
     ) -> Result<Reply, ProposeError> {
-        let lane = match urgency {
-            Priority::Call | Priority::Patient => TrafficClass::Calls,
-            Priority::Urgent => TrafficClass::Urgent,
-        };
-        let together = match urgency {
-            Priority::Call | Priority::Patient => {
-                self.relay().send(raft_id, command, deadline).transpose()?
+        let (class, streamed) = match priority {
+            Priority::Call | Priority::RetryIfFull => {
+                let streamed = self.forward_queue.send(raft_id, command, deadline).transpose()?;
+                (TrafficClass::Calls, streamed)
             }
-            Priority::Urgent => None,
+            Priority::Urgent => (TrafficClass::Urgent, None),
         };
-        let goes_alone = together.is_none();
-        let answering = async {
-            match together {
-                Some(answering) => answering.await,
-                None => Box::pin(self.ask_alone(raft_id, leader, lane, command.clone(), deadline)).await,
+        let is_streamed = streamed.is_some();
+        let response = async {
+            match streamed {
+                Some(response) => response.await,
+                None => Box::pin(self.forward_unary(raft_id, leader, class, command.clone(), deadline)).await,
             }
         };
-        let no_answer = || match goes_alone {
-            true => self.peers().no_answer(leader, lane),
-            false => self.relay().no_answer(),
+        let drop_if_unresponsive = || match is_streamed {
+            true => self.forward_queue.close_if_unresponsive(),
+            false => self.peers.pool.drop_if_unresponsive(leader, class),
         };
-        let mut changed = self.changed();
-        let leads = |status: &Status| status.leader.as_ref().is_some_and(|(id, _)| *id == raft_id);
-        let asking = async {
+        let mut updates = self.replica.watch_status();
+        let is_leader = |status: &Status| status.leader.as_ref().is_some_and(|(id, _)| *id == raft_id);
+        let waiting = async {
             tokio::select! {
-                answer = answering => answer,
-                // A leader that died without closing its connections answers nothing; its successor is there long
-                // before an order's deadline.
-                _ = changed.wait_for(|status| !leads(status)) => {
-                    no_answer();
+                response = response => response,
+                // A leader that fails without closing its connections never responds, and a new
+                // leader is elected long before an admin command's deadline.
+                _ = updates.wait_for(|status| !is_leader(status)) => {
+                    drop_if_unresponsive();
                     None
                 }
             }
         };
-        let answer = match tokio::time::timeout_at(deadline, asking).await {
-            Ok(Some(answer)) => answer,
-            // Refused, or the connection broke: before or after the leader took it, nobody can say.
+        let leadership = &self.replica.leadership;
+        let response = match tokio::time::timeout_at(deadline, waiting).await {
+            Ok(Some(response)) => response,
+            // The request failed or the leader changed. The leader may already have accepted the
+            // command.
             Ok(None) => {
-                self.leader_lost();
-                return Err(ProposeError::Moved);
+                leadership.mark_unreachable();
+                return Err(ProposeError::LeaderChanged);
             }
             Err(_elapsed) => {
-                if no_answer() {
-                    self.leader_lost();
+                if drop_if_unresponsive() {
+                    leadership.mark_unreachable();
                 }
-                return Err(ProposeError::Unavailable(Unavailable::Deadline));
+                return Err(Unavailable::Deadline.into());
             }
         };
-        self.leader_found();
-        match answer.outcome {
-            Some(peer::forward_response::Outcome::Reply(reply)) => {
-                minicbor::decode(&reply).map_err(|error| {
-                    ProposeError::Unavailable(Unavailable::Storage(format!(
-                        "the leader's reply is unreadable: {error}"
-                    )))
-                })
-            }
-            Some(peer::forward_response::Outcome::Unavailable(word)) => Err(ProposeError::from_wire(word)),
-            Some(peer::forward_response::Outcome::Error(_)) | None => Err(ProposeError::Moved),
-        }
-    }
-}
-
-/// Keeps a stream open to whoever leads elsewhere.
-pub(crate) async fn carry_calls(node: Node) {
-    let mut changed = node.changed();
-    while node.is_running() {
-        let leader = changed.borrow_and_update().leader.clone();
-        if let Some((raft_id, member)) = leader.as_ref().filter(|(id, _)| *id != node.raft_id()) {
-            let is_replaced = changed.wait_for(|now| now.leader != leader);
-            let Some(stream) = CallStream::open(&node, *raft_id, member).await else {
-                let _or_again = tokio::time::timeout(AGAIN, is_replaced).await;
-                continue;
-            };
-            stream.carry(&node, is_replaced).await;
-        } else if changed.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-/// A stream to the leader, and who waits for its answers.
-struct CallStream {
-    leader: u64,
-    line: PeerConnection,
-    messages: mpsc::Sender<peer::ForwardCallsRequest>,
-    answers: Streaming<peer::ForwardCallsResponse>,
-    sent: BTreeMap<u64, Call>,
-    number: u64,
-}
-
-impl CallStream {
-    /// The leader answers before the first call is sent: none is lost at one that does not know this way.
-    async fn open(node: &Node, leader: u64, member: &Member) -> Option<Self> {
-        let line = node.peers().line(member, TrafficClass::Calls);
-        let (messages, outgoing) = mpsc::channel(1);
-        let mut client = line.client();
-        let opening = client.forward_calls(ReceiverStream::new(outgoing));
-        let opened = tokio::time::timeout(OPEN, opening).await.ok()?.ok()?;
-        Some(Self {
-            leader,
-            line,
-            messages,
-            answers: opened.into_inner(),
-            sent: BTreeMap::new(),
-            number: 0,
-        })
-    }
-
-    /// Carries calls to the leader and its answers back, until it is replaced, the stream ends, or another connection
-    /// shall take its place. Then what was sent is still waited for.
-    async fn carry(mut self, node: &Node, is_replaced: impl Future) {
-        let generation = node.peers().generation();
-        let mut taken = node.relay().open(self.leader, self.line.clone());
-        let (messages, mut waiting) = (self.messages.clone(), Vec::new());
-        let mut is_replaced = pin!(is_replaced);
-        while node.peers().generation() == generation {
-            tokio::select! {
-                // While there is no room for a message, more calls come together.
-                Ok(room) = messages.reserve(), if !waiting.is_empty() => {
-                    let calls = number(&mut self.sent, &mut self.number, &mut waiting);
-                    self.line.asks();
-                    room.send(peer::ForwardCallsRequest { sender: Some(node.whoami().sender(self.leader)), calls });
-                }
-                _ = taken.calls.recv_many(&mut waiting, TOGETHER_MAX), if waiting.is_empty() => {}
-                answered = self.answers.message() => if !self.hear(answered) { break },
-                _ = &mut taken.closed => break,
-                _ = &mut is_replaced => break,
-                () = tokio::time::sleep(LOOK_AGAIN) => {}
-            }
-        }
-        node.relay().close();
-        taken.calls.close();
-        while let Ok(call) = taken.calls.try_recv() {
-            waiting.push(call);
-        }
-        // These may be sent again, whatever they are.
-        for call in waiting {
-            let outcome =
-                peer::forward_response::Outcome::Unavailable(ProposeError::NotLeader.to_wire().into());
-            let _given_up = call.answer.send(peer::ForwardResponse {
-                outcome: Some(outcome),
-            });
-        }
-        if let Some(last) = self.sent.values().map(|call| call.deadline).max() {
-            tokio::spawn(tokio::time::timeout_at(last, self.finish()));
+        leadership.mark_reachable();
+        match response.outcome {
+            Some(Outcome::Reply(reply)) => minicbor::decode(&reply)
+                .map_err(|error| Unavailable::Storage(format!("failed to decode the leader's reply: {error}")).into()),
+            Some(Outcome::Unavailable(code)) => Err(ProposeError::from_wire(code)),
+            Some(Outcome::Error(_)) | None => Err(ProposeError::LeaderChanged),
         }
     }
 
-    async fn finish(mut self) {
-        while !self.sent.is_empty() {
-            let answered = self.answers.message().await;
-            if !self.hear(answered) {
-                return;
-            }
-        }
-    }
-
-    /// Gives answers to who waits for them; false once there are no more.
-    fn hear(&mut self, answered: Result<Option<peer::ForwardCallsResponse>, Refused>) -> bool {
-        let Ok(Some(answered)) = answered else {
-            return false;
+    /// Forwards one command in a separate request. Returns `None` if the request fails.
+    async fn forward_unary(
+        &self,
+        raft_id: u64,
+        leader: &Member,
+        class: TrafficClass,
+        command: Bytes,
+        deadline: Instant,
+    ) -> Option<peer::ForwardResponse> {
+        let request = peer::ForwardRequest {
+            sender: self.peers.sender(raft_id),
+            command,
+            deadline_ms: millis_until(deadline),
+            urgent: class == TrafficClass::Urgent,
+            traceparent: trace::traceparent(),
         };
-        self.line.hears();
-        for answer in answered.answers {
-            if let (Some(call), Some(response)) = (self.sent.remove(&answer.number), answer.response) {
-                let _given_up = call.answer.send(response);
-            }
-        }
-        true
+        let response = self.peers.client(leader, class).forward(request).await;
+        response.ok().map(Response::into_inner)
     }
 }
 
-/// Numbers the calls whose callers still wait.
-fn number(
-    sent: &mut BTreeMap<u64, Call>,
-    last: &mut u64,
-    waiting: &mut Vec<Call>,
-) -> Vec<peer::ForwardedCall> {
-    let wanted = waiting.drain(..).filter(|call| !call.answer.is_closed());
-    let numbered = wanted.map(|mut call| {
-        *last = last.wrapping_add(1);
-        let forwarded = peer::ForwardedCall {
-            number: *last,
-            command: std::mem::take(&mut call.command),
-            deadline_ms: left(call.deadline),
-            traceparent: std::mem::take(&mut call.traceparent),
-        };
-        sent.insert(*last, call);
-        forwarded
-    });
-    numbered.collect()
-}
-
-/// Milliseconds.
-fn left(deadline: Instant) -> u32 {
-    let left = deadline.saturating_duration_since(Instant::now());
-    u32::try_from(left.as_millis()).unwrap_or(u32::MAX)
-}
-
-/// Whether a command may be carried out a second time after its answer was lost. A plain call may not: its own first
-/// run has spent the nonce, and the second would be told that it is a repetition, beside a hold that nobody settles. Nor
-/// may a plain registration: a second session would be open that nobody knows of.
-fn may_be_repeated(command: &Command) -> bool {
+/// Returns whether a command can safely be sent again after its reply was lost.
+///
+/// A call without a request ID cannot. Its first attempt has used the nonce, so the second would be
+/// denied as a duplicate and the first attempt's hold would never be settled. A registration
+/// without a request ID or session key cannot either, because it would leave an orphaned session.
+fn is_idempotent(command: &Command) -> bool {
     match command {
         Command::PreExec(call) => call.request.is_some() || Bug::DecidedTwice.is_planted(),
         Command::Register(register) => register.request.is_some() || register.session_key.is_some(),
@@ -396,18 +308,21 @@ fn may_be_repeated(command: &Command) -> bool {
     }
 }
 
-/// Refuses what no honest node sends to a leader that has applied this version of the rules, or none yet.
-pub(crate) fn may_be_forwarded(command: &Command, from: &str, active: u32) -> Result<(), Refusal> {
-    let why = match command {
-        // The ring holds so many keys for good: each node fills its own part.
+/// Rejects commands that a correct node never forwards. `active` is the active state machine
+/// version, or 0 before the cluster is initialized.
+fn check_forwardable(command: &Command, from: &str, active: u32) -> Result<(), Refusal> {
+    let reason = match command {
+        // The key ring has a fixed capacity and never forgets a key, so a node may only use its own
+        // share.
         Command::RegisterKey(key) if key.node != from => {
-            format!("node {from} registers no key of node {}", key.node)
+            format!("node {from} may not register a key for node {}", key.node)
         }
-        // The first ones are judged by nothing but themselves: the leader has to have seen the certificate.
-        Command::SetAuthorities(_) => "the authorities are set at the leader".to_owned(),
-        // Members of the release before could not read it.
+        // The first set of CAs cannot be verified against an earlier one, so the leader itself must
+        // have seen the client's certificate.
+        Command::SetAuthorities(_) => "the command-signing CAs can only be set on the leader".to_owned(),
+        // A member that runs an older binary could not decode a newer command.
         _ if active > 0 => return machine::version::is_known(command, active),
         _ => return Ok(()),
     };
-    Err(Refusal::Invalid(why))
+    Err(Refusal::Invalid(reason))
 }

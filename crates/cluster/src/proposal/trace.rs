@@ -1,5 +1,7 @@
-//! Steps of a call as spans of its trace, on each node that it passes. Where nobody traces a call they cost nothing: the node's edge
-//! begins traces, and says where they go.
+//! OpenTelemetry spans for the steps of a proposal, on each node that it passes through.
+//!
+//! The API layer starts traces and configures their export. This module only adds child spans to a
+//! sampled trace, so it costs almost nothing for untraced calls.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
@@ -7,39 +9,42 @@ use std::time::{Duration, SystemTime};
 use opentelemetry::trace::{FutureExt as _, Span as _, TraceContextExt as _, Tracer as _};
 use opentelemetry::{Context, global};
 
-/// W3C's name of the header that says which trace a call is in, and where there.
+/// The W3C Trace Context header that identifies the trace and the parent span.
 const TRACEPARENT: &str = "traceparent";
 
 fn is_traced() -> bool {
     Context::map_current(|current| current.span().span_context().is_sampled())
 }
 
-/// The span that work is done for; none where nobody traces it.
+/// Returns the current context, or `None` if the call is not traced.
 pub(crate) fn current() -> Option<Context> {
     is_traced().then(Context::current)
 }
 
-fn below(parent: &Context, name: &'static str) -> Context {
+fn child_span(parent: &Context, name: &'static str) -> Context {
     parent.with_span(global::tracer("haltgate").start_with_context(name, parent))
 }
 
-/// Runs a step in a span below the current one.
-pub(crate) async fn step<T>(name: &'static str, step: impl Future<Output = T>) -> T {
+/// Runs a future in a child span of the current span.
+pub(crate) async fn in_span<T>(name: &'static str, future: impl Future<Output = T>) -> T {
     match current() {
-        Some(parent) => step.with_context(below(&parent, name)).await,
-        None => step.await,
+        Some(parent) => future.with_context(child_span(&parent, name)).await,
+        None => future.await,
     }
 }
 
-/// One log entry in the traces of its commands: `commit` from its proposal to its answers, and at the end of that `apply`.
+/// The spans of one log entry, in the trace of each of its commands. The `commit` span lasts from
+/// the proposal to the reply, and the `apply` span covers its final part.
 #[derive(Default)]
 pub(crate) struct EntrySpans(Vec<Context>);
 
 impl EntrySpans {
+    /// Starts a `commit` span for a command, if the command is traced.
     pub fn begin(&mut self, command: Option<Context>) {
-        self.0.extend(command.map(|parent| below(&parent, "commit")));
+        self.0.extend(command.map(|parent| child_span(&parent, "commit")));
     }
 
+    /// Adds the `apply` spans and ends all spans.
     pub fn end(self, applied_in: Duration) {
         for commit in self.0 {
             let tracer = global::tracer("haltgate");
@@ -51,7 +56,8 @@ impl EntrySpans {
     }
 }
 
-/// Where the current span is, for another node; empty where there is none.
+/// Returns the `traceparent` value to send to another node, or an empty string if the call is not
+/// traced.
 pub(crate) fn traceparent() -> String {
     let mut headers = HashMap::new();
     if is_traced() {
@@ -60,16 +66,16 @@ pub(crate) fn traceparent() -> String {
     headers.remove(TRACEPARENT).unwrap_or_default()
 }
 
-/// Runs a step of a call that another node passed on.
-pub(crate) async fn continued<T>(
+/// Runs a future in a child span of the remote span that `traceparent` identifies.
+pub(crate) async fn in_remote_span<T>(
     traceparent: String,
     name: &'static str,
-    passed_on: impl Future<Output = T>,
+    future: impl Future<Output = T>,
 ) -> T {
     if traceparent.is_empty() {
-        return passed_on.await;
+        return future.await;
     }
     let headers = HashMap::from([(TRACEPARENT.to_owned(), traceparent)]);
-    let there = global::get_text_map_propagator(|w3c| w3c.extract(&headers));
-    step(name, passed_on).with_context(there).await
+    let parent = global::get_text_map_propagator(|w3c| w3c.extract(&headers));
+    in_span(name, future).with_context(parent).await
 }

@@ -1,155 +1,173 @@
-//! The audit chain behind the state. What is sealed moves to this node's archive, so that a snapshot has the newest entries alone;
-//! what a node that joined lacks it fetches from the others, newest first, and serves meanwhile.
+//! Moves sealed audit entries into the local archive and backfills entries that are missing.
+//!
+//! Archiving keeps snapshots small, because a snapshot contains only the most recent entries. A
+//! node that was initialized from a snapshot therefore lacks the older entries. It fetches them
+//! from its peers in the background, newest first, and serves requests in the meantime.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use audit::Entry;
 use audit::seal::Seal;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use machine::version::ARCHIVED_SINCE;
-use store::{Gap, Member, StoreError};
+use store::{Archive, Gap, StoreError};
 use tonic::{Status, Streaming};
 use wire::proto::haltgate::peer::v1 as peer;
 
-use crate::node::Node;
+use crate::replica::Replica;
+use crate::status::MemberStatus;
 use crate::transport::connection::TrafficClass;
+use crate::transport::peers::Peers;
 
-/// How often a node looks what can be archived, and whether it lacks something.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long a node may take to send one sealed range.
-const NEXT: Duration = Duration::from_secs(30);
-/// Bytes of entries in one message, and one entry more.
-const PART_BYTES: usize = 512 << 10;
-/// Bytes of entries under one seal: more than 4,096 have of which each holds the largest guard.
-const RANGE_BYTES_MAX: usize = 4_096 * 2 * machine::row::guard::GUARD_BYTES_MAX;
+/// How often the archiver checks for entries to archive or to fetch.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a peer may take to send one sealed range.
+const RANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A message is full once its entries have this many bytes, so it can exceed this by one entry.
+const MESSAGE_BYTES: usize = 512 << 10;
+/// The size limit of a sealed range. It is enough for 4,096 entries that each contain a guard of
+/// the maximum size.
+const MAX_RANGE_BYTES: usize = 4_096 * 2 * machine::row::guard::GUARD_BYTES_MAX;
 
-impl Node {
-    /// How many audit entries this node has still to fetch from others.
-    pub fn missing_entries(&self) -> u64 {
-        self.archive().lacks()
+/// Maintains this node's audit archive and serves it to peers.
+pub(crate) struct AuditArchiver {
+    replica: Arc<Replica>,
+    peers: Peers,
+    archive: Archive,
+}
+
+impl AuditArchiver {
+    pub fn new(replica: &Arc<Replica>, peers: &Peers, archive: Archive) -> Arc<Self> {
+        Arc::new(Self {
+            replica: replica.clone(),
+            peers: peers.clone(),
+            archive,
+        })
     }
 
-    /// Fetches what is missing; as much of it as the other node has.
-    async fn fetch(&self, raft_id: u64, member: &Member, gap: Gap) -> Result<(), Status> {
-        let request = peer::ReadArchiveRequest {
-            sender: Some(self.whoami().sender(raft_id)),
-            from: gap.from,
-            to: gap.to,
-        };
-        let late = |_elapsed| Status::deadline_exceeded("no answer in time");
-        let mut client = self.peers().client(member, TrafficClass::Snapshots);
-        let asking = tokio::time::timeout(NEXT, client.read_archive(request));
-        let mut parts = asking.await.map_err(late)??.into_inner();
-        while let Some((seal, entries)) = tokio::time::timeout(NEXT, next(&mut parts))
-            .await
-            .map_err(late)??
-        {
-            self.archive().fill(seal, entries).await.map_err(malformed)?;
-            // What happens meanwhile does not wait for what happened long ago.
-            self.archive().settle().await.map_err(malformed)?;
+    /// Returns the number of entries that this node has yet to fetch.
+    pub fn missing_entries(&self) -> u64 {
+        self.archive.lacks()
+    }
+
+    /// Archives and backfills entries until the node stops. A repeated error is logged only once.
+    pub async fn run(self: Arc<Self>) {
+        let mut last_error = String::new();
+        while self.replica.is_running() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.replica.progress().version < ARCHIVED_SINCE {
+                continue;
+            }
+            if let Err(error) = self.archive_and_backfill().await
+                && error.to_string() != last_error
+            {
+                tracing::warn!(%error, "failed to archive audit entries; retrying");
+                last_error = error.to_string();
+            }
+        }
+    }
+
+    async fn archive_and_backfill(&self) -> Result<(), StoreError> {
+        self.archive.settle().await?;
+        for other in self.replica.other_members() {
+            let Some(gap) = self.archive.missing()? else {
+                break;
+            };
+            if let Err(error) = self.fetch(&other, gap).await {
+                tracing::debug!(%error, node = other.member.name, "failed to fetch audit entries from a peer");
+            }
         }
         Ok(())
     }
-}
 
-/// Reads one sealed range.
-async fn next(
-    parts: &mut Streaming<peer::ReadArchiveResponse>,
-) -> Result<Option<(Seal, Vec<Entry>)>, Status> {
-    let (mut entries, mut bytes) = (Vec::new(), 0_usize);
-    while let Some(part) = parts.message().await? {
-        for entry in &part.entries {
-            bytes = bytes.saturating_add(entry.len());
-            entries.push(minicbor::decode::<Entry>(entry).map_err(malformed)?);
-        }
-        if bytes > RANGE_BYTES_MAX {
-            return Err(malformed("more than a seal covers"));
-        }
-        if !part.seal.is_empty() {
-            return Ok(Some((minicbor::decode(&part.seal).map_err(malformed)?, entries)));
-        }
-    }
-    Ok(None)
-}
-
-/// Moves entries to the archive, and fills its gaps.
-pub(crate) async fn keep(node: Node) {
-    let mut complained = String::new();
-    while node.is_running() {
-        tokio::time::sleep(LOOK_EVERY).await;
-        // A node of the release before would take a snapshot's entries for all there are.
-        if node.progress().version < ARCHIVED_SINCE {
-            continue;
-        }
-        if let Err(error) = work(&node).await {
-            let why = error.to_string();
-            if why != complained {
-                tracing::warn!(%error, "audit entries wait for the archive");
-                complained = why;
-            }
-        }
-    }
-}
-
-async fn work(node: &Node) -> Result<(), StoreError> {
-    node.archive().settle().await?;
-    for (raft_id, member) in node.other_members() {
-        let Some(gap) = node.archive().missing()? else {
-            break;
+    /// Fetches as much of a gap as the peer has.
+    async fn fetch(&self, other: &MemberStatus, gap: Gap) -> Result<(), Status> {
+        let request = peer::ReadArchiveRequest {
+            sender: self.peers.sender(other.raft_id),
+            from: gap.from,
+            to: gap.to,
         };
-        if let Err(error) = node.fetch(raft_id, &member, gap).await {
-            tracing::debug!(%error, node = member.name, "no audit entries from there");
+        let timed_out = |_elapsed| Status::deadline_exceeded("request timed out");
+        let mut client = self.peers.client(&other.member, TrafficClass::Snapshots);
+        let opening = tokio::time::timeout(RANGE_TIMEOUT, client.read_archive(request));
+        let mut messages = opening.await.map_err(timed_out)??.into_inner();
+        while let Some((seal, entries)) = tokio::time::timeout(RANGE_TIMEOUT, receive_range(&mut messages))
+            .await
+            .map_err(timed_out)??
+        {
+            self.archive.fill(seal, entries).await.map_err(malformed)?;
+            // Keep archiving new entries during a long backfill.
+            self.archive.settle().await.map_err(malformed)?;
         }
+        Ok(())
     }
-    Ok(())
-}
 
-/// Sealed ranges of the chain in messages, the newest first.
-pub(crate) fn read<C>(
-    node: &Node,
-    Gap { from, to }: Gap,
-    counts: C,
-) -> impl Stream<Item = Result<peer::ReadArchiveResponse, Status>> + Send + use<C>
-where
-    C: Fn() -> Result<(), Status> + Clone + Send + 'static,
-{
-    let archive = node.archive().clone();
-    let ranges = stream::try_unfold(to, move |to| {
-        let (archive, counts) = (archive.clone(), counts.clone());
-        async move {
-            if to < from {
-                return Ok::<_, Status>(None);
+    /// Streams the sealed ranges within a gap to a peer, newest first.
+    ///
+    /// The transfer can take minutes, so `revalidate` is called before each range to check that the
+    /// peer's certificate is still valid.
+    pub fn serve<F>(
+        &self,
+        Gap { from, to }: Gap,
+        revalidate: F,
+    ) -> impl Stream<Item = Result<peer::ReadArchiveResponse, Status>> + Send + use<F>
+    where
+        F: Fn() -> Result<(), Status> + Clone + Send + 'static,
+    {
+        let archive = self.archive.clone();
+        let ranges = stream::try_unfold(to, move |to| {
+            let (archive, revalidate) = (archive.clone(), revalidate.clone());
+            async move {
+                if to < from {
+                    return Ok::<_, Status>(None);
+                }
+                revalidate()?;
+                let range = archive.sealed(to).await;
+                let range = range.map_err(|error| Status::internal(error.to_string()))?;
+                let (seal, entries) = range.ok_or_else(|| Status::not_found("this node does not have the requested entries"))?;
+                Ok(Some((encode_range(&seal, &entries), seal.from.saturating_sub(1))))
             }
-            // It takes minutes: whoever asked may be revoked meanwhile.
-            counts()?;
-            let found = archive.sealed(to).await;
-            let found = found.map_err(|error| Status::internal(error.to_string()))?;
-            let (seal, entries) = found.ok_or_else(|| Status::not_found("it is not here"))?;
-            let before = seal.from.saturating_sub(1);
-            Ok(Some((parts(&seal, &entries), before)))
-        }
-    });
-    ranges.map_ok(|parts| stream::iter(parts).map(Ok)).try_flatten()
+        });
+        ranges.map_ok(|messages| stream::iter(messages).map(Ok)).try_flatten()
+    }
 }
 
-fn parts(seal: &Seal, entries: &[Entry]) -> Vec<peer::ReadArchiveResponse> {
-    let mut parts = vec![peer::ReadArchiveResponse::default()];
-    let mut bytes = 0;
+/// Splits a sealed range into messages. The last message carries the seal.
+fn encode_range(seal: &Seal, entries: &[Entry]) -> Vec<peer::ReadArchiveResponse> {
+    let (mut messages, mut current, mut bytes) = (Vec::new(), peer::ReadArchiveResponse::default(), 0);
     for entry in entries {
-        if bytes >= PART_BYTES {
+        if bytes >= MESSAGE_BYTES {
             bytes = 0;
-            parts.push(peer::ReadArchiveResponse::default());
+            messages.push(std::mem::take(&mut current));
         }
         let entry = machine::row::bytes(entry);
         bytes += entry.len();
-        if let Some(part) = parts.last_mut() {
-            part.entries.push(entry.into());
+        current.entries.push(entry.into());
+    }
+    current.seal = machine::row::bytes(seal).into();
+    messages.push(current);
+    messages
+}
+
+/// Receives the next sealed range, or returns `None` at the end of the stream.
+async fn receive_range(
+    messages: &mut Streaming<peer::ReadArchiveResponse>,
+) -> Result<Option<(Seal, Vec<Entry>)>, Status> {
+    let (mut entries, mut bytes) = (Vec::new(), 0_usize);
+    while let Some(message) = messages.message().await? {
+        for entry in &message.entries {
+            bytes = bytes.saturating_add(entry.len());
+            entries.push(minicbor::decode::<Entry>(entry).map_err(malformed)?);
+        }
+        if bytes > MAX_RANGE_BYTES {
+            return Err(malformed("the sealed range exceeds the size limit"));
+        }
+        if !message.seal.is_empty() {
+            return Ok(Some((minicbor::decode(&message.seal).map_err(malformed)?, entries)));
         }
     }
-    if let Some(last) = parts.last_mut() {
-        last.seal = machine::row::bytes(seal).into();
-    }
-    parts
+    Ok(None)
 }
 
 fn malformed(error: impl std::fmt::Display) -> Status {

@@ -1,30 +1,59 @@
-//! Sessions heard from since this node last wrote them down.
+//! Collects session heartbeats and commits them in batches, so that a heartbeat does not cost a log
+//! entry.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Arc;
+use std::time::Duration;
 
 use decision::SessionId;
+use machine::Command;
+use machine::command::RecordHeartbeats;
+use parking_lot::Mutex;
 
-/// Sessions heard from since the last `Seen` command of this node.
+use crate::health::disk_space::{DiskAdmission, WriteClass};
+use crate::proposal::batcher::Priority;
+use crate::proposal::submit::Submitter;
+use crate::replica::Replica;
+
+/// How often the buffer is flushed. Agents send a heartbeat every 30 seconds.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(15);
+/// The timeout of one `RecordHeartbeats` proposal.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of sessions in one command.
+const MAX_SESSIONS_PER_COMMAND: usize = 2_048;
+
+/// The sessions that have sent this node a heartbeat since the last flush.
 #[derive(Debug, Default)]
 pub(crate) struct HeartbeatBuffer(Mutex<BTreeSet<SessionId>>);
 
 impl HeartbeatBuffer {
-    pub fn note(&self, session: SessionId) {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(session);
+    pub fn insert(&self, session: SessionId) {
+        self.0.lock().insert(session);
     }
 
-    /// Takes at most this many out.
-    pub fn take(&self, most: usize) -> Vec<SessionId> {
-        let mut heard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut sessions = Vec::new();
-        while sessions.len() < most {
-            let Some(session) = heard.pop_first() else { break };
-            sessions.push(session);
+    /// Flushes the buffer periodically until the node stops. Sessions stay in the buffer if disk
+    /// space is low or the proposal fails.
+    pub async fn run(self: Arc<Self>, replica: Arc<Replica>, disk: Arc<DiskAdmission>, submitter: Arc<Submitter>) {
+        while replica.is_running() {
+            tokio::time::sleep(FLUSH_INTERVAL).await;
+            while disk.check(WriteClass::Maintenance).is_ok() {
+                let sessions = self.take_batch();
+                if sessions.is_empty() {
+                    break;
+                }
+                let command = Command::RecordHeartbeats(RecordHeartbeats {
+                    sessions: sessions.clone(),
+                });
+                if submitter.propose(command, Priority::Call, FLUSH_TIMEOUT).await.is_err() {
+                    self.0.lock().extend(sessions);
+                    break;
+                }
+            }
         }
-        sessions
+    }
+
+    fn take_batch(&self) -> Vec<SessionId> {
+        let mut sessions = self.0.lock();
+        std::iter::from_fn(|| sessions.pop_first()).take(MAX_SESSIONS_PER_COMMAND).collect()
     }
 }

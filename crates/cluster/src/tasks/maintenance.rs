@@ -1,196 +1,165 @@
-//! What the leader sees to by itself: due work, seals, snapshots; and what every node sees to: its signing
-//! key, and the heartbeats it collects.
+//! Background tasks that propose the cluster's own commands.
+//!
+//! The leader fires expired timers and seals the audit log. Every node registers its signing key.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use audit::Signer;
 use audit::seal::SEAL_ENTRIES_MAX;
-use machine::command::{RecordHeartbeats, RegisterKey};
+use machine::command::RegisterKey;
 use machine::{Command, Refusal, Reply};
-use store::{Bug, StateReader};
+use store::StateReader;
 use tokio::time::Instant;
 
-use crate::health::disk_space::WriteClass;
-use crate::node::Node;
+use crate::health::leader_transfer::LeaderTransfer;
 use crate::proposal::batcher::Priority;
+use crate::proposal::submit::Submitter;
+use crate::replica::Replica;
+use crate::signing::SigningKey;
+use crate::time::cluster_clock::ClusterClock;
 
-/// How often the leader looks for due work: a tenth of the shortest span that it serves.
-const DUE_EVERY: Duration = Duration::from_millis(250);
-/// Of the time that due work takes where much is due at once, so many times as much is left to others: a follower that
-/// was away has to do the same work, and catches up at all only because it need not rest.
-const DUE_REST: u32 = 3;
-/// How often heartbeats that came in are written down, of the 30 s between an agent's.
-const SEEN_EVERY: Duration = Duration::from_secs(15);
-/// Sessions in one such command.
-const SEEN_MAX: usize = 2_048;
-/// The pause between two seals where nothing waits, so that one covers many entries.
-const SEAL_EVERY: Duration = Duration::from_millis(50);
-/// Entries that one seal covers: some 12 ms of signing.
-const SEAL_MAX: usize = 512;
-/// How often leadership is handed on for the sake of a new key; where no known one is left, the new one signs all the same.
-const HANDED_ON_MAX: u32 = 3;
-/// How long a chore waits for its command.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How often the tasks check for work. This is a tenth of the shortest timer duration.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// If many timers expire at once, the leader pauses after each batch for this multiple of the
+/// batch's duration. That leaves time for other commands, and it lets a lagging follower catch up,
+/// because the follower does the same work without the pauses.
+const TIMER_PAUSE_FACTOR: u32 = 3;
+/// The pause between seals if there is no backlog, so that each seal covers many entries.
+const SEAL_INTERVAL: Duration = Duration::from_millis(50);
+/// The usual maximum number of entries in a seal, which takes about 12 ms to sign.
+const SEAL_BATCH_SIZE: usize = 512;
+/// How many times a leader with an untrusted key tries to transfer leadership before it signs with
+/// that key anyway.
+const MAX_ENDORSEMENT_TRANSFERS: u32 = 3;
+/// How long a task waits for a proposal, a leadership transfer or a replacement key.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) async fn due(node: Node) {
-    while node.is_running() {
-        tokio::time::sleep(DUE_EVERY).await;
-        while node.leads() && is_due(&node) {
-            let began = Instant::now();
-            // What fails now is due still at the next look.
-            match node.propose_here(Command::Due, Priority::Urgent).await {
-                Ok(Reply::Due(true)) => tokio::time::sleep(began.elapsed() * DUE_REST).await,
+/// Fires expired timers while this node is the leader.
+pub(crate) async fn run_timer_loop(replica: Arc<Replica>, clock: Arc<ClusterClock>, submitter: Arc<Submitter>) {
+    let has_expired = |now| replica.reader.is_due(now).unwrap_or(false);
+    while replica.is_running() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        while replica.leadership.is_leader() && clock.log_time().is_some_and(has_expired) {
+            let started = Instant::now();
+            // After a failure, the timers are still expired at the next poll.
+            match submitter.propose_as_leader(Command::Due).await {
+                Ok(Reply::Due(true)) => tokio::time::sleep(started.elapsed() * TIMER_PAUSE_FACTOR).await,
                 Ok(_) | Err(_) => break,
             }
         }
     }
 }
 
-fn is_due(node: &Node) -> bool {
-    node.log_time()
-        .is_some_and(|now| node.reader().is_due(now).unwrap_or(false))
-}
-
-/// Signs what is unsigned, in bulk, off the path of any call.
-pub(crate) async fn seal(node: Node) {
-    let mut progress = node.reader().progress();
-    let mut signer = node.0.signer.subscribe();
-    let mut handed_on = 0;
-    while node.is_running() {
-        // An auditor takes a new key's word once a known one has signed that it came: that is another node's to do.
-        if node.leads()
-            && handed_on < HANDED_ON_MAX
-            && let Some(known) = node.who_vouches()
+/// Seals new audit entries in batches while this node is the leader, so that requests never wait
+/// for a signature.
+pub(crate) async fn run_seal_loop(
+    replica: Arc<Replica>,
+    key: Arc<SigningKey>,
+    submitter: Arc<Submitter>,
+    transfer: Arc<LeaderTransfer>,
+) {
+    let mut progress = replica.reader.progress();
+    let mut key_changes = key.subscribe();
+    let mut transfers = 0;
+    while replica.is_running() {
+        // Auditors trust a new key only after a trusted key has sealed its registration, so a node
+        // with a trusted key must be the leader first.
+        if replica.leadership.is_leader()
+            && transfers < MAX_ENDORSEMENT_TRANSFERS
+            && let Some(endorser) = key.required_endorser()
         {
-            handed_on += 1;
-            let _moved = node.transfer_leader(Some(known), PATIENCE).await;
-            tokio::time::sleep(DUE_EVERY).await;
+            transfers += 1;
+            let _best_effort = transfer.transfer(Some(endorser), STEP_TIMEOUT).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
-        if node.leads() && node.is_key_retired() {
-            // It is about to have another, unless that comes from elsewhere.
-            if tokio::time::timeout(PATIENCE, signer.changed()).await.is_err() {
-                tracing::warn!(
-                    "this leader's signing key was retired: leadership goes to a node that can sign"
-                );
-                // Where nobody can take over, the chain waits for its seals.
-                let _moved = node.transfer_leader(None, PATIENCE).await;
+        if replica.leadership.is_leader() && key.is_retired() {
+            // The server soon generates a replacement, unless the key is managed externally.
+            if tokio::time::timeout(STEP_TIMEOUT, key_changes.changed()).await.is_err() {
+                tracing::warn!("this leader's signing key was retired; transferring leadership");
+                // If no other node can take over, new entries remain unsealed for now.
+                let _best_effort = transfer.transfer(None, STEP_TIMEOUT).await;
             }
             continue;
         }
-        match seal_next(&node).await {
-            // More than one seal covers are waiting: signing keeps up with whatever is decided.
-            Some(SEAL_MAX..) => continue,
-            Some(_) => handed_on = 0,
-            // Nothing to seal until something is applied, or until this node leads.
+        match seal_next_range(&replica, &key, &submitter).await {
+            // There is a backlog, so skip the pause to keep up with the log.
+            Some(SEAL_BATCH_SIZE..) => continue,
+            Some(_) => transfers = 0,
+            // There is nothing to seal until an entry is applied or this node becomes the leader.
             None => tokio::select! {
                 changed = progress.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(DUE_EVERY) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             },
         }
-        tokio::time::sleep(SEAL_EVERY).await;
+        tokio::time::sleep(SEAL_INTERVAL).await;
     }
 }
 
-/// Seals the next range; says how many entries it has.
-async fn seal_next(node: &Node) -> Option<usize> {
-    if !node.leads() {
+/// Signs and proposes the next seal, and returns the number of entries that it covers.
+async fn seal_next_range(replica: &Replica, key: &SigningKey, submitter: &Submitter) -> Option<usize> {
+    if !replica.leadership.is_leader() {
         return None;
     }
-    let (reader, signer) = (node.reader().clone(), node.signer());
-    let signing = node.reader().run(move || next_seal(&reader, &signer));
+    let (reader, signer) = (replica.reader.clone(), key.signer());
+    let signing = replica.reader.run(move || sign_next_range(&reader, &signer));
     let seal = signing.await.ok()??;
     let entries = seal.to.saturating_sub(seal.from).saturating_add(1);
-    // A refusal says that another seal came first: the next look finds where it ended.
-    let sealed = node.propose_here(Command::Seal(seal), Priority::Urgent).await;
-    sealed
-        .ok()
-        .map(|_| usize::try_from(entries).unwrap_or(usize::MAX))
+    // A refusal means that another seal was committed first. The next attempt starts after it.
+    submitter.propose_as_leader(Command::Seal(seal)).await.ok()?;
+    Some(usize::try_from(entries).unwrap_or(usize::MAX))
 }
 
-fn next_seal(reader: &StateReader, signer: &Signer) -> Option<audit::Seal> {
+fn sign_next_range(reader: &StateReader, signer: &Signer) -> Option<audit::Seal> {
     let chain = reader.chain().ok()??;
     if chain.sealed_to >= chain.head.sequence {
         return None;
     }
     let keys = reader.keys().ok()?;
     let key = keys.signing(signer.key_id(), chain.head.sequence).ok()?;
-    // A key vouches for nothing that ends before it was known, so its first seal reaches up to there.
-    let until_known = key.registered_at.saturating_sub(chain.sealed_to);
-    let most = usize::try_from(until_known.min(SEAL_ENTRIES_MAX))
-        .ok()?
-        .max(SEAL_MAX);
-    let entries = reader.entries(chain.sealed_to.saturating_add(1), most).ok()?;
+    // A seal is invalid if it ends before its key was registered, so a key's first seal must extend
+    // to its registration.
+    let until_registration = key.registered_at.saturating_sub(chain.sealed_to);
+    let max = usize::try_from(until_registration.min(SEAL_ENTRIES_MAX)).ok()?.max(SEAL_BATCH_SIZE);
+    let entries = reader.entries(chain.sealed_to.saturating_add(1), max).ok()?;
     audit::seal(signer, &entries).ok()
 }
 
-/// Makes this node's public key known, and each that takes its place.
-pub(crate) async fn register_key(node: Node) {
-    let mut signers = node.0.signer.subscribe();
-    while node.is_running() {
-        let signer = signers.borrow_and_update().clone();
-        if is_key_settled(&node, &signer).await {
-            // Whoever changes it lives as long as the node.
-            let _ended = signers.changed().await;
+/// Registers this node's public key, and every key that replaces it.
+pub(crate) async fn run_key_loop(replica: Arc<Replica>, key: Arc<SigningKey>, submitter: Arc<Submitter>) {
+    let mut key_changes = key.subscribe();
+    while replica.is_running() {
+        let signer = key_changes.borrow_and_update().clone();
+        if register_key(&replica, &submitter, &signer).await {
+            // The channel cannot close, because `key` holds its sender.
+            let _never_closed = key_changes.changed().await;
         } else {
-            tokio::time::sleep(DUE_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// Whether the key is known by now, or is refused for good.
-async fn is_key_settled(node: &Node, signer: &Signer) -> bool {
-    let keys = node.reader().keys();
+/// Tries to register a key. Returns `true` if the key is now registered or was permanently refused,
+/// and `false` if the caller should retry.
+async fn register_key(replica: &Replica, submitter: &Submitter, signer: &Signer) -> bool {
+    let keys = replica.reader.keys();
     if keys.is_ok_and(|keys| keys.signing(signer.key_id(), u64::MAX).is_ok()) {
         return true;
     }
-    if !node.reader().chain().is_ok_and(|chain| chain.is_some()) {
+    if !replica.reader.chain().is_ok_and(|chain| chain.is_some()) {
         return false;
     }
-    let command = RegisterKey {
-        node: node.member().name.clone(),
+    let command = Command::RegisterKey(RegisterKey {
+        node: replica.member().name.clone(),
         public: signer.public(),
-    };
-    let registered = node.propose(Command::RegisterKey(command), Priority::Urgent, PATIENCE);
-    match registered.await {
+    });
+    match submitter.propose(command, Priority::Urgent, STEP_TIMEOUT).await {
         Ok(Reply::Done(_)) => true,
         Ok(Reply::Refused(refusal)) if refusal != Refusal::NotInitialized => {
-            tracing::error!(%refusal, "this node's signing key is refused: it seals nothing");
+            tracing::error!(%refusal, "the signing key was refused, so this node cannot seal the audit log");
             true
         }
         Ok(_) | Err(_) => false,
-    }
-}
-
-pub(crate) async fn write_seen(node: Node) {
-    while node.is_running() {
-        tokio::time::sleep(SEEN_EVERY).await;
-        // What is not taken out stays noted until there is room.
-        while node.has_room_for(WriteClass::Upkeep).is_ok() {
-            let sessions = node.heard().take(SEEN_MAX);
-            if sessions.is_empty() {
-                break;
-            }
-            let seen = sessions.clone();
-            let command = Command::RecordHeartbeats(RecordHeartbeats { sessions });
-            if node.propose(command, Priority::Call, PATIENCE).await.is_err() {
-                seen.into_iter().for_each(|session| node.heard().note(session));
-                break;
-            }
-        }
-    }
-}
-
-/// Finishes changes of members that were left half-way, by whoever leads.
-pub(crate) async fn finish_changes(node: Node) {
-    while node.is_running() {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        if node.leads()
-            && node.status().membership_changing
-            && !Bug::JointStepLost.is_planted()
-            && let Err(error) = node.finish_change().await
-        {
-            tracing::warn!(%error, "a change of members could not be finished yet");
-        }
     }
 }

@@ -1,130 +1,174 @@
-//! When snapshots are built: one node at a time, when enough was applied, and again later where the disk was full.
+//! Decides when to build a snapshot, which allows the Raft log to be purged.
+//!
+//! A snapshot is due when the log has grown by enough entries or bytes, or has become too old. The
+//! nodes coordinate through `Hello` so that only one of them builds a snapshot at a time.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use store::{SnapshotData, StoreError};
+use parking_lot::Mutex;
+use store::{SnapshotData, Snapshots, StoreError};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
 use crate::error::Unavailable;
-use crate::health::state::SnapshotState;
-use crate::node::Node;
+use crate::replica::Replica;
+use crate::transport::peers::Peers;
 
-/// How often a node looks whether a snapshot is due.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The pause after one that failed: what filled the disk does not go away in a second.
-const AFTER_FAILURE: Duration = Duration::from_secs(30);
-/// How long another node may take to say whether it builds.
-const ASK: Duration = Duration::from_millis(500);
+/// How often the scheduler checks whether a snapshot is due.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a failed build. The usual cause is a full disk, which does not clear quickly.
+const BUILD_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a peer may take to report its snapshot state.
+const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl Node {
-    /// Builds a snapshot of what is applied; the log behind it is purged up to its margin. A log that is long in bytes or
-    /// age begins with the snapshot before: far enough behind what is applied, too.
+/// The progress of this node's next scheduled snapshot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum SnapshotState {
+    #[default]
+    Idle,
+    /// A snapshot is due, and the node is checking whether another node goes first.
+    Wanted,
+    Building,
+}
+
+/// Builds snapshots on a schedule and on request.
+#[expect(missing_debug_implementations, reason = "holds the Raft instance and connections")]
+pub struct SnapshotScheduler {
+    replica: Arc<Replica>,
+    peers: Peers,
+    pub(crate) store: Snapshots,
+    state: Mutex<SnapshotState>,
+    failures: AtomicU64,
+}
+
+impl SnapshotScheduler {
+    pub(crate) fn new(replica: &Arc<Replica>, peers: &Peers, store: Snapshots) -> Arc<Self> {
+        Arc::new(Self {
+            replica: replica.clone(),
+            peers: peers.clone(),
+            store,
+            state: Mutex::default(),
+            failures: AtomicU64::default(),
+        })
+    }
+
+    /// Builds a snapshot of the applied state and purges the log, except for the retained entries.
+    ///
+    /// If the log is too large or too old, it is purged up to the previous snapshot, which is still
+    /// far enough behind the applied index.
     ///
     /// # Errors
-    /// The disk is full or fails, one is being built, or Raft has ended.
-    pub async fn snapshot(&self) -> Result<(), Unavailable> {
-        let (is_long, before) = (self.is_log_long(), self.status().snapshot);
-        let built = self.snapshots().build().await;
-        built.map_err(|error| Unavailable::Storage(error.to_string()))?;
-        let raft = self.raft().trigger();
-        let ended = |fatal: openraft::errors::Fatal<store::Raft>| Unavailable::Stopped(fatal.to_string());
-        raft.snapshot().await.map_err(ended)?;
-        if is_long && before > 0 {
-            raft.purge_log(before).await.map_err(ended)?;
+    /// Fails if the disk is full or faulty, another snapshot is being built, or Raft has stopped.
+    pub async fn build(&self) -> Result<(), Unavailable> {
+        let (is_long, previous) = (self.is_log_long(), self.replica.status().snapshot);
+        self.store.build().await.map_err(Unavailable::storage)?;
+        let trigger = self.replica.raft.trigger();
+        trigger.snapshot().await.map_err(Unavailable::raft_stopped)?;
+        if is_long && previous > 0 {
+            trigger.purge_log(previous).await.map_err(Unavailable::raft_stopped)?;
         }
         Ok(())
     }
 
-    /// Builds a snapshot of what is applied, for a backup; after one that is being built, which may be older than wanted.
+    /// Builds and returns a snapshot for a backup. A snapshot that is already being built may be
+    /// too old, so this waits for it to finish and builds another.
     ///
     /// # Errors
-    /// The disk is full or fails, or Raft has ended.
+    /// Fails if the disk is full or faulty, or Raft has stopped.
     pub async fn backup(&self) -> Result<SnapshotData, Unavailable> {
-        let built = loop {
-            match self.snapshots().build().await {
-                Err(StoreError::Busy(_)) => tokio::time::sleep(LOOK_EVERY).await,
-                built => break built.map_err(|error| Unavailable::Storage(error.to_string()))?,
+        let snapshot = loop {
+            match self.store.build().await {
+                Err(StoreError::Busy(_)) => tokio::time::sleep(POLL_INTERVAL).await,
+                built => break built.map_err(Unavailable::storage)?,
             }
         };
-        let told = self.raft().trigger().snapshot().await;
-        told.map_err(|fatal| Unavailable::Stopped(fatal.to_string()))?;
-        Ok(built)
+        let triggered = self.replica.raft.trigger().snapshot().await;
+        triggered.map_err(Unavailable::raft_stopped)?;
+        Ok(snapshot)
     }
 
-    fn is_snapshot_due(&self) -> bool {
-        let status = self.status();
-        let usable = self.snapshots().current().filter(|current| !current.is_damaged());
-        let reaches = usable.and_then(|usable| usable.info().applied);
-        let applied = status.applied.saturating_sub(status.snapshot);
-        applied >= self.options().snapshot_every
-            || applied > 0 && self.is_log_long()
-            // None has what was purged: who needs that must not wait for the next one.
-            || reaches.map_or(0, |id| id.index) < status.purged
+    /// Returns the number of scheduled snapshots that have failed since the node started.
+    pub fn failures(&self) -> u64 {
+        self.failures.load(Ordering::Relaxed)
     }
 
-    /// Whether the log has grown, since the last snapshot, by half of what it may have: it reaches back to the one
-    /// before.
+    pub(crate) fn state(&self) -> SnapshotState {
+        *self.state.lock()
+    }
+
+    /// Builds snapshots when they are due and reclaims the space of purged entries, until the node
+    /// stops.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut last_failure: Option<Instant> = None;
+        // Starting from zero also reclaims the entries that were purged during startup.
+        let mut reclaimed = 0;
+        while self.replica.is_running() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let purged = self.replica.status().purged;
+            if purged > reclaimed {
+                reclaimed = purged;
+                if let Err(error) = self.store.give_back_purged().await {
+                    tracing::warn!(%error, "failed to reclaim the disk space of purged log entries");
+                }
+            }
+            let may_retry = last_failure.is_none_or(|at| at.elapsed() >= BUILD_RETRY_INTERVAL);
+            if may_retry && self.is_due() && self.try_claim_slot().await {
+                last_failure = match self.build().await {
+                    Ok(()) => None,
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to build a snapshot; the log cannot be purged until one succeeds");
+                        self.failures.fetch_add(1, Ordering::Relaxed);
+                        Some(Instant::now())
+                    }
+                };
+            }
+            *self.state.lock() = SnapshotState::Idle;
+        }
+    }
+
+    fn is_due(&self) -> bool {
+        let status = self.replica.status();
+        let usable = self.store.current().filter(|current| !current.is_damaged());
+        let covered = usable.and_then(|usable| usable.info().applied);
+        let new_entries = status.applied.saturating_sub(status.snapshot);
+        new_entries >= self.replica.options.snapshot_every
+            || new_entries > 0 && self.is_log_long()
+            // No usable snapshot covers the purged entries, so a follower that needs them cannot
+            // catch up.
+            || covered.map_or(0, |id| id.index) < status.purged
+    }
+
+    /// Returns whether the log has used half of its size or age limit since the last snapshot. The
+    /// threshold is half because the log extends back to the snapshot before that one.
     fn is_log_long(&self) -> bool {
-        let (snapshots, options) = (self.snapshots(), self.options());
-        snapshots.log_growth() >= options.log_bytes / 2 || snapshots.age() >= options.log_age / 2
+        let options = &self.replica.options;
+        self.store.log_growth() >= options.log_bytes / 2 || self.store.age() >= options.log_age / 2
     }
 
-    /// Takes the turn to build, where no other node has it. Whoever wants it says so before it asks; of two that want
-    /// it the lower id goes first, and of two that took it at the same moment neither does.
-    async fn takes_turn(&self) -> bool {
-        self.standing().builds(SnapshotState::Wanted);
-        let first = |raft_id, hello: &peer::HelloResponse| {
-            hello.builds_snapshot || hello.wants_snapshot && raft_id < self.raft_id()
+    /// Tries to become the only node that is building a snapshot.
+    ///
+    /// A node announces each step before it polls its peers. If two nodes want to build, the lower
+    /// Raft ID goes first. If two nodes claim the slot at the same time, both give up.
+    async fn try_claim_slot(&self) -> bool {
+        *self.state.lock() = SnapshotState::Wanted;
+        let has_precedence = |raft_id, hello: &peer::HelloResponse| {
+            hello.builds_snapshot || hello.wants_snapshot && raft_id < self.replica.raft_id()
         };
-        if self.any_other(first).await {
+        if self.any_peer(has_precedence).await {
             return false;
         }
-        self.standing().builds(SnapshotState::UnderWay);
-        !self.any_other(|_, hello| hello.builds_snapshot).await
+        *self.state.lock() = SnapshotState::Building;
+        !self.any_peer(|_, hello| hello.builds_snapshot).await
     }
 
-    /// Whether this is true of any node that answers.
-    async fn any_other(&self, is: impl Fn(u64, &peer::HelloResponse) -> bool) -> bool {
-        let others = self.status().members;
-        let asking = others
-            .iter()
-            .filter(|known| known.raft_id != self.raft_id())
-            .map(async |known| (known.raft_id, self.ask(&known.member, ASK).await));
-        let answers = futures::future::join_all(asking).await;
-        answers
-            .iter()
-            .any(|(raft_id, answer)| answer.as_ref().is_ok_and(|hello| is(*raft_id, hello)))
-    }
-}
-
-/// Builds a snapshot whenever one is due.
-pub(crate) async fn keep(node: Node) {
-    let mut failed: Option<Instant> = None;
-    // The start may have purged, too.
-    let mut given_back = 0;
-    while node.is_running() {
-        tokio::time::sleep(LOOK_EVERY).await;
-        let purged = node.status().purged;
-        if purged > given_back {
-            given_back = purged;
-            if let Err(error) = node.snapshots().give_back_purged().await {
-                tracing::warn!(%error, "the room of purged log entries was not given back");
-            }
-        }
-        let rests = failed.is_some_and(|at| at.elapsed() < AFTER_FAILURE);
-        if rests || !node.is_snapshot_due() || !node.takes_turn().await {
-            node.standing().builds(SnapshotState::No);
-            continue;
-        }
-        failed = match node.snapshot().await {
-            Ok(()) => None,
-            Err(error) => {
-                tracing::warn!(%error, "no snapshot could be built; the log stays as it is until one can");
-                node.standing().snapshot_failed();
-                Some(Instant::now())
-            }
-        };
-        node.standing().builds(SnapshotState::No);
+    /// Polls the other members and returns whether any response satisfies `predicate`.
+    async fn any_peer(&self, predicate: impl Fn(u64, &peer::HelloResponse) -> bool) -> bool {
+        let others = self.replica.other_members();
+        let requests = others.iter().map(|other| self.peers.hello(&other.member, PEER_TIMEOUT));
+        let responses = futures::future::join_all(requests).await;
+        let mut responses = others.iter().zip(responses);
+        responses.any(|(other, response)| response.is_ok_and(|hello| predicate(other.raft_id, &hello)))
     }
 }

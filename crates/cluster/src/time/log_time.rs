@@ -1,43 +1,49 @@
-//! How far a leader may move log time: as far as the voters' clocks bear it out, whatever its own one shows. One
-//! bad clock can then neither expire everything nor freeze every window.
+//! Computes log time from the voters' clocks.
+//!
+//! The leader clamps its own clock to a narrow range above the median of the voters' clocks. One
+//! faulty clock can therefore neither expire all holds at once nor freeze the rate windows.
 
 use decision::{DurationNs, Timestamp};
 use tokio::time::Instant;
 
-/// How far log time may run ahead of the voters' clocks: more than clocks that are kept together differ by, and
-/// little beside the shortest span that is measured in log time.
-const AHEAD_MAX: DurationNs = DurationNs::from_secs(1);
-/// How far a leader's clock may be from the others'. Twice the bound: a clock at its edge is no reason for an
-/// election.
-const OFF_MAX_NANOS: i64 = 2_000_000_000;
+/// How far log time may run ahead of the median. This is more than the difference between
+/// synchronized clocks, and small compared with the shortest duration that is measured in log time.
+const MAX_AHEAD: DurationNs = DurationNs::from_secs(1);
+/// How far a leader's clock may be from the median. This is twice `MAX_AHEAD`, so that a clock near
+/// that bound does not cause an election.
+const MAX_SKEW_NANOS: i64 = 2_000_000_000;
 
-/// Log time that is ahead of the clocks: it never goes back, and a time that stands still would freeze every lease. So it
-/// goes on at nine tenths of the leader's monotonic clock, until the clocks have caught up.
+/// Slows log time down while it is ahead of the clocks.
+///
+/// Log time never moves backward, and stopping it would keep every timer from expiring. It
+/// therefore advances at 90% of the rate of the leader's monotonic clock until the clocks catch up.
+/// The field holds the log time and the monotonic time at which slewing began.
 #[derive(Debug, Default)]
 pub(crate) struct Slew(Option<(Timestamp, Instant)>);
 
 impl Slew {
-    /// The stamp of this moment, where the clocks bear out one and another was applied.
-    pub fn stamp(&mut self, borne_out: Timestamp, applied: Timestamp, now: Instant) -> Timestamp {
+    /// Returns the log time at `now`, given the time according to the clocks and the last applied
+    /// log time.
+    pub fn advance(&mut self, clock_time: Timestamp, applied: Timestamp, now: Instant) -> Timestamp {
         let (from, since) = match self.0 {
             Some((from, since)) => (from, since),
-            None if borne_out >= applied => return borne_out,
+            None if clock_time >= applied => return clock_time,
             None => (applied, now),
         };
         let elapsed = u64::try_from(now.saturating_duration_since(since).as_nanos()).unwrap_or(u64::MAX);
         let slewed = from.plus(DurationNs::from_nanos(elapsed / 10 * 9));
-        // Another leader has led meanwhile, and further.
+        // Another leader has advanced log time further in the meantime.
         let (from, since, slewed) = if applied > slewed {
             (applied, now, applied)
         } else {
             (from, since, slewed)
         };
-        self.0 = (borne_out < slewed).then_some((from, since));
-        borne_out.max(slewed)
+        self.0 = (clock_time < slewed).then_some((from, since));
+        clock_time.max(slewed)
     }
 }
 
-/// What a voter's clock shows now, as closely as its answer's round trip tells.
+/// The range that contains a voter's current time. Its width is the round-trip time of the sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Reading {
     pub earliest: Timestamp,
@@ -45,7 +51,7 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
-    /// A clock that was read here, just now.
+    /// Returns a reading without uncertainty, for the local clock.
     pub fn exact(now: Timestamp) -> Self {
         Self {
             earliest: now,
@@ -54,7 +60,7 @@ impl Reading {
     }
 }
 
-/// Between what times the median of all voters' clocks is, those that were not heard from included.
+/// The range that contains the median of all voters' clocks, including those that have no reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Median {
     earliest: Timestamp,
@@ -62,38 +68,44 @@ pub(crate) struct Median {
 }
 
 impl Median {
-    /// None where less than a majority was heard from: it could be anywhere.
-    pub fn of(voters: usize, readings: &[Reading]) -> Option<Self> {
+    /// Returns `None` if fewer than a majority of the voters have a reading, because the median is
+    /// then unbounded.
+    pub fn new(voters: usize, readings: &[Reading]) -> Option<Self> {
         let majority = voters / 2 + 1;
-        let silent_may_be_slow = readings.len().checked_sub(majority)?;
-        let silent_may_be_fast = majority.checked_sub(1)?;
+        // The lower bound assumes that all missing clocks are slow, and the upper bound that they
+        // are fast.
+        let lower_rank = readings.len().checked_sub(majority)?;
+        let upper_rank = majority.checked_sub(1)?;
         let sorted = |time: fn(&Reading) -> Timestamp| {
             let mut times: Vec<Timestamp> = readings.iter().map(time).collect();
             times.sort_unstable();
             times
         };
         Some(Self {
-            // INVARIANT: a majority's clocks have reached it, so one of them at least is right.
-            earliest: *sorted(|reading| reading.earliest).get(silent_may_be_slow)?,
-            latest: *sorted(|reading| reading.latest).get(silent_may_be_fast)?,
+            // INVARIANT: A majority of the clocks has reached this time, so at least one correct
+            // clock has.
+            earliest: *sorted(|reading| reading.earliest).get(lower_rank)?,
+            latest: *sorted(|reading| reading.latest).get(upper_rank)?,
         })
     }
 
-    /// The time that a leader stamps whose own clock shows `own`.
-    pub fn stamp(self, own: Timestamp) -> Timestamp {
-        own.clamp(self.earliest, self.earliest.plus(AHEAD_MAX))
+    /// Clamps the leader's clock to the range from the median's lower bound to `MAX_AHEAD` above
+    /// it.
+    pub fn clamp_clock(self, local: Timestamp) -> Timestamp {
+        local.clamp(self.earliest, self.earliest.plus(MAX_AHEAD))
     }
 
-    /// How far a clock is from the median for sure, in nanoseconds: above 0 it is ahead, below 0 behind.
+    /// Returns the smallest offset from the median that is consistent with a reading, in
+    /// nanoseconds. A positive value means that the clock is ahead.
     pub fn skew(self, clock: Reading) -> i64 {
-        let nanos = |span: DurationNs| i64::try_from(span.nanos()).unwrap_or(i64::MAX);
+        let nanos = |duration: DurationNs| i64::try_from(duration.nanos()).unwrap_or(i64::MAX);
         nanos(clock.earliest.since(self.latest)).saturating_sub(nanos(self.earliest.since(clock.latest)))
     }
 }
 
-/// Whether a clock this far from the median is one to lead with.
-pub(crate) fn is_off(skew: i64) -> bool {
-    !(-OFF_MAX_NANOS..=OFF_MAX_NANOS).contains(&skew)
+/// Returns whether a clock with this offset, in nanoseconds, is too inaccurate for a leader.
+pub(crate) fn is_excessive_skew(skew: i64) -> bool {
+    !(-MAX_SKEW_NANOS..=MAX_SKEW_NANOS).contains(&skew)
 }
 
 #[cfg(test)]
@@ -103,17 +115,18 @@ mod tests {
     use decision::Timestamp;
     use tokio::time::Instant;
 
-    use super::{Median, Reading, Slew, is_off};
+    use super::{Median, Reading, Slew, is_excessive_skew};
 
-    /// After a run whose clocks were an hour ahead: leases go on ending, and the lead shrinks.
+    /// After the cluster has run with clocks that were an hour fast, timers must keep expiring
+    /// while the gap closes.
     #[test]
-    fn log_time_ahead_of_the_clocks_goes_on_and_falls_back() {
-        let (mut slew, begun) = (Slew::default(), Instant::now());
+    fn log_time_slews_until_clocks_catch_up() {
+        let (mut slew, started) = (Slew::default(), Instant::now());
         let mut applied = at(3_700_000);
         for second in 0..40_000 {
             let clocks = at(100_000 + second * 1_000);
-            let stamp = slew.stamp(clocks, applied, begun + Duration::from_secs(second));
-            assert!(stamp >= applied && stamp >= clocks, "never back, never behind");
+            let stamp = slew.advance(clocks, applied, started + Duration::from_secs(second));
+            assert!(stamp >= applied && stamp >= clocks, "log time never decreases or lags behind the clocks");
             if second > 0 && stamp > clocks {
                 let moved = stamp.since(applied).nanos();
                 assert_eq!(moved, 900_000_000, "second {second}");
@@ -124,13 +137,13 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_goes_on_from_what_was_applied() {
+    fn slew_continues_from_applied_log_time() {
         let (mut slew, now) = (Slew::default(), Instant::now());
-        assert_eq!(slew.stamp(at(1_000), at(5_000), now), at(5_000));
+        assert_eq!(slew.advance(at(1_000), at(5_000), now), at(5_000));
         let later = now + Duration::from_secs(10);
-        assert_eq!(slew.stamp(at(11_000), at(30_000), later), at(30_000));
+        assert_eq!(slew.advance(at(11_000), at(30_000), later), at(30_000));
         assert_eq!(
-            slew.stamp(at(12_000), at(30_000), later + Duration::from_secs(1)),
+            slew.advance(at(12_000), at(30_000), later + Duration::from_secs(1)),
             at(30_900)
         );
     }
@@ -139,14 +152,14 @@ mod tests {
         Timestamp::from_nanos(millis * 1_000_000)
     }
 
-    /// Clocks in milliseconds.
+    /// Returns exact readings for clock values in milliseconds.
     fn exact(clocks: &[u64]) -> Vec<Reading> {
         clocks.iter().map(|clock| Reading::exact(at(*clock))).collect()
     }
 
     #[test]
-    fn the_median_lies_where_any_answer_of_the_silent_would_leave_it() {
-        // voters, the clocks heard from, the median's earliest and latest
+    fn median_bounds_account_for_missing_clocks() {
+        // Columns: number of voters, known clocks, expected bounds of the median.
         type Row = (usize, &'static [u64], Option<(u64, u64)>);
         let rows: [Row; 16] = [
             (0, &[], None),
@@ -172,7 +185,7 @@ mod tests {
                 latest: at(latest),
             });
             assert_eq!(
-                Median::of(voters, &exact(clocks)),
+                Median::new(voters, &exact(clocks)),
                 expected,
                 "{voters} voters, {clocks:?}"
             );
@@ -180,18 +193,18 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_answer_widens_the_median() {
+    fn slow_response_widens_median() {
         let slow = Reading {
             earliest: at(100),
             latest: at(900),
         };
-        let median = Median::of(3, &[Reading::exact(at(500)), slow, slow]).unwrap();
+        let median = Median::new(3, &[Reading::exact(at(500)), slow, slow]).unwrap();
         assert_eq!((median.earliest, median.latest), (at(100), at(900)));
     }
 
     #[test]
-    fn a_stamp_stays_within_a_second_after_the_median() {
-        // the leader's clock, the two others', what is stamped
+    fn log_time_stays_within_one_second_above_median() {
+        // Columns: the leader's clock, the other two clocks, expected log time.
         let rows = [
             (10_000, [10_000, 10_000], 10_000),
             (10_400, [10_000, 10_000], 10_400),
@@ -204,15 +217,16 @@ mod tests {
             (10_000, [0, 10_000], 10_000),
             (10_000, [0, 3_610_000], 10_000),
         ];
-        for (own, [two, three], expected) in rows {
-            let median = Median::of(3, &exact(&[own, two, three])).unwrap();
-            assert_eq!(median.stamp(at(own)), at(expected), "{own} beside {two}, {three}");
+        for (local, [two, three], expected) in rows {
+            let median = Median::new(3, &exact(&[local, two, three])).unwrap();
+            assert_eq!(median.clamp_clock(at(local)), at(expected), "{local} with peers at {two}, {three}");
         }
     }
 
     #[test]
-    fn a_clock_is_off_beyond_two_seconds_for_sure() {
-        // voters, clocks, this one among them: its skew in milliseconds, and whether it is off
+    fn skew_above_two_seconds_is_excessive() {
+        // Columns: number of voters, known clocks (the local one first), expected skew in
+        // milliseconds, whether the skew is excessive.
         let rows: [(usize, &[u64], i64, bool); 9] = [
             (1, &[10_000], 0, false),
             (3, &[10_000, 10_000, 10_000], 0, false),
@@ -221,29 +235,29 @@ mod tests {
             (3, &[8_000, 10_000, 10_000], -2_000, false),
             (3, &[7_999, 10_000, 10_000], -2_001, true),
             (3, &[10_000, 0, 20_000], 0, false),
-            // Of two, nobody can say which one is right.
+            // With only two readings, either clock could be the correct one.
             (3, &[3_610_000, 10_000], 0, false),
             (5, &[3_610_000, 10_000, 10_000, 10_000], 3_600_000, true),
         ];
-        for (voters, clocks, millis, off) in rows {
-            let median = Median::of(voters, &exact(clocks)).unwrap();
+        for (voters, clocks, millis, excessive) in rows {
+            let median = Median::new(voters, &exact(clocks)).unwrap();
             let skew = median.skew(Reading::exact(at(clocks[0])));
             assert_eq!(
-                (skew, is_off(skew)),
-                (millis * 1_000_000, off),
+                (skew, is_excessive_skew(skew)),
+                (millis * 1_000_000, excessive),
                 "{voters} voters, {clocks:?}"
             );
         }
     }
 
     #[test]
-    fn an_answer_that_took_long_proves_no_clock_off() {
-        let median = Median::of(3, &exact(&[10_000, 10_000, 10_000])).unwrap();
-        let vague = Reading {
+    fn imprecise_reading_does_not_prove_skew() {
+        let median = Median::new(3, &exact(&[10_000, 10_000, 10_000])).unwrap();
+        let imprecise = Reading {
             earliest: at(7_000),
             latest: at(9_500),
         };
-        assert_eq!(median.skew(vague), -500_000_000);
+        assert_eq!(median.skew(imprecise), -500_000_000);
         let unknown = Reading {
             earliest: at(7_000),
             latest: at(13_000),

@@ -1,62 +1,65 @@
-//! What the voters' clocks show: this node's own, and the others' as they said it last. Log time is bounded by them.
+//! Stores the latest clock sample from each peer and estimates the peers' current clocks from them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use decision::{DurationNs, Timestamp};
+use decision::Timestamp;
 use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::raft::RaftNode;
 use crate::status::MemberStatus;
 use crate::time::log_time::{Median, Reading, Slew};
-use crate::time::source::Clock;
+use crate::time::source::{Clock, nanos};
 
-/// How long an answer counts. A voter that is away, as in an upgrade, has its say about which of the other two is
-/// right; a clock that gains 100 µs a second is 0.06 s further by then.
-const REMEMBERED: Duration = Duration::from_secs(600);
+/// How long a sample is used. A voter that is briefly offline, for example during an upgrade, can
+/// then still break a tie between the other two. A clock that drifts by 100 µs per second is off by
+/// only 60 ms after this time.
+const SAMPLE_TTL: Duration = Duration::from_secs(600);
 
-/// This node's clock, and what is known of the others'.
+/// The local clock and the samples of the peers' clocks.
 pub(crate) struct Clocks {
-    own: Arc<dyn Clock>,
-    heard: Mutex<BTreeMap<u64, ClockSample>>,
+    local: Arc<dyn Clock>,
+    /// The latest sample from each peer, by Raft ID.
+    samples: Mutex<BTreeMap<u64, ClockSample>>,
     slew: Mutex<Slew>,
 }
 
-/// Whose clocks count.
+/// The nodes whose clocks determine the median.
 #[derive(Debug, Clone)]
 pub(crate) struct Voters {
-    /// This node, voter or not.
-    own: u64,
-    all: BTreeSet<u64>,
+    /// This node's Raft ID. It is in `ids` only if this node is a voter.
+    local: u64,
+    ids: BTreeSet<u64>,
 }
 
 impl Voters {
-    pub fn of(raft: &RaftNode) -> Self {
+    pub fn current(raft: &RaftNode) -> Self {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         Self {
-            own: metrics.id,
-            all: metrics.membership_config.membership().voter_ids().collect(),
+            local: metrics.id,
+            ids: metrics.membership_config.membership().voter_ids().collect(),
         }
     }
 }
 
-/// A peer's answer to what its clock shows.
+/// A time that a peer reported, and the local times of the request and the response.
 #[derive(Debug, Clone, Copy)]
 struct ClockSample {
-    said: Timestamp,
-    asked: Instant,
-    answered: Instant,
+    reported: Timestamp,
+    sent: Instant,
+    received: Instant,
 }
 
 impl ClockSample {
-    /// Moved on by this node's monotonic clock: what the peer's shows at `now`.
+    /// Extrapolates the peer's clock to `now` with the local monotonic clock.
     fn at(&self, now: Instant) -> Reading {
-        let age = nanos(now.saturating_duration_since(self.answered));
-        let round_trip = nanos(self.answered.saturating_duration_since(self.asked));
-        let earliest = self.said.plus(age);
+        let age = nanos(now.saturating_duration_since(self.received));
+        let round_trip = nanos(self.received.saturating_duration_since(self.sent));
+        let earliest = self.reported.plus(age);
         Reading {
             earliest,
             latest: earliest.plus(round_trip),
@@ -65,72 +68,62 @@ impl ClockSample {
 }
 
 impl Clocks {
-    pub fn new(own: Arc<dyn Clock>) -> Self {
+    pub fn new(local: Arc<dyn Clock>) -> Self {
         Self {
-            own,
-            heard: Mutex::default(),
+            local,
+            samples: Mutex::default(),
             slew: Mutex::default(),
         }
     }
 
-    pub fn own(&self) -> Timestamp {
-        self.own.now()
+    /// Returns the local clock's time.
+    pub fn local(&self) -> Timestamp {
+        self.local.now()
     }
 
-    /// Reads the operating system's clock again.
-    pub fn reread(&self) {
-        self.own.reread();
+    /// Resynchronizes the local clock with the operating system's wall clock.
+    pub fn resync(&self) {
+        self.local.resync();
     }
 
-    /// The log time that a leader may stamp now, after what was applied, and the time that the clocks bear out; none while a
-    /// majority of the voters has not told its clock.
+    /// Returns the log time for a new entry and the time according to the voters' clocks. The two
+    /// differ if `applied`, the last applied log time, is ahead of the clocks.
+    ///
+    /// Returns `None` until a majority of the voters has reported its clock.
     pub fn log_time(&self, voters: &Voters, applied: Timestamp) -> Option<(Timestamp, Timestamp)> {
-        let own = self.own();
-        let borne_out = self.median(voters, own)?.stamp(own);
-        let mut slew = self.slew.lock().unwrap_or_else(PoisonError::into_inner);
-        Some((slew.stamp(borne_out, applied, Instant::now()), borne_out))
+        let local = self.local();
+        let clock_time = self.median(voters, local)?.clamp_clock(local);
+        Some((self.slew.lock().advance(clock_time, applied, Instant::now()), clock_time))
     }
 
-    pub fn median(&self, Voters { own: id, all: voters }: &Voters, own: Timestamp) -> Option<Median> {
-        let readings: Vec<Reading> = voters
-            .iter()
-            .filter_map(|voter| match voter == id {
-                true => Some(Reading::exact(own)),
-                false => self.reading(*voter, REMEMBERED),
-            })
-            .collect();
-        Median::of(voters.len(), &readings)
-    }
-
-    pub fn reading(&self, raft_id: u64, within: Duration) -> Option<Reading> {
-        let heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        heard
-            .get(&raft_id)
-            .filter(|heard| heard.answered.elapsed() <= within)
-            .map(|heard| heard.at(Instant::now()))
-    }
-
-    pub fn hear(&self, raft_id: u64, said: Timestamp, asked: Instant) {
-        let answered = Instant::now();
-        let heard = ClockSample {
-            said,
-            asked,
-            answered,
+    /// Returns the median of the voters' clocks, given that the local clock shows `local`.
+    pub fn median(&self, voters: &Voters, local: Timestamp) -> Option<Median> {
+        let reading = |voter: &u64| match *voter == voters.local {
+            true => Some(Reading::exact(local)),
+            false => self.reading(*voter, SAMPLE_TTL),
         };
-        self.heard
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(raft_id, heard);
+        let readings: Vec<Reading> = voters.ids.iter().filter_map(reading).collect();
+        Median::new(voters.ids.len(), &readings)
     }
 
-    pub fn forget_all_but(&self, members: &[MemberStatus]) {
-        let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        heard.retain(|raft_id, _| members.iter().any(|member| member.raft_id == *raft_id));
+    /// Estimates a peer's clock. Returns `None` if there is no sample newer than `max_age`.
+    pub fn reading(&self, raft_id: u64, max_age: Duration) -> Option<Reading> {
+        let samples = self.samples.lock();
+        let sample = samples.get(&raft_id)?;
+        (sample.received.elapsed() <= max_age).then(|| sample.at(Instant::now()))
     }
-}
 
-fn nanos(span: Duration) -> DurationNs {
-    DurationNs::from_nanos(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX))
+    /// Stores the time that a peer reported in response to a request that was sent at `sent`.
+    pub fn record(&self, raft_id: u64, reported: Timestamp, sent: Instant) {
+        let received = Instant::now();
+        self.samples.lock().insert(raft_id, ClockSample { reported, sent, received });
+    }
+
+    /// Discards the samples of nodes that are no longer members.
+    pub fn retain_members(&self, members: &[MemberStatus]) {
+        let mut samples = self.samples.lock();
+        samples.retain(|raft_id, _| members.iter().any(|member| member.raft_id == *raft_id));
+    }
 }
 
 #[cfg(test)]
@@ -141,72 +134,72 @@ mod tests {
     use decision::{DurationNs, Timestamp};
     use tokio::time::Instant;
 
-    use super::{ClockSample, Clocks, REMEMBERED, Voters};
+    use super::{ClockSample, Clocks, SAMPLE_TTL, Voters};
     use crate::time::source::Clock;
 
-    struct Stopped;
+    struct FrozenClock;
 
-    impl Clock for Stopped {
+    impl Clock for FrozenClock {
         fn now(&self) -> Timestamp {
             Timestamp::from_nanos(10_000_000_000)
         }
     }
 
-    fn voters(own: u64, all: impl IntoIterator<Item = u64>) -> Voters {
+    fn voters(local: u64, ids: impl IntoIterator<Item = u64>) -> Voters {
         Voters {
-            own,
-            all: all.into_iter().collect(),
+            local,
+            ids: ids.into_iter().collect(),
         }
     }
 
     #[test]
-    fn nothing_is_stamped_before_a_majority_has_told_its_clock() {
-        let clocks = Clocks::new(Arc::new(Stopped));
-        let told = |own, all: &[u64]| {
-            let voters = voters(own, all.iter().copied());
+    fn log_time_requires_samples_from_a_majority() {
+        let clocks = Clocks::new(Arc::new(FrozenClock));
+        let has_time = |local, ids: &[u64]| {
+            let voters = voters(local, ids.iter().copied());
             clocks.log_time(&voters, Timestamp::ZERO).is_some()
         };
-        assert!(!told(1, &[]), "no cluster yet");
-        assert!(told(1, &[1]), "a cluster of one has its own");
-        assert!(!told(1, &[1, 2]) && !told(1, &[1, 2, 3]));
-        clocks.hear(2, Stopped.now(), Instant::now());
-        assert!(told(1, &[1, 2]) && told(1, &[1, 2, 3]));
-        assert!(!told(1, &[1, 2, 3, 4]) && !told(1, &[1, 3, 4]));
+        assert!(!has_time(1, &[]), "there is no cluster yet");
+        assert!(has_time(1, &[1]), "a single voter needs only its own clock");
+        assert!(!has_time(1, &[1, 2]) && !has_time(1, &[1, 2, 3]));
+        clocks.record(2, FrozenClock.now(), Instant::now());
+        assert!(has_time(1, &[1, 2]) && has_time(1, &[1, 2, 3]));
+        assert!(!has_time(1, &[1, 2, 3, 4]) && !has_time(1, &[1, 3, 4]));
         assert!(
-            !told(1, &[2, 3]),
+            !has_time(1, &[2, 3]),
             "a leader that is leaving does not count itself"
         );
-        clocks.hear(3, Stopped.now(), Instant::now());
-        assert!(told(1, &[1, 2, 3, 4]) && told(1, &[2, 3]));
+        clocks.record(3, FrozenClock.now(), Instant::now());
+        assert!(has_time(1, &[1, 2, 3, 4]) && has_time(1, &[2, 3]));
     }
 
     #[test]
-    fn an_old_answer_counts_no_longer() {
-        let clocks = Clocks::new(Arc::new(Stopped));
-        let Some(long_ago) = Instant::now().checked_sub(REMEMBERED + Duration::from_secs(1)) else {
+    fn expired_sample_is_ignored() {
+        let clocks = Clocks::new(Arc::new(FrozenClock));
+        let Some(long_ago) = Instant::now().checked_sub(SAMPLE_TTL + Duration::from_secs(1)) else {
             return;
         };
-        let heard = ClockSample {
-            said: Stopped.now(),
-            asked: long_ago,
-            answered: long_ago,
+        let sample = ClockSample {
+            reported: FrozenClock.now(),
+            sent: long_ago,
+            received: long_ago,
         };
-        clocks.heard.lock().unwrap().insert(2, heard);
+        clocks.samples.lock().insert(2, sample);
         assert_eq!(clocks.log_time(&voters(1, [1, 2]), Timestamp::ZERO), None);
     }
 
     #[test]
-    fn a_reading_moves_on_and_stays_as_vague_as_its_round_trip() {
-        let said = Timestamp::from_nanos(1_000_000_000);
-        let asked = Instant::now();
-        let answered = asked + Duration::from_millis(30);
-        let heard = ClockSample {
-            said,
-            asked,
-            answered,
+    fn reading_advances_and_keeps_round_trip_uncertainty() {
+        let reported = Timestamp::from_nanos(1_000_000_000);
+        let sent = Instant::now();
+        let received = sent + Duration::from_millis(30);
+        let sample = ClockSample {
+            reported,
+            sent,
+            received,
         };
-        let now = heard.at(answered + Duration::from_secs(5));
-        assert_eq!(now.earliest, said.plus(DurationNs::from_secs(5)));
+        let now = sample.at(received + Duration::from_secs(5));
+        assert_eq!(now.earliest, reported.plus(DurationNs::from_secs(5)));
         assert_eq!(now.latest.since(now.earliest), DurationNs::from_millis(30));
     }
 }

@@ -1,23 +1,26 @@
-//! Time and randomness, injected: a simulation brings its own.
+//! The sources of time and randomness. They are traits so that a simulation can replace them.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use decision::{DurationNs, Timestamp};
+use parking_lot::Mutex;
 
-/// This node's wall clock. The leader stamps proposals by it, as far as the other voters' bear it out.
+/// A node's wall clock. The leader derives log time from it, within the bounds that the other
+/// voters' clocks set.
 pub trait Clock: Send + Sync + 'static {
+    /// Returns the current time.
     fn now(&self) -> Timestamp;
 
-    /// Reads the operating system's clock again, where `now` is kept apart from it.
-    fn reread(&self) {}
+    /// Resynchronizes with the operating system's wall clock, if `now` does not read it directly.
+    fn resync(&self) {}
 }
 
-/// Where seeds of batches, ids and election timeouts come from.
+/// The source of randomness for batch seeds, IDs and election timeouts.
 pub trait Entropy: Send + Sync + 'static {
+    /// Fills `bytes` with random data.
     fn fill(&self, bytes: &mut [u8]);
 
-    /// Draws one number.
+    /// Returns a random number.
     fn number(&self) -> u64 {
         let mut bytes = [0; 8];
         self.fill(&mut bytes);
@@ -25,19 +28,22 @@ pub trait Entropy: Send + Sync + 'static {
     }
 }
 
-/// The operating system's clock as it was when the process started, moved on by its monotonic clock: a wall clock
-/// that is set under a running leader moves no lease and no window. Read again where the others show it to be off.
+/// The production clock. It reads the wall clock at startup and then advances with the monotonic
+/// clock.
+///
+/// Setting the system time on a running leader therefore does not affect any expiry or rate window.
+/// The node resynchronizes the clock if it differs too much from its peers' clocks.
 #[derive(Debug)]
-pub struct SystemClock(Mutex<Read>);
+pub struct SystemClock(Mutex<Anchor>);
 
-/// What the wall clock showed, and when.
+/// A wall clock reading and the monotonic time at which it was taken.
 #[derive(Debug, Clone, Copy)]
-struct Read {
+struct Anchor {
     wall: Timestamp,
     at: Instant,
 }
 
-impl Read {
+impl Anchor {
     fn new() -> Self {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self {
@@ -49,26 +55,27 @@ impl Read {
 
 impl Default for SystemClock {
     fn default() -> Self {
-        Self(Mutex::new(Read::new()))
+        Self(Mutex::new(Anchor::new()))
     }
 }
 
 impl Clock for SystemClock {
     fn now(&self) -> Timestamp {
-        let read = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        read.wall.plus(nanos(read.at.elapsed()))
+        let anchor = *self.0.lock();
+        anchor.wall.plus(nanos(anchor.at.elapsed()))
     }
 
-    fn reread(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Read::new();
+    fn resync(&self) {
+        *self.0.lock() = Anchor::new();
     }
 }
 
-fn nanos(span: Duration) -> DurationNs {
-    DurationNs::from_nanos(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX))
+/// Converts a duration, saturating at the maximum value.
+pub(crate) fn nanos(duration: Duration) -> DurationNs {
+    DurationNs::from_nanos(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX))
 }
 
-/// The operating system's random source.
+/// The operating system's random number generator.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemEntropy;
 
@@ -76,30 +83,30 @@ impl Entropy for SystemEntropy {
     fn fill(&self, bytes: &mut [u8]) {
         #[expect(
             clippy::expect_used,
-            reason = "without randomness no id is unguessable: nothing may go on"
+            reason = "the node cannot generate unguessable IDs without randomness, so it must stop"
         )]
-        getrandom::fill(bytes).expect("the operating system's random source");
+        getrandom::fill(bytes).expect("the operating system's random number generator failed");
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
     use std::time::Instant;
 
     use decision::Timestamp;
+    use parking_lot::Mutex;
 
-    use super::{Clock, Read, SystemClock};
+    use super::{Clock, Anchor, SystemClock};
 
     #[test]
-    fn a_clock_that_is_off_is_right_once_it_was_read_again() {
-        let clock = SystemClock(Mutex::new(Read {
+    fn resync_corrects_a_wrong_clock() {
+        let clock = SystemClock(Mutex::new(Anchor {
             wall: Timestamp::ZERO,
             at: Instant::now(),
         }));
         let behind = || SystemClock::default().now().since(clock.now()).secs();
-        assert!(behind() > 3_600, "it counts from 1970");
-        clock.reread();
+        assert!(behind() > 3_600, "the clock starts in 1970");
+        clock.resync();
         assert!(behind() < 60);
     }
 }

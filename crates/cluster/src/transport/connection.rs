@@ -1,13 +1,18 @@
-//! How a node reaches another: bytes to and from a peer's port. TLS, or a simulated network, is behind it.
+//! The pool of HTTP/2 connections to other nodes.
+//!
+//! A [`Connector`] supplies the byte streams, over TLS in production and over a simulated network
+//! in tests. The pool keeps one connection per peer and traffic class, and replaces connections
+//! that have stopped responding.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use store::Member;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
@@ -17,58 +22,67 @@ use tonic::transport::{Channel, Endpoint, Error};
 use tower::{Service, service_fn};
 use wire::proto::haltgate::peer::v1::peer_client::PeerClient;
 
-/// A connection's bytes.
+/// A bidirectional byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
-/// A connection in the making.
+/// A connection attempt in progress.
 pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Io>>> + Send>>;
 
-/// Opens connections to peers, and has made sure who is at the other end before it gives one out.
+/// Opens connections to other nodes.
 pub trait Connector: Send + Sync + 'static {
+    /// Connects to a peer. The implementation must authenticate the peer before it returns the
+    /// stream.
     fn connect(&self, peer: &Member) -> Connecting;
 
-    /// Counts what this node shows of itself, and whom it trusts: a connection made under an earlier count is not used
-    /// any more, so that none is left when its certificate ends.
+    /// Returns a counter that changes when this node's certificate or trust store changes.
+    /// Connections from an earlier generation are not reused, so none of them is left when the old
+    /// certificate expires.
     fn generation(&self) -> u64 {
         0
     }
 }
 
-/// The largest message between peers: a snapshot chunk, or an append of capped size, with room.
+/// The size limit of a peer message in bytes. It leaves headroom above the largest snapshot chunk
+/// and the largest append message.
 pub const PEER_MESSAGE_MAX: usize = 8 * 1024 * 1024;
 
-/// How long a connection may take to be made; an election takes no less.
-const CONNECT: Duration = Duration::from_secs(1);
-/// How long the reason why one could not be made is the answer to whoever asks for another.
-const FAILED_FOR: Duration = Duration::from_millis(10);
-/// How long a connection may leave all that is asked on it unanswered. One question alone may wait longer: for a slow
-/// disk, or in vain, because its caller had little time.
-const SILENT: Duration = Duration::from_millis(450);
-/// A connection on which something is waited for, and nothing comes, is pinged after the first and closed after the second: a host
-/// that has lost power closes nothing, and only one lane has heartbeats. The ping may wait behind a megabyte of a snapshot.
-const PING_AFTER: Duration = Duration::from_secs(1);
-const PONG_WITHIN: Duration = Duration::from_secs(5);
+/// The timeout for establishing a connection. An election takes at least this long.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a failed connection attempt is cached and returned instead of a new attempt.
+const FAILURE_TTL: Duration = Duration::from_millis(10);
+/// A connection is unresponsive if it has outstanding requests and no response has arrived for this
+/// long. One timed-out request is not enough evidence, because it may have waited for a slow disk
+/// or had a short deadline.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(450);
+/// A connection with outstanding requests is pinged after this time without incoming data. A host
+/// that loses power does not close its connections, and only the Raft connection carries
+/// heartbeats.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// The connection is closed if a ping is not acknowledged within this time. A ping may be queued
+/// behind a megabyte of snapshot data.
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a connection carries. Each lane has one of its own: calls that pile up delay neither Raft's heartbeats
-/// nor an operator.
+/// The kind of traffic on a connection. Each class has a separate connection, so a backlog of calls
+/// delays neither Raft heartbeats nor admin commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TrafficClass {
-    /// And what nodes ask each other all the time: clocks, and who leads.
+    /// Raft messages and routine `Hello` polling.
     Raft,
-    /// Operators' commands, and what nodes ask each other for them.
+    /// Urgent commands and the requests that admin operations make.
     Urgent,
+    /// Forwarded calls, reads and the parameters of pending calls.
     Calls,
-    /// Megabytes at a time: heartbeats do not wait behind them.
+    /// Bulk transfers of snapshots and archived audit entries.
     Snapshots,
 }
 
-/// A connection to a peer, which knows how long it has answered nothing.
+/// A connection to a peer that tracks how long it has been unresponsive.
 #[derive(Clone)]
 pub(crate) struct PeerConnection {
     channel: Channel,
-    /// When the first of the questions was asked that have no answer, since there was one.
-    unanswered: Arc<Mutex<Option<Instant>>>,
+    /// The time of the first request since the last response.
+    waiting_since: Arc<Mutex<Option<Instant>>>,
 }
 
 impl PeerConnection {
@@ -78,27 +92,24 @@ impl PeerConnection {
             .max_encoding_message_size(PEER_MESSAGE_MAX)
     }
 
-    /// Whether this is the same connection.
-    pub fn is(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.unanswered, &other.unanswered)
+    /// Returns whether both handles refer to the same connection.
+    pub fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.waiting_since, &other.waiting_since)
     }
 
-    /// Something was asked; an open stream says so by itself.
-    pub fn asks(&self) {
-        self.unanswered().get_or_insert_with(Instant::now);
+    /// Records that a request was sent. This is automatic for new RPCs, but the owner of a stream
+    /// must call it for each later message.
+    pub fn record_request(&self) {
+        self.waiting_since.lock().get_or_insert_with(Instant::now);
     }
 
-    /// An answer came.
-    pub fn hears(&self) {
-        *self.unanswered() = None;
+    /// Records that a response has arrived.
+    pub fn record_response(&self) {
+        *self.waiting_since.lock() = None;
     }
 
-    fn unanswered(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub fn is_silent(&self) -> bool {
-        self.unanswered().is_some_and(|since| since.elapsed() >= SILENT)
+    pub fn is_unresponsive(&self) -> bool {
+        self.waiting_since.lock().is_some_and(|since| since.elapsed() >= UNRESPONSIVE_AFTER)
     }
 }
 
@@ -112,33 +123,34 @@ impl Service<Request<Body>> for PeerConnection {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        self.asks();
-        let answering = self.channel.call(request);
-        let line = self.clone();
+        self.record_request();
+        let pending = self.channel.call(request);
+        let connection = self.clone();
         Box::pin(async move {
-            let answer = answering.await;
-            line.hears();
-            answer
+            let response = pending.await;
+            connection.record_response();
+            response
         })
     }
 }
 
 #[derive(Default)]
 struct Channels {
-    /// Under which the channels were opened.
+    /// The connector generation in which the connections were opened.
     generation: u64,
+    /// The connections by peer name, peer address and traffic class.
     open: BTreeMap<(String, String, TrafficClass), PeerConnection>,
 }
 
-/// One channel a peer and lane, opened when first used and again whenever it broke.
+/// Holds one connection per peer and traffic class. A connection is established on first use and
+/// again after it breaks. Clones share the connections.
 #[derive(Clone)]
-pub(crate) struct Peers {
+pub(crate) struct ConnectionPool {
     connector: Arc<dyn Connector>,
-    /// By the peer's name, its address, and the lane.
     channels: Arc<Mutex<Channels>>,
 }
 
-impl Peers {
+impl ConnectionPool {
     pub fn new(connector: Arc<dyn Connector>) -> Self {
         Self {
             connector,
@@ -146,42 +158,41 @@ impl Peers {
         }
     }
 
-    pub fn client(&self, peer: &Member, lane: TrafficClass) -> PeerClient<PeerConnection> {
-        self.line(peer, lane).client()
-    }
-
-    pub fn line(&self, peer: &Member, lane: TrafficClass) -> PeerConnection {
-        let key = (peer.name.clone(), peer.peer.clone(), lane);
+    pub fn connection(&self, peer: &Member, class: TrafficClass) -> PeerConnection {
+        let key = (peer.name.clone(), peer.peer.clone(), class);
         let generation = self.connector.generation();
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         if channels.generation != generation {
             *channels = Channels {
                 generation,
                 open: BTreeMap::new(),
             };
         }
-        let line = channels.open.entry(key).or_insert_with(|| PeerConnection {
+        let connection = channels.open.entry(key).or_insert_with(|| PeerConnection {
             channel: self.channel(peer),
-            unanswered: Arc::default(),
+            waiting_since: Arc::default(),
         });
-        line.clone()
+        connection.clone()
     }
 
-    /// As `Connector::generation`.
+    /// Returns [`Connector::generation`].
     pub fn generation(&self) -> u64 {
         self.connector.generation()
     }
 
-    /// For whoever got no answer: gives the connection up where nobody else got one either, and says so. A cut network
-    /// closes nothing by itself, and heartbeats find a dead connection sooner than the system would.
-    pub fn no_answer(&self, peer: &Member, lane: TrafficClass) -> bool {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (peer.name.clone(), peer.peer.clone(), lane);
-        let is_silent = channels.open.get(&key).is_none_or(PeerConnection::is_silent);
-        if is_silent {
+    /// Drops a connection if it is unresponsive, and returns whether it is now gone. A caller uses
+    /// this after its own request timed out.
+    ///
+    /// A network partition does not close connections, and this detects a dead connection sooner
+    /// than the operating system would.
+    pub fn drop_if_unresponsive(&self, peer: &Member, class: TrafficClass) -> bool {
+        let mut channels = self.channels.lock();
+        let key = (peer.name.clone(), peer.peer.clone(), class);
+        let is_unresponsive = channels.open.get(&key).is_none_or(PeerConnection::is_unresponsive);
+        if is_unresponsive {
             channels.open.remove(&key);
         }
-        is_silent
+        is_unresponsive
     }
 
     fn channel(&self, peer: &Member) -> Channel {
@@ -190,36 +201,37 @@ impl Peers {
             peer: peer.clone(),
             failed: Mutex::default(),
         });
-        // The address in the URI is never resolved: the connector knows the peer.
+        // The host in this URI is never resolved, because the dialer has the peer's address.
         Endpoint::from_static("http://peer")
-            .connect_timeout(CONNECT)
-            .http2_keep_alive_interval(PING_AFTER)
-            .keep_alive_timeout(PONG_WITHIN)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
             .tcp_nodelay(true)
             .connect_with_connector_lazy(service_fn(move |_uri| Arc::clone(&dialer).dial()))
     }
 }
 
-/// Makes a channel's connections, one at a time. While the channel has none, each of its requests asks for one: the calls that
-/// wait for a dead leader would dial it thousands of times a second.
+/// Establishes a channel's connections, one at a time, and briefly caches failures. Every request
+/// on a disconnected channel triggers an attempt, so without the cache, the calls that are waiting
+/// for a dead leader would dial it thousands of times per second.
 struct Dialer {
     connector: Arc<dyn Connector>,
     peer: Member,
-    /// The last attempt that failed: when, and why.
+    /// The time and the error of the last attempt, if it failed.
     failed: Mutex<Option<(Instant, Arc<io::Error>)>>,
 }
 
 impl Dialer {
     async fn dial(self: Arc<Self>) -> Result<TokioIo<Box<dyn Io>>, Arc<io::Error>> {
-        let failed = || self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, why)) = failed().clone().filter(|(at, _)| at.elapsed() < FAILED_FOR) {
-            return Err(why);
+        let failed = || self.failed.lock();
+        if let Some((_, error)) = failed().clone().filter(|(at, _)| at.elapsed() < FAILURE_TTL) {
+            return Err(error);
         }
         let connected = self.connector.connect(&self.peer).await.map_err(Arc::new);
         *failed() = connected
             .as_ref()
             .err()
-            .map(|why| (Instant::now(), Arc::clone(why)));
+            .map(|error| (Instant::now(), Arc::clone(error)));
         connected.map(TokioIo::new)
     }
 }
@@ -232,11 +244,11 @@ mod tests {
 
     use super::*;
 
-    /// Counts how often it is dialled.
+    /// A connector that refuses and counts every connection attempt.
     #[derive(Default)]
-    struct Nowhere(AtomicUsize);
+    struct RefusingConnector(AtomicUsize);
 
-    impl Connector for Nowhere {
+    impl Connector for RefusingConnector {
         fn connect(&self, _: &Member) -> Connecting {
             self.0.fetch_add(1, Ordering::Relaxed);
             Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) })
@@ -244,49 +256,49 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_peer_that_refuses_is_dialled_once_for_all_who_wait() {
-        let nowhere = Arc::new(Nowhere::default());
-        let peers = Peers::new(nowhere.clone());
+    async fn failed_dial_is_cached_briefly() {
+        let connector = Arc::new(RefusingConnector::default());
+        let pool = ConnectionPool::new(connector.clone());
         for attempts in 1..=3 {
-            // Who goes on asking does not make a failure last.
+            // Further requests do not extend the lifetime of a cached failure.
             for _ in 0..10 {
-                let mut client = peers.client(&Member::default(), TrafficClass::Calls);
+                let mut client = pool.connection(&Member::default(), TrafficClass::Calls).client();
                 let refused = client.forward(ForwardRequest::default()).await.unwrap_err();
                 assert_eq!(refused.code(), tonic::Code::Unavailable);
                 assert!(refused.message().contains("refused"), "{refused}");
-                tokio::time::advance(FAILED_FOR / 10).await;
+                tokio::time::advance(FAILURE_TTL / 10).await;
             }
-            assert_eq!(nowhere.0.load(Ordering::Relaxed), attempts);
+            assert_eq!(connector.0.load(Ordering::Relaxed), attempts);
         }
     }
 
-    /// A slow disk, or one caller with little time, takes nobody else's connection away.
+    /// A slow disk, or one caller with a short deadline, must not close a shared connection.
     #[tokio::test(start_paused = true)]
-    async fn only_a_connection_that_answers_nobody_is_given_up() {
-        let peers = Peers::new(Arc::new(Nowhere::default()));
+    async fn only_unresponsive_connection_is_dropped() {
+        let pool = ConnectionPool::new(Arc::new(RefusingConnector::default()));
         let peer = Member {
             name: "2".to_owned(),
             ..Member::default()
         };
-        let line = peers.line(&peer, TrafficClass::Calls);
-        line.asks();
-        tokio::time::advance(SILENT / 2).await;
-        assert!(!peers.no_answer(&peer, TrafficClass::Calls), "it has time yet");
-        line.hears();
-        line.asks();
-        tokio::time::advance(SILENT * 2 / 3).await;
+        let connection = pool.connection(&peer, TrafficClass::Calls);
+        connection.record_request();
+        tokio::time::advance(UNRESPONSIVE_AFTER / 2).await;
+        assert!(!pool.drop_if_unresponsive(&peer, TrafficClass::Calls), "the threshold has not been reached");
+        connection.record_response();
+        connection.record_request();
+        tokio::time::advance(UNRESPONSIVE_AFTER * 2 / 3).await;
         assert!(
-            !peers.no_answer(&peer, TrafficClass::Calls),
-            "somebody was answered meanwhile"
+            !pool.drop_if_unresponsive(&peer, TrafficClass::Calls),
+            "a response reset the timer"
         );
-        assert!(peers.line(&peer, TrafficClass::Calls).is(&line));
-        tokio::time::advance(SILENT).await;
-        assert!(peers.no_answer(&peer, TrafficClass::Calls));
+        assert!(pool.connection(&peer, TrafficClass::Calls).is_same(&connection));
+        tokio::time::advance(UNRESPONSIVE_AFTER).await;
+        assert!(pool.drop_if_unresponsive(&peer, TrafficClass::Calls));
         assert!(
-            !peers.line(&peer, TrafficClass::Calls).is(&line),
-            "the next request makes another"
+            !pool.connection(&peer, TrafficClass::Calls).is_same(&connection),
+            "the next request opens a new connection"
         );
-        let apart = [TrafficClass::Raft, TrafficClass::Snapshots].map(|lane| peers.line(&peer, lane));
-        assert!(!apart[0].is(&apart[1]), "heartbeats wait behind no snapshot");
+        let separate = [TrafficClass::Raft, TrafficClass::Snapshots].map(|class| pool.connection(&peer, class));
+        assert!(!separate[0].is_same(&separate[1]), "Raft and snapshot traffic use separate connections");
     }
 }

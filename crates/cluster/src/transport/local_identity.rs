@@ -1,36 +1,43 @@
-//! Who this node is, as it introduces itself, and whom it takes for a leader on a member's word.
+//! The identity that this node attaches to every peer message.
 
-use store::{IdentityHandle, Member};
-use tokio::time::Instant;
+use store::{IdentityHandle, Member, StoreError};
 use wire::proto::haltgate::peer::v1 as peer;
 
-/// Who this node is, as it introduces itself with every message.
+/// This node's Raft ID, name, addresses and cluster ID.
 #[derive(Clone)]
 pub(crate) struct LocalIdentity {
     pub raft_id: u64,
     pub member: Member,
-    pub owner: IdentityHandle,
+    stored: IdentityHandle,
 }
 
 impl LocalIdentity {
-    pub fn new(owner: &IdentityHandle, member: &Member) -> Self {
+    pub fn new(stored: IdentityHandle, member: Member) -> Self {
         Self {
-            raft_id: owner.identity().raft_id,
-            member: member.clone(),
-            owner: owner.clone(),
+            raft_id: stored.identity().raft_id,
+            member,
+            stored,
         }
     }
 
+    /// Returns the cluster ID, which is empty until the node belongs to a cluster.
+    pub fn cluster_id(&self) -> String {
+        self.stored.identity().cluster_id
+    }
+
+    /// Durably stores the cluster ID. Fails if the node belongs to a different cluster.
+    pub fn set_cluster_id(&self, cluster_id: &str) -> Result<(), StoreError> {
+        self.stored.set_cluster_id(cluster_id)
+    }
+
+    /// Returns the sender field of a message for the Raft ID `to_raft_id`. Zero addresses any node
+    /// that listens on the destination port.
     pub fn sender(&self, to_raft_id: u64) -> peer::Sender {
         peer::Sender {
-            cluster_id: self.owner.identity().cluster_id,
+            cluster_id: self.cluster_id(),
             raft_id: self.raft_id,
             node: self.member.name.clone(),
             to_raft_id,
         }
     }
 }
-
-/// The unknown leader that a member has vouched for last, and until when that holds.
-#[derive(Debug, Default)]
-pub(crate) struct VerifiedLeaderCache(pub tokio::sync::Mutex<Option<((u64, String), Instant)>>);

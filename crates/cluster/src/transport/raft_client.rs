@@ -1,5 +1,7 @@
-//! Raft's messages, as openraft asks for them, over the peers' gRPC. Entries go one after another in one stream: a request for
-//! each would cost both nodes more than the entry.
+//! Implements openraft's network traits with the peer gRPC protocol.
+//!
+//! Append messages are sent one at a time on a long-lived stream, because a separate request for
+//! each would cost both nodes more than the entry itself.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -21,102 +23,93 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::install_snapshot_request::Part;
 
-use crate::transport::connection::{PeerConnection, Peers, TrafficClass};
-use crate::transport::local_identity::LocalIdentity;
+use crate::transport::connection::{PeerConnection, TrafficClass};
+use crate::transport::peers::Peers;
 
-/// How long an answer may take where others are answered meanwhile: it waits for a slow disk.
-const SLOW_DISK: Duration = Duration::from_secs(5);
-/// How long word of what is committed waits for the next entries to travel with.
-const COMMITTED: Duration = Duration::from_millis(1);
-/// How long a peer may take to take in one chunk of a snapshot.
-pub(crate) const CHUNK: Duration = Duration::from_secs(10);
+/// How long a request may take while its connection remains responsive. The peer is then probably
+/// waiting for a slow disk.
+const SLOW_PEER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a commit index update waits to be combined with the next entries.
+const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(1);
+/// The timeout for transferring one snapshot chunk.
+pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a snapshot begins with.
+/// The first message of a snapshot transfer.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SnapshotHeader {
     pub vote: Vote,
-    /// A `SnapshotInfo`, encoded.
+    /// The encoded `SnapshotInfo`.
     pub info: Vec<u8>,
 }
 
-/// Opens a network to each peer that Raft names.
-pub(crate) struct Network {
-    pub whoami: LocalIdentity,
-    pub peers: Peers,
-}
-
-/// One peer, as Raft sees it.
+/// The Raft client for one peer.
 pub(crate) struct Target {
-    whoami: LocalIdentity,
     peers: Peers,
     raft_id: u64,
     member: Member,
     entries: Option<EntryStream>,
-    /// The peer is of a release that takes each message as a request.
-    has_no_streams: bool,
 }
 
-/// A stream of entries, and of their answers.
+/// A stream of append messages and their responses.
 struct EntryStream {
-    line: PeerConnection,
+    connection: PeerConnection,
     messages: mpsc::Sender<peer::ReplicateRequest>,
-    answers: Streaming<peer::ReplicateResponse>,
+    responses: Streaming<peer::ReplicateResponse>,
 }
 
 impl EntryStream {
-    /// Its first message goes with the request that opens it: a heartbeat has no time for another way there and back.
-    async fn open(line: &PeerConnection, first: peer::ReplicateRequest) -> Result<(Self, Bytes), Status> {
+    /// Opens a stream and returns the response to its first message. That message is sent with the
+    /// opening request, because a heartbeat cannot afford an extra round trip.
+    async fn open(connection: &PeerConnection, first: peer::ReplicateRequest) -> Result<(Self, Bytes), Status> {
         let (messages, outgoing) = mpsc::channel(1);
-        messages.try_send(first).map_err(|_full| ended())?;
-        let opened = line.client().replicate(ReceiverStream::new(outgoing)).await?;
+        messages.try_send(first).map_err(|_full| stream_closed())?;
+        let opened = connection.client().replicate(ReceiverStream::new(outgoing)).await?;
         let mut stream = Self {
-            line: line.clone(),
+            connection: connection.clone(),
             messages,
-            answers: opened.into_inner(),
+            responses: opened.into_inner(),
         };
-        let answer = stream.answer().await?;
-        Ok((stream, answer))
+        let response = stream.response().await?;
+        Ok((stream, response))
     }
 
-    async fn ask(&mut self, message: peer::ReplicateRequest) -> Result<Bytes, Status> {
-        self.line.asks();
-        self.messages.send(message).await.map_err(|_closed| ended())?;
-        self.answer().await
+    async fn send(&mut self, message: peer::ReplicateRequest) -> Result<Bytes, Status> {
+        self.connection.record_request();
+        self.messages.send(message).await.map_err(|_closed| stream_closed())?;
+        self.response().await
     }
 
-    async fn answer(&mut self) -> Result<Bytes, Status> {
-        let answer = self.answers.message().await?.ok_or_else(ended)?;
-        self.line.hears();
-        Ok(answer.payload)
+    async fn response(&mut self) -> Result<Bytes, Status> {
+        let response = self.responses.message().await?.ok_or_else(stream_closed)?;
+        self.connection.record_response();
+        Ok(response.payload)
     }
 }
 
-fn ended() -> Status {
-    Status::unavailable("the peer has ended the stream")
+fn stream_closed() -> Status {
+    Status::unavailable("the peer closed the replication stream")
 }
 
-/// Whether a vote is asked for, or only whether it would be granted.
+/// Whether a vote request is a pre-vote, which only checks that the vote would be granted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PreVote {
     Yes,
     No,
 }
 
-impl RaftNetworkFactory<Raft> for Network {
+impl RaftNetworkFactory<Raft> for Peers {
     type Network = Target;
 
     async fn new_client(&mut self, target: u64, node: &Member) -> Target {
         Target {
-            whoami: self.whoami.clone(),
-            peers: self.peers.clone(),
+            peers: self.clone(),
             raft_id: target,
             member: node.clone(),
             entries: None,
-            has_no_streams: false,
         }
     }
 }
@@ -130,22 +123,20 @@ impl RaftNetworkV2<Raft> for Target {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Raft>, RPCError<Raft>> {
         let payload = encode(&rpc)?;
-        let line = self.line();
-        // Put back once it has answered: a stream that did not is closed.
-        let mut open = self.entries.take().filter(|open| open.line.is(&line));
-        let mut has_no_streams = self.has_no_streams;
-        let asking = self.exchange(&line, &mut open, &mut has_no_streams, &payload);
-        let answer = self.within(RPCTypes::AppendEntries, option, &line, asking).await;
-        // Whoever comes back may be of another release.
-        self.has_no_streams = has_no_streams && answer.is_ok();
-        if answer.is_ok() {
+        let connection = self.connection();
+        // The stream is put back only after a response, so a failure or a cancellation closes it.
+        let mut open = self.entries.take().filter(|open| open.connection.is_same(&connection));
+        let exchange = self.exchange(&connection, &mut open, &payload);
+        let response = self.await_response(RPCTypes::AppendEntries, option, &connection, exchange).await;
+        if response.is_ok() {
             self.entries = open;
         }
-        decode(&answer?)
+        decode(&response?)
     }
 
-    /// One after another, as openraft's own: what waits while one is under way goes together. But word of what is committed
-    /// goes with the next entries, where these come soon.
+    /// Sends one request at a time, like openraft's default implementation, so entries that arrive
+    /// in the meantime are batched. Unlike the default, it combines a commit index update with the
+    /// next entries if they arrive soon.
     fn stream_append<'s, S>(
         &'s mut self,
         requests: S,
@@ -154,7 +145,7 @@ impl RaftNetworkV2<Raft> for Target {
     where
         S: Stream<Item = AppendEntriesRequest<Raft>> + Send + Unpin + 'static,
     {
-        let answers = stream::unfold(Some((self, requests.fuse())), move |state| {
+        let responses = stream::unfold(Some((self, requests.fuse())), move |state| {
             let option = option.clone();
             async move {
                 let (target, mut requests) = state?;
@@ -162,17 +153,17 @@ impl RaftNetworkV2<Raft> for Target {
                 let prev = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id).or(prev);
                 match target.append_entries(request, option).await {
-                    Ok(answer) => {
-                        let is_whole = answer.is_success();
-                        let result = answer.into_stream_result(prev, last);
-                        Some((Ok(result), is_whole.then_some((target, requests))))
+                    Ok(response) => {
+                        let is_success = response.is_success();
+                        let result = response.into_stream_result(prev, last);
+                        Some((Ok(result), is_success.then_some((target, requests))))
                     }
                     Err(error) => Some((Err(error), None)),
                 }
             }
         });
-        let answers: BoxStream<'s, _> = Box::pin(answers);
-        std::future::ready(Ok(answers)).boxed()
+        let responses: BoxStream<'s, _> = Box::pin(responses);
+        std::future::ready(Ok(responses)).boxed()
     }
 
     async fn vote(
@@ -180,7 +171,7 @@ impl RaftNetworkV2<Raft> for Target {
         rpc: VoteRequest<Raft>,
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
-        self.ask_vote(rpc, PreVote::No, option).await
+        self.request_vote(rpc, PreVote::No, option).await
     }
 
     async fn pre_vote(
@@ -188,7 +179,7 @@ impl RaftNetworkV2<Raft> for Target {
         rpc: VoteRequest<Raft>,
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
-        self.ask_vote(rpc, PreVote::Yes, option).await
+        self.request_vote(rpc, PreVote::Yes, option).await
     }
 
     async fn full_snapshot(
@@ -199,40 +190,40 @@ impl RaftNetworkV2<Raft> for Target {
         option: RPCOption,
     ) -> Result<SnapshotResponse<Raft>, StreamingError<Raft>> {
         if snapshot.snapshot.is_damaged() {
-            return Err(StreamingError::Unreachable(Unreachable::new(&SendError::Due)));
+            return Err(StreamingError::Unreachable(Unreachable::new(&SendError::Damaged)));
         }
         let header = SnapshotHeader {
             vote,
             info: snapshot.snapshot.info().encode(),
         };
         let mut client = self.peers.client(&self.member, TrafficClass::Snapshots);
-        // A few chunks in flight: memory stays bounded on both sides.
+        // Only a few chunks are in flight, which bounds the memory use on both nodes.
         let (parts, receiver) = mpsc::channel(4);
         let installing = async {
             let from = self.chunks_received(&header).await;
             let first = peer::InstallSnapshotRequest {
                 sender: self.sender(),
-                part: Some(Part::Header(encode(&header).map_err(streaming)?)),
+                part: Some(Part::Header(encode(&header).map_err(to_streaming_error)?)),
             };
-            let mut answer = pin!(client.install_snapshot(ReceiverStream::new(receiver)));
+            let mut response = pin!(client.install_snapshot(ReceiverStream::new(receiver)));
             let sending = send_chunks(parts, first, &snapshot.snapshot, from);
-            // An answer that comes before the end is a refusal.
-            let answer = tokio::select! {
-                answer = &mut answer => answer,
+            // A response that arrives before all chunks have been sent is a rejection.
+            let response = tokio::select! {
+                response = &mut response => response,
                 sent = sending => {
                     sent.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
-                    let installed = tokio::time::timeout(option.hard_ttl(), answer).await;
+                    let installed = tokio::time::timeout(option.hard_ttl(), response).await;
                     installed.map_err(|_elapsed| {
                         StreamingError::Timeout(self.timeout(RPCTypes::InstallSnapshot, option.hard_ttl()))
                     })?
                 }
             };
-            let answer = answer.map_err(|status| StreamingError::Unreachable(Unreachable::new(&status)))?;
-            decode(&answer.into_inner().payload).map_err(streaming)
+            let response = response.map_err(|status| StreamingError::Unreachable(Unreachable::new(&status)))?;
+            decode(&response.into_inner().payload).map_err(to_streaming_error)
         };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            answer = installing => answer,
+            response = installing => response,
         }
     }
 
@@ -245,38 +236,39 @@ impl RaftNetworkV2<Raft> for Target {
             sender: self.sender(),
             payload: encode(&rpc)?,
         };
-        let line = self.line();
-        let mut client = line.client();
-        let asking = client.transfer_leader(request);
-        let answer = self
-            .within(RPCTypes::TransferLeader, option, &line, asking)
+        let connection = self.connection();
+        let mut client = connection.client();
+        let call = client.transfer_leader(request);
+        let response = self
+            .await_response(RPCTypes::TransferLeader, option, &connection, call)
             .await?;
-        decode(&answer.into_inner().payload)
+        decode(&response.into_inner().payload)
     }
 }
 
-/// What is sent next. An answer to the later of two requests answers both.
+/// Returns the next request to send. A request without entries is skipped if another follows
+/// immediately, because the response to the later request covers both.
 async fn next_request<S>(requests: &mut S) -> Option<AppendEntriesRequest<Raft>>
 where
     S: Stream<Item = AppendEntriesRequest<Raft>> + Unpin,
 {
     let mut request = requests.next().await?;
     while request.entries.is_empty()
-        && let Ok(Some(next)) = tokio::time::timeout(COMMITTED, requests.next()).await
+        && let Ok(Some(next)) = tokio::time::timeout(COMMIT_UPDATE_DELAY, requests.next()).await
     {
         request = next;
     }
     Some(request)
 }
 
-/// Sends a snapshot's header, then its chunks from this one on.
+/// Sends a snapshot's header and then its chunks, starting with chunk number `from`.
 async fn send_chunks(
     parts: mpsc::Sender<peer::InstallSnapshotRequest>,
     header: peer::InstallSnapshotRequest,
     snapshot: &SnapshotData,
     from: u64,
 ) -> Result<(), SendError> {
-    parts.send_timeout(header, CHUNK).await?;
+    parts.send_timeout(header, CHUNK_TIMEOUT).await?;
     for number in from..snapshot.info().chunks {
         let chunk = snapshot.chunk(number)?;
         let part = Part::Chunk(peer::SnapshotChunk {
@@ -288,7 +280,7 @@ async fn send_chunks(
             sender: None,
             part: Some(part),
         };
-        parts.send_timeout(request, CHUNK).await?;
+        parts.send_timeout(request, CHUNK_TIMEOUT).await?;
     }
     Ok(())
 }
@@ -297,28 +289,29 @@ async fn send_chunks(
 enum SendError {
     #[error(transparent)]
     Unreadable(#[from] store::StoreError),
-    #[error("this node has to build another snapshot first")]
-    Due,
-    #[error("the peer takes in no more of the snapshot")]
-    Stuck(#[from] SendTimeoutError<peer::InstallSnapshotRequest>),
+    #[error("the snapshot is damaged; this node must build a new one first")]
+    Damaged,
+    #[error("the peer stopped accepting snapshot chunks")]
+    Stalled(#[from] SendTimeoutError<peer::InstallSnapshotRequest>),
 }
 
 impl Target {
-    /// Where an earlier transfer of this snapshot was cut off; a peer that cannot say begins anew.
+    /// Returns the chunk number at which to resume an interrupted transfer, or 0 if the peer does
+    /// not report one.
     async fn chunks_received(&self, header: &SnapshotHeader) -> u64 {
         let request = peer::SnapshotProgressRequest {
             sender: self.sender(),
             info: header.info.clone().into(),
         };
         let mut client = self.peers.client(&self.member, TrafficClass::Snapshots);
-        let answer = tokio::time::timeout(CHUNK, client.snapshot_progress(request)).await;
-        match answer {
-            Ok(Ok(answer)) => answer.into_inner().next_chunk,
+        let response = tokio::time::timeout(CHUNK_TIMEOUT, client.snapshot_progress(request)).await;
+        match response {
+            Ok(Ok(response)) => response.into_inner().next_chunk,
             Ok(Err(_)) | Err(_) => 0,
         }
     }
 
-    async fn ask_vote(
+    async fn request_vote(
         &mut self,
         rpc: VoteRequest<Raft>,
         pre_vote: PreVote,
@@ -329,21 +322,20 @@ impl Target {
             payload: encode(&rpc)?,
             pre_vote: pre_vote == PreVote::Yes,
         };
-        let line = self.line();
-        let mut client = line.client();
-        let answer = self
-            .within(RPCTypes::Vote, option, &line, client.vote(request))
+        let connection = self.connection();
+        let mut client = connection.client();
+        let response = self
+            .await_response(RPCTypes::Vote, option, &connection, client.vote(request))
             .await?;
-        decode(&answer.into_inner().payload)
+        decode(&response.into_inner().payload)
     }
 
-    /// Asks in the stream that is open, else in a new one. Entries may come twice, so that a peer which has started again
-    /// meanwhile is asked once more.
+    /// Sends an append message on the open stream, or on a new stream if that fails because the
+    /// peer has restarted, for example. Raft tolerates duplicate append messages.
     async fn exchange(
         &self,
-        line: &PeerConnection,
+        connection: &PeerConnection,
         open: &mut Option<EntryStream>,
-        has_no_streams: &mut bool,
         payload: &Bytes,
     ) -> Result<Bytes, Status> {
         let message = || peer::ReplicateRequest {
@@ -351,57 +343,46 @@ impl Target {
             payload: payload.clone(),
         };
         if let Some(stream) = open
-            && let Ok(answer) = stream.ask(message()).await
+            && let Ok(response) = stream.send(message()).await
         {
-            return Ok(answer);
+            return Ok(response);
         }
-        if !*has_no_streams {
-            match EntryStream::open(line, message()).await {
-                Ok((stream, answer)) => {
-                    *open = Some(stream);
-                    return Ok(answer);
-                }
-                Err(status) if status.code() == Code::Unimplemented => *has_no_streams = true,
-                Err(status) => return Err(status),
-            }
-        }
-        let peer::ReplicateRequest { sender, payload } = message();
-        let asked = line
-            .client()
-            .append_entries(peer::AppendEntriesRequest { sender, payload })
-            .await;
-        asked.map(|answer| answer.into_inner().payload)
+        let (stream, response) = EntryStream::open(connection, message()).await?;
+        *open = Some(stream);
+        Ok(response)
     }
 
-    fn line(&self) -> PeerConnection {
-        self.peers.line(&self.member, TrafficClass::Raft)
+    fn connection(&self) -> PeerConnection {
+        self.peers.pool.connection(&self.member, TrafficClass::Raft)
     }
 
     fn sender(&self) -> Option<peer::Sender> {
-        Some(self.whoami.sender(self.raft_id))
+        self.peers.sender(self.raft_id)
     }
 
-    /// Waits for an answer as long as Raft wants to, and longer while the peer answers others.
-    async fn within<T>(
+    /// Waits for a response until openraft's timeout, or up to `SLOW_PEER_TIMEOUT` while the
+    /// connection remains responsive.
+    async fn await_response<T>(
         &self,
         action: RPCTypes,
         option: RPCOption,
-        line: &PeerConnection,
+        connection: &PeerConnection,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, RPCError<Raft>> {
-        let asked = Instant::now();
+        let started = Instant::now();
         let mut call = pin!(call);
         loop {
             match tokio::time::timeout(option.hard_ttl(), &mut call).await {
-                Ok(Ok(answer)) => return Ok(answer),
-                // A refused connection or a wrong peer: no use in asking again at once.
+                Ok(Ok(response)) => return Ok(response),
+                // The connection was refused or the peer rejected the request. `Unreachable` makes
+                // openraft back off.
                 Ok(Err(status)) => return Err(RPCError::Unreachable(Unreachable::new(&status))),
                 Err(_elapsed) => {
-                    // Another may have given this connection up already.
-                    let is_silent =
-                        self.peers.no_answer(&self.member, TrafficClass::Raft) || line.is_silent();
-                    if is_silent || asked.elapsed() >= SLOW_DISK {
-                        return Err(RPCError::Timeout(self.timeout(action, asked.elapsed())));
+                    // Another caller may already have replaced this connection in the pool.
+                    let is_unresponsive = self.peers.pool.drop_if_unresponsive(&self.member, TrafficClass::Raft)
+                        || connection.is_unresponsive();
+                    if is_unresponsive || started.elapsed() >= SLOW_PEER_TIMEOUT {
+                        return Err(RPCError::Timeout(self.timeout(action, started.elapsed())));
                     }
                 }
             }
@@ -411,13 +392,14 @@ impl Target {
     fn timeout(&self, action: RPCTypes, timeout: Duration) -> Timeout<Raft> {
         Timeout {
             action,
-            id: self.whoami.raft_id,
+            id: self.peers.identity.raft_id,
             target: self.raft_id,
             timeout,
         }
     }
 }
 
+/// Encodes an openraft message as the opaque payload of a peer message.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RPCError<Raft>> {
     match minicbor_serde::to_vec(value) {
         Ok(bytes) => Ok(bytes.into()),
@@ -425,11 +407,12 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RPCError<Raft>> {
     }
 }
 
+/// Decodes an openraft message from the payload of a peer message.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RPCError<Raft>> {
     minicbor_serde::from_slice(bytes).map_err(|error| RPCError::Network(NetworkError::new(&error)))
 }
 
-fn streaming(error: RPCError<Raft>) -> StreamingError<Raft> {
+fn to_streaming_error(error: RPCError<Raft>) -> StreamingError<Raft> {
     match error {
         RPCError::Timeout(timeout) => StreamingError::Timeout(timeout),
         RPCError::Unreachable(unreachable) => StreamingError::Unreachable(unreachable),

@@ -1,0 +1,115 @@
+//! Selects a suitable voter and transfers leadership to it.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::error::{MemberError, Rejection, Unavailable};
+use crate::health::disk_space::DiskAdmission;
+use crate::replica::Replica;
+use crate::status::MemberStatus;
+use crate::time::cluster_clock::ClusterClock;
+use crate::time::log_time::is_excessive_skew;
+
+/// A voter counts as caught up if it is at most this many entries behind the leader.
+pub(crate) const MAX_LAG_ENTRIES: u64 = 1_000;
+/// A voter counts as reachable if it has responded within this time.
+const MAX_RESPONSE_AGE: Duration = Duration::from_secs(4);
+/// How long to wait for a suitable voter. A newly elected leader does not know its followers' log
+/// positions yet.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Transfers leadership away from this node.
+pub(crate) struct LeaderTransfer {
+    replica: Arc<Replica>,
+    clock: Arc<ClusterClock>,
+    disk: Arc<DiskAdmission>,
+}
+
+impl LeaderTransfer {
+    pub fn new(replica: &Arc<Replica>, clock: &Arc<ClusterClock>, disk: &Arc<DiskAdmission>) -> Arc<Self> {
+        Arc::new(Self {
+            replica: replica.clone(),
+            clock: clock.clone(),
+            disk: disk.clone(),
+        })
+    }
+
+    /// Implements [`Node::transfer_leader`](crate::Node::transfer_leader).
+    pub async fn transfer(&self, to: Option<u64>, timeout: Duration) -> Result<u64, MemberError> {
+        let status = self.replica.status();
+        if !status.is_leader() {
+            return Err(Unavailable::NoLeader.into());
+        }
+        let to = match to {
+            // This includes a retried request that reaches the node that it has made the leader.
+            Some(to) if to == self.replica.raft_id() => return Ok(to),
+            Some(to) => to,
+            None => self.wait_for_successor().await?,
+        };
+        match status.members.iter().find(|member| member.raft_id == to) {
+            None => return Err(MemberError::Unknown(format!("Raft ID {to}"))),
+            // This node would step down in favor of a node that cannot be elected.
+            Some(learner) if !learner.voter => return Err(Rejection::NotVoter(learner.member.name.clone()).into()),
+            Some(_) => {}
+        }
+        let triggered = self.replica.raft.trigger().transfer_leader(to).await;
+        triggered.map_err(Unavailable::raft_stopped)?;
+        let mut updates = self.replica.watch_status();
+        let elected = updates.wait_for(|now| now.term > status.term && now.leader.is_some());
+        match tokio::time::timeout(timeout, elected).await {
+            // The target lost the election, or returned leadership because its signing key is not
+            // trusted yet. The caller should retry.
+            Ok(Ok(now)) if now.is_leader() => Err(Unavailable::NoLeader.into()),
+            Ok(Ok(now)) => Ok(now.leader.as_ref().map_or(0, |(leader, _)| *leader)),
+            Ok(Err(_closed)) => Err(Unavailable::Stopped("the status watcher exited".to_owned()).into()),
+            Err(_elapsed) => Err(Unavailable::Deadline.into()),
+        }
+    }
+
+    async fn wait_for_successor(&self) -> Result<u64, MemberError> {
+        let (mut updates, deadline) = (self.replica.watch_status(), Instant::now() + SUCCESSOR_TIMEOUT);
+        while self.replica.status().is_leader() {
+            if let Some(successor) = self.successor() {
+                return Ok(successor);
+            }
+            let update = tokio::time::timeout_at(deadline, updates.changed());
+            if self.replica.status().members.len() == 1 || !matches!(update.await, Ok(Ok(()))) {
+                return Err(Rejection::NoSuccessor.into());
+            }
+        }
+        Err(Unavailable::NoLeader.into())
+    }
+
+    /// Returns the best voter that can take over immediately.
+    ///
+    /// A candidate must be reachable and caught up, have an accurate clock, and have no more disk
+    /// pressure than this node. Candidates are ranked by disk pressure, then by whether they have a
+    /// signing key, and then by log position.
+    pub fn successor(&self) -> Option<u64> {
+        let median = self.clock.median(self.clock.clocks.local())?;
+        let status = self.replica.status();
+        let has_accurate_clock = |voter: &MemberStatus| {
+            let reading = self.clock.clocks.reading(voter.raft_id, MAX_RESPONSE_AGE);
+            reading.is_some_and(|reading| !is_excessive_skew(median.skew(reading)))
+        };
+        let local_pressure = self.disk.pressure();
+        let pressure = |voter: &MemberStatus| self.disk.pressure_of(voter.raft_id).unwrap_or_default();
+        let keys = self.replica.reader.keys().ok()?;
+        let can_sign = |voter: &MemberStatus| {
+            keys.iter().any(|key| key.retired_at.is_none() && key.node == voter.member.name)
+        };
+        status
+            .voters()
+            .filter(|voter| {
+                voter.raft_id != status.raft_id
+                    && has_accurate_clock(voter)
+                    && voter.matched.saturating_add(MAX_LAG_ENTRIES) >= status.last_log
+                    && pressure(voter) <= local_pressure
+            })
+            .max_by_key(|voter| (Reverse(pressure(voter)), can_sign(voter), voter.matched))
+            .map(|voter| voter.raft_id)
+    }
+}
