@@ -132,7 +132,7 @@ impl Nemesis {
         let is_late = self.rng.random_bool(0.1);
         let is_caught = |node: &&String| {
             sim.status(node)
-                .is_some_and(|it| it.term > term || is_late && it.membership_changing && it.leads())
+                .is_some_and(|it| it.term > term || is_late && it.membership_changing && it.is_leader())
         };
         self.nodes.iter().find(is_caught).cloned()
     }
@@ -239,7 +239,7 @@ impl Nemesis {
     }
 
     fn handover(&mut self, sim: &mut Sim, node: String) -> Option<()> {
-        let to = sim.status(&node).filter(|it| !it.leads()).map(|it| it.raft_id);
+        let to = sim.status(&node).filter(|it| !it.is_leader()).map(|it| it.raft_id);
         order(sim, async move |leader| {
             leader.transfer_leader(to, PATIENCE).await
         })
@@ -252,8 +252,8 @@ impl Nemesis {
             self.ambush(sim, spare.clone());
         }
         order(sim, async move |leader| {
-            leader.add_learner(&admin(), id, member(&spare)).await?;
-            leader.promote(&admin(), id).await
+            leader.membership().add_learner(&admin(), id, member(&spare)).await?;
+            leader.membership().promote(&admin(), id).await
         })
     }
 
@@ -262,7 +262,7 @@ impl Nemesis {
         let id = sim.status(&node).filter(|it| it.is_voter())?.raft_id;
         (sim.names.len() > 3 && !self.struck.contains_key("remove")).then_some(())?;
         order(sim, async move |leader| {
-            leader.remove(&admin(), id, Force::No, "simulated").await
+            leader.membership().remove(&admin(), id, Force::No, "simulated").await
         })
     }
 
@@ -278,7 +278,7 @@ impl Nemesis {
     fn upgrade(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         let is_outdated = |node: &&String| sim.shared.newest_version(node) < machine::VERSION;
         let activate = |sim: &mut Sim| {
-            order(sim, async |leader| leader.activate_version(&admin(), None).await);
+            order(sim, async |leader| leader.membership().activate_version(&admin(), None).await);
         };
         if let Some(node) = self
             .nodes

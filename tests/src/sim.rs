@@ -220,7 +220,7 @@ impl Sim {
         let leading = nodes
             .iter()
             .map(|(name, node)| (name, node.status()))
-            .filter(|(_, status)| status.leads());
+            .filter(|(_, status)| status.is_leader());
         leading
             .max_by_key(|(_, status)| status.term)
             .map(|(name, _)| name.clone())

@@ -54,7 +54,7 @@ fn a_learner_votes_only_when_it_has_caught_up() {
             .members
             .iter()
             .all(|member| member.matched == status.last_log);
-        (status.leads() && even).then_some(())
+        (status.is_leader() && even).then_some(())
     });
     let follower = sim.status(SPARE).expect("it runs");
     assert!(follower.members.iter().all(|member| member.matched == 0));
@@ -149,7 +149,7 @@ fn a_member_that_was_away_follows_a_leader_that_it_does_not_know() {
     sim.on(&leader, |node| async move {
         // Nobody leads without a vote, and the leader does not step down for that.
         node.transfer_leader(Some(SPARE_ID), PATIENCE).await.unwrap_err();
-        assert!(node.status().leads());
+        assert!(node.status().is_leader());
     });
     wait_for(&mut sim, "a fourth voter", |_| {
         (added.load(Ordering::Relaxed) == VOTER).then_some(())
@@ -165,7 +165,7 @@ fn a_member_that_was_away_follows_a_leader_that_it_does_not_know() {
     wait_for(&mut sim, "it follows the new node", |sim| {
         let (back, leads) = (sim.status(&away)?, sim.status(SPARE)?);
         let follows = back.leader.as_ref().is_some_and(|(id, _)| *id == SPARE_ID);
-        (leads.leads() && follows && back.applied == leads.applied).then_some(())
+        (leads.is_leader() && follows && back.applied == leads.applied).then_some(())
     });
 }
 
@@ -198,7 +198,7 @@ fn a_follower_put_back_to_an_older_copy_catches_up_and_ends_nobody() {
                 .then_some(())
         });
         let leads = sim.status(&leader).expect("it runs");
-        assert!(leads.leads() && leads.stopped.is_none(), "seed {seed}");
+        assert!(leads.is_leader() && leads.stopped.is_none(), "seed {seed}");
         assert_eq!(leads.term, term, "seed {seed}: no election was needed");
         let readers = sim.shared.readers.lock().unwrap().clone();
         let mut one_chain = OneChain::default();
@@ -290,9 +290,9 @@ fn take_in(sim: &mut Sim, leader: &str, added: &Arc<AtomicU8>) {
     let added = added.clone();
     sim.on(leader, move |node| async move {
         let by = principal();
-        node.add_learner(&by, SPARE_ID, member(SPARE)).await.unwrap();
+        node.membership().add_learner(&by, SPARE_ID, member(SPARE)).await.unwrap();
         added.store(LEARNER, Ordering::Relaxed);
-        node.promote(&by, SPARE_ID).await.unwrap();
+        node.membership().promote(&by, SPARE_ID).await.unwrap();
         added.store(VOTER, Ordering::Relaxed);
     });
 }

@@ -60,7 +60,7 @@ fn a_seed_holds() {
         for (name, node) in run.sim.shared.nodes().iter() {
             println!(
                 "trace {name} {:?} {:?}",
-                node.standing().out_of_service(),
+                node.health().out_of_service(),
                 node.status()
             );
         }

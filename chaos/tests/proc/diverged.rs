@@ -43,7 +43,7 @@ async fn a_node_that_diverged_is_out_of_service_and_the_others_serve() {
         why.starts_with("diverged").then_some(why)
     });
     assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
-    assert!(why.contains("log entry "), "{why}");
+    assert!(why.contains("log index "), "{why}");
     assert_eq!(cluster.metric(odd, "haltgate_out_of_service"), Some(1.0));
 
     // It answers nothing but that; the others decide.

@@ -465,7 +465,7 @@ fn data_of_another_node_or_with_pieces_missing_is_refused() {
     let (own, aside) = (data(one), cluster.dir().join("aside"));
     std::fs::rename(&own, &aside).unwrap();
     std::fs::rename(data(other), &own).unwrap();
-    refused(&cluster, one, "this data directory is node");
+    refused(&cluster, one, "this data directory belongs to node");
     std::fs::rename(&own, data(other)).unwrap();
     std::fs::rename(&aside, &own).unwrap();
 

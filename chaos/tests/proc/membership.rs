@@ -206,7 +206,7 @@ fn a_second_node_of_the_same_name_does_not_push_the_first_out() {
     cluster.wait_for("the refusal", || {
         cluster
             .log_tail(leader)
-            .contains("two nodes have one name")
+            .contains("two nodes have the same name")
             .then_some(())
     });
     second.kill().unwrap();

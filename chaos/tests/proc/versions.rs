@@ -126,7 +126,7 @@ async fn upgrade_all(mixed_for: Duration) {
     let refused = cluster.cli_of(2, "admin", &activate);
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(
-        !refused.status.success() && why.contains("start a release there"),
+        !refused.status.success() && why.contains("upgrade that node first"),
         "{why}"
     );
     let state = cluster.dir().join("data-2/state-1");
@@ -147,7 +147,7 @@ async fn upgrade_all(mixed_for: Duration) {
     cluster.run_by(0, &binary());
     let said = cluster.start_refused(0);
     assert!(
-        said.contains(&format!("runs version {newest} of the rules")),
+        said.contains(&format!("state machine version {newest} is required")),
         "{said}"
     );
     cluster.run_by(0, &next_binary());

@@ -100,7 +100,7 @@ impl Channel {
         let mut before = node.progress().head_sequence;
         loop {
             let head = node.progress().head_sequence;
-            if node.status().leads() {
+            if node.status().is_leader() {
                 self.lead(&node, before).await;
                 self.is(None);
             } else {
@@ -117,7 +117,7 @@ impl Channel {
             Err(why) => return tracing::debug!(channel = self.name(), why, "not told yet"),
         };
         let (mut queue, mut noted_at) = (Queue::after(noted), Instant::now());
-        while node.status().leads() {
+        while node.status().is_leader() {
             let is_all = self.read(node, &mut queue);
             let sent = self.send_one(node, &mut queue).await;
             let told_to = queue.told_to();

@@ -214,7 +214,7 @@ async fn arguments(node: &Node, id: &ApprovalId, approval: &Approval) -> Option<
     for pause in LOOK_AFTER_MS {
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if let Some(held) = node
-            .held_arguments(&approval.organization, id, ParamsKind::Call)
+            .pending_params().get(&approval.organization, id, ParamsKind::Call)
             .await
         {
             let is_whole = params::inspect(&held).digest == approval.digest;

@@ -183,7 +183,7 @@ impl Running {
         };
         let node = Node::start(Setup {
             member: config.member(),
-            listed: config.members(),
+            configured_members: config.members(),
             store,
             options: config.raft_options(),
             connector: Arc::new(TlsConnector(Arc::clone(&tls))),
@@ -248,7 +248,7 @@ impl Running {
     /// Takes no more work, hands leadership on, lets what is under way end, and ends.
     pub async fn stop(mut self) {
         self.draining.send_replace(true);
-        if self.node.status().leads()
+        if self.node.status().is_leader()
             && let Err(error) = self.node.transfer_leader(None, HAND_OVER).await
         {
             tracing::info!(%error, "leadership was not handed on");
@@ -401,7 +401,7 @@ impl Running {
 
     /// Runs what the node cannot do without until it stops.
     fn begin(&mut self, name: &'static str, chore: impl Future<Output = ()> + Send + 'static) {
-        self.chores.spawn(self.node.minded(name, chore));
+        self.chores.spawn(self.node.supervise(name, chore));
     }
 
     fn begin_chores(&mut self, tls: Arc<Tls>) {
@@ -438,10 +438,10 @@ fn served<F: Future<Output = ()> + Send + 'static>(
     stops: watch::Receiver<bool>,
 ) -> impl Future<Output = ()> + Send + 'static + use<F> {
     let ending = node.clone();
-    node.minded(port, async move {
+    node.supervise(port, async move {
         serving.await;
         if !*stops.borrow() {
-            ending.ends(format!("{port} closed"));
+            ending.fail(format!("{port} closed"));
         }
     })
 }

@@ -165,7 +165,7 @@ impl ServerState {
     }
 
     fn serves(&self) -> Result<(), RpcError> {
-        let in_service = self.node.in_service();
+        let in_service = self.node.check_in_service();
         in_service.map_err(|reason| self.unavailable(&reason.into()))
     }
 
@@ -206,7 +206,7 @@ impl ServerState {
             self.count_order(ctx).await?;
         }
         let urgency = match ctx.rpc {
-            Rpc::PreExecStream => Priority::Patient,
+            Rpc::PreExecStream => Priority::RetryIfFull,
             rpc => urgency(rpc),
         };
         let proposed = self
@@ -316,13 +316,13 @@ impl ServerState {
     pub fn unavailable(&self, unavailable: &Unavailable) -> RpcError {
         self.metrics
             .unavailable_total
-            .with_label_values(&[unavailable.word()])
+            .with_label_values(&[unavailable.as_str()])
             .inc();
         let retry_after_ms = match unavailable {
             Unavailable::Overloaded | Unavailable::NoClock => 50,
             Unavailable::NoLeader | Unavailable::NoQuorum => self.config.timing.election_min_ms,
             Unavailable::Deadline
-            | Unavailable::Lost
+            | Unavailable::LeaderChanged
             | Unavailable::TooLarge { .. }
             | Unavailable::Storage(_)
             | Unavailable::OutOfService(_)
@@ -338,7 +338,7 @@ impl ServerState {
     /// Why a change of membership was not made.
     pub fn membership_error(&self, error: &MemberError) -> RpcError {
         let code = match error {
-            MemberError::Taken { .. } | MemberError::Refused(_) => Code::FailedPrecondition,
+            MemberError::AlreadyInCluster { .. } | MemberError::Rejected(_) => Code::FailedPrecondition,
             MemberError::Unreachable { .. } => Code::DaemonUnavailable,
             MemberError::Unknown(_) => Code::NotFound,
             MemberError::Unavailable(unavailable) => return self.unavailable(unavailable),

@@ -65,7 +65,7 @@ async fn hold(node: &Node, reply: &Reply) {
     };
     let organization = node.reader().at(|view| view.session(session));
     if let Ok(Ok(Some(session))) = organization {
-        node.put_pending_params(
+        node.pending_params().put(
             session.organization,
             approval.clone(),
             ParamsKind::Call,

@@ -61,7 +61,7 @@ impl Host {
         let rng = StdRng::seed_from_u64(self.seed.wrapping_mul(1_000_003) ^ (self.place << 32) ^ start);
         let node = Node::start(Setup {
             member: member(&self.name),
-            listed: self.names.iter().map(|name| member(name)).collect(),
+            configured_members: self.names.iter().map(|name| member(name)).collect(),
             store,
             options: Options {
                 machine_version,
@@ -140,7 +140,7 @@ async fn found(node: Node, names: Vec<String>) {
     };
     loop {
         match node.bootstrap(founding.clone(), Duration::from_secs(10)).await {
-            Ok(()) | Err(cluster::MemberError::Taken { .. }) => return,
+            Ok(()) | Err(cluster::MemberError::AlreadyInCluster { .. }) => return,
             Err(_again) => tokio::time::sleep(Duration::from_millis(500)).await,
         }
     }

@@ -94,7 +94,7 @@ impl Run {
             self.chain.observe(name, node.reader())?;
             self.state.observe(name, node.reader())?;
             invariants::log_time_is_bounded(name, node.reader(), self.sim.true_time())?;
-            let status = node.changed();
+            let status = node.watch_status();
             let term = status.borrow().term;
             let known = self.terms.entry(node.raft_id()).or_default();
             // 0 until Raft has started.

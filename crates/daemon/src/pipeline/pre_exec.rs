@@ -217,12 +217,12 @@ async fn hold(state: &ServerState, ctx: &RequestContext, answer: &VerdictReply, 
     };
     if answer.verdict != Verdict::Hitl
         || params.is_empty()
-        || answer.replayed && state.node.holds_arguments(&approval)
+        || answer.replayed && state.node.pending_params().contains(&approval)
     {
         return;
     }
     state.node
-        .put_pending_params(organization, approval, ParamsKind::Call, params.to_vec())
+        .pending_params().put(organization, approval, ParamsKind::Call, params.to_vec())
         .await;
 }
 
@@ -246,7 +246,7 @@ fn sign(state: &ServerState, answer: &VerdictReply) -> Result<proto::PreExecResp
     if let Some(allowed) = &answer.authorization {
         let cluster = state.read_local(|view| view.cluster())?;
         let chain_id = cluster.map(|cluster| cluster.chain_id).unwrap_or_default();
-        response.authorization = wire::agent::ticket::authorization(allowed, &chain_id, &state.node.signer());
+        response.authorization = wire::agent::ticket::authorization(allowed, &chain_id, &state.node.signing_key().signer());
     }
     Ok(response)
 }

@@ -125,7 +125,7 @@ async fn ask_nodes(
                     break;
                 }
                 Err(reason) => {
-                    told.answer = reason;
+                    told.answer = reason.to_string();
                     tokio::time::sleep(AGAIN).await;
                     continue;
                 }

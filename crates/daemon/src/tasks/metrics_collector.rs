@@ -35,28 +35,28 @@ pub fn refresh_gauges(state: &ServerState) {
         .with_label_values(&["learner"])
         .set(gauge(learners));
     metrics.raft_has_leader.set(i64::from(status.leader.is_some()));
-    metrics.raft_is_leader.set(i64::from(status.leads()));
+    metrics.raft_is_leader.set(i64::from(status.is_leader()));
     metrics.raft_term.set(gauge(status.term));
     metrics.raft_last_log_index.set(gauge(status.last_log));
     metrics.raft_committed_index.set(gauge(status.committed));
     metrics.raft_applied_index.set(gauge(progress.applied_index));
     metrics.raft_snapshot_index.set(gauge(status.snapshot));
     metrics.raft_purged_index.set(gauge(status.purged));
-    let standing = state.node.standing();
+    let standing = state.node.health();
     metrics
         .raft_uncommitted_seconds
         .set(standing.uncommitted_for().as_secs_f64());
-    metrics.snapshot_failures.set(gauge(standing.snapshots_failed()));
+    metrics.snapshot_failures.set(gauge(state.node.snapshots().failures()));
     let disk = state.node.disk_space();
     metrics.disk_free_bytes.set(gauge(disk.free_bytes));
     metrics.disk_bytes.set(gauge(disk.total_bytes));
     metrics.disk_min_free_bytes.set(gauge(disk.wanted_bytes));
     metrics
         .disk_space_low
-        .set(i64::from(state.node.lacks_room().is_some()));
+        .set(i64::from(state.node.check_disk_space().is_err()));
     metrics.out_of_service.reset();
-    if let Err(reason) = state.node.in_service() {
-        metrics.out_of_service.with_label_values(&[reason.word()]).set(1);
+    if let Err(reason) = state.node.check_in_service() {
+        metrics.out_of_service.with_label_values(&[reason.as_str()]).set(1);
     }
     for channel in &state.channels {
         let failing = channel
@@ -224,7 +224,7 @@ pub async fn run(state: &ServerState) {
         let _zero = metrics.approvals_decided_total.with_label_values(&[decision]);
     }
     let mut events = state.node.reader().events();
-    let mut changed = state.node.changed();
+    let mut changed = state.node.watch_status();
     let mut leader = None;
     let mut look = tokio::time::interval(LOOK_EVERY);
     let mut keys = tokio::time::interval(KEYS_EVERY);

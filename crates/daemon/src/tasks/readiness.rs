@@ -124,13 +124,13 @@ async fn obstacles(state: &ServerState) -> Vec<String> {
         );
         return found;
     }
-    if let Err(reason) = state.node.in_service() {
-        found.push(format!("{}: {reason}", reason.word()));
+    if let Err(reason) = state.node.check_in_service() {
+        found.push(format!("{}: {reason}", reason.as_str()));
     }
-    if let Some(reason) = state.node.lacks_room() {
+    if let Err(reason) = state.node.check_disk_space() {
         found.push(format!("storage: {reason}"));
     }
-    if state.node.standing().is_stuck() {
+    if state.node.health().is_commit_stalled() {
         found.push("stuck: the leader's oldest entry is not committed within two seconds".to_owned());
     }
     let behind = status.committed.saturating_sub(status.applied);

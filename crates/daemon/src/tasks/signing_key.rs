@@ -81,14 +81,14 @@ pub fn load_or_renew(path: &Path, known: &KeyRing) -> Result<Signer, KeyError> {
 pub async fn run_renewal_loop(state: &ServerState) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        if !state.node.is_key_retired() {
+        if !state.node.signing_key().is_retired() {
             continue;
         }
         let known = state.node.reader().keys().unwrap_or_default();
         match load_or_renew(&state.config.signing_key(), &known) {
-            Ok(signer) if signer.key_id() != state.node.signer().key_id() => {
+            Ok(signer) if signer.key_id() != state.node.signing_key().signer().key_id() => {
                 tracing::info!(key_id = signer.key_id(), "this node signs with a new key");
-                state.node.sign_with(signer);
+                state.node.signing_key().replace(signer);
             }
             Ok(_) => tokio::time::sleep(LOOK_AGAIN).await,
             Err(error) => {

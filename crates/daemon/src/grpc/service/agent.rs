@@ -104,7 +104,7 @@ pub async fn heartbeat(
     };
     let (session, left, halt, now) = heard.ok_or(Refusal::SessionNotFound)?;
     state.admission.check_may_act_on(ctx, &pulse.session, &session)?;
-    state.node.seen(pulse.session.clone());
+    state.node.record_heartbeat(pulse.session.clone());
     let ack = wire::agent::heartbeat_ack(&pulse, left, halt, now);
     // The agent hears of its last call before this node's rows do.
     if ack.drift_detected

@@ -270,7 +270,7 @@ impl KeepAliveGuard {
         }
         self.0 = Some(Instant::now());
         for session in sessions {
-            state.node.seen(session.clone());
+            state.node.record_heartbeat(session.clone());
         }
     }
 }

@@ -118,7 +118,7 @@ async fn bring_arguments(
             let params = message.successor.clone().unwrap_or_default().params_json;
             let organization = row.organization.clone();
             let part = ParamsKind::Successor(successor.digest);
-            let kept = state.node.put_pending_params(organization, id.clone(), part, params);
+            let kept = state.node.pending_params().put(organization, id.clone(), part, params);
             match kept.await {
                 true => Ok(()),
                 false => Err(RpcError::new(
@@ -140,7 +140,7 @@ pub async fn load_params(state: &ServerState, id: &ApprovalId, row: &Approval) -
         let digest = digest.filter(|_| wanted)?;
         let params = state
             .node
-            .held_arguments(&row.organization, id, part(digest))
+            .pending_params().get(&row.organization, id, part(digest))
             .await?;
         let is_whole = decision::params::inspect(&params).digest == Some(digest);
         is_whole.then_some(params)

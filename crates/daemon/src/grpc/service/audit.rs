@@ -118,7 +118,7 @@ pub async fn get_checkpoint(
     };
     let size = tree.size();
     let known = keys.unwrap_or_default();
-    let signer = state.node.signer();
+    let signer = state.node.signing_key().signer();
     known.signing(signer.key_id(), size).map_err(|error| {
         RpcError::new(
             Code::DaemonUnavailable,

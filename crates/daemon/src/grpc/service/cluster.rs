@@ -174,7 +174,7 @@ pub async fn add_learner(
     wire::request_id(&message.request_id)?;
     require_leader(state)?;
     let by = ctx.principal();
-    let log_index = within(state, ctx, Box::pin(state.node.add_learner(&by, raft_id, member))).await?;
+    let log_index = within(state, ctx, Box::pin(state.node.membership().add_learner(&by, raft_id, member))).await?;
     Ok(proto::ClusterAddLearnerResponse { log_index })
 }
 
@@ -188,7 +188,7 @@ pub async fn promote(
     wire::request_id(&message.request_id)?;
     require_leader(state)?;
     is_member(state, raft_id)?;
-    let log_index = within(state, ctx, Box::pin(state.node.promote(&ctx.principal(), raft_id))).await?;
+    let log_index = within(state, ctx, Box::pin(state.node.membership().promote(&ctx.principal(), raft_id))).await?;
     Ok(proto::ClusterPromoteResponse { log_index })
 }
 
@@ -205,7 +205,7 @@ pub async fn remove(
     is_member(state, raft_id)?;
     let force = if message.force { Force::Yes } else { Force::No };
     let by = ctx.principal();
-    let removed = state.node.remove(&by, raft_id, force, &message.justification);
+    let removed = state.node.membership().remove(&by, raft_id, force, &message.justification);
     let log_index = within(state, ctx, Box::pin(removed)).await?;
     Ok(proto::ClusterRemoveResponse { log_index })
 }
@@ -233,7 +233,7 @@ pub async fn activate_version(
     let wanted = message.version;
     wire::request_id(&message.request_id)?;
     let wanted = (wanted != 0).then_some(wanted);
-    let activated = state.node.activate_version(&ctx.principal(), wanted).await;
+    let activated = state.node.membership().activate_version(&ctx.principal(), wanted).await;
     let (version, log_index) = activated.map_err(|error| state.membership_error(&error))?;
     Ok(proto::ClusterActivateVersionResponse { version, log_index })
 }
@@ -258,9 +258,9 @@ pub async fn snapshot(
 ) -> Result<proto::ClusterSnapshotResponse, RpcError> {
     wire::request_id(&message.request_id)?;
     let applied = state.node.progress().applied_index;
-    let begun = state.node.snapshot().await;
+    let begun = state.node.snapshots().build().await;
     begun.map_err(|error| state.unavailable(&error))?;
-    let mut changed = state.node.changed();
+    let mut changed = state.node.watch_status();
     let built = changed.wait_for(|status| status.snapshot >= applied || status.stopped.is_some());
     match tokio::time::timeout(ctx.time_left(), built).await {
         Ok(Ok(status)) if status.stopped.is_none() => Ok(proto::ClusterSnapshotResponse {
@@ -299,7 +299,7 @@ async fn send_backup(
     to: &mpsc::Sender<Result<proto::ClusterBackupResponse, Status>>,
 ) -> Result<(), RpcError> {
     let began = Instant::now();
-    let built = state.node.backup().await;
+    let built = state.node.snapshots().backup().await;
     for data in built.map_err(|error| state.unavailable(&error))?.file() {
         state.admission.authenticate(caller)?;
         let data = data.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
@@ -313,7 +313,7 @@ async fn send_backup(
 
 /// The members, and which of them answer.
 pub async fn list_members(state: &ServerState) -> Vec<proto::Member> {
-    let heard = state.node.hear(ASK_NODE).await;
+    let heard = state.node.membership().poll(ASK_NODE).await;
     let status = state.node.status();
     let of = |raft_id| heard.iter().find(|node| node.raft_id == raft_id);
     let shown = |known: &MemberStatus| proto::Member {
@@ -334,7 +334,7 @@ pub async fn list_members(state: &ServerState) -> Vec<proto::Member> {
 
 /// Members and authorities are the leader's to change: whoever asks another node is sent there.
 pub fn require_leader(state: &ServerState) -> Result<(), RpcError> {
-    if state.node.status().leads() {
+    if state.node.status().is_leader() {
         return Ok(());
     }
     Err(RpcError::new(

@@ -86,7 +86,7 @@ pub async fn list(
             Ok((query::halts(view, &by, page)?, epoch))
         })
         .await?;
-    let nodes = state.node.hear(ASK_NODE.min(ctx.time_left())).await;
+    let nodes = state.node.membership().poll(ASK_NODE.min(ctx.time_left())).await;
     Ok(proto::HaltsListResponse {
         nodes: voters_first(nodes, &state.node.status())
             .iter()
@@ -114,7 +114,7 @@ pub async fn confirm(
     let until = (begun + ANSWER).max(Instant::now() + CONFIRM.min(ctx.time_left()));
     loop {
         let left = until.saturating_duration_since(Instant::now());
-        let nodes = state.node.hear(ASK_NODE.min(left)).await;
+        let nodes = state.node.membership().poll(ASK_NODE.min(left)).await;
         let behind = nodes
             .iter()
             .any(|node| node.halt_epoch.is_some_and(|applied| applied < epoch));
