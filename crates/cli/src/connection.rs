@@ -22,7 +22,7 @@ pub struct Remote {
 }
 
 impl Remote {
-    pub fn open(args: &args::Remote) -> Result<Self, CliError> {
+    pub fn open(args: &args::RemoteArgs) -> Result<Self, CliError> {
         Ok(Self {
             pool: Pool::open(&args.endpoints, &credentials(args))?,
             timeout: args.timeout,
@@ -101,7 +101,7 @@ listed! {
     SessionsListRequest: sessions of SessionState;
 }
 
-pub fn credentials(args: &args::Remote) -> Credentials {
+pub fn credentials(args: &args::RemoteArgs) -> Credentials {
     Credentials {
         ca: args.ca.clone(),
         cert: args.cert.clone(),

@@ -1,118 +1,155 @@
-//! How a command ends when it does not succeed: a sentence, and an exit code that scripts can tell apart.
+//! Command failures and their exit statuses.
+//!
+//! A failure is printed to standard error as `error: MESSAGE`, followed by `hint: ADVICE` if the
+//! user can do something about it. The exit status lets scripts tell the kinds of failure apart.
 
-use std::fmt;
+use std::fmt::Display;
+use std::path::Path;
 use std::process::ExitCode;
 
 use client::error_detail;
 use tonic::{Code, Status};
 
-/// Why a command did not do what it was told.
-#[derive(Debug)]
+/// A failed command. `Display` shows the message without the hint.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct CliError {
-    end: ExitStatus,
+    status: ExitStatus,
     message: String,
+    hint: Option<String>,
 }
 
-/// The exit codes.
+/// The nonzero exit statuses. `EXIT_STATUSES` in args/help.rs describes them to users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitStatus {
-    /// 1: refused, denied, or failed.
-    Refused,
-    /// 2: the command line or a file it names is wrong.
+    /// 1: the command failed or was rejected, or the call was denied.
+    Failure,
+    /// 2: the command line or an input file is invalid.
     Usage,
-    /// 3: a person has to decide.
-    NeedsHuman,
-    /// 4: the cluster could not be asked.
+    /// 3: the call or the command needs a person's approval.
+    NeedsApproval,
+    /// 4: the cluster or a witness is unavailable.
     Unavailable,
-    /// 5: it is whole, and nothing from outside vouches for it.
-    NotVouchedFor,
-    /// 6: it is done, to a name of which nothing is there.
-    NothingThere,
+    /// 5: an audit export is internally consistent, but no trust anchor covers all of it.
+    NotAuthenticated,
+    /// 6: a halt was engaged for a scope that matches no session, account or guard.
+    ScopeNotFound,
 }
 
 impl CliError {
-    pub fn new(end: ExitStatus, message: impl Into<String>) -> Self {
+    pub fn new(status: ExitStatus, message: impl Display) -> Self {
         Self {
-            end,
-            message: message.into(),
+            status,
+            message: message.to_string(),
+            hint: None,
         }
     }
 
-    pub fn usage(message: impl Into<String>) -> Self {
+    pub fn failure(message: impl Display) -> Self {
+        Self::new(ExitStatus::Failure, message)
+    }
+
+    pub fn usage(message: impl Display) -> Self {
         Self::new(ExitStatus::Usage, message)
     }
 
-    pub fn refused(message: impl Into<String>) -> Self {
-        Self::new(ExitStatus::Refused, message)
+    pub fn unavailable(message: impl Display) -> Self {
+        Self::new(ExitStatus::Unavailable, message)
     }
 
-    pub const fn end(&self) -> ExitStatus {
-        self.end
+    /// Sets the advice that is printed after the message, replacing any earlier advice.
+    pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = Some(hint.into());
+        self
+    }
+
+    /// Prefixes the message with `context`, and keeps the exit status and the hint.
+    pub fn context(mut self, context: impl Display) -> Self {
+        self.message = format!("{context}: {}", self.message);
+        self
+    }
+
+    pub const fn status(&self) -> ExitStatus {
+        self.status
+    }
+
+    pub fn hint(&self) -> Option<&str> {
+        self.hint.as_deref()
     }
 
     pub fn exit_code(&self) -> ExitCode {
-        ExitCode::from(match self.end {
-            ExitStatus::Refused => 1,
+        ExitCode::from(match self.status {
+            ExitStatus::Failure => 1,
             ExitStatus::Usage => 2,
-            ExitStatus::NeedsHuman => 3,
+            ExitStatus::NeedsApproval => 3,
             ExitStatus::Unavailable => 4,
-            ExitStatus::NotVouchedFor => 5,
-            ExitStatus::NothingThere => 6,
+            ExitStatus::NotAuthenticated => 5,
+            ExitStatus::ScopeNotFound => 6,
         })
-    }
-}
-
-impl fmt::Display for CliError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
     }
 }
 
 impl From<Status> for CliError {
     fn from(status: Status) -> Self {
-        let end = match status.code() {
-            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
-                ExitStatus::Unavailable
-            }
-            Code::InvalidArgument => ExitStatus::Usage,
-            _ => ExitStatus::Refused,
-        };
-        let message = match error_detail(&status) {
-            _ if status.code() == Code::Unimplemented => {
-                "the node that was asked runs a release that does not know this command: upgrade it first"
-                    .to_owned()
-            }
-            // Many messages begin with the name of the field already.
+        // An error has details only if a node produced it. Transport errors have none.
+        let detail = error_detail(&status);
+        let message = match &detail {
+            // Many messages already begin with the name of the field.
             Some(error) if error.message.starts_with(&error.field) => {
                 format!("{}: {}", error.code, error.message)
             }
             Some(error) => format!("{}: {}: {}", error.code, error.field, error.message),
-            None => format!("{}: {}", status.code(), status.message()),
+            None => format!("request failed ({:?}): {}", status.code(), status.message()),
         };
-        Self { end, message }
+        match status.code() {
+            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
+                Self::unavailable(message).with_hint(match detail {
+                    Some(_) => "try again, or run `haltgate status` to check the cluster",
+                    None => "check that the nodes are running, and that --endpoints and --ca are correct",
+                })
+            }
+            Code::InvalidArgument => Self::usage(message),
+            Code::Unimplemented => Self::failure("the node does not support this command")
+                .with_hint("upgrade the node to the same version as this binary"),
+            Code::PermissionDenied | Code::Unauthenticated => Self::failure(message)
+                .with_hint("run `haltgate pki inspect FILE` to see the identity and role in your certificate"),
+            _ => Self::failure(message),
+        }
     }
 }
 
 impl From<audit::Error> for CliError {
     fn from(error: audit::Error) -> Self {
-        Self::refused(error.to_string())
+        Self::failure(error)
     }
 }
 
 impl From<daemon::ConfigError> for CliError {
     fn from(error: daemon::ConfigError) -> Self {
-        Self::usage(error.to_string())
+        Self::usage(error).with_hint("docs/reference/configuration.md describes every setting")
     }
 }
 
 impl From<client::OpenError> for CliError {
     fn from(error: client::OpenError) -> Self {
-        Self::usage(error.to_string())
+        Self::usage(error).with_hint("check --endpoints, --ca, --cert and --key, or their HALTGATE_* variables")
     }
 }
 
-/// Names the file in an error about it.
-pub fn file(path: &std::path::Path) -> impl FnOnce(std::io::Error) -> CliError {
-    let path = path.display().to_string();
-    move |error| CliError::usage(format!("{path}: {error}"))
+/// Returns a function for `map_err` that turns an error about a file into a usage error naming it.
+pub fn file_error<E: Display>(path: &Path) -> impl Fn(E) -> CliError {
+    move |error| CliError::usage(error).context(path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{CliError, ExitStatus, Status};
+
+    #[test]
+    fn context_keeps_the_status_and_the_hint() {
+        let error = CliError::from(Status::unavailable("no route")).context("cannot list halts");
+        assert_eq!(error.to_string(), "cannot list halts: request failed (Unavailable): no route");
+        assert_eq!(error.status(), ExitStatus::Unavailable);
+        assert!(error.hint().unwrap().contains("--endpoints"));
+    }
 }

@@ -10,6 +10,7 @@ use serde_json::Value;
 use wire::validate::{escape, is_visible};
 
 use crate::args::Output;
+use crate::error::CliError;
 
 /// Prints a line on standard output; ends quietly where nobody reads on.
 macro_rules! outln {
@@ -36,31 +37,48 @@ pub fn tell(line: &str) {
     let _gone = writeln!(out, "{line}").and_then(|()| out.flush());
 }
 
-/// Tells a person something beside the result, on standard error.
-pub fn note(words: &str) {
-    // Where nobody reads it, the exit code still tells.
-    let _told = writeln!(std::io::stderr(), "haltgate: {}", harmless(words));
+/// Prints a failure and its hint to standard error.
+pub fn error(error: &CliError) {
+    diagnostic("error", &error.to_string());
+    if let Some(advice) = error.hint() {
+        hint(advice);
+    }
+}
+
+/// Prints advice about the preceding message to standard error.
+pub fn hint(message: &str) {
+    diagnostic("hint", message);
+}
+
+/// Prints progress or supplementary information to standard error.
+pub fn note(message: &str) {
+    diagnostic("note", message);
+}
+
+fn diagnostic(label: &str, message: &str) {
+    // A failed write is ignored, because the exit status still reports the outcome.
+    let _ = writeln!(std::io::stderr(), "{label}: {}", harmless(message));
 }
 
 /// How a line of its own looks on a terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Look {
+pub enum Style {
     Heading,
     Good,
     Bad,
 }
 
 /// Prints a line that people shall see first; in colour on a terminal only.
-pub fn headline(look: Look, line: &str) {
+pub fn headline(look: Style, line: &str) {
     let coloured = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     write(&styled(look, &harmless(line), coloured));
 }
 
-fn styled(look: Look, line: &str, coloured: bool) -> String {
+fn styled(look: Style, line: &str, coloured: bool) -> String {
     let code = match look {
-        Look::Heading => "1",
-        Look::Good => "32",
-        Look::Bad => "1;31",
+        Style::Heading => "1",
+        Style::Good => "32",
+        Style::Bad => "1;31",
     };
     if coloured {
         format!("\u{1b}[{code}m{line}\u{1b}[0m")
@@ -154,7 +172,7 @@ pub fn table(rows: &[Value], columns: &str) {
         })
         .collect();
     let heads = columns.iter().map(|column| label(column).to_uppercase());
-    headline(Look::Heading, &line(heads, &widths));
+    headline(Style::Heading, &line(heads, &widths));
     for row in texts {
         outln!("{}", line(row.into_iter(), &widths));
     }
@@ -216,7 +234,7 @@ fn cell(value: &Value) -> String {
 pub mod tests {
     use serde_json::json;
 
-    use super::{Look, cell, harmless, line, one_line, styled, utc};
+    use super::{Style, cell, harmless, line, one_line, styled, utc};
 
     /// A name that writes the clipboard, makes a line, colours the next ones, turns its end around and hides some of it.
     pub const HOSTILE: &str = "a\u{1b}]52;c;QQ==\u{7}\r\nroot\t\u{9b}31m\u{85}\u{202e}gpj\u{2066}\u{200b}\u{ad}\u{2028}\u{2029}\u{61c}\u{feff}\u{a0}\u{e0041}\u{7f}\0z";
@@ -263,9 +281,9 @@ pub mod tests {
 
     #[test]
     fn colour_is_for_terminals() {
-        assert_eq!(styled(Look::Bad, "no quorum", false), "no quorum");
+        assert_eq!(styled(Style::Bad, "no quorum", false), "no quorum");
         assert_eq!(
-            styled(Look::Bad, "no quorum", true),
+            styled(Style::Bad, "no quorum", true),
             "\u{1b}[1;31mno quorum\u{1b}[0m"
         );
         let cells = ["a".to_owned(), "b".to_owned()];

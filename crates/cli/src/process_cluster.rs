@@ -7,9 +7,9 @@ use client::{Pool, request_id};
 use local::Nodes;
 use wire::proto::haltgate::admin::v1 as admin;
 
-use crate::args::OfNode;
+use crate::args::Init;
 use crate::command::cluster::form;
-use crate::command::local_cluster::{self, Layout};
+use crate::command::development::local_cluster::{self, Layout};
 use crate::connection::Remote;
 use crate::error::CliError;
 
@@ -48,7 +48,7 @@ impl Running {
     /// Forms the cluster of the nodes that run.
     pub async fn form(&self) -> Result<(), CliError> {
         let config = self.node(0)?.config.clone();
-        form(&OfNode {
+        form(&Init {
             config,
             timeout: PATIENCE,
         })
@@ -75,7 +75,7 @@ impl Running {
 
     pub fn node(&self, place: usize) -> Result<&local_cluster::Node, CliError> {
         let node = self.layout.nodes.get(place);
-        node.ok_or_else(|| CliError::refused(format!("there is no node {}", place + 1)))
+        node.ok_or_else(|| CliError::failure(format!("there is no node {}", place + 1)))
     }
 
     /// The place of the node that leads.
@@ -92,7 +92,7 @@ impl Running {
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         }
-        Err(CliError::refused("no node leads"))
+        Err(CliError::failure("no node leads"))
     }
 
     /// Waits until every node has applied what the leader has.
@@ -102,7 +102,7 @@ impl Running {
         for place in self.places() {
             while self.status(place).await.map_or(0, |status| status.applied_index) < wanted {
                 if Instant::now() > deadline {
-                    return Err(CliError::refused(format!("node {} does not catch up", place + 1)));
+                    return Err(CliError::failure(format!("node {} does not catch up", place + 1)));
                 }
                 tokio::time::sleep(LOOK_AGAIN).await;
             }
@@ -126,7 +126,7 @@ impl Running {
 }
 
 fn refused(error: std::io::Error) -> CliError {
-    CliError::refused(error.to_string())
+    CliError::failure(error)
 }
 
 impl Drop for Running {

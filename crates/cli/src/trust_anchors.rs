@@ -5,7 +5,7 @@ use std::path::Path;
 
 use audit::{Checkpoint, KeyRing, WitnessKey};
 
-use crate::error::{CliError, file};
+use crate::error::{CliError, file_error};
 use crate::export::KeyLine;
 use crate::output;
 
@@ -29,7 +29,7 @@ pub fn checkpoint(path: &Path) -> Result<Checkpoint, CliError> {
 }
 
 fn read<T>(path: &Path, parse: fn(&str) -> Result<T, Box<dyn std::error::Error>>) -> Result<T, CliError> {
-    let text = std::fs::read_to_string(path).map_err(file(path))?;
+    let text = std::fs::read_to_string(path).map_err(file_error(path))?;
     parse(&text).map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
 }
 

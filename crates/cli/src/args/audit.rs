@@ -1,4 +1,4 @@
-//! Commands about what happened: the audit log, sessions of the past, published vectors.
+//! Arguments of `audit`, `witness` and `explain`.
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -7,88 +7,120 @@ use std::path::PathBuf;
 use audit::WitnessKey;
 use clap::{Arg, Args, Subcommand};
 
-use super::Remote;
+use super::RemoteArgs;
 
 #[derive(Debug, Subcommand)]
 pub enum Audit {
-    /// Prints entries as they are made.
+    /// Print recent audit entries and follow new ones.
+    #[command(after_help = examples!["haltgate audit tail", "haltgate audit tail org/acme --from 1 --no-follow"])]
     Tail {
         #[command(flatten)]
-        remote: Remote,
-        /// The first sequence; the newest ten when left out.
-        #[arg(long)]
+        remote: RemoteArgs,
+        /// Sequence number to start at. By default, the last 10 entries are printed, or the last
+        /// 10,000 are searched if a scope is given.
+        #[arg(long, value_name = "SEQUENCE")]
         from: Option<u64>,
-        /// Of one organization, agent or session: `org/acme`, `org/acme/agent/bot-1`, `session/ID`. Of the newest 10,000 entries
-        /// where `--from` is left out.
+        /// Print only entries about `org/ORG`, `org/ORG/agent/AGENT` or `session/SESSION`.
         scope: Option<String>,
-        /// Ends at the newest entry instead of waiting for more.
+        /// Exit after the newest entry instead of waiting for more.
         #[arg(long)]
         no_follow: bool,
     },
-    /// Checks an export: every hash, link and signature. Ends with 1 and the entry that broke, and with 5 where nothing
-    /// from outside vouches for it.
-    Verify(VerifyAudit),
-    /// Writes all entries, signatures and public keys as JSON lines. Waits until all are signed, and gives up where no node
-    /// signs for as long as `--timeout`.
+    /// Export all entries, signatures and public keys as JSON Lines.
+    ///
+    /// This waits until every entry is signed. It exits with status 4 if no new signature arrives
+    /// within `--timeout`.
+    #[command(after_help = examples!["haltgate audit export --to audit.jsonl"])]
     Export {
         #[command(flatten)]
-        remote: Remote,
-        /// The file; it is replaced once the new one is whole.
-        #[arg(long)]
+        remote: RemoteArgs,
+        /// Output file. An existing file is replaced atomically.
+        #[arg(long, value_name = "FILE")]
         to: PathBuf,
     },
-    /// Prints a signed checkpoint of the chain: keep it elsewhere.
+    /// Verify the hashes, links and signatures of an exported audit log.
+    ///
+    /// If verification fails, this reports the first invalid entry and exits with status 1.
+    ///
+    /// To prove that the export is authentic, pass public keys or a checkpoint that you stored
+    /// outside the cluster. Without one, this can only check that the file is internally
+    /// consistent, and it exits with status 5.
+    #[command(after_help = examples![
+        "haltgate audit verify audit.jsonl --keys keys.json",
+        "haltgate audit verify audit.jsonl --keys keys.json --checkpoint checkpoint.txt --replay",
+    ])]
+    Verify(VerifyAudit),
+    /// Print a signed checkpoint of the audit log.
+    ///
+    /// Store the checkpoint outside the cluster. `haltgate audit verify --checkpoint` can then
+    /// detect whether the entries that it covers were changed or removed.
+    #[command(after_help = examples!["haltgate audit checkpoint --cosigned > checkpoint.txt"])]
     Checkpoint(TakeCheckpoint),
-    /// Prints one entry with the proof that it is in a checkpoint (C2SP tlog-proof). It shows no other entry.
+    /// Print a proof that one entry is included in a checkpoint.
+    ///
+    /// The proof uses the C2SP tlog-proof format. It contains that entry and reveals no others.
+    #[command(after_help = examples![
+        "haltgate audit prove 42 --file audit.jsonl --checkpoint checkpoint.txt > proof.txt",
+    ])]
     Prove {
+        /// Sequence number of the entry.
         sequence: u64,
-        /// An export that was made after the checkpoint.
+        /// An export that was created after the checkpoint.
         #[arg(long)]
         file: PathBuf,
-        /// What `audit checkpoint` printed.
-        #[arg(long)]
+        /// Output of `haltgate audit checkpoint`.
+        #[arg(long, value_name = "FILE")]
         checkpoint: PathBuf,
     },
-    /// Checks such a proof, and prints its entry.
+    /// Verify an inclusion proof and print its entry.
+    #[command(after_help = examples!["haltgate audit verify-proof proof.txt --keys keys.json"])]
     VerifyProof {
+        /// Output of `haltgate audit prove`.
         file: PathBuf,
-        /// What `audit key list --output json` printed.
+        /// Trusted public keys: the output of `haltgate audit key list --output json`.
         #[arg(long, value_name = "FILE")]
         keys: PathBuf,
-        /// A witness that must have cosigned; may be repeated.
+        /// Require a co-signature from the witness with this key. Can be repeated.
         #[arg(long, value_name = "KEY")]
         witness_key: Vec<WitnessKey>,
     },
-    /// The keys that sign it.
-    #[command(subcommand)]
+    /// Manage the keys that sign the audit log.
+    #[command(subcommand, after_help = examples!["haltgate audit key list"])]
     Key(AuditKey),
 }
 
 #[derive(Debug, Subcommand)]
 pub enum AuditKey {
-    /// Lists all there ever were. Keep them elsewhere (`--output json`), for `audit verify --keys`.
+    /// List all current and retired signing keys.
+    ///
+    /// Store the JSON output outside the cluster, for use with `haltgate audit verify --keys`.
+    #[command(after_help = examples!["haltgate audit key list --output json > keys.json"])]
     List {
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
-    /// Gives a node another key: the one it has signs nothing from then on.
+    /// Retire a node's signing key and wait for the node to generate a new one.
+    #[command(after_help = examples!["haltgate audit key rotate 2 --justification 'yearly rotation'"])]
     Rotate {
         #[command(flatten)]
-        remote: Remote,
-        /// The node's id, as `status` shows it.
+        remote: RemoteArgs,
+        /// Node ID, as shown by `haltgate status`.
         node: u32,
-        /// Why; it stands in the audit log.
-        #[arg(long, alias = "reason")]
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", alias = "reason")]
         justification: String,
     },
-    /// Ends a key that was lost or stolen: it signs nothing from then on. A node that still had it makes a new one.
+    /// Retire a lost or stolen signing key.
+    ///
+    /// The key can sign no further entries. A node that is still using it generates a new one.
+    #[command(after_help = examples!["haltgate audit key retire KEY_ID --justification 'disk stolen'"])]
     Retire {
         #[command(flatten)]
-        remote: Remote,
-        /// As `audit key list` shows it.
+        remote: RemoteArgs,
+        /// Key ID, as shown by `haltgate audit key list`.
         key_id: String,
-        /// Why; it stands in the audit log.
-        #[arg(long, alias = "reason")]
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", alias = "reason")]
         justification: String,
     },
 }
@@ -96,30 +128,83 @@ pub enum AuditKey {
 #[derive(Debug, Args)]
 pub struct TakeCheckpoint {
     #[command(flatten)]
-    pub remote: Remote,
-    /// Has each node of `--endpoints` that answers sign it, from its own copy. Ends with 1 where two differ, with 4
-    /// where no majority signs.
+    pub remote: RemoteArgs,
+    /// Have each reachable node in `--endpoints` sign the checkpoint from its own copy of the log.
+    /// Exits with status 1 if two copies differ, and with status 4 if no majority signs.
     #[arg(long)]
     pub cosigned: bool,
-    /// The same, and then this witness; may be repeated. Ends with 1 where one refuses, with 4 where one is away.
+    /// Also have this witness co-sign. Implies `--cosigned` and can be repeated. Exits with status
+    /// 1 if a witness rejects the checkpoint, and with status 4 if a witness is unreachable.
     #[arg(long, num_args = 2, value_names = ["URL", "KEY"])]
     pub witness: Vec<String>,
-    /// A small file that spares the next run from reading the whole chain again.
+    /// Small cache file that lets the next run read only the new entries.
     #[arg(long, value_name = "FILE", requires = "witness")]
     pub cache: Option<PathBuf>,
 }
 
+#[derive(Debug, Args)]
+pub struct VerifyAudit {
+    /// File created by `haltgate audit export`.
+    pub file: PathBuf,
+    /// Trusted public keys: the stored output of `haltgate audit key list --output json`.
+    #[arg(long, value_name = "FILE")]
+    pub keys: Option<PathBuf>,
+    /// A trusted public key in hexadecimal. Can be repeated.
+    #[arg(long, value_name = "HEX")]
+    pub key: Vec<String>,
+    /// Trusted checkpoint. It authenticates the entries that it covers, and reveals whether they
+    /// were truncated or replaced.
+    #[arg(long, value_name = "FILE")]
+    pub checkpoint: Option<PathBuf>,
+    /// Require that the witness with this key co-signed the checkpoint. Can be repeated.
+    #[arg(long, value_name = "KEY", requires = "checkpoint")]
+    pub witness_key: Vec<WitnessKey>,
+    /// Succeed even if there are entries after the witnessed checkpoint.
+    #[arg(long, requires = "witness_key")]
+    pub allow_unwitnessed: bool,
+    /// Expected hash of the first entry, as printed by an earlier `haltgate audit verify`.
+    #[arg(long, value_name = "HEX")]
+    pub genesis: Option<String>,
+    /// Expected chain ID of the audit log.
+    #[arg(long, value_name = "ID")]
+    pub chain: Option<String>,
+    /// Accept unsigned entries at the end of the file.
+    #[arg(long)]
+    pub allow_unsealed: bool,
+    /// Succeed even if no trusted key or checkpoint authenticates the file.
+    #[arg(long)]
+    pub self_signed_ok: bool,
+    /// Also recompute each verdict from its recorded facts, and check that the file contains the
+    /// guards that the verdict refers to.
+    #[arg(long)]
+    pub replay: bool,
+    /// Export of a cluster that was restored from this one. Checks that it continues from an entry
+    /// in this log, and counts the later entries that the restore lost.
+    #[arg(long, value_name = "FILE")]
+    pub restored_as: Option<PathBuf>,
+}
+
 #[derive(Debug, Subcommand)]
 pub enum Witness {
-    /// Runs the witness of one chain in the foreground (C2SP tlog-witness), and prints its address and key.
+    /// Run a witness for one audit log in the foreground.
+    ///
+    /// The witness implements the C2SP tlog-witness protocol. It prints its URL and public key when
+    /// it is ready.
+    #[command(after_help = examples![
+        "haltgate witness serve ./witness --name witness.example.com --chain CHAIN --keys keys.json --signers 2",
+    ])]
     Serve(ServeWitness),
-    /// Prints the last checkpoint that a witness has cosigned.
+    /// Print the latest checkpoint that a witness has co-signed.
+    #[command(after_help = examples![
+        "haltgate witness latest http://127.0.0.1:7380 --chain CHAIN --witness-key WITNESS_KEY",
+    ])]
     Latest {
+        /// URL of the witness.
         url: String,
-        /// The id of the chain.
+        /// Chain ID of the audit log.
         #[arg(long, value_name = "ID")]
         chain: String,
-        /// As the witness printed it.
+        /// The witness's public key, as printed by `haltgate witness serve`.
         #[arg(long, value_name = "KEY")]
         witness_key: WitnessKey,
     },
@@ -127,105 +212,41 @@ pub enum Witness {
 
 #[derive(Debug, Args)]
 pub struct ServeWitness {
-    /// Where its key and the last checkpoint are; made at the first start.
+    /// Directory for the witness's private key and latest checkpoint. It is created if necessary.
     pub dir: PathBuf,
-    /// What it signs as, such as `witness.example.com`.
+    /// Name to sign as, such as `witness.example.com`.
     #[arg(long)]
     pub name: String,
-    /// The id of the chain.
+    /// Chain ID of the audit log.
     #[arg(long, value_name = "ID")]
     pub chain: String,
-    /// What `audit key list --output json` printed; read again for each request.
+    /// Trusted public keys: the output of `haltgate audit key list --output json`. The file is read
+    /// again for each request.
     #[arg(long, value_name = "FILE")]
     pub keys: PathBuf,
-    /// How many nodes must have signed a checkpoint: take a majority.
+    /// Number of nodes that must have signed a checkpoint. Use a majority of the cluster.
     #[arg(long, value_name = "N")]
     pub signers: NonZeroUsize,
-    /// Plain HTTP.
-    #[arg(long, default_value = "127.0.0.1:7380")]
+    /// Address to listen on, using plain HTTP.
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7380")]
     pub listen: SocketAddr,
 }
 
 #[derive(Debug, Args)]
-pub struct VerifyAudit {
-    pub file: PathBuf,
-    /// Public keys of nodes that were kept elsewhere: what `audit key list --output json` printed.
-    #[arg(long, value_name = "FILE")]
-    pub keys: Option<PathBuf>,
-    /// One such key, in hexadecimal.
-    #[arg(long, value_name = "HEX")]
-    pub key: Vec<String>,
-    /// A checkpoint kept elsewhere: vouches for its entries, and shows a cut or replaced tail.
-    #[arg(long)]
-    pub checkpoint: Option<PathBuf>,
-    /// A witness that must have cosigned that checkpoint; may be repeated.
-    #[arg(long, value_name = "KEY", requires = "checkpoint")]
-    pub witness_key: Vec<WitnessKey>,
-    /// Ends with 0 though there are entries after those that the witnesses have seen.
-    #[arg(long, requires = "witness_key")]
-    pub allow_unwitnessed: bool,
-    /// The hash of the chain's first entry, which an earlier `verify` printed.
-    #[arg(long, value_name = "HEX")]
-    pub genesis: Option<String>,
-    /// The id of the chain.
-    #[arg(long, value_name = "ID")]
-    pub chain: Option<String>,
-    /// Accepts entries at the end that are not signed yet.
-    #[arg(long)]
-    pub allow_unsealed: bool,
-    /// Ends with 0 though nothing from outside vouches for it.
-    #[arg(long)]
-    pub self_signed_ok: bool,
-    /// Also decides every verdict again from the facts in its entry, and looks that the guards it cites are in the file.
-    #[arg(long)]
-    pub replay: bool,
-    /// The export of a chain that was restored from this one: it must begin where it says. What came after that here is counted.
-    #[arg(long, value_name = "FILE")]
-    pub restored_as: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-#[command(mut_args = unless_file)]
+#[command(mut_args = make_credentials_optional_with_file)]
 pub struct Explain {
-    /// The entry: `audit_sequence` of an answer, or what `audit tail` shows.
+    /// Sequence number of the entry, from a response's `audit_sequence` or `haltgate audit tail`.
     pub sequence: u64,
-    /// Reads it from an export, and asks no node.
+    /// Read the entry from this export instead of the cluster.
     #[arg(long)]
     pub file: Option<PathBuf>,
     #[command(flatten)]
-    pub remote: Option<Remote>,
+    pub remote: Option<RemoteArgs>,
 }
 
-fn unless_file(arg: Arg) -> Arg {
+fn make_credentials_optional_with_file(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "ca" | "cert" | "key" => arg.required(false).required_unless_present("file"),
         _ => arg,
     }
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Breakers {
-    /// Says how many sessions of a file a guard's breakers would have stopped, honest ones and real loops.
-    ///
-    /// A line of the file is one session: {"src": "…", "id": "…", "solved": true, "calls": [["tool", ARGUMENTS, SUCCESS,
-    /// RESULT, null, 0], …]}. ARGUMENTS and RESULT are any JSON, numbers or digests too: only whether two are equal counts.
-    /// SUCCESS is true, false, or null where nobody reported. Plain or .gz.
-    Try {
-        file: PathBuf,
-        /// A guard's file, as `guard show` prints it; the shipped guard when left out.
-        #[arg(long)]
-        guard: Option<PathBuf>,
-        /// Each setting by itself, too.
-        #[arg(long)]
-        each_setting: bool,
-        /// Also each session that is stopped: at which call, and by which setting.
-        #[arg(long)]
-        sessions: bool,
-    },
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Conformance {
-    /// Runs a file of vectors: the published format or JSON lines, plain or `.gz`.
-    Run { file: PathBuf },
 }

@@ -1,98 +1,123 @@
-//! Commands about money: accounts, their meters and slices.
+//! Arguments of `budget`.
 
 use clap::{Args, Subcommand};
 use decision::Period;
 use machine::row::meter::Unit;
 
-use super::Remote;
+use super::{FormatError, RemoteArgs};
 
 #[derive(Debug, Subcommand)]
 pub enum Budget {
-    /// Shows one account, or all in reach.
+    /// Show one budget account, or list all accounts that you may access.
+    #[command(after_help = examples!["haltgate budget show", "haltgate budget show org/acme"])]
     Show {
         #[command(flatten)]
-        remote: Remote,
-        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`; all when left out.
+        remote: RemoteArgs,
+        /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
         scope: Option<String>,
     },
-    /// Sets an account's limit: dollars, `unlimited` or `suspended`.
+    /// Set an account's spending limit.
+    #[command(after_help = examples![
+        "haltgate budget set org/acme 100.00",
+        "haltgate budget set org/acme/agent/bot-1 suspended",
+    ])]
     Set {
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
         /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
         scope: String,
-        /// Dollars such as `5.00`, `unlimited` or `suspended`.
+        /// An amount in US dollars such as `5.00`, or `unlimited` or `suspended`.
         limit: String,
-        #[arg(long, default_value = "", alias = "reason")]
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true, alias = "reason")]
         justification: String,
     },
-    /// Adds dollars to an account.
+    /// Raise an account's spending limit by an amount.
+    #[command(after_help = examples!["haltgate budget grant org/acme 2.50"])]
     Grant {
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
         /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
         scope: String,
-        /// Dollars, such as `2.50`.
+        /// Amount in US dollars, such as `2.50`.
         amount: String,
-        #[arg(long, default_value = "", alias = "reason")]
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true, alias = "reason")]
         justification: String,
     },
-    /// Adds dollars to what was spent, or takes them off it (`-0.25`), by an entry of its own.
-    Correct {
+    /// Correct the amount that an account has spent.
+    ///
+    /// The adjustment is recorded as a separate audit entry.
+    #[command(after_help = examples!["haltgate budget adjust org/acme -0.25 --justification refund"])]
+    Adjust {
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
         /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
         scope: String,
-        /// Dollars, such as `0.25` or `-0.25`.
+        /// US dollars to add to the amount spent. A negative amount, such as `-0.25`, reduces it.
         #[arg(allow_negative_numbers = true)]
         amount: String,
-        /// Why; it stands in the audit log.
-        #[arg(long, alias = "reason")]
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", alias = "reason")]
         justification: String,
     },
-    /// Limits by the hour, day, week or month; in dollars, tokens or calls; of some tools or models.
-    #[command(subcommand)]
+    /// Manage meters, which limit cost, tokens or calls per calendar period.
+    #[command(subcommand, after_help = examples!["haltgate budget meter set org/acme daily 10.00 --period day"])]
     Meter(Meter),
-    /// Sets dollars of an account aside for a guard below it: nobody else can spend them, and it can spend no more.
-    Carve {
+    /// Reserve part of an account's budget for a guard below it.
+    ///
+    /// Only sessions under that guard can spend the allocation, and they cannot spend more.
+    #[command(after_help = examples!["haltgate budget allocate org/acme research 25.00"])]
+    Allocate {
         #[command(flatten)]
-        on: OnAccount,
-        /// The id of the guard that gets the slice.
+        account: AccountArgs,
+        /// ID of the guard that receives the allocation.
         guard: String,
-        /// Dollars, such as `2.50`.
+        /// Amount in US dollars, such as `2.50`.
         amount: String,
     },
-    /// Ends a guard's slice: what it has not spent goes back, and its calls are denied until it has money again.
-    Return(OnAccount),
+    /// Return the unspent part of a guard's allocation to the parent account.
+    ///
+    /// Calls under the guard are then denied until it receives a new budget.
+    #[command(after_help = examples!["haltgate budget return org/acme/guard/research"])]
+    Return(AccountArgs),
 }
 
 #[derive(Debug, Args)]
-pub struct OnAccount {
+pub struct AccountArgs {
     #[command(flatten)]
-    pub remote: Remote,
-    /// The account, such as `org/ORG` or `org/ORG/guard/GUARD`.
+    pub remote: RemoteArgs,
+    /// Scope of the account, such as `org/ORG` or `org/ORG/guard/GUARD`.
     pub scope: String,
-    /// Why; it stands in the audit log.
-    #[arg(long, default_value = "", alias = "reason")]
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true, alias = "reason")]
     pub justification: String,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum Meter {
-    /// Sets a meter of an account, whole. What one of this name has counted stays.
+    /// Create or replace a meter on an account.
+    ///
+    /// If a meter with this name exists, all of its settings are replaced and its usage is kept.
+    #[command(after_help = examples![
+        "haltgate budget meter set org/acme daily 10.00 --period day --alert 80,100",
+        "haltgate budget meter set org/acme emails 50 --period hour --unit calls --tool 'mail.*'",
+    ])]
     Set(SetMeter),
-    /// Shows meters in their present periods.
+    /// Show meters and their usage in the current period.
+    #[command(after_help = examples!["haltgate budget meter show org/acme"])]
     Show {
         #[command(flatten)]
-        remote: Remote,
-        /// Of this account and those below it; all when left out.
+        remote: RemoteArgs,
+        /// Show only this account and the accounts below it.
         scope: Option<String>,
     },
-    /// Removes a meter.
+    /// Remove a meter from an account.
+    #[command(after_help = examples!["haltgate budget meter remove org/acme daily"])]
     Remove {
         #[command(flatten)]
-        on: OnAccount,
-        /// The meter's name.
+        account: AccountArgs,
+        /// Name of the meter.
         name: String,
     },
 }
@@ -100,37 +125,40 @@ pub enum Meter {
 #[derive(Debug, Args)]
 pub struct SetMeter {
     #[command(flatten)]
-    pub on: OnAccount,
-    /// Your name for it, such as `daily`.
+    pub account: AccountArgs,
+    /// Name of the meter, such as `daily`.
     pub name: String,
-    /// What one period may use: dollars such as `10.00`, or a number of tokens or calls.
+    /// Limit per period: US dollars such as `10.00`, or a number of tokens or calls.
     pub amount: String,
-    /// `hour`, `day`, `week` (from Monday), `month`, or `total`, which never begins anew.
-    #[arg(long, value_parser = |word: &str| Period::from_word(word).ok_or("not hour, day, week, month or total"))]
+    /// `hour`, `day`, `week` (starting on Monday), `month`, or `total` (which never resets).
+    #[arg(long, value_parser = |text: &str| Period::from_word(text).ok_or(FormatError("hour, day, week, month or total")))]
     pub period: Period,
     /// `usd`, `tokens` or `calls`.
-    #[arg(long, default_value = "usd", value_parser = |word: &str| Unit::from_word(word).ok_or("not usd, tokens or calls"))]
+    #[arg(long, default_value = "usd", value_parser = |text: &str| Unit::from_word(text).ok_or(FormatError("usd, tokens or calls")))]
     pub unit: Unit,
-    /// The clocks that periods follow, such as `+01:00` or `-08:00` from UTC. Daylight saving is not followed.
-    #[arg(long, default_value = "+00:00", allow_hyphen_values = true, value_parser = offset)]
+    /// UTC offset of the period boundaries, such as `+01:00` or `-08:00`. It does not follow
+    /// daylight saving time.
+    #[arg(long, default_value = "+00:00", allow_hyphen_values = true, value_parser = parse_utc_offset)]
     pub offset: i32,
-    /// Counts these tools only; `*` stands for anything.
+    /// Count only calls to this tool. `*` is a wildcard. Can be repeated.
     #[arg(long)]
     pub tool: Vec<String>,
-    /// Counts these models only.
+    /// Count only calls that use this model. Can be repeated.
     #[arg(long)]
     pub model: Vec<String>,
-    /// Tells the channels, once a period, when so many percent are used: `80,100`.
-    #[arg(long, value_delimiter = ',')]
+    /// Send a notification, once per period, when usage reaches each of these percentages, such as
+    /// `80,100`.
+    #[arg(long, value_name = "PERCENT", value_delimiter = ',')]
     pub alert: Vec<u32>,
 }
 
-fn offset(text: &str) -> Result<i32, &'static str> {
-    let read = || {
+/// Parses a UTC offset such as `+01:00` into minutes.
+fn parse_utc_offset(text: &str) -> Result<i32, FormatError> {
+    let parse = || {
         let (hours, minutes) = text.strip_prefix(['+', '-'])?.split_once(':')?;
         let minutes = minutes.parse::<u8>().ok().filter(|minutes| *minutes < 60)?;
         let size = i32::from(hours.parse::<u8>().ok()?) * 60 + i32::from(minutes);
         Some(if text.starts_with('-') { -size } else { size })
     };
-    read().ok_or("not like +01:00 or -11:30")
+    parse().ok_or(FormatError("a UTC offset such as +01:00 or -11:30"))
 }

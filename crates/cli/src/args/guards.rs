@@ -1,21 +1,152 @@
-//! Commands about guards and what they say of calls.
+//! Arguments of `guard`, `policy`, `check` and `breakers`.
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Metered, Remote, pair};
+use super::{MeterArgs, RemoteArgs, parse_pair};
+
+#[derive(Debug, Subcommand)]
+pub enum Guard {
+    /// Create or replace the guard of a scope from a TOML file.
+    ///
+    /// The file replaces the entire guard. docs/reference/guard-file.md describes its keys.
+    #[command(after_help = examples!["haltgate guard put org/acme guard.toml --justification 'limit payments'"])]
+    Put {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// `default`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
+        scope: String,
+        /// Guard file (TOML).
+        file: PathBuf,
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true, alias = "reason")]
+        justification: String,
+        /// Signature that `haltgate guard bundle sign` printed for this single guard.
+        #[arg(long, value_name = "HEX", default_value = "", hide_default_value = true)]
+        signature: String,
+    },
+    /// Print the guard that applies to a scope, in the format that `put` accepts.
+    #[command(after_help = examples!["haltgate guard show org/acme > guard.toml"])]
+    Show {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// `default`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
+        #[arg(default_value = "default")]
+        scope: String,
+    },
+    /// List the guards that you may access, with their main limits.
+    #[command(after_help = examples!["haltgate guard list"])]
+    List {
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
+    /// Print predefined policy rules to append to a guard file.
+    #[command(after_help = examples!["haltgate guard preset team flow >> guard.toml"])]
+    Preset {
+        /// Presets to print.
+        #[arg(value_enum, required = true)]
+        presets: Vec<Preset>,
+    },
+    /// Generate entries for a guard's tool catalog.
+    #[command(subcommand, after_help = examples!["haltgate guard tools import tools.json"])]
+    Tools(Tools),
+    /// Sign several guards and update them atomically.
+    #[command(subcommand, after_help = examples![
+        "haltgate guard bundle put org/acme=acme.toml org/acme/guard/ci=ci.toml",
+    ])]
+    Bundle(Bundle),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Preset {
+    /// One rule for each risk that the inspectors detect.
+    Content,
+    /// Require approval for side effects after a session has read untrusted or private data.
+    Flow,
+    /// `content`, and allow but record calls that are unlisted or cannot be analyzed.
+    Solo,
+    /// `content`, and deny calls that are unlisted or cannot be analyzed.
+    Repo,
+    /// `content`, and require approval for calls that are unlisted or cannot be analyzed.
+    Team,
+    /// `team` and `flow`, and require approval for irreversible or critical tools.
+    Prod,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Tools {
+    /// Print draft catalog entries for the tools of an MCP server.
+    ///
+    /// The draft relies on the server's own descriptions, so review it before you use it.
+    #[command(after_help = examples!["haltgate guard tools import tools.json --prefix mcp__github__"])]
+    Import {
+        /// File that contains the server's response to `tools/list`.
+        file: PathBuf,
+        /// Prefix that the agent's client adds to each tool name, such as `mcp__github__`.
+        #[arg(long, default_value = "", hide_default_value = true)]
+        prefix: String,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Bundle {
+    /// Create or replace several guards atomically.
+    #[command(after_help = examples!["haltgate guard bundle put org/acme=acme.toml org/acme/guard/ci=ci.toml"])]
+    Put {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// Scopes and their guard files. List parents before their children.
+        #[arg(value_name = "SCOPE=FILE", value_parser = parse_pair, required = true)]
+        guards: Vec<(String, String)>,
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true, alias = "reason")]
+        justification: String,
+        /// Signature printed by `haltgate guard bundle sign`.
+        #[arg(long, value_name = "HEX", default_value = "", hide_default_value = true)]
+        signature: String,
+    },
+    /// Sign guard files offline and print the signature.
+    ///
+    /// The `version` key in each file must be the version of the guard that it replaces.
+    #[command(after_help = examples!["haltgate guard bundle sign --with policy.key org/acme=acme.toml"])]
+    Sign {
+        /// Private key file created by `haltgate guard bundle key`.
+        #[arg(long, value_name = "FILE")]
+        with: PathBuf,
+        /// Scopes and their guard files.
+        #[arg(value_name = "SCOPE=FILE", value_parser = parse_pair, required = true)]
+        guards: Vec<(String, String)>,
+    },
+    /// Print the public key to add to a guard's `policy_keys`.
+    #[command(after_help = examples!["haltgate guard bundle key policy.key"])]
+    Key {
+        /// Private key file. A new key is generated if the file does not exist.
+        file: PathBuf,
+    },
+}
 
 #[derive(Debug, Subcommand)]
 pub enum Policy {
-    /// Says what a call would get: verdict, every reason, the guards above it.
+    /// Show the verdict that the cluster would return for a call, and why.
+    ///
+    /// Nothing is recorded or charged. This exits with status 0 for ALLOW, 1 for DENY and 3 if the
+    /// call would need approval.
+    #[command(after_help = examples![
+        r#"haltgate policy check --agent org/acme/agent/bot-1 --tool pay --params '{"amount": 500}'"#,
+    ])]
     Check(Box<CheckPolicy>),
-    /// Runs a file of calls against a guard's file, without a server. Ends with 1, naming each call that gets another answer.
+    /// Run a file of test calls against a guard file, without a cluster.
+    ///
+    /// This lists each call that gets an unexpected verdict, and exits with status 1 if there are
+    /// any.
+    #[command(after_help = examples!["haltgate policy test calls.toml --guard guard.toml"])]
     Test {
-        /// TOML: `[[calls]]` with `tool`, `params`, `verdict` and `reason` (docs/cookbook.md).
+        /// TOML file of `[[calls]]` tables with `tool`, `params`, `verdict` and `reason` keys (see
+        /// docs/cookbook.md).
         file: PathBuf,
-        /// The guard's file; else the one that the file of calls names.
-        #[arg(long)]
+        /// Guard file to test. The default is the `guard` key of the test file.
+        #[arg(long, value_name = "FILE")]
         guard: Option<PathBuf>,
     },
 }
@@ -23,139 +154,76 @@ pub enum Policy {
 #[derive(Debug, Args)]
 pub struct CheckPolicy {
     #[command(flatten)]
-    pub remote: Remote,
-    /// Of this session.
-    #[arg(long, conflicts_with_all = ["agent", "guard"])]
+    pub remote: RemoteArgs,
+    /// Evaluate the call in this existing session.
+    #[arg(long, value_name = "ID", conflicts_with_all = ["agent", "guard"])]
     pub session: Option<String>,
-    /// Of a session that `org/ORG/agent/AGENT` would open now.
+    /// Evaluate the call in a new session of this agent (`org/ORG/agent/AGENT`).
     #[arg(long)]
     pub agent: Option<String>,
-    /// The named guard that it would run under.
+    /// Named guard to apply to the new session.
     #[arg(long)]
     pub guard: Option<String>,
+    /// Name of the tool.
     #[arg(long)]
     pub tool: String,
-    /// Its parameters, a JSON object; left out: only their digest is known.
-    #[arg(long)]
+    /// Parameters of the call, as a JSON object. Without them, the call is evaluated as if the
+    /// agent had sent only their digest.
+    #[arg(long, value_name = "JSON")]
     pub params: Option<String>,
-    /// The expected cost in dollars; left out: unpriced.
-    #[arg(long)]
+    /// Estimated cost in US dollars. Without it, the call has no estimate.
+    #[arg(long, value_name = "USD")]
     pub cost: Option<String>,
     #[command(flatten)]
-    pub metered: Metered,
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    pub metered: MeterArgs,
+    /// Tag that policy rules can match. Can be repeated.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     pub tag: Vec<(String, String)>,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Guard {
-    /// Writes the guard of `default`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD` from a TOML file (keys
-    /// as in `[guard]`).
-    Put {
-        #[command(flatten)]
-        remote: Remote,
-        /// `default`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
-        scope: String,
-        /// The TOML file.
-        file: PathBuf,
-        #[arg(long, default_value = "", alias = "reason")]
-        justification: String,
-        /// As `guard bundle sign` prints it for this guard alone.
-        #[arg(long, default_value = "")]
-        signature: String,
-    },
-    /// Prints ready-made rules, to be added to a guard's file.
-    Preset {
-        #[arg(value_enum, required = true)]
-        presets: Vec<Preset>,
-    },
-    /// The catalogue: what tools are.
-    #[command(subcommand)]
-    Tools(Tools),
-    /// Several guards in one step, and signatures over them.
-    #[command(subcommand)]
-    Bundle(Bundle),
-    /// Prints the guard in force as such a file.
-    Show {
-        #[command(flatten)]
-        remote: Remote,
-        /// `default`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
-        #[arg(default_value = "default")]
-        scope: String,
-    },
-    /// Lists the guards in reach, with their main limits.
-    List {
-        #[command(flatten)]
-        remote: Remote,
-    },
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Preset {
-    /// A rule for each bad sign.
-    Content,
-    /// Asks before a session acts on what it has read from outside.
-    Flow,
-    /// `content`; what nobody can tell is noted.
-    Solo,
-    /// `content`; what nobody can tell is denied.
-    Repo,
-    /// `content`; what nobody can tell is asked for.
-    Team,
-    /// `team` and `flow`; what cannot be undone is asked for.
-    Prod,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Tools {
-    /// Prints a draft of rows from an MCP server's answer to `tools/list`, for a person to check.
-    Import {
-        file: PathBuf,
-        /// What the agent's client puts before each name, such as `mcp__github__`.
-        #[arg(long, default_value = "")]
-        prefix: String,
-    },
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Bundle {
-    /// Writes all of these guards, or none; parents before their children.
-    Put {
-        #[command(flatten)]
-        remote: Remote,
-        #[arg(value_name = "SCOPE=FILE", value_parser = pair, required = true)]
-        guards: Vec<(String, String)>,
-        #[arg(long, default_value = "", alias = "reason")]
-        justification: String,
-        /// As `sign` prints it.
-        #[arg(long, default_value = "")]
-        signature: String,
-    },
-    /// Prints the signature of these guards, without a server. Each file has the `version` that it replaces.
-    Sign {
-        /// The file that `key` made.
-        #[arg(long)]
-        with: PathBuf,
-        #[arg(value_name = "SCOPE=FILE", value_parser = pair, required = true)]
-        guards: Vec<(String, String)>,
-    },
-    /// Prints the public key for `policy_keys`; makes the secret one where the file is not there.
-    Key { file: PathBuf },
 }
 
 #[derive(Debug, Args)]
 pub struct Check {
+    /// Inspector to use.
     #[arg(value_parser = ["shell", "sql", "path", "url", "mail"])]
     pub kind: String,
+    /// Text to inspect. It is never executed.
     #[arg(allow_hyphen_values = true)]
     pub text: String,
-    /// A guard's file: its rules decide, of its first tool that has such an argument. Left out: the preset `team`.
-    #[arg(long)]
+    /// Guard file whose rules apply. The text is checked as an argument of the guard's first tool
+    /// that uses this inspector. The default is the `team` preset.
+    #[arg(long, value_name = "FILE")]
     pub guard: Option<PathBuf>,
-    /// A command, SQL function, folder, host or address that is in order.
-    #[arg(long, conflicts_with = "guard")]
-    pub known: Vec<String>,
-    /// Of SQL: `postgres`, `mysql`, `sqlite` or `mssql`.
+    /// Command, SQL function, directory, host or email address to treat as allowlisted. Can be
+    /// repeated.
+    #[arg(long, value_name = "PATTERN", conflicts_with = "guard")]
+    pub allowlist: Vec<String>,
+    /// SQL dialect: `postgres`, `mysql`, `sqlite` or `mssql`.
     #[arg(long, conflicts_with = "guard")]
     pub dialect: Option<String>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Breakers {
+    /// Report how many recorded sessions a guard's circuit breakers would stop.
+    ///
+    /// The report counts false positives (productive sessions that are stopped) and detected loops.
+    ///
+    /// Each line of the file describes one session:
+    /// `{"src": "SOURCE", "id": "ID", "solved": true, "calls": [["TOOL", ARGUMENTS, SUCCESS, RESULT, null, 0]]}`.
+    /// ARGUMENTS and RESULT can be any JSON values, including digests, because they are only
+    /// compared for equality. SUCCESS is `true`, `false`, or `null` if no outcome was reported.
+    #[command(after_help = examples!["haltgate breakers simulate sessions.jsonl --guard guard.toml --sessions"])]
+    Simulate {
+        /// Recorded sessions as JSON Lines, optionally compressed with gzip.
+        file: PathBuf,
+        /// Guard file to evaluate. The default is the built-in guard.
+        #[arg(long, value_name = "FILE")]
+        guard: Option<PathBuf>,
+        /// Also report the effect of varying each setting separately.
+        #[arg(long)]
+        each_setting: bool,
+        /// Also list each stopped session, with the call and the setting that stopped it.
+        #[arg(long)]
+        sessions: bool,
+    },
 }

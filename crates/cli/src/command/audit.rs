@@ -16,14 +16,16 @@ use wire::proto::shackle::v1::AuditEntry;
 use crate::args::{Audit, Output};
 use crate::atomic_file::NewFile;
 use crate::connection::Remote;
-use crate::error::{CliError, ExitStatus, file};
+use crate::error::{CliError, ExitStatus, file_error};
 use crate::export::{EntryLine, KeyLine, Line, SealLine};
 use crate::output;
 
 mod checkpoint;
+pub mod explain;
 pub mod key;
 mod proof;
 pub mod verify;
+pub mod witness;
 
 /// Entries that `tail` shows when it is not told where to begin.
 const TAIL: u64 = 10;
@@ -44,7 +46,7 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
             let of = scope.map(|scope| {
                 scope
                     .parse::<Scope>()
-                    .map_err(|error| CliError::usage(error.to_string()))
+                    .map_err(CliError::usage)
             });
             tail(
                 &Remote::open(&remote)?,
@@ -127,7 +129,7 @@ async fn tail(
     };
     let mut items = remote.follow(request).await?;
     if output == Output::Table {
-        output::headline(output::Look::Heading, &columns(HEADER));
+        output::headline(output::Style::Heading, &columns(HEADER));
     }
     while let Some(item) = items.message().await? {
         let Some(Item::Entry(message)) = item.item else {
@@ -151,7 +153,7 @@ async fn tail(
 fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, CliError> {
     let entry = wire::audit::entry(message).map_err(malformed)?;
     if entry.sequence != entries.saturating_add(1) {
-        return Err(CliError::refused(
+        return Err(CliError::failure(
             "this certificate sees the entries of its organization only: the whole chain is a cluster auditor's",
         ));
     }
@@ -173,7 +175,7 @@ pub async fn export(remote: &Remote, to: &Path) -> Result<u64, CliError> {
             break;
         };
         let Some(item) = item? else {
-            return Err(CliError::refused(
+            return Err(CliError::failure(
                 "the node ended the stream before all entries were signed",
             ));
         };
@@ -231,7 +233,7 @@ impl<'p> Export<'p> {
     fn to(to: &'p Path) -> Result<Self, CliError> {
         Ok(Self {
             to,
-            new: NewFile::create(to).map_err(file(to))?,
+            new: NewFile::create(to).map_err(file_error(to))?,
             keys: KeyRing::default(),
             unsealed: VecDeque::new(),
             entries: 0,
@@ -261,14 +263,14 @@ impl<'p> Export<'p> {
     }
 
     fn write(&mut self, line: &Line) -> Result<(), CliError> {
-        writeln!(self.new.out, "{}", to_json(line)?).map_err(file(self.to))
+        writeln!(self.new.out, "{}", to_json(line)?).map_err(file_error(self.to))
     }
 
     fn finish(mut self) -> Result<(), CliError> {
         for key in std::mem::take(&mut self.keys).iter() {
             self.write(&Line::Key(KeyLine::from(key)))?;
         }
-        self.new.finish().map_err(file(self.to))
+        self.new.finish().map_err(file_error(self.to))
     }
 }
 
@@ -287,11 +289,11 @@ fn not_sealed(entries: u64, written: &str) -> CliError {
 }
 
 fn malformed(error: wire::ValidationError) -> CliError {
-    CliError::refused(error.to_string())
+    CliError::failure(error)
 }
 
 fn to_json(line: &impl serde::Serialize) -> Result<Value, CliError> {
-    serde_json::to_value(line).map_err(|error| CliError::refused(error.to_string()))
+    serde_json::to_value(line).map_err(CliError::failure)
 }
 
 const HEADER: [&str; 7] = ["SEQUENCE", "TIME", "KIND", "WHO", "VERDICT", "REASON", "DETAIL"];

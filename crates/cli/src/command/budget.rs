@@ -55,7 +55,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             };
             Remote::open(&remote)?.call(request).await?.account
         }
-        Budget::Correct {
+        Budget::Adjust {
             remote,
             scope,
             amount,
@@ -77,7 +77,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             Remote::open(&remote)?.call(request).await?.account
         }
         Budget::Meter(command) => return meter(command, output).await,
-        Budget::Carve { on, guard, amount } => {
+        Budget::Allocate { account: on, guard, amount } => {
             let request = admin::BudgetsAllocateRequest {
                 request_id: request_id(),
                 scope: on.scope,
@@ -104,8 +104,8 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
 
 async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
     let (limit, on) = match command {
-        Meter::Set(set) => (Limit::Meter(meter_of(&set)?), set.on),
-        Meter::Remove { on, name } => (Limit::RemoveMeter(name), on),
+        Meter::Set(set) => (Limit::Meter(meter_of(&set)?), set.account),
+        Meter::Remove { account: on, name } => (Limit::RemoveMeter(name), on),
         Meter::Show { remote, scope } => {
             let wanted = admin::BudgetsListRequest {
                 scope: scope.unwrap_or_default(),

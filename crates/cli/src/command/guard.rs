@@ -96,7 +96,7 @@ async fn replaced(remote: &Remote, scope: &str) -> Result<Option<GuardConfig>, C
         };
         match remote.call(request).await {
             Ok(answer) => return Ok(answer.guard.and_then(|guard| guard.config)),
-            Err(failed) if failed.end() == ExitStatus::Refused => {}
+            Err(failed) if failed.status() == ExitStatus::Failure => {}
             Err(failed) => return Err(failed),
         }
     }
@@ -168,7 +168,7 @@ fn count_rules(row: &mut Value) {
 }
 
 fn newer(error: impl std::fmt::Display) -> CliError {
-    CliError::refused(format!("the guard cannot be shown: {error}"))
+    CliError::failure(format!("the guard cannot be shown: {error}"))
 }
 
 #[cfg(test)]

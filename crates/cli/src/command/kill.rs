@@ -14,7 +14,7 @@ use wire::proto::haltgate::admin::v1::HaltMode;
 use crate::args::{Kill, KillMode, Output};
 use crate::connection::{Listed as _, Remote};
 use crate::error::{CliError, ExitStatus};
-use crate::output::{self, Look};
+use crate::output::{self, Style};
 
 /// What a drill may take: a node that hangs is waited for.
 const DRILL: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
             remote,
             scope,
             reason,
-            ticket,
+            incident,
             mode,
             ttl,
             two_person,
@@ -40,7 +40,7 @@ pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
                 }
                 .into(),
                 reason,
-                incident_id: ticket,
+                incident_id: incident,
                 ttl_seconds: ttl.map_or(0, |ttl| u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX)),
                 two_person,
             };
@@ -50,13 +50,13 @@ pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
             remote,
             scope,
             justification,
-            ticket,
+            incident,
         } => {
             let request = admin::HaltsReleaseRequest {
                 request_id: request_id(),
                 scope,
                 justification,
-                incident_id: ticket,
+                incident_id: incident,
             };
             release(&Remote::open(&remote)?, request, output).await
         }
@@ -97,7 +97,7 @@ async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Out
     );
     if answer.scope_not_found {
         let words = format!("nothing of {scope} is there: if the name is wrong, what you meant goes on");
-        return Err(CliError::new(ExitStatus::NothingThere, words));
+        return Err(CliError::new(ExitStatus::ScopeNotFound, words));
     }
     Ok(())
 }
@@ -113,14 +113,14 @@ fn until(nanos: i64) -> String {
 fn not_engaged(status: Status) -> CliError {
     let answered = error_detail(&status).is_some();
     let failed = CliError::from(status);
-    let then = match (failed.end(), answered) {
+    let then = match (failed.status(), answered) {
         (ExitStatus::Unavailable, true) => {
             "; nothing is decided while there is no quorum, but agents go on when a node returns: repeat this"
         }
         (ExitStatus::Unavailable, false) => "; no node could be asked, and agents may go on: repeat this",
         _ => "",
     };
-    CliError::new(failed.end(), format!("NOT stopped: {failed}{then}"))
+    CliError::new(failed.status(), format!("NOT stopped: {failed}{then}"))
 }
 
 async fn release(
@@ -147,7 +147,7 @@ async fn release(
     );
     if needs_second_approver {
         let waits = format!("{scope} waits for the release of another person");
-        return Err(CliError::new(ExitStatus::NeedsHuman, waits));
+        return Err(CliError::new(ExitStatus::NeedsApproval, waits));
     }
     Ok(())
 }
@@ -172,7 +172,7 @@ async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
     };
     let rows: Vec<Value> = remote.pages(page, rows).await?;
     if output == Output::Table && rows.is_empty() {
-        output::headline(Look::Good, "nothing is stopped");
+        output::headline(Style::Good, "nothing is stopped");
         return Ok(());
     }
     let columns =
@@ -212,7 +212,7 @@ async fn drill(remote: &Remote, output: Output) -> Result<(), CliError> {
             })
         ),
         Output::Table => {
-            output::headline(if passed { Look::Good } else { Look::Bad }, &words);
+            output::headline(if passed { Style::Good } else { Style::Bad }, &words);
             output::table(&rows, "node reachable denied_after_ms answer");
             output::outln!("the order was answered after {engaged} ms");
         }
@@ -220,7 +220,7 @@ async fn drill(remote: &Remote, output: Output) -> Result<(), CliError> {
     if passed {
         Ok(())
     } else {
-        Err(CliError::refused(words))
+        Err(CliError::failure(words))
     }
 }
 
@@ -232,7 +232,7 @@ fn not_drilled(status: Status, members: &[admin::Member]) -> CliError {
         [] => String::new(),
         silent => format!("; {}", no_answer(silent)),
     };
-    CliError::new(failed.end(), format!("the drill did not end: {failed}{who}"))
+    CliError::new(failed.status(), format!("the drill did not end: {failed}{who}"))
 }
 
 /// What a drill has shown. Where a wider halt was in force already, every node denied, and how fast is not known.
@@ -318,7 +318,7 @@ fn report(output: Output, done: &Done<'_>, nodes: &[admin::NodeHaltEpoch]) {
             output::outln!("{value}");
         }
         Output::Table => {
-            let look = if *engaged && !all { Look::Bad } else { Look::Good };
+            let look = if *engaged && !all { Style::Bad } else { Style::Good };
             let line = format!("{scope}: {words} (log index {log_index}, halt epoch {epoch})");
             output::headline(look, &line);
             for node in nodes.iter().filter(|_| !waits) {
@@ -376,12 +376,12 @@ mod tests {
             ),
             (
                 Status::permission_denied("an agent"),
-                ExitStatus::Refused,
+                ExitStatus::Failure,
                 "an agent",
             ),
         ] {
             let failed = not_engaged(status);
-            assert_eq!(failed.end(), end);
+            assert_eq!(failed.status(), end);
             let words = failed.to_string();
             assert!(
                 words.starts_with("NOT stopped: ") && words.ends_with(last),

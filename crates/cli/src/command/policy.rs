@@ -1,6 +1,8 @@
 //! `haltgate policy`: what a call would get, and why. The exit code is the verdict.
 
+pub mod breakers;
 mod cases;
+pub mod check;
 
 use decision::NanoUsd;
 use serde_json::json;
@@ -58,7 +60,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
     });
     if let (Output::Json, Some(fields)) = (output, shown.as_object_mut()) {
         let effective = serde_json::to_value(answer.effective.unwrap_or_default())
-            .map_err(|error| CliError::refused(format!("the guard cannot be shown: {error}")))?;
+            .map_err(|error| CliError::failure(format!("the guard cannot be shown: {error}")))?;
         fields.insert("effective".to_owned(), effective);
     }
     let fields =
@@ -71,7 +73,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
 pub fn ended(verdict: Verdict) -> Result<(), CliError> {
     match verdict {
         Verdict::Allow => Ok(()),
-        Verdict::Hitl => Err(CliError::new(ExitStatus::NeedsHuman, "a person would be asked")),
-        Verdict::Deny | Verdict::Unspecified => Err(CliError::refused("the call would be denied")),
+        Verdict::Hitl => Err(CliError::new(ExitStatus::NeedsApproval, "a person would be asked")),
+        Verdict::Deny | Verdict::Unspecified => Err(CliError::failure("the call would be denied")),
     }
 }

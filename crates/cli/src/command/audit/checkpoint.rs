@@ -13,9 +13,9 @@ use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use crate::args::{self, Output, TakeCheckpoint};
 use crate::atomic_file::NewFile;
 use crate::command::audit::{key, next_entry};
-use crate::command::witness as witness_server;
+use crate::command::audit::witness as witness_server;
 use crate::connection::Remote;
-use crate::error::{CliError, ExitStatus, file};
+use crate::error::{CliError, ExitStatus, file_error};
 use crate::export::hex;
 use crate::output;
 
@@ -30,7 +30,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
         .iter()
         .map(|[url, key]| Ok((url, key.parse()?)));
     let witnesses: Result<Vec<(_, WitnessKey)>, audit::Error> = witnesses.collect();
-    let witnesses = witnesses.map_err(|error| CliError::usage(error.to_string()))?;
+    let witnesses = witnesses.map_err(CliError::usage)?;
     let (remote, mut checkpoint) = if args.cosigned || !witnesses.is_empty() {
         of_each(&args.remote).await?
     } else {
@@ -64,7 +64,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
                 checkpoint.signatures.push(line);
             }
             Err(failed) => failures.push(CliError::new(
-                failed.end(),
+                failed.status(),
                 format!("witness {}: {failed}", key.name()),
             )),
         }
@@ -83,14 +83,14 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
         ),
     }
     // A witness that is away does not hide one that refuses.
-    failures.sort_by_key(|failed| failed.end() == ExitStatus::Refused);
+    failures.sort_by_key(|failed| failed.status() == ExitStatus::Failure);
     if let Some(worst) = failures.pop() {
         failures
             .iter()
             .for_each(|failed| output::note(&failed.to_string()));
         return Err(worst);
     }
-    let keep = |path| NewFile::write(path, &machine::row::bytes(&tree)).map_err(file(path));
+    let keep = |path| NewFile::write(path, &machine::row::bytes(&tree)).map_err(file_error(path));
     args.cache.as_deref().map_or(Ok(()), keep)
 }
 
@@ -99,15 +99,15 @@ pub async fn of_one(remote: &Remote, size: u64) -> Result<Checkpoint, CliError> 
     let answer = remote.call(proto::AuditGetCheckpointRequest { size }).await?;
     let checkpoint = Checkpoint::parse(&answer.checkpoint.unwrap_or_default().note)?;
     if ![0, checkpoint.size].contains(&size) {
-        return Err(CliError::refused("its release signs the newest entry only"));
+        return Err(CliError::failure("its release signs the newest entry only"));
     }
     Ok(checkpoint)
 }
 
 /// One checkpoint with the signature of every node that answers, and one of these nodes.
-async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), CliError> {
+async fn of_each(all: &args::RemoteArgs) -> Result<(Remote, Checkpoint), CliError> {
     let reach = async |endpoint: &String| {
-        let remote = Remote::open(&args::Remote {
+        let remote = Remote::open(&args::RemoteArgs {
             endpoints: vec![endpoint.clone()],
             ..all.clone()
         })?;
@@ -146,7 +146,7 @@ async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), CliError> {
                 }
                 Ok(other) => {
                     output::outln!("{}\n{}", checkpoint.to_note(), other.to_note().trim_end());
-                    return Err(CliError::refused(format!(
+                    return Err(CliError::failure(format!(
                         "{first} and {endpoint} have signed different chains of {size} entries"
                     )));
                 }
@@ -155,7 +155,7 @@ async fn of_each(all: &args::Remote) -> Result<(Remote, Checkpoint), CliError> {
         }
         // Reads are linearizable: no node is merely behind.
         if let Some((other, before)) = longest.filter(|(_, before)| *before > size) {
-            return Err(CliError::refused(format!(
+            return Err(CliError::failure(format!(
                 "{first} has {size} entries, after {other} had {before}"
             )));
         }
@@ -192,7 +192,7 @@ async fn submit(
                 if seen <= now {
                     break;
                 }
-                return Err(CliError::refused(format!(
+                return Err(CliError::failure(format!(
                     "the chain was rolled back: {seen} entries were seen, and it has {now}"
                 )));
             }
@@ -200,7 +200,7 @@ async fn submit(
                 (old, proof) = (seen, prove(remote, seen, checkpoint, tree).await?)
             }
             (StatusCode::CONFLICT, Ok(_)) | (StatusCode::UNPROCESSABLE_ENTITY, _) => {
-                return Err(CliError::refused(format!(
+                return Err(CliError::failure(format!(
                     "the chain has forked: its first {old} entries are not those that were seen"
                 )));
             }
@@ -208,7 +208,7 @@ async fn submit(
                 let end = if matches!(status.as_u16(), 408 | 429 | 500..) {
                     ExitStatus::Unavailable
                 } else {
-                    ExitStatus::Refused
+                    ExitStatus::Failure
                 };
                 return Err(CliError::new(
                     end,
@@ -257,7 +257,7 @@ async fn prove(
                 return Ok(proof);
             }
             None if known == 0 => {
-                return Err(CliError::refused(
+                return Err(CliError::failure(
                     "the node's entries are not those of its checkpoint",
                 ));
             }

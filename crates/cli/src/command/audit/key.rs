@@ -62,7 +62,7 @@ async fn rotate(remote: &Remote, node: &str, justification: String, output: Outp
     let known = keys(remote).await?;
     let of_node = |key: &&PublicKey| key.node == node && key.retired_at.is_none();
     if !known.iter().any(|key| key.node == node) {
-        return Err(CliError::refused(format!("no node {node} has ever had a key")));
+        return Err(CliError::failure(format!("no node {node} has ever had a key")));
     }
     let mut retired = Vec::new();
     // Without one it is about to make another: its key was retired a moment ago.

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::args::Output;
 use crate::command::audit::{HEADER, columns, row, to_json};
-use crate::error::{CliError, file};
+use crate::error::{CliError, file_error};
 use crate::export::{EntryLine, Line};
 use crate::{output, trust_anchors};
 
@@ -20,8 +20,8 @@ pub fn prove(sequence: u64, export: &Path, checkpoint: &Path, output: Output) ->
     let size = checkpoint.size;
     let index = sequence.checked_sub(1).filter(|index| *index < size);
     let index = index.ok_or_else(|| CliError::usage(format!("the checkpoint has entries 1 to {size}")))?;
-    let wrong = |why: &dyn std::fmt::Display| CliError::refused(format!("{}: {why}", export.display()));
-    let reader = BufReader::new(File::open(export).map_err(file(export))?);
+    let wrong = |why: &dyn std::fmt::Display| CliError::failure(format!("{}: {why}", export.display()));
+    let reader = BufReader::new(File::open(export).map_err(file_error(export))?);
     let mut lines = serde_json::Deserializer::from_reader(reader).into_iter();
     let (mut prover, mut extra) = (Prover::inclusion(index, size), Vec::new());
     while prover.tree().size() < size
@@ -54,8 +54,8 @@ pub fn prove(sequence: u64, export: &Path, checkpoint: &Path, output: Output) ->
 }
 
 pub fn verify(path: &Path, keys: &Path, witnesses: &[WitnessKey], output: Output) -> Result<(), CliError> {
-    let wrong = |why| CliError::refused(format!("{}: {why}", path.display()));
-    let text = fs::read_to_string(path).map_err(file(path))?;
+    let wrong = |why| CliError::failure(format!("{}: {why}", path.display()));
+    let text = fs::read_to_string(path).map_err(file_error(path))?;
     let proof = Inclusion::parse(&text).ok_or_else(|| wrong("this is no proof"))?;
     let line = serde_json::from_slice::<EntryLine>(&proof.extra).ok();
     let entry = line
@@ -80,7 +80,7 @@ pub fn verify(path: &Path, keys: &Path, witnesses: &[WitnessKey], output: Output
                 key_ids.join(", ")
             );
             witnesses.iter().for_each(|witness| output::outln!("{witness}"));
-            output::headline(output::Look::Heading, &columns(HEADER));
+            output::headline(output::Style::Heading, &columns(HEADER));
             output::outln!("{}", row(&entry));
         }
     }

@@ -9,7 +9,7 @@ use machine::signed_command::SignedCommandVerifier;
 use serde_json::{Value, json};
 
 use crate::args::{Output, VerifyAudit};
-use crate::error::{CliError, ExitStatus, file};
+use crate::error::{CliError, ExitStatus, file_error};
 use crate::export::{KeyLine, Line, fixed, hex};
 use crate::output;
 use crate::trust_anchors::{self, Witnessed};
@@ -68,7 +68,7 @@ pub fn run(args: &VerifyAudit, output: Output) -> Result<(), CliError> {
     for doubt in doubts {
         match doubt {
             (Some(words), true) => output::note(&words),
-            (Some(words), false) => return Err(CliError::new(ExitStatus::NotVouchedFor, words)),
+            (Some(words), false) => return Err(CliError::new(ExitStatus::NotAuthenticated, words)),
             (None, _) => {}
         }
     }
@@ -128,7 +128,7 @@ impl Known {
 
     fn verifier(&self) -> Result<Verifier, CliError> {
         let mut ring = KeyRing::default();
-        let wrong = |error: audit::Error| CliError::usage(error.to_string());
+        let wrong = |error: audit::Error| CliError::usage(error);
         for (key, retired) in &self.keys {
             ring.trust(*key, "").map_err(wrong)?;
             // Whoever has a retired key signs no later entry with it, whatever the file leaves out.
@@ -159,9 +159,9 @@ pub fn verify(path: &Path, known: &Known, unsealed: Unsealed) -> Result<Verified
 type Checked = Result<(Verified, SignedCommandVerifier, Option<Replayed>), CliError>;
 
 fn verify_file(path: &Path, reading: Reading, unsealed: Unsealed) -> Checked {
-    let lines = BufReader::new(std::fs::File::open(path).map_err(file(path))?);
+    let lines = BufReader::new(std::fs::File::open(path).map_err(file_error(path))?);
     verify_lines(lines, reading, unsealed)
-        .map_err(|broken| CliError::refused(format!("{}: {broken}", path.display())))
+        .map_err(|broken| CliError::failure(format!("{}: {broken}", path.display())))
 }
 
 /// Checks the lines of an export.
@@ -177,12 +177,12 @@ fn verify_lines(mut lines: impl BufRead, mut reading: Reading, unsealed: Unseale
             Ok(0) => {
                 let replayed = reading.replayer.take().map(Replayer::finish);
                 let orders = std::mem::replace(&mut reading.orders, Ok(SignedCommandVerifier::default()))
-                    .map_err(CliError::refused);
+                    .map_err(CliError::failure);
                 let verified = reading.finish(unsealed)?;
                 return Ok((verified, orders?, replayed.transpose().map_err(broken)?));
             }
             Ok(_) => reading.line(&line)?,
-            Err(error) => return Err(CliError::refused(error.to_string())),
+            Err(error) => return Err(CliError::failure(error)),
         }
     }
 }
@@ -227,7 +227,7 @@ impl Reading {
     fn line(&mut self, line: &str) -> Result<(), CliError> {
         self.number = self.number.saturating_add(1);
         let number = self.number;
-        let at = |error: &dyn std::fmt::Display| CliError::refused(format!("line {number}: {error}"));
+        let at = |error: &dyn std::fmt::Display| CliError::failure(format!("line {number}: {error}"));
         let parsed: Line = serde_json::from_str(line).map_err(|error| at(&error))?;
         if !matches!(parsed, Line::Key(_)) && self.keys_from.is_some_and(|from| from > 1) {
             return Err(at(&"it stands behind the keys, which end a file"));
@@ -246,7 +246,7 @@ impl Reading {
                 let of = format!("entry {}", entry.sequence);
                 let entry: audit::Entry = (*entry)
                     .try_into()
-                    .map_err(|error| CliError::refused(format!("{of}: {error}")))?;
+                    .map_err(|error| CliError::failure(format!("{of}: {error}")))?;
                 self.verifier.push_entry(&entry).map_err(broken)?;
                 if let Ok(Err(why)) = self.orders.as_mut().map(|orders| orders.push(&entry)) {
                     self.orders = Err(format!("{of}: {why}"));
@@ -269,7 +269,7 @@ impl Reading {
     fn finish(self, unsealed: Unsealed) -> Result<Verified, CliError> {
         let verified = self.verifier.finish(unsealed).map_err(broken)?;
         if let (Some(2..), Some(seal)) = (self.keys_from, self.apart) {
-            return Err(CliError::refused(format!(
+            return Err(CliError::failure(format!(
                 "line {seal}: a seal does not follow the last entry that it covers"
             )));
         }
@@ -280,7 +280,7 @@ impl Reading {
         }
         let missing = registered.iter().find(|key| !self.keys.contains(key));
         let added = self.keys.iter().find(|key| !registered.contains(key));
-        Err(CliError::refused(match (missing, added) {
+        Err(CliError::failure(match (missing, added) {
             (Some(key), _) => format!(
                 "the chain registers key {}, and no line says the same of it",
                 key.key_id
@@ -295,7 +295,7 @@ impl Reading {
 }
 
 fn broken(broken: impl std::fmt::Display) -> CliError {
-    CliError::refused(broken.to_string())
+    CliError::failure(broken)
 }
 
 /// What stands on the file's own word alone.

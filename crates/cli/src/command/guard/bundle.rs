@@ -12,7 +12,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use super::files;
 use crate::args::{Bundle, Output};
 use crate::connection::Remote;
-use crate::error::{CliError, file};
+use crate::error::{CliError, file_error};
 use crate::output;
 
 pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
@@ -40,9 +40,9 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
         }
         Bundle::Sign { with, guards } => {
             // A name that is mistyped makes no new key.
-            std::fs::metadata(&with).map_err(file(&with))?;
+            std::fs::metadata(&with).map_err(file_error(&with))?;
             let guards = wire::admin::bundle::guards(&read(guards)?)
-                .map_err(|error| CliError::usage(error.to_string()))?;
+                .map_err(CliError::usage)?;
             let bundle = PutBundle::signed(&guards);
             let signature = hex(&bundle.sign(&signer(&with)?));
             output::done(
@@ -71,7 +71,7 @@ fn read(guards: Vec<(String, String)>) -> Result<Vec<admin::Guard>, CliError> {
 }
 
 fn signer(path: &Path) -> Result<Signer, CliError> {
-    let seed = daemon::signing_seed(path).map_err(|error| CliError::usage(error.to_string()))?;
+    let seed = daemon::signing_seed(path).map_err(CliError::usage)?;
     Ok(Signer::from_seed(&seed))
 }
 

@@ -6,11 +6,11 @@ use std::path::Path;
 use wire::proto::shackle::v1::GuardConfig;
 
 use crate::args::Preset;
-use crate::error::{CliError, file};
+use crate::error::{CliError, file_error};
 
 /// What a node would refuse is refused here with the file's name, before anything is sent.
 pub fn read(path: &Path) -> Result<GuardConfig, CliError> {
-    let text = std::fs::read_to_string(path).map_err(file(path))?;
+    let text = std::fs::read_to_string(path).map_err(file_error(path))?;
     parse(&text).map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
 }
 

@@ -7,14 +7,14 @@ use serde_json::Value;
 use wire::proto::shackle::v1::{Inspect, ToolFact};
 
 use super::files;
-use crate::error::{CliError, file};
+use crate::error::{CliError, file_error};
 use crate::output;
 
 const HEAD: &str = "# A draft. Hints are the server's own claims, and inspections are guessed from names: check each row, add\n\
     # `allowlist` entries, and `private` to the `adds_labels` of tools that see what must stay inside.\n";
 
 pub fn run(path: &Path, prefix: &str) -> Result<(), CliError> {
-    let text = std::fs::read_to_string(path).map_err(file(path))?;
+    let text = std::fs::read_to_string(path).map_err(file_error(path))?;
     let draft =
         draft(&text, prefix).map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
     output::outln!("{HEAD}\n{}", draft.trim_end());

@@ -11,7 +11,7 @@ use wire::proto::shackle::v1::{GuardConfig, PreExecRequest};
 use crate::args::Output;
 use crate::command::guard::files;
 use crate::connection::dollars;
-use crate::error::{CliError, file};
+use crate::error::{CliError, file_error};
 use crate::output;
 
 #[derive(Deserialize)]
@@ -43,7 +43,7 @@ struct Case {
 
 pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), CliError> {
     let wrong = |error: &dyn std::fmt::Display| CliError::usage(format!("{}: {error}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(file(path))?;
+    let text = std::fs::read_to_string(path).map_err(file_error(path))?;
     let cases: Cases = toml::from_str(&text).map_err(|error| wrong(&error))?;
     let guard = guard.or_else(|| Some(path.parent()?.join(cases.guard.as_ref()?)));
     let guard = files::read(&guard.ok_or_else(|| wrong(&"it names no `guard`, nor does --guard"))?)?;
@@ -56,7 +56,7 @@ pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), Cl
     output::done(output, &json!({ "calls": count, "failed": failed }), &words);
     match failed.is_empty() && count > 0 {
         true => Ok(()),
-        false => Err(CliError::refused(format!("{} does not pass", path.display()))),
+        false => Err(CliError::failure(format!("{} does not pass", path.display()))),
     }
 }
 

@@ -9,7 +9,7 @@ use audit::{ChainHead, Detail, Entry};
 use serde_json::{Value, json};
 
 use super::{LINE_MAX, broken};
-use crate::error::{CliError, file};
+use crate::error::{CliError, file_error};
 use crate::export::{Line, hex};
 
 /// What comes before a chain, and what after it.
@@ -112,14 +112,14 @@ fn origin(first: &Entry) -> Option<ChainHead> {
 }
 
 fn entries(export: &Path) -> Result<impl Iterator<Item = Result<Entry, CliError>>, CliError> {
-    let mut lines = BufReader::new(File::open(export).map_err(file(export))?);
+    let mut lines = BufReader::new(File::open(export).map_err(file_error(export))?);
     let mut next = move || loop {
         let mut line = String::new();
         if lines
             .by_ref()
             .take(LINE_MAX)
             .read_line(&mut line)
-            .map_err(file(export))?
+            .map_err(file_error(export))?
             == 0
         {
             return Ok(None);

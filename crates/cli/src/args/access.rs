@@ -1,0 +1,212 @@
+//! Arguments of `api-key`, `identity`, `pki`, `command-signing` and `console`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use super::{RemoteArgs, parse_duration};
+
+#[derive(Debug, Subcommand)]
+pub enum ApiKey {
+    /// Create an API key and print it.
+    ///
+    /// API keys authenticate agents that have no client certificate. The key is shown only once.
+    #[command(after_help = examples![
+        "haltgate api-key issue org/acme/agent/bot-1 --ttl 90d",
+        "haltgate api-key issue org/acme/sidecar/gateway --agents 'bot-*'",
+    ])]
+    Issue {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// Identity that the key authenticates: `org/ORG/agent/AGENT` or `org/ORG/sidecar/NAME`.
+        identity: String,
+        /// Comma-separated agents that a sidecar may act as. A trailing `*` matches any suffix.
+        #[arg(long, value_delimiter = ',')]
+        agents: Vec<String>,
+        /// Lifetime of the key, from one hour to 400 days.
+        #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_duration)]
+        ttl: Duration,
+    },
+    /// Revoke an API key.
+    ///
+    /// After this command returns, no node allows a call that uses the key.
+    #[command(after_help = examples!["haltgate api-key revoke KEY_ID --reason leaked"])]
+    Revoke {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// Key ID, as shown by `haltgate api-key list`. It is also the part of the key between
+        /// `hg_` and the next `_`.
+        id: String,
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", alias = "justification")]
+        reason: String,
+    },
+    /// List the valid API keys, without their secrets.
+    #[command(after_help = examples!["haltgate api-key list"])]
+    List {
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Identity {
+    /// Revoke an identity or a single certificate on every node.
+    ///
+    /// The revocation also applies to streams that are already open.
+    #[command(after_help = examples![
+        "haltgate identity revoke org/acme/operator/olga --reason 'left the company'",
+        "haltgate identity revoke serial/4f2a9c --reason 'lost laptop'",
+    ])]
+    Revoke {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// An identity (`org/ORG/ROLE/NAME`, `cluster/ROLE/NAME` or `node/ID`), or one certificate
+        /// (`serial/HEX` or `spki/HEX`), as shown by `haltgate pki inspect`.
+        identity: String,
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", alias = "justification")]
+        reason: String,
+        /// Require two people to reinstate the identity.
+        #[arg(long)]
+        two_person: bool,
+    },
+    /// Reinstate a revoked identity or certificate.
+    ///
+    /// This exits with status 3 if a second person must also run it.
+    #[command(after_help = examples!["haltgate identity reinstate serial/4f2a9c --justification 'laptop found'"])]
+    Reinstate {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// The identity or certificate, as shown by `haltgate identity list`.
+        identity: String,
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", alias = "reason")]
+        justification: String,
+    },
+    /// List the revoked identities and certificates.
+    #[command(after_help = examples!["haltgate identity list"])]
+    List {
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Pki {
+    /// Create a certificate authority (CA).
+    #[command(after_help = examples!["haltgate pki init ./pki"])]
+    Init {
+        /// Directory to write `ca.crt` and `ca.key` to. It is created if necessary.
+        dir: PathBuf,
+    },
+    /// Issue a certificate for a node, an agent or a user.
+    #[command(after_help = examples![
+        "haltgate pki issue node/1 --dir ./pki --name node-1 --host 10.0.0.1",
+        "haltgate pki issue org/acme/approver/ada --dir ./pki --name ada --ttl 12h",
+    ])]
+    Issue(PkiIssue),
+    /// Show a certificate's identities, validity period and revocation keys.
+    #[command(after_help = examples!["haltgate pki inspect ./pki/node-1.crt"])]
+    Inspect {
+        /// Certificate file (PEM).
+        cert: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct PkiIssue {
+    /// CA directory created by `haltgate pki init`. The new files are written there too.
+    #[arg(long)]
+    pub dir: PathBuf,
+    /// Identity to certify: `node/ID`, `cluster/ROLE/NAME` or `org/ORG/ROLE/NAME`.
+    pub identity: String,
+    /// Agent that a sidecar may act as. A trailing `*` matches any suffix. Can be repeated.
+    #[arg(long)]
+    pub agent: Vec<String>,
+    /// Host name or IP address at which clients reach the node. Can be repeated.
+    #[arg(long)]
+    pub host: Vec<String>,
+    /// Base name of the output files, `NAME.crt` and `NAME.key`.
+    #[arg(long)]
+    pub name: String,
+    /// Lifetime of the certificate in days.
+    #[arg(long, default_value_t = 365)]
+    pub days: u32,
+    /// Lifetime of the certificate as a duration, such as `12h`.
+    #[arg(long, value_name = "DURATION", conflicts_with = "days", value_parser = parse_duration)]
+    pub ttl: Option<Duration>,
+    /// Overwrite an existing certificate and key with the same name.
+    #[arg(long)]
+    pub force: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum CommandSigning {
+    /// Show the command-signing CAs and whether signatures are required.
+    #[command(after_help = examples!["haltgate command-signing show"])]
+    Show {
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
+    /// Change the command-signing CAs or the signing requirement.
+    ///
+    /// Settings that you do not specify keep their values. Your own certificate must be valid under
+    /// both the current and the new CAs.
+    #[command(after_help = examples![
+        "haltgate command-signing set --justification 'require signatures'",
+        "haltgate command-signing set --signing-exempt 'org/acme/approver/*' --justification Slack",
+    ])]
+    Set(SetCommandSigning),
+}
+
+#[derive(Debug, Args)]
+pub struct SetCommandSigning {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Replace the CAs with those in this PEM file, which should match the nodes' `tls.ca`. On
+    /// first use, the default is the file given by `--ca`.
+    #[arg(long, value_name = "FILE")]
+    pub from: Option<PathBuf>,
+    /// Whether to reject unsigned commands. On first use, the default is `true`.
+    #[arg(long, value_name = "BOOL")]
+    pub require_signed_commands: Option<bool>,
+    /// Replace the comma-separated list of identities that need not sign, such as approvers who use
+    /// Slack. An attacker with a node's private key can issue commands as these identities.
+    #[arg(long, value_name = "IDENTITY", value_delimiter = ',')]
+    pub signing_exempt: Vec<String>,
+    /// Remove all signing exemptions.
+    #[arg(long, conflicts_with = "signing_exempt")]
+    pub clear_exemptions: bool,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", visible_alias = "reason")]
+    pub justification: String,
+}
+
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub struct Console {
+    #[command(flatten)]
+    pub remote: Option<RemoteArgs>,
+    #[command(subcommand)]
+    pub command: Option<ConsoleCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum ConsoleCommand {
+    /// Sign a user out of the console in all browsers.
+    #[command(after_help = examples![
+        "haltgate console revoke",
+        "haltgate console revoke org/acme/approver/ada --reason 'lost laptop'",
+    ])]
+    Revoke {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// The user's identity. The default is your own.
+        name: Option<String>,
+        /// Reason to record in the audit log when you sign out another user.
+        #[arg(long, value_name = "TEXT", requires = "name")]
+        reason: Option<String>,
+    },
+}

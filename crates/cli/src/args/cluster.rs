@@ -1,0 +1,158 @@
+//! Arguments of the commands that run and administer a cluster.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+
+use super::{RemoteArgs, parse_duration};
+
+#[derive(Debug, Args)]
+pub struct Server {
+    /// The node's configuration file (see docs/reference/configuration.md).
+    #[arg(long, env = "HALTGATE_CONFIG", value_name = "FILE")]
+    pub config: PathBuf,
+    /// Validate the configuration and exit.
+    #[arg(long)]
+    pub check: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct Probe {
+    /// The node's configuration file, from which the `listen.http` address is read.
+    #[arg(long, env = "HALTGATE_CONFIG", value_name = "FILE")]
+    pub config: PathBuf,
+    /// Check liveness (the process is running) instead of readiness.
+    #[arg(long)]
+    pub live: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct Init {
+    /// Configuration file of one of the nodes.
+    #[arg(long, env = "HALTGATE_CONFIG", value_name = "FILE")]
+    pub config: PathBuf,
+    /// How long to wait for all members to respond.
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
+    pub timeout: Duration,
+}
+
+#[derive(Debug, Args)]
+pub struct Join {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Configuration file of the new node, which must be running.
+    #[arg(long, env = "HALTGATE_CONFIG", value_name = "FILE")]
+    pub config: PathBuf,
+    /// How long to wait for the new node to catch up.
+    #[arg(long, value_name = "DURATION", default_value = "60m", value_parser = parse_duration)]
+    pub wait: Duration,
+}
+
+#[derive(Debug, Args)]
+pub struct Members {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Action to perform.
+    #[arg(value_enum, default_value = "list")]
+    pub action: MemberAction,
+    /// Node ID or Raft ID of the member to promote or remove.
+    pub member: Option<u64>,
+    /// Reason to record in the audit log. Required for `remove`.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    pub justification: Option<String>,
+    /// With `remove`, succeed if the member does not exist.
+    #[arg(long)]
+    pub ignore_not_found: bool,
+    /// With `remove`, proceed even if too few of the remaining voters are reachable for a quorum.
+    #[arg(long)]
+    pub force: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum MemberAction {
+    /// List all members.
+    List,
+    /// Promote a learner (a non-voting member) to a voter.
+    Promote,
+    /// Remove a member permanently; the node can rejoin only with an empty data directory.
+    Remove,
+}
+
+#[derive(Debug, Args)]
+pub struct Status {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Query only one node. This is faster, but omits active halts and other nodes' warnings.
+    #[arg(long)]
+    pub local: bool,
+    /// Also compute a hash of the node's entire state.
+    #[arg(long)]
+    pub state_hash: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct Doctor {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Also check that this API key is still valid.
+    #[arg(long, env = "HALTGATE_API_KEY", value_name = "KEY", hide_env_values = true)]
+    pub api_key: Option<String>,
+    /// Claude Code settings file to check. By default, the project, user and managed settings are
+    /// checked.
+    #[arg(long, value_name = "FILE")]
+    pub claude_settings: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct TransferLeader {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Raft ID of the new leader. The default is any other voter.
+    #[arg(long, value_name = "RAFT_ID")]
+    pub to: Option<u64>,
+}
+
+#[derive(Debug, Args)]
+pub struct ActivateVersion {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Version to activate. The default is the newest version that the contacted node supports.
+    pub version: Option<u32>,
+}
+
+#[derive(Debug, Args)]
+pub struct Backup {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Destination directory. It is created if necessary. An existing backup is never overwritten.
+    pub dir: PathBuf,
+    /// Back up the local data of the single node in `--endpoints`. Use this if quorum is lost.
+    #[arg(long)]
+    pub local: bool,
+    /// Omit the audit log, for example if you archive it separately. A restore does not need it.
+    #[arg(long)]
+    pub state_only: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct Restore {
+    /// Directory created by `haltgate backup`.
+    pub dir: PathBuf,
+    /// Verify and describe the backup without restoring it.
+    #[arg(long)]
+    pub check: bool,
+    /// Configuration file of the new cluster's first node. Its data directory must be empty.
+    #[arg(long, env = "HALTGATE_CONFIG", value_name = "FILE", required_unless_present = "check")]
+    pub config: Option<PathBuf>,
+    /// Your name and the reason for the restore, recorded in the first entry of the new audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason", required_unless_present = "check")]
+    pub justification: Option<String>,
+    /// Identity, `serial/HEX` or `spki/HEX` that was revoked after the backup was taken and must
+    /// stay revoked. Can be repeated.
+    #[arg(long, value_name = "IDENTITY")]
+    pub revoke: Vec<String>,
+    /// Fail unless the backup has this digest, as printed by `haltgate backup`.
+    #[arg(long, value_name = "HEX")]
+    pub digest: Option<String>,
+}

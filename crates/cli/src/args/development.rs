@@ -1,0 +1,86 @@
+//! Arguments of `dev`, `local-cluster`, `bench` and `conformance`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+
+#[derive(Debug, Args)]
+pub struct Dev {
+    /// Directory for the node's data and certificates. It is created if necessary.
+    #[arg(default_value = "haltgate-dev")]
+    pub dir: PathBuf,
+    /// gRPC port. The next three ports are used for peers, metrics and HTTPS, and 0 selects free
+    /// ports. By default, the ports are 9000, 9001, 9002 and 8443.
+    #[arg(long, value_name = "PORT")]
+    pub base_port: Option<u16>,
+    /// Also serve local agents on this Unix socket.
+    #[arg(long, value_name = "PATH")]
+    pub socket: Option<PathBuf>,
+    /// Keep the node's data in memory and discard it on exit.
+    #[arg(long)]
+    pub memory: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct LocalCluster {
+    /// Directory to write the files to. It is created if necessary.
+    pub dir: PathBuf,
+    /// Number of nodes, from 1 to 9.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
+    pub nodes: u16,
+    /// gRPC port of the first node. The next three ports are used for peers, metrics and HTTPS, and
+    /// each further node's ports are 10 higher. 0 selects free ports.
+    #[arg(long, value_name = "PORT", default_value_t = 9000)]
+    pub base_port: u16,
+}
+
+#[derive(Debug, Args)]
+pub struct Bench {
+    /// Number of client connections, spread over the three nodes.
+    #[arg(long, value_name = "N", default_value_t = 64)]
+    pub connections: u32,
+    /// Duration of the measurement.
+    #[arg(long, default_value_t = 8)]
+    pub seconds: u64,
+    /// Duration of the warm-up before the measurement.
+    #[arg(long, value_name = "SECONDS", default_value_t = 2)]
+    pub warmup_seconds: u64,
+    /// Repetition number, from 1 to 4. Each number generates different requests and nonces.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub repeat: u64,
+    /// Use one `PreExecStream` per connection, with this many requests in flight. With 0, unary
+    /// requests are sent.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub stream: usize,
+    /// Send this many calls per second in total without waiting for responses (open loop). Latency
+    /// is measured from each call's scheduled time, and calls rejected because of overload are
+    /// counted separately. With 0, each connection waits for a response before it sends again.
+    #[arg(long, value_name = "N", default_value_t = 0, conflicts_with = "stream")]
+    pub rate: u32,
+    /// Number of additional sessions to register that make no calls.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub idle: u64,
+    /// Send all calls that should be allowed through a single session.
+    #[arg(long)]
+    pub hot: bool,
+    /// Send 200 bytes of parameters, including a shell command, instead of their digest.
+    #[arg(long)]
+    pub arguments: bool,
+    /// Send parameters and apply the `content` and `flow` presets, so that each call is inspected
+    /// and adds a label.
+    #[arg(long)]
+    pub presets: bool,
+    /// Call the gRPC health service instead, to measure the round-trip cost alone.
+    #[arg(long, conflicts_with = "stream")]
+    pub echo: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Conformance {
+    /// Run a file of test vectors.
+    #[command(after_help = examples!["haltgate conformance run vectors.json"])]
+    Run {
+        /// Vectors in the published format or as JSON Lines, optionally compressed with gzip.
+        file: PathBuf,
+    },
+}

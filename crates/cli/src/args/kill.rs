@@ -1,0 +1,95 @@
+//! Arguments of `kill` and `emergency-stop`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+
+use super::{RemoteArgs, parse_duration};
+
+#[derive(Debug, Subcommand)]
+pub enum Kill {
+    /// Stop all agents in a scope.
+    ///
+    /// If the scope matches no session, account or guard, the halt is still recorded, but the
+    /// command exits with status 6 because the name may be misspelled.
+    #[command(after_help = examples![
+        "haltgate kill engage org/acme --reason 'runaway spend' --incident INC-7",
+        "haltgate kill engage global --mode drain --ttl 10m --reason maintenance",
+    ])]
+    Engage {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// `global`, `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
+        scope: String,
+        /// Reason to send to the agents and record in the audit log.
+        #[arg(long, value_name = "TEXT", alias = "justification")]
+        reason: String,
+        /// Incident ID to record in the audit log.
+        #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
+        incident: String,
+        /// What to stop. If a stricter mode is already engaged, it stays in effect.
+        #[arg(long, value_enum, default_value = "halt")]
+        mode: KillMode,
+        /// End `--mode drain` automatically after this time, such as `10m`. By default it lasts
+        /// until it is released.
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        ttl: Option<Duration>,
+        /// Require two people to release this halt.
+        #[arg(long)]
+        two_person: bool,
+    },
+    /// Release the kill switch for a scope.
+    ///
+    /// This needs the admin role. It exits with status 3 if a second person must also run it.
+    #[command(after_help = examples!["haltgate kill release org/acme --justification 'agent fixed'"])]
+    Release {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// `global`, `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
+        scope: String,
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", alias = "reason")]
+        justification: String,
+        /// Incident ID to record in the audit log.
+        #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
+        incident: String,
+    },
+    /// List the active halts and show whether every node has applied them.
+    #[command(after_help = examples!["haltgate kill list"])]
+    List {
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
+    /// Test the kill switch without affecting any agent.
+    ///
+    /// This halts a probe session and reports how long each node took to deny its calls.
+    #[command(after_help = examples!["haltgate kill drill"])]
+    Drill {
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum KillMode {
+    /// Deny every call.
+    Halt,
+    /// Require approval for every call that would otherwise be allowed.
+    Pause,
+    /// Reject new sessions, and let existing sessions continue.
+    Drain,
+}
+
+#[derive(Debug, Args)]
+pub struct EmergencyStop {
+    /// The node's configuration file.
+    #[arg(long, env = "HALTGATE_CONFIG", value_name = "FILE")]
+    pub config: PathBuf,
+    /// Lift the emergency stop.
+    #[arg(long)]
+    pub lift: bool,
+    /// Show whether the emergency stop is engaged, without changing it.
+    #[arg(long, conflicts_with = "lift")]
+    pub show: bool,
+}

@@ -1,0 +1,84 @@
+//! The implementations of the commands, grouped by topic.
+
+mod access;
+mod agent;
+mod audit;
+mod budget;
+pub mod cluster;
+pub mod development;
+mod emergency_stop;
+mod guard;
+mod kill;
+mod policy;
+
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::args::{Cli, Command, Conformance, Hook, help};
+use crate::error::{CliError, file_error};
+use crate::output::outln;
+
+/// Runs the command that the user selected.
+pub async fn run(cli: Cli) -> Result<(), CliError> {
+    let output = cli.output;
+    match cli.command {
+        Command::Demo => until_signal(Box::pin(development::demo::run())).await,
+        Command::Dev(args) => Box::pin(development::dev::run(args, output)).await,
+        Command::Call(args) => agent::call::run(args, output).await,
+        Command::Session(command) => agent::session::run(command, output).await,
+        Command::Approvals(command) => agent::approvals::run(command, output).await,
+        Command::Console(args) => access::console::run(args, output).await,
+        Command::Hook(Hook::ClaudeCode(args)) => agent::hook::claude_code(args).await,
+        Command::Guard(command) => guard::run(command, output).await,
+        Command::Policy(command) => policy::run(command, output).await,
+        Command::Check(args) => policy::check::run(args, output),
+        Command::Breakers(command) => policy::breakers::run(&command, output),
+        Command::Budget(command) => budget::run(command, output).await,
+        Command::Kill(command) => kill::run(command, output).await,
+        Command::EmergencyStop(args) => emergency_stop::run(&args, output),
+        Command::Audit(command) => audit::run(command, output).await,
+        Command::Explain(args) => audit::explain::run(args, output).await,
+        Command::Witness(command) => audit::witness::run(command, output).await,
+        Command::ApiKey(command) => access::api_key::run(command, output).await,
+        Command::Identity(command) => access::identity::run(command, output).await,
+        Command::Pki(command) => access::pki::run(command, output),
+        Command::CommandSigning(command) => access::command_signing::run(command, output).await,
+        Command::Server(args) => cluster::server::run(args).await,
+        Command::Init(args) => cluster::init(args, output).await,
+        Command::Join(args) => cluster::members::join(args, output).await,
+        Command::Members(args) => cluster::members::run(args, output).await,
+        Command::Status(args) => cluster::status::run(args, output).await,
+        Command::Doctor(args) => cluster::doctor::run(args, output).await,
+        Command::Probe(args) => cluster::server::probe(args).await,
+        Command::TransferLeader(args) => cluster::transfer_leader(args, output).await,
+        Command::ActivateVersion(args) => cluster::activate_version(args, output).await,
+        Command::Backup(args) => Box::pin(cluster::backup::create(args, output)).await,
+        Command::Restore(args) => cluster::backup::restore(args, output).await,
+        Command::LocalCluster(args) => development::local_cluster::run(&args, output),
+        Command::Bench(args) => until_signal(Box::pin(development::bench::run(args, output))).await,
+        Command::Conformance(Conformance::Run { file }) => development::conformance::run(&file),
+        Command::Openapi => {
+            outln!("{:#}", gateway::contract());
+            Ok(())
+        }
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut help::command(), "haltgate", &mut script);
+            outln!("{}", String::from_utf8_lossy(&script).trim_end());
+            Ok(())
+        }
+        Command::Man { dir } => clap_mangen::generate_to(help::command(), &dir).map_err(file_error(&dir)),
+    }
+}
+
+/// Runs `work`, but drops it on SIGINT or SIGTERM so that its child processes and temporary files
+/// are cleaned up.
+async fn until_signal(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+    let listen = |kind| signal(kind).map_err(CliError::failure);
+    let (mut interrupt, mut term) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    tokio::select! {
+        result = work => return result,
+        _ = interrupt.recv() => {}
+        _ = term.recv() => {}
+    }
+    Err(CliError::failure("interrupted by a signal"))
+}

@@ -1,0 +1,79 @@
+//! `haltgate key`: keys of agents that have no certificate.
+
+use client::request_id;
+use serde_json::{Value, json};
+use wire::proto::haltgate::admin::v1 as admin;
+
+use crate::args::{ApiKey, Output};
+use crate::connection::Remote;
+use crate::error::CliError;
+use crate::output::{self, Style};
+
+const COLUMNS: &str = "id identity agents issued_at issued_by expires_at";
+
+pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
+    match command {
+        ApiKey::Issue {
+            remote,
+            identity,
+            agents,
+            ttl,
+        } => {
+            let request = admin::CredentialsIssueRequest {
+                request_id: request_id(),
+                identity,
+                agents,
+                ttl_seconds: u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX),
+            };
+            let issued = Remote::open(&remote)?.call(request).await?;
+            let expires_at = output::utc(issued.expires_at_ns.into());
+            match output {
+                Output::Json => output::outln!(
+                    "{}",
+                    json!({ "id": issued.key_id, "key": issued.key, "expires_at": expires_at })
+                ),
+                Output::Table => {
+                    output::outln!("{}", issued.key);
+                    output::note(&format!(
+                        "key {} holds until {expires_at}, and is not shown again",
+                        issued.key_id
+                    ));
+                }
+            }
+        }
+        ApiKey::Revoke { remote, id, reason } => {
+            let request = admin::CredentialsRevokeRequest {
+                request_id: request_id(),
+                key_id: id.clone(),
+                reason,
+            };
+            let revoked = Remote::open(&remote)?.call(request).await?;
+            match output {
+                Output::Json => {
+                    output::outln!(
+                        "{}",
+                        json!({ "id": id, "revoked": true, "log_index": revoked.log_index })
+                    );
+                }
+                Output::Table => {
+                    output::headline(Style::Good, &format!("{id}: nothing is allowed under it any more"))
+                }
+            }
+        }
+        ApiKey::List { remote } => {
+            let keys = Remote::open(&remote)?
+                .list(admin::CredentialsListRequest::default())
+                .await?;
+            let rows: Vec<Value> = keys.iter().map(row).collect();
+            output::list(output, &rows, COLUMNS);
+        }
+    }
+    Ok(())
+}
+
+fn row(key: &admin::Credential) -> Value {
+    json!({
+        "id": key.key_id, "identity": key.identity, "agents": key.agents, "issued_at_ns": key.issued_at_ns,
+        "issued_by": key.issued_by, "expires_at_ns": key.expires_at_ns,
+    })
+}

@@ -1,0 +1,170 @@
+//! The sessions of authorize-v1, opened through the front door as agents and operators would.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use client::{Client, Registration, nonce, request_id};
+use tokio::task::JoinSet;
+use wire::guard_config::shipped;
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::shackle::v1 as sp;
+use workload::Pool;
+
+use crate::args::{Bench, Preset};
+use crate::command::guard::files;
+use crate::connection::Remote;
+use crate::error::CliError;
+use crate::process_cluster::{PATIENCE, Running};
+
+const ORGANIZATION: &str = "org-0001";
+const NANOS: i64 = 1_000_000_000;
+/// Of the organization, dollars.
+const ALL: i64 = 1_000_000_000;
+/// Of a session, dollars.
+const EACH: f64 = 1_000_000.0;
+/// Sessions that are set up side by side.
+const AT_ONCE: u64 = 64;
+
+/// The sessions that call.
+#[derive(Debug, Default)]
+pub struct Sessions {
+    /// Of each pool, by their numbers.
+    ids: [Vec<String>; 4],
+    /// How many of the healthy ones were registered in a second.
+    pub registered_s: u128,
+    pub bring_arguments: bool,
+}
+
+impl Sessions {
+    pub fn id(&self, pool: Pool, number: u64) -> String {
+        let [healthy, exhausted, tripped, replay] = &self.ids;
+        let ids = match pool {
+            Pool::Healthy => healthy,
+            Pool::Exhausted => exhausted,
+            Pool::Tripped => tripped,
+            Pool::Replay => replay,
+        };
+        let number = usize::try_from(number).unwrap_or(usize::MAX);
+        ids.get(number).cloned().unwrap_or_default()
+    }
+}
+
+/// Opens all pools, after so many sessions that never call.
+pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, CliError> {
+    const TOOLS: &str = r#"tools = [{ tool = "*", adds_labels = ["private"], inspect = [{ path = ["command"], as = "shell", allowlist = ["grep *"] }] }]"#;
+    let guard = match args.presets {
+        true => files::parse(&format!(
+            "{TOOLS}\n{}",
+            files::presets(&[Preset::Content, Preset::Flow])
+        ))
+        .map_err(CliError::usage)?,
+        false => shipped(),
+    };
+    let admin = cluster.remote("admin")?;
+    limit(&admin, &format!("org/{ORGANIZATION}"), ALL).await?;
+    let put = admin::GuardsPutRequest {
+        request_id: request_id(),
+        scope: format!("org/{ORGANIZATION}"),
+        config: Some(sp::GuardConfig {
+            budget_usd: EACH,
+            max_sessions_per_organization: u32::MAX,
+            ..guard
+        }),
+        justification: String::new(),
+        signature: Vec::new(),
+    };
+    admin.call(put).await?;
+    open_pool(cluster, Pool::Healthy, args.idle).await?;
+    let mut sessions = Sessions {
+        bring_arguments: args.arguments || args.presets,
+        ..Sessions::default()
+    };
+    for (pool, ids) in Pool::ALL.into_iter().zip(&mut sessions.ids) {
+        let began = Instant::now();
+        *ids = open_pool(cluster, pool, pool.sessions()).await?;
+        if pool == Pool::Healthy {
+            sessions.registered_s = u128::from(pool.sessions()) * 1_000 / began.elapsed().as_millis().max(1);
+        }
+    }
+    cluster.all_even().await?;
+    Ok(Arc::new(sessions))
+}
+
+async fn open_pool(cluster: &Running, pool: Pool, count: u64) -> Result<Vec<String>, CliError> {
+    let mut opening = JoinSet::new();
+    for first in 0..AT_ONCE.min(count) {
+        let (admin, endpoints) = (cluster.remote("admin")?, cluster.layout.endpoints());
+        let client = Client::open(&endpoints, &cluster.layout.credentials("sidecar")?)?.within(PATIENCE);
+        opening.spawn(async move {
+            let mut opened = Vec::new();
+            let mut number = first;
+            while number < count {
+                opened.push((number, open_one(&client, &admin, pool, number).await?));
+                number = number.saturating_add(AT_ONCE);
+            }
+            Ok::<_, CliError>(opened)
+        });
+    }
+    let mut all = Vec::new();
+    while let Some(opened) = opening.join_next().await {
+        all.extend(opened.map_err(CliError::failure)??);
+    }
+    all.sort_unstable();
+    Ok(all.into_iter().map(|(_, id)| id).collect())
+}
+
+/// Opens one session and brings it into its pool's state.
+async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> Result<String, CliError> {
+    let registration = Registration {
+        organization: ORGANIZATION.to_owned(),
+        agent: format!("agt-{:06}", number / 10),
+        ..Registration::default()
+    };
+    let session = client.register(&registration).await?.session_id;
+    let call = |number: u64, usd: f64, nonce: u64| sp::PreExecRequest {
+        session_id: session.clone(),
+        call_number: number,
+        tool_name: "prepare".to_owned(),
+        params_json: br#"{"command":"grep"}"#.to_vec(),
+        estimated_cost_usd: usd,
+        nonce,
+        ..sp::PreExecRequest::default()
+    };
+    match pool {
+        Pool::Healthy => {}
+        Pool::Exhausted => {
+            limit(admin, &format!("session/{session}"), 1).await?;
+            client.pre_exec(call(1, 1.0, nonce())).await?;
+            let report = sp::PostExecNotification {
+                session_id: session.clone(),
+                call_number: 1,
+                success: true,
+                actual_cost_nanos: Some(NANOS),
+                request_id: request_id(),
+                ..sp::PostExecNotification::default()
+            };
+            client.post_exec(&report).await?;
+        }
+        // The fourth of the same call is a loop.
+        Pool::Tripped => {
+            for number in 1..=4 {
+                client.pre_exec(call(number, 0.001, nonce())).await?;
+            }
+        }
+        Pool::Replay => {
+            client.pre_exec(call(1, 0.001, 1)).await?;
+        }
+    }
+    Ok(session)
+}
+
+async fn limit(admin: &Remote, scope: &str, dollars: i64) -> Result<(), CliError> {
+    let nanos = dollars.saturating_mul(NANOS);
+    let set = admin::BudgetsSetRequest {
+        request_id: request_id(),
+        scope: scope.to_owned(),
+        limit: Some(admin::budgets_set_request::Limit::AmountNanos(nanos)),
+        justification: String::new(),
+    };
+    admin.call(set).await.map(drop)
+}
