@@ -4,20 +4,22 @@ modules:
 lint:
   use:
     - STANDARD
+    - COMMENTS
   except:
-    # The services are named by what they keep (`Halts`, `Budgets`) and, in shackle.v1, by SP/1.0.
+    # Services are named after the resources that they manage (`Halts`, `Budgets`), and SP/1.0
+    # defines the name of the service in shackle.v1.
     - SERVICE_SUFFIX
   ignore_only:
-    # SP/1.0 publishes these names: PostExec takes a PostExecNotification and returns Empty,
-    # Heartbeat takes a Heartbeat, GetSessionState returns a SessionState.
+    # SP/1.0 defines these names: PostExec takes a PostExecNotification and returns Empty,
+    # Heartbeat takes a Heartbeat, and GetSessionState returns a SessionState.
     RPC_REQUEST_STANDARD_NAME:
       - shackle/v1/shackle.proto
     RPC_RESPONSE_STANDARD_NAME:
       - shackle/v1/shackle.proto
-    # PreExecStream carries the messages of PreExec: one question, one answer, two transports.
+    # PreExec and PreExecStream deliberately use the same request and response messages.
     RPC_REQUEST_RESPONSE_UNIQUE:
       - shackle/v1/shackle.proto
-    # SP/1.0 publishes bare values (ACTIVE, PER_SESSION, HITL_NEVER) and meaningful zeros.
+    # SP/1.0 defines enum values without a prefix (ACTIVE, PER_SESSION), and gives zero a meaning.
     ENUM_VALUE_PREFIX:
       - shackle/v1/shackle.proto
     ENUM_ZERO_VALUE_SUFFIX:
