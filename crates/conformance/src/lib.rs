@@ -1,8 +1,14 @@
-//! Runs fixtures in the published SP/1.0 format against the rules; lenient, as the format is.
+//! Runs SP/1.0 conformance test vectors against Haltgate's decision function.
 //!
-//! Fixtures may lack fields or carry the wrong type on purpose. What the reference coerces is coerced
-//! here and nowhere else: the edge refuses it.
+//! A *fixture* (test vector) is a JSON object with a configuration, a session state, a call and the
+//! expected result. This crate converts a fixture to [`Facts`], calls [`decide()`] and compares the
+//! results.
+//!
+//! Some fixtures deliberately omit fields or use the wrong type. This crate coerces such values in
+//! the same way as the Python reference implementation. The server does not: its API layer rejects
+//! them.
 
+#![deny(missing_docs)]
 use std::fmt;
 
 use decision::billionths;
@@ -13,19 +19,24 @@ use decision::params::{DEPTH_MAX, SearchDepth, canonical_json, fold, is_opaque};
 use decision::value::digest::Digest;
 use decision::value::money::{NanoUsd, PerBillion};
 
-/// A fixture file nests more than the arguments it holds, and some arguments nest too deep on purpose.
+/// The maximum nesting depth of a fixture file. It exceeds [`DEPTH_MAX`], because the file wraps
+/// the arguments and some fixtures deliberately nest them too deeply.
 const FILE_DEPTH_MAX: u32 = 256;
-/// Marks, in a fixture, arguments that JSON cannot write.
+/// The key with which a fixture represents arguments that cannot be expressed in JSON.
 const NONCANONICAL_MARKER: &str = "__noncanonical__";
 
-/// Runs a file with `fixtures`, one fixture on its own, or JSON lines of fixtures.
+/// Runs all fixtures in a file, which contains an object with a `fixtures` array, a single fixture,
+/// or one fixture per line (JSON Lines).
+///
+/// # Errors
+/// Fails if the file is neither valid JSON nor valid JSON Lines.
 pub fn run_file(text: &[u8]) -> Result<Vec<Outcome>, InvalidJson> {
     match Value::parse(text, FILE_DEPTH_MAX) {
         Ok(file) => Ok(match file.field("fixtures").and_then(Value::as_array) {
             Some(fixtures) => fixtures.iter().map(run).collect(),
             None => vec![run(&file)],
         }),
-        Err(_not_one_value) => text
+        Err(_not_a_single_document) => text
             .split(|byte| *byte == b'\n')
             .filter(|line| !line.trim_ascii().is_empty())
             .map(|line| Value::parse(line, FILE_DEPTH_MAX).map(|fixture| run(&fixture)))
@@ -33,33 +44,39 @@ pub fn run_file(text: &[u8]) -> Result<Vec<Outcome>, InvalidJson> {
     }
 }
 
-/// Decides one fixture and compares what it expects.
+/// Runs one fixture and compares the result with its expectations.
 pub fn run(fixture: &Value<'_>) -> Outcome {
     let params = fixture.field("call").and_then(|call| call.field("params"));
     let decision = with_facts(fixture, decide);
     Outcome {
         name: text_field(Some(fixture), "name").unwrap_or_default().to_owned(),
-        verdict: Check::of(fixture, "expected_verdict", decision.verdict.as_str()),
-        reason: Check::of(fixture, "expected_reason", &decision.reason.word()),
-        canonical_hash: Check::of(fixture, "canonical_hash", &hash(params)),
-        vector_hash: Check::of(fixture, "vector_hash", &hash(Some(&without_seal(fixture)))),
+        verdict: Check::compare(fixture, "expected_verdict", decision.verdict.as_str()),
+        reason: Check::compare(fixture, "expected_reason", &decision.reason.word()),
+        canonical_hash: Check::compare(fixture, "canonical_hash", &hash(params)),
+        vector_hash: Check::compare(fixture, "vector_hash", &hash(Some(&without_vector_hash(fixture)))),
         decision,
     }
 }
 
-/// Holds what became of one fixture.
+/// The result of running one fixture.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
+    /// The name of the fixture, or an empty string if it has none.
     pub name: String,
+    /// The decision that Haltgate computed.
     pub decision: Decision,
+    /// The comparison with `expected_verdict`.
     pub verdict: Check,
+    /// The comparison with `expected_reason`.
     pub reason: Check,
+    /// The comparison with `canonical_hash`, the digest of the call's arguments.
     pub canonical_hash: Check,
+    /// The comparison with `vector_hash`, the digest of the rest of the fixture.
     pub vector_hash: Check,
 }
 
 impl Outcome {
-    /// Tells whether everything the fixture expects came out, and that it expects a verdict at all.
+    /// Returns whether the fixture specifies a verdict and all of its expectations were met.
     pub fn passed(&self) -> bool {
         let differs = |(_, check): (&str, &Check)| matches!(check, Check::Differs { .. });
         self.verdict == Check::Equal && !self.checks().into_iter().any(differs)
@@ -82,37 +99,41 @@ impl fmt::Display for Outcome {
             return write!(f, "ok {name}: {} {}", decision.verdict, decision.reason);
         }
         write!(f, "FAILED {name}:")?;
-        for (what, check) in self.checks() {
+        for (field, check) in self.checks() {
             if let Check::Differs { expected, computed } = check {
-                write!(f, " {what} is {computed}, expected {expected};")?;
+                write!(f, " {field} is {computed}, expected {expected};")?;
             }
         }
         match self.verdict {
-            Check::Absent => f.write_str(" no expected_verdict"),
+            Check::Absent => f.write_str(" the fixture has no expected_verdict"),
             Check::Equal | Check::Differs { .. } => Ok(()),
         }
     }
 }
 
-/// Holds the comparison of one expectation.
+/// The result of comparing a computed value with the fixture's expectation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Check {
-    /// The fixture does not say.
+    /// The fixture has no expectation for this value.
     Absent,
+    /// The values are equal.
     Equal,
+    /// The values differ.
     Differs {
+        /// The value in the fixture.
         expected: String,
+        /// The value that Haltgate computed.
         computed: String,
     },
 }
 
 impl Check {
-    fn of(fixture: &Value<'_>, key: &str, computed: &str) -> Check {
+    fn compare(fixture: &Value<'_>, key: &str, computed: &str) -> Check {
         match fixture.field(key) {
             None => Check::Absent,
             Some(Value::String(expected)) if expected == computed => Check::Equal,
             Some(expected) => Check::Differs {
-                expected: expected.as_str().unwrap_or("not a text").to_owned(),
+                expected: expected.as_str().unwrap_or("<not a string>").to_owned(),
                 computed: computed.to_owned(),
             },
         }
@@ -124,7 +145,7 @@ fn hash(value: Option<&Value<'_>>) -> String {
     Digest::of(canonical.as_bytes()).to_string()
 }
 
-fn without_seal<'a>(fixture: &Value<'a>) -> Value<'a> {
+fn without_vector_hash<'a>(fixture: &Value<'a>) -> Value<'a> {
     match fixture {
         Value::Object(fields) => Value::Object(
             fields
@@ -137,8 +158,9 @@ fn without_seal<'a>(fixture: &Value<'a>) -> Value<'a> {
     }
 }
 
-/// Reads a fixture's facts, and gives what is made of them: for other deciders of the same cases.
-pub fn with_facts<T>(fixture: &Value<'_>, then: impl FnOnce(&Facts<'_>) -> T) -> T {
+/// Converts a fixture to [`Facts`] and passes them to `callback`. This allows other implementations
+/// to run the same fixtures.
+pub fn with_facts<T>(fixture: &Value<'_>, callback: impl FnOnce(&Facts<'_>) -> T) -> T {
     let (config, state, call) = (
         fixture.field("config"),
         fixture.field("state"),
@@ -161,7 +183,7 @@ pub fn with_facts<T>(fixture: &Value<'_>, then: impl FnOnce(&Facts<'_>) -> T) ->
         .and_then(|tool| field(field(state, "repeat_counts"), tool))
         .and_then(count);
 
-    then(&Facts {
+    callback(&Facts {
         malformed: is_malformed(params),
         circuit_tripped: field(state, "circuit_tripped").is_some_and(is_truthy),
         nonce,
@@ -183,7 +205,8 @@ pub fn with_facts<T>(fixture: &Value<'_>, then: impl FnOnce(&Facts<'_>) -> T) ->
     })
 }
 
-/// R5: a budget is on above 0; one of another type is on as well, and then most likely empty.
+/// Returns whether the budget is enabled (rule R5), which requires a positive number or a truthy
+/// value of another type.
 fn is_budget_on(budget: Option<&Value<'_>>) -> bool {
     match budget {
         Some(Value::Number(text)) => billionths(text).is_some_and(|budget| budget > NanoUsd::ZERO),
@@ -192,13 +215,14 @@ fn is_budget_on(budget: Option<&Value<'_>>) -> bool {
     }
 }
 
-/// R6: a limit is unset by null; one of another type allows nothing.
+/// Reads the repeat limit (rule R6). Null disables the limit, and any other non-numeric value is
+/// treated as zero.
 fn limit(value: Option<&Value<'_>>) -> Option<u32> {
     let value = value.filter(|value| **value != Value::Null)?;
     Some(count(value).unwrap_or_default())
 }
 
-/// R1 as the fixture format has it.
+/// Returns whether the arguments are malformed (rule R1) by the conventions of the fixture format.
 fn is_malformed(params: &Value<'_>) -> bool {
     let marked = params.field(NONCANONICAL_MARKER) == Some(&Value::Bool(true));
     !matches!(params, Value::Object(_))
@@ -220,24 +244,26 @@ fn nests_deeper(value: &Value<'_>, depth_left: u32) -> bool {
 }
 
 fn read_transition(pending: &Value<'_>, nonces: &mut Nonces) -> Transition {
-    let word = |key: &str| text_field(Some(pending), key).map(fold).unwrap_or_default();
+    let folded_field = |key: &str| text_field(Some(pending), key).map(fold).unwrap_or_default();
     let digest = |key: &str| {
         let text = text_field(Some(pending), key).filter(|text| !text.is_empty())?;
-        // A text that is no digest still binds the approval: to nothing that can come.
+        // An invalid digest still binds the approval. Hash it to get a digest that no real call is
+        // expected to match.
         Some(Digest::from_hex(text).unwrap_or(Digest::of(text.as_bytes())))
     };
     Transition {
-        decision: HumanDecision::from_word(&word("decision")).unwrap_or(HumanDecision::Unknown),
+        decision: HumanDecision::from_word(&folded_field("decision")).unwrap_or(HumanDecision::Unknown),
         original_nonce: nonces.number(pending.field("original_nonce")),
         original_digest: digest("original_args_digest"),
         successor_nonce: nonces.number(pending.field("successor_nonce")),
         successor_digest: digest("successor_args_digest"),
-        terminal: Terminal::from_word(&word("terminal_status")),
+        terminal: Terminal::from_word(&folded_field("terminal_status")),
         resume_attempt: pending.field("resume_attempt").is_some_and(is_truthy),
     }
 }
 
-/// R7 and R8; the reference's core has no `on_deny`, and no mode by another spelling.
+/// Reads the approval mode (rules R7 and R8). The reference implementation has no `on_deny` mode
+/// and accepts only these exact spellings.
 fn read_hitl(config: Option<&Value<'_>>) -> HitlRule {
     match text_field(config, "hitl_mode") {
         Some("always") => HitlRule::Always,
@@ -256,7 +282,7 @@ fn ratio(text: &str) -> Option<PerBillion> {
     PerBillion::new(u32::try_from(parts).ok()?)
 }
 
-/// Tells nonces apart by what is written, so that any JSON value can stand for one.
+/// Assigns a number to each distinct nonce, because a fixture can use any JSON value as a nonce.
 #[derive(Default)]
 struct Nonces {
     seen: Vec<String>,
@@ -265,20 +291,21 @@ struct Nonces {
 impl Nonces {
     fn number(&mut self, value: Option<&Value<'_>>) -> Option<u64> {
         let value = value.filter(|value| **value != Value::Null)?;
-        let written = canonical_json(value)?;
+        let canonical = canonical_json(value)?;
         let position = self
             .seen
             .iter()
-            .position(|known| *known == written)
+            .position(|known| *known == canonical)
             .unwrap_or_else(|| {
-                self.seen.push(written);
+                self.seen.push(canonical);
                 self.seen.len() - 1
             });
         u64::try_from(position).ok()
     }
 }
 
-/// Reads a dollar amount, rounded to the nearest nano; 0 where it is missing or no number.
+/// Reads a dollar amount, rounded to the nearest nano-dollar. A missing or non-numeric value is
+/// zero.
 fn money(object: Option<&Value<'_>>, key: &str) -> NanoUsd {
     match field(object, key) {
         Some(Value::Number(text)) => billionths(text).unwrap_or_default(),
@@ -286,26 +313,26 @@ fn money(object: Option<&Value<'_>>, key: &str) -> NanoUsd {
     }
 }
 
-/// Reads a counter or a limit in whole numbers, rounded down; below 0 counts as 0.
+/// Reads a counter or a limit, rounded down to an integer. A negative value is zero.
 fn count(value: &Value<'_>) -> Option<u32> {
     match value {
         Value::Number(text) => {
-            let whole = billionths(text)?.nanos().max(0) / i64::from(PerBillion::ONE.parts());
-            Some(u32::try_from(whole).unwrap_or(u32::MAX))
+            let integer = billionths(text)?.nanos().max(0) / i64::from(PerBillion::ONE.parts());
+            Some(u32::try_from(integer).unwrap_or(u32::MAX))
         }
         _ => None,
     }
 }
 
-/// Tells what Python takes for true.
+/// Returns whether Python would treat the value as true.
 fn is_truthy(value: &Value<'_>) -> bool {
     match value {
         Value::Null => false,
-        Value::Bool(truth) => *truth,
+        Value::Bool(boolean) => *boolean,
         Value::Number(text) => text
             .split(['e', 'E'])
             .next()
-            .is_some_and(|m| m.contains(|c| ('1'..='9').contains(&c))),
+            .is_some_and(|mantissa| mantissa.contains(|c| ('1'..='9').contains(&c))),
         Value::String(text) => !text.is_empty(),
         Value::Array(items) => !items.is_empty(),
         Value::Object(fields) => !fields.is_empty(),

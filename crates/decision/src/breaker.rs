@@ -1,3 +1,17 @@
+//! Limits and circuit breakers that stop a runaway session.
+//!
+//! Each session has a circuit breaker. When it *trips*, it stays open, and every call is denied
+//! with `circuit_open` until an operator resets it. The modules here detect the conditions that
+//! deny a call or trip the breaker:
+//!
+//! - [`limits`] has the timeout, the rate limit and the call count limits (rules Q3 to Q5).
+//! - [`loops`] detects loops from tool calls and their results (rule Q6). It is enabled by default.
+//! - [`patterns`] has the combined settings and the optional detectors for streaks, retry storms,
+//!   cycles and error rates.
+//!
+//! The state machine stores the detectors' state with each session, so all of that state is bounded
+//! in size. It passes their results to [`decide`](crate::decide()) as [`Facts`](crate::Facts).
+
 pub mod limits;
 pub mod loops;
 pub mod patterns;

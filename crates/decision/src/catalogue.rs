@@ -1,4 +1,9 @@
-//! What a tool is: rows that operators write into guards, and what they come to for one call.
+//! The tool catalog, in which operators describe the tools that agents call.
+//!
+//! A catalog entry ([`ToolFact`]) states which side effects a tool has, which labels it adds to a
+//! session, and which of its arguments are inspected. Several entries in several guards can match
+//! the same tool. They are merged into a [`Tool`] in such a way that a further entry never removes
+//! a restriction.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,91 +13,121 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use crate::value::id::{ToolName, Word};
 use crate::value::pattern::{Called, Pattern, ToolPattern};
 
-/// Rows of one guard's catalogue.
+/// The maximum number of entries in one guard's catalog.
 pub const TOOL_ROWS_MAX: usize = 256;
-/// The highest level of a tool or a rule.
+/// The maximum `level` of a tool or a policy rule.
 pub const LEVEL_MAX: u32 = 16;
 
 crate::string_enum! {
-    /// What a tool can do to the world.
+    /// A class of side effect that a tool can have.
     pub enum Sink {
+        /// The tool sends data to an external system.
         0 Egress "egress",
+        /// The tool creates or modifies data.
         1 Write "write",
+        /// The tool deletes data or resources.
         2 Destroy "destroy",
+        /// The tool spends money.
         3 Spend "spend",
     }
 
-    /// How far a mistake reaches.
+    /// How much damage a wrong call to a tool can cause, in increasing order.
     pub enum BlastRadius {
+        /// The lowest rating.
         0 Isolated "isolated",
+        /// More than `Isolated`.
         1 Limited "limited",
+        /// More than `Limited`.
         2 Significant "significant",
+        /// The highest rating.
         3 Critical "critical",
     }
 
-    /// What an argument is read as.
+    /// The kind of content in an argument, which selects the inspector.
     pub enum Kind {
+        /// A shell command line.
         0 Shell "shell",
+        /// One or more SQL statements.
         1 Sql "sql",
+        /// A file system path.
         2 Path "path",
+        /// A URL.
         3 Url "url",
+        /// One or more email recipients.
         4 Mail "mail",
     }
 
-    /// Which variety of its kind.
+    /// The syntax variant that an inspector assumes.
     pub enum Dialect {
-        /// What varieties read differently is unresolved.
+        /// No particular dialect. Syntax whose meaning depends on the dialect is unresolved.
         0 Generic "generic",
+        /// PostgreSQL.
         1 Postgres "postgres",
+        /// MySQL.
         2 Mysql "mysql",
+        /// SQLite.
         3 Sqlite "sqlite",
+        /// Microsoft SQL Server.
         4 Mssql "mssql",
-        /// Of shell: a list that is one program and its arguments.
+        /// For shell commands: a list is one program followed by its arguments.
         5 Argv "argv",
-        /// Of paths: the tool expands no variables, wildcards or escapes.
+        /// For paths: the tool does not expand variables, wildcards or escape sequences.
         6 Literal "literal",
     }
 }
 
 crate::stored! {
-    /// What a guard says of the tools whose name fits.
+    /// A catalog entry, which describes all tools whose name matches a pattern.
     pub struct ToolFact {
+        /// The tools that the entry describes.
         0 tool: ToolPattern,
+        /// The tool's type, which a guard can restrict with `allowed_types`.
         1 of_type: Option<Word>,
+        /// The operation that the tool performs, which a guard can restrict with `types`.
         2 operation: Option<Word>,
-        /// The keys of the argument that names what it acts on; empty for none.
+        /// The key path of the argument that names what the tool acts on, or empty if none does.
         3 target: Vec<String>,
-        /// Labels that a call brings into its session.
+        /// The labels that an allowed call adds to its session.
         4 adds_labels: Vec<Word>,
+        /// The tool's side effects.
         5 sinks: Vec<Sink>,
+        /// How much damage a wrong call can cause.
         6 blast_radius: Option<BlastRadius>,
+        /// Whether the tool's effects are impossible to undo.
         7 irreversible: bool,
+        /// A risk level from 0 to [`LEVEL_MAX`]. It is recorded but does not affect the verdict.
         8 level: u32,
+        /// The arguments to inspect.
         9 inspect: Vec<Inspect>,
+        /// Whether the tool only reads. This is stored but does not affect the verdict.
         10 read_only: bool,
     }
 
-    /// Has one argument inspected.
+    /// An instruction to inspect one argument.
     pub struct Inspect {
-        /// Keys from the arguments' object inwards; through every item of a list.
+        /// The key path of the argument. If the path crosses a list, every item is inspected.
         0 path: Vec<String>,
+        /// The inspector to use.
         1 kind: Kind,
-        /// Commands, SQL functions, folders, hosts or addresses that are in order.
+        /// The allowlist of commands, SQL functions, directories, hosts or email addresses.
         2 allowlist: Vec<Pattern>,
+        /// The syntax variant of the argument.
         3 dialect: Dialect,
-        /// A call may leave it out.
+        /// Whether a call may omit the argument without being reported as unresolved.
         4 optional: bool,
     }
 
-    /// A row of the matrix: what tools of one type may do.
+    /// A tool type and the operations that tools of this type may perform.
     pub struct DecisionType {
+        /// The name of the type.
         0 name: Word,
+        /// The allowed operations.
         1 operations: Vec<Word>,
     }
 }
 
 impl ToolFact {
-    /// A row that only lists its tools.
+    /// Creates an entry that lists the matching tools without describing them.
     pub fn of(tool: ToolPattern) -> Self {
         Self {
             tool,
@@ -110,7 +145,9 @@ impl ToolFact {
     }
 }
 
-/// The rows of one guard. Copies share them: guards of a path are merged for every call.
+/// The catalog of one guard.
+///
+/// Clones share the entries, because the guards that apply to a session are merged for every call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Catalogue(pub Arc<[ToolFact]>);
 
@@ -130,27 +167,37 @@ impl<'b, C> Decode<'b, C> for Catalogue {
     }
 }
 
-/// What rows say of one tool, joined so that one more row takes nothing away.
+/// The merged description of one tool, from all catalog entries that match it.
 #[derive(Debug, Default)]
 pub struct Tool<'c> {
-    /// How many they are.
+    /// The number of matching entries.
     pub rows: usize,
-    /// One of them has its name in its own case.
+    /// Whether an entry matches the tool's name case-sensitively.
     pub is_listed: bool,
+    /// The union of the entries' types.
     pub types: BTreeSet<&'c Word>,
+    /// The union of the entries' operations.
     pub operations: BTreeSet<&'c Word>,
-    /// As the first row has it that names one.
+    /// The key path of the target argument, from the first entry that has one.
     pub target: Option<&'c [String]>,
+    /// The union of the labels that the entries add to a session.
     pub adds_labels: BTreeSet<Word>,
+    /// The union of the entries' side effects.
     pub sinks: BTreeSet<Sink>,
+    /// The highest blast radius.
     pub blast_radius: Option<BlastRadius>,
+    /// Whether any entry marks the tool as irreversible.
     pub irreversible: bool,
+    /// The highest risk level.
     pub level: u32,
+    /// The inspections of all entries.
     pub inspect: Vec<&'c Inspect>,
 }
 
 impl<'c> Tool<'c> {
-    /// Takes in a guard's rows about it. `Send` does not escape what is said of `send`.
+    /// Merges in the entries of `catalog` that match `tool`.
+    ///
+    /// Matching ignores ASCII case, so a call to `Send` cannot bypass an entry for `send`.
     pub fn join(&mut self, catalogue: Option<&'c Catalogue>, tool: &ToolName) {
         let called = Called { tool, any_case: true };
         let rows = catalogue.into_iter().flat_map(|rows| rows.0.iter());
@@ -169,10 +216,10 @@ impl<'c> Tool<'c> {
         }
     }
 
-    /// P2: each of its operations is one that a type of it has.
-    pub fn fits(&self, matrix: &[DecisionType]) -> bool {
-        let own = matrix.iter().filter(|row| self.types.contains(&row.name));
+    /// Returns whether each of the tool's operations is allowed for one of its types (rule P2).
+    pub fn fits(&self, tool_types: &[DecisionType]) -> bool {
+        let own_types = tool_types.iter().filter(|row| self.types.contains(&row.name));
         self.operations
-            .is_subset(&own.flat_map(|row| &row.operations).collect())
+            .is_subset(&own_types.flat_map(|row| &row.operations).collect())
     }
 }

@@ -1,42 +1,50 @@
-//! The rules, in the order that is the specification: the first that matches answers (docs/internals/specification.md 7).
+//! The decision function, which applies the built-in rules to the facts of one call.
+//!
+//! The order of the rules in [`decide`] is normative (section 7 of
+//! `docs/internals/specification.md`). The first rule that matches determines the verdict, and
+//! later matches are recorded as additional reasons. All denials are checked before any rule that
+//! requires approval, so an approval request never hides a denial.
 
 use crate::breaker::limits;
 use crate::builtin_rule::{Rule, RuleSet};
 use crate::facts::{Facts, HitlRule, HumanDecision, Mode, Shortfall, Status, Transition};
 use crate::verdict::{Reason, Verdict};
 
-/// Decides one call from its facts; pure and total, allocates only where a rule matches.
+/// Decides whether a call is allowed, is denied or requires approval.
+///
+/// The function is deterministic and cannot fail. It allocates only if a rule matches. The [crate
+/// documentation](crate) has an example.
 pub fn decide(facts: &Facts<'_>) -> Decision {
-    let mut answer = Answer::new(facts);
-    let resolved = resolve(facts);
-    // A person's release outranks the session's own ceilings, and nothing above them.
-    let released = matches!(resolved, Resolved::Released(_));
-    let own = !released;
+    let mut builder = DecisionBuilder::new(facts);
+    let approval = approval_status(facts);
+    // An approval overrides the session's own limits, but not limits that other sessions share.
+    let released = matches!(approval, ApprovalStatus::Approved(_));
+    let session_limits_apply = !released;
 
     // K1: the kill switch.
     if let Some(scope) = &facts.halt {
-        answer.deny(Rule::K1, Reason::RunHalted(scope.clone()));
+        builder.deny(Rule::K1, Reason::RunHalted(scope.clone()));
     }
-    // K2: the session takes no calls.
+    // K2: the session no longer accepts calls.
     match facts.status {
-        Status::Terminated => answer.deny(Rule::K2, Reason::SessionTerminated),
-        Status::Stale => answer.deny(Rule::K2, Reason::SessionStale),
+        Status::Terminated => builder.deny(Rule::K2, Reason::SessionTerminated),
+        Status::Stale => builder.deny(Rule::K2, Reason::SessionStale),
         Status::Active | Status::Paused { .. } => {}
     }
     // R1: the arguments cannot be canonicalized.
     if facts.malformed {
-        answer.deny(Rule::R1, Reason::MalformedInput);
+        builder.deny(Rule::R1, Reason::MalformedInput);
     }
-    // R2: the circuit is open.
+    // R2: the circuit breaker is open.
     if facts.circuit_tripped {
-        answer.deny(Rule::R2, Reason::CircuitOpen);
+        builder.deny(Rule::R2, Reason::CircuitOpen);
     }
-    // R3: the nonce was used.
+    // R3: the nonce has already been used.
     if facts.nonce_seen {
         let settled = facts
             .transition
             .is_some_and(|transition| transition.terminal.is_some());
-        answer.deny(
+        builder.deny(
             Rule::R3,
             if settled {
                 Reason::DuplicateResumeNoEffect
@@ -45,121 +53,122 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
             },
         );
     }
-    // R4: a person was asked.
-    match &resolved {
-        Resolved::Denied(reason) => answer.deny(Rule::R4, reason.clone()),
-        Resolved::Asked(reason) => answer.ask(Rule::R4, reason.clone()),
-        Resolved::Nothing | Resolved::Released(_) => {}
+    // R4: the session is paused, or an approver's decision applies to this call.
+    match &approval {
+        ApprovalStatus::Denied(reason) => builder.deny(Rule::R4, reason.clone()),
+        ApprovalStatus::Pending(reason) => builder.require_approval(Rule::R4, reason.clone()),
+        ApprovalStatus::NotApplicable | ApprovalStatus::Approved(_) => {}
     }
-    // P1: the delegation or ticket does not hold.
+    // P1: the delegation or ticket is invalid.
     if let Some(check) = facts.delegation_failed {
-        answer.deny(Rule::P1, Reason::Delegation(check.to_owned()));
+        builder.deny(Rule::P1, Reason::Delegation(check.to_owned()));
     }
-    // P2: the tool, its type or its operation is not on the list.
+    // P2: the guard does not allow the tool, its type or its operation.
     if facts.tool_not_allowed {
-        answer.deny(Rule::P2, Reason::ToolNotAllowed);
+        builder.deny(Rule::P2, Reason::ToolNotAllowed);
     }
     if facts.type_not_allowed {
-        answer.deny(Rule::P2, Reason::TypeNotAllowed);
+        builder.deny(Rule::P2, Reason::TypeNotAllowed);
     }
     if facts.operation_not_allowed {
-        answer.deny(Rule::P2, Reason::OperationNotAllowed);
+        builder.deny(Rule::P2, Reason::OperationNotAllowed);
     }
-    // P3: the policy denies.
+    // P3: the guard's policy denies the call.
     if facts.params_missing {
-        answer.deny(Rule::P3, Reason::ParamsRequired);
+        builder.deny(Rule::P3, Reason::ParamsRequired);
     }
     if let Some(rule_id) = facts.policy_denied {
-        answer.deny(Rule::P3, Reason::Policy(rule_id.to_owned()));
+        builder.deny(Rule::P3, Reason::Policy(rule_id.to_owned()));
     }
     if facts.too_dear {
-        answer.deny_dear(facts.dear_is_final);
+        builder.deny_dear(facts.dear_is_final);
     }
-    if own && !facts.budget_off {
+    if session_limits_apply && !facts.budget_off {
         let total = facts
             .budget
-            .and_then(|it| Shortfall::of(it.available.nanos(), facts.estimate.nanos()));
+            .and_then(|budget| Shortfall::of(budget.available.nanos(), facts.estimate.nanos()));
         match (total, facts.meter) {
             (None, None) => {}
-            // R5: nothing is left.
+            // R5: the budget is exhausted.
             (Some(Shortfall::Exhausted), _) | (_, Some(Shortfall::Exhausted)) => {
-                answer.deny(Rule::R5, Reason::BudgetExhausted)
+                builder.deny(Rule::R5, Reason::BudgetExhausted)
             }
-            // R5b: less is left than the call is expected to cost.
-            _ => answer.deny(Rule::R5b, Reason::BudgetOverrun),
+            // R5b: the estimated cost exceeds the remaining budget.
+            _ => builder.deny(Rule::R5b, Reason::BudgetOverrun),
         }
     }
-    // Q1: an account between session and organization.
+    // Q1: an account between the session and its organization cannot cover the call.
     if let Some(account) = facts.ancestor_denied {
-        answer.deny(Rule::Q1, Reason::ParentGuardDenied(account.to_owned()));
+        builder.deny(Rule::Q1, Reason::ParentGuardDenied(account.to_owned()));
     }
     if let Some(account) = facts.ancestor_observed {
-        answer.observe(Rule::Q1, Reason::ParentGuardDenied(account.to_owned()));
+        builder.observe(Rule::Q1, Reason::ParentGuardDenied(account.to_owned()));
     }
-    // Q2: the organization's account.
+    // Q2: the organization's account cannot cover the call.
     if facts.organization_exceeded {
-        answer.deny(Rule::Q2, Reason::OrganizationQuotaExceeded);
+        builder.deny(Rule::Q2, Reason::OrganizationQuotaExceeded);
     }
-    // Q3: wall clock since the first call.
-    if own && facts.timed_out {
-        answer.deny(Rule::Q3, Reason::Timeout);
+    // Q3: the session has timed out.
+    if session_limits_apply && facts.timed_out {
+        builder.deny(Rule::Q3, Reason::Timeout);
     }
-    // Q4: the sliding rate, then the tool's window.
-    if own && facts.rate_exceeded {
-        answer.deny(Rule::Q4Rate, Reason::RateExceeded);
+    // Q4: the sliding-window rate limit, then the per-tool call limit.
+    if session_limits_apply && facts.rate_exceeded {
+        builder.deny(Rule::Q4Rate, Reason::RateExceeded);
     }
-    if own && facts.window_exceeded {
-        answer.deny(Rule::Q4Window, Reason::WindowExceeded);
+    if session_limits_apply && facts.window_exceeded {
+        builder.deny(Rule::Q4Window, Reason::WindowExceeded);
     }
-    // Q5: calls of the whole session.
-    if own && facts.total_calls_reached {
-        answer.deny(Rule::Q5, Reason::GlobalLimit);
+    // Q5: the session's total call limit.
+    if session_limits_apply && facts.total_calls_reached {
+        builder.deny(Rule::Q5, Reason::GlobalLimit);
     }
-    // R6: identical calls in a row.
-    if own && repeats_too_often(facts) {
-        answer.deny(Rule::R6, Reason::MaxRepeatExceeded);
+    // R6: too many consecutive identical calls.
+    if session_limits_apply && repeats_too_often(facts) {
+        builder.deny(Rule::R6, Reason::MaxRepeatExceeded);
     }
-    // Q6: the shape of the last calls.
-    if own && facts.name_repeat_exceeded {
-        answer.deny(Rule::Q6, Reason::NameRepeatExceeded);
+    // Q6: the loop detectors.
+    if session_limits_apply && facts.name_repeat_exceeded {
+        builder.deny(Rule::Q6, Reason::NameRepeatExceeded);
     }
-    if own && facts.retry_storm {
-        answer.deny(Rule::Q6, Reason::RetryStorm);
+    if session_limits_apply && facts.retry_storm {
+        builder.deny(Rule::Q6, Reason::RetryStorm);
     }
-    if own && facts.loop_detected {
-        answer.deny(Rule::Q6, Reason::LoopDetected);
+    if session_limits_apply && facts.loop_detected {
+        builder.deny(Rule::Q6, Reason::LoopDetected);
     }
-    // Every denial is behind us: now come the denials that a person may lift, then the questions.
-    answer.ask_instead_of_denied();
-    // R7: every call is asked for.
-    if own && facts.hitl == HitlRule::Always {
-        answer.ask(Rule::R7, Reason::HitlAllCalls);
+    // All denials have been checked. Next come the denials that `on_deny` turns into approval
+    // requests, and then the rules that require approval.
+    builder.request_deferred_approvals();
+    // R7: the guard requires approval for every call.
+    if session_limits_apply && facts.hitl == HitlRule::Always {
+        builder.require_approval(Rule::R7, Reason::HitlAllCalls);
     }
-    // R8: the budget is below its threshold.
-    if own && below_threshold(facts) {
-        answer.ask(Rule::R8, Reason::BudgetThreshold);
+    // R8: the remaining budget is at or below the approval threshold.
+    if session_limits_apply && below_threshold(facts) {
+        builder.require_approval(Rule::R8, Reason::BudgetThreshold);
     }
-    // R9: the call depends on what cannot be inspected.
-    if own && facts.opaque {
-        answer.ask(Rule::R9, Reason::OpaqueContext);
+    // R9: the call depends on a context that cannot be inspected.
+    if session_limits_apply && facts.opaque {
+        builder.require_approval(Rule::R9, Reason::OpaqueContext);
     }
-    // P3: the policy asks. A released call was asked for already.
-    if own && let Some(rule_id) = facts.policy_hitl {
-        answer.ask(Rule::P3, Reason::Policy(rule_id.to_owned()));
+    // P3: a policy rule requires approval, and the call has not been approved yet.
+    if session_limits_apply && let Some(rule_id) = facts.policy_hitl {
+        builder.require_approval(Rule::P3, Reason::Policy(rule_id.to_owned()));
     }
-    // K1: an engaged pause makes a question of every ALLOW, a released one too.
+    // K1: in pause mode, the kill switch turns every ALLOW into HITL, even for an approved call.
     if let Some(scope) = &facts.pause {
-        answer.ask(Rule::K1, Reason::RunHalted(scope.clone()));
+        builder.require_approval(Rule::K1, Reason::RunHalted(scope.clone()));
     }
-    // X: the leader's draw, only where the answer would be ALLOW.
-    if own && answer.first.is_none() && drawn(facts) {
-        answer.deny(Rule::X, Reason::Probabilistic);
+    // X: probabilistic denial applies only to a call that would otherwise be allowed.
+    if session_limits_apply && builder.first.is_none() && denied_at_random(facts) {
+        builder.deny(Rule::X, Reason::Probabilistic);
     }
-    // R10: nothing stands against it.
-    answer.close(resolved)
+    // R10: if no rule matched, the call is allowed.
+    builder.finish(approval)
 }
 
-/// R6: the limit of identical calls is reached, after error amplification.
+/// Returns whether the limit on identical calls is reached, after error amplification (rule R6).
 fn repeats_too_often(facts: &Facts<'_>) -> bool {
     facts.max_repeat.is_some_and(|max| {
         let amplified = facts.error_amplification && facts.last_error_signal;
@@ -167,7 +176,7 @@ fn repeats_too_often(facts: &Facts<'_>) -> bool {
     })
 }
 
-/// R8: available / initial is at or below the threshold.
+/// Returns whether the remaining fraction of the budget is at or below the threshold (rule R8).
 fn below_threshold(facts: &Facts<'_>) -> bool {
     match (facts.hitl, facts.budget) {
         (HitlRule::OnThreshold(ratio), Some(budget)) => budget.available.ratio_at_most(budget.initial, ratio),
@@ -175,48 +184,49 @@ fn below_threshold(facts: &Facts<'_>) -> bool {
     }
 }
 
-/// X: the draw falls under the odds.
-fn drawn(facts: &Facts<'_>) -> bool {
+/// Returns whether the leader's random number selects this call for denial (rule X).
+fn denied_at_random(facts: &Facts<'_>) -> bool {
     match (facts.draw, facts.budget) {
         (Some(draw), Some(budget)) => limits::probabilistic_denial(budget.available, budget.initial, draw),
         _ => false,
     }
 }
 
-/// Says what rule 4 makes of a call.
-enum Resolved {
-    Nothing,
+/// The result of rule R4 for one call.
+enum ApprovalStatus {
+    NotApplicable,
     Denied(Reason),
-    Asked(Reason),
-    Released(Reason),
+    Pending(Reason),
+    Approved(Reason),
 }
 
-/// R4: finds what a person's decision means for this call; undecided, the held call waits.
-fn resolve(facts: &Facts<'_>) -> Resolved {
+/// Applies rule R4. A pending call keeps waiting until an approver has decided.
+fn approval_status(facts: &Facts<'_>) -> ApprovalStatus {
     match (facts.status, &facts.transition) {
-        (Status::Paused { decided: true, .. }, Some(transition)) => resolve_transition(transition, facts),
-        (Status::Paused { held: true, .. }, _) => Resolved::Asked(Reason::HitlPending),
-        (Status::Paused { held: false, .. }, _) => Resolved::Denied(Reason::SessionPaused),
-        (_, Some(transition)) => resolve_transition(transition, facts),
-        (_, None) => Resolved::Nothing,
+        (Status::Paused { decided: true, .. }, Some(transition)) => apply_transition(transition, facts),
+        (Status::Paused { held: true, .. }, _) => ApprovalStatus::Pending(Reason::HitlPending),
+        (Status::Paused { held: false, .. }, _) => ApprovalStatus::Denied(Reason::SessionPaused),
+        (_, Some(transition)) => apply_transition(transition, facts),
+        (_, None) => ApprovalStatus::NotApplicable,
     }
 }
 
-/// R4: the ten answers of a transition, in order.
-fn resolve_transition(transition: &Transition, facts: &Facts<'_>) -> Resolved {
+/// Applies an approver's decision to the call, using the checks of specification section 8.3 in
+/// order.
+fn apply_transition(transition: &Transition, facts: &Facts<'_>) -> ApprovalStatus {
     let terminal = transition.terminal.is_some();
-    let (nonce, digest, release) = match transition.decision {
-        HumanDecision::Unknown => return Resolved::Denied(Reason::UnknownDecision),
+    let (nonce, digest, allow_reason) = match transition.decision {
+        HumanDecision::Unknown => return ApprovalStatus::Denied(Reason::UnknownDecision),
         _ if terminal && transition.resume_attempt => {
-            return Resolved::Denied(Reason::DuplicateResumeNoEffect);
+            return ApprovalStatus::Denied(Reason::DuplicateResumeNoEffect);
         }
-        HumanDecision::Reject => return Resolved::Denied(Reason::Rejected),
+        HumanDecision::Reject => return ApprovalStatus::Denied(Reason::Rejected),
         HumanDecision::Defer | HumanDecision::Escalate => {
-            return Resolved::Asked(Reason::DeferredOrEscalated);
+            return ApprovalStatus::Pending(Reason::DeferredOrEscalated);
         }
         HumanDecision::Modify => {
             if facts.nonce.is_some() && facts.nonce == transition.original_nonce {
-                return Resolved::Denied(Reason::SupersededOriginal);
+                return ApprovalStatus::Denied(Reason::SupersededOriginal);
             }
             (
                 transition.successor_nonce,
@@ -226,7 +236,7 @@ fn resolve_transition(transition: &Transition, facts: &Facts<'_>) -> Resolved {
         }
         HumanDecision::Approve => {
             if terminal {
-                return Resolved::Denied(Reason::TerminalNoEffect);
+                return ApprovalStatus::Denied(Reason::TerminalNoEffect);
             }
             (
                 transition.original_nonce,
@@ -236,88 +246,91 @@ fn resolve_transition(transition: &Transition, facts: &Facts<'_>) -> Resolved {
         }
     };
     if nonce.is_none() && digest.is_none() {
-        return Resolved::Denied(Reason::UnboundAuthorization);
+        return ApprovalStatus::Denied(Reason::UnboundAuthorization);
     }
     if nonce.is_some() && nonce != facts.nonce {
-        return Resolved::Denied(Reason::NonceMismatch);
+        return ApprovalStatus::Denied(Reason::NonceMismatch);
     }
     if digest.is_some() && digest != facts.digest {
-        return Resolved::Denied(Reason::DigestMismatch);
+        return ApprovalStatus::Denied(Reason::DigestMismatch);
     }
-    Resolved::Released(release)
+    ApprovalStatus::Approved(allow_reason)
 }
 
-/// Holds the answer to one call.
+/// The result of [`decide`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decision {
+    /// Whether the call may run.
     pub verdict: Verdict,
+    /// The reason for the verdict.
     pub reason: Reason,
-    /// The rule that answered; on an ALLOW `observe:…`, the one that would have.
+    /// The rule that determined the verdict. If the reason is `observe:…`, this is the rule that
+    /// would have stopped the call.
     pub rule: Rule,
-    /// The reasons of the rules that matched after the first, in order.
+    /// The reasons of the other rules that matched, in order.
     pub also: Vec<Reason>,
-    /// A person's approval released the call: the approval is consumed with this ALLOW.
+    /// Whether an approval allowed the call. If so, this verdict consumes the approval.
     pub released: bool,
 }
 
-/// Collects the rules that match, first one first.
-struct Answer {
+/// Collects the matching rules in order of precedence.
+struct DecisionBuilder {
     mode: Mode,
-    /// The rules whose denial becomes a question.
-    ask_instead: RuleSet,
+    /// The rules whose denials become approval requests.
+    approvable_rules: RuleSet,
     first: Option<(Verdict, Rule, Reason)>,
     also: Vec<Reason>,
-    /// Denials that a person may lift, held back until every other denial was looked for: a question
-    /// never hides a denial that nobody may lift.
-    liftable: Vec<(Rule, Reason)>,
-    /// What a guard that only observes would have stopped.
+    /// Denials that become approval requests. They are deferred until all other denials have been
+    /// checked, so that an approval request never hides a final denial.
+    approvable: Vec<(Rule, Reason)>,
+    /// Matches that would have stopped the call if the guard were not in observe mode.
     observed: Vec<(Rule, Reason)>,
 }
 
-impl Answer {
+impl DecisionBuilder {
     fn new(facts: &Facts<'_>) -> Self {
-        let ask_instead = match facts.hitl {
+        let approvable_rules = match facts.hitl {
             HitlRule::OnDeny => facts.on_deny_rules.with(Rule::R5b),
             HitlRule::Never | HitlRule::OnThreshold(_) | HitlRule::Always => RuleSet::EMPTY,
         };
-        Answer {
+        DecisionBuilder {
             mode: facts.mode,
-            ask_instead,
+            approvable_rules,
             first: None,
             also: Vec::new(),
-            liftable: Vec::new(),
+            approvable: Vec::new(),
             observed: Vec::new(),
         }
     }
 
     fn deny(&mut self, rule: Rule, reason: Reason) {
-        if !self.only_observes(rule) && rule.may_ask_instead() && self.ask_instead.contains(rule) {
-            self.liftable.push((rule, reason));
+        if !self.only_observes(rule) && rule.may_ask_instead() && self.approvable_rules.contains(rule) {
+            self.approvable.push((rule, reason));
         } else {
-            self.deny_for_good(rule, reason);
+            self.deny_final(rule, reason);
         }
     }
 
-    /// P3: the call would cost more than any may.
+    /// Denies a call whose estimate exceeds the per-call cost limit (rule P3).
     fn deny_dear(&mut self, is_final: bool) {
-        let deny = if is_final { Self::deny_for_good } else { Self::deny };
+        let deny = if is_final { Self::deny_final } else { Self::deny };
         deny(self, Rule::P3, Reason::CallLimitExceeded);
     }
 
-    /// Denies what no person may lift.
-    fn deny_for_good(&mut self, rule: Rule, reason: Reason) {
+    /// Records a denial that `on_deny` cannot turn into an approval request.
+    fn deny_final(&mut self, rule: Rule, reason: Reason) {
         if self.only_observes(rule) {
             self.observe(rule, reason);
         } else {
-            self.answer(Verdict::Deny, rule, reason);
+            self.record(Verdict::Deny, rule, reason);
         }
     }
 
-    fn ask(&mut self, rule: Rule, reason: Reason) {
+    fn require_approval(&mut self, rule: Rule, reason: Reason) {
         if self.only_observes(rule) {
             self.observe(rule, reason);
         } else {
-            self.answer(Verdict::Hitl, rule, reason);
+            self.record(Verdict::Hitl, rule, reason);
         }
     }
 
@@ -329,31 +342,32 @@ impl Answer {
         self.observed.push((rule, Reason::Observed(Box::new(reason))));
     }
 
-    fn ask_instead_of_denied(&mut self) {
-        if self.liftable.is_empty() {
+    fn request_deferred_approvals(&mut self) {
+        if self.approvable.is_empty() {
             return;
         }
-        for (rule, reason) in std::mem::take(&mut self.liftable) {
-            self.answer(Verdict::Hitl, rule, reason);
+        for (rule, reason) in std::mem::take(&mut self.approvable) {
+            self.record(Verdict::Hitl, rule, reason);
         }
     }
 
-    fn answer(&mut self, verdict: Verdict, rule: Rule, reason: Reason) {
+    fn record(&mut self, verdict: Verdict, rule: Rule, reason: Reason) {
         match self.first {
             None => self.first = Some((verdict, rule, reason)),
             Some(_) => self.also.push(reason),
         }
     }
 
-    /// Gives the first match, else the release, else what was observed, else R10.
-    fn close(mut self, resolved: Resolved) -> Decision {
+    /// Returns the decision. In order of precedence, it is the first match, the approval, the first
+    /// observed match, or R10.
+    fn finish(mut self, approval: ApprovalStatus) -> Decision {
         let stopped = self.first.is_some();
-        if let (false, Resolved::Released(reason)) = (stopped, resolved) {
+        if let (false, ApprovalStatus::Approved(reason)) = (stopped, approval) {
             self.first = Some((Verdict::Allow, Rule::R4, reason));
         }
         let released = !stopped && self.first.is_some();
         for (rule, reason) in std::mem::take(&mut self.observed) {
-            self.answer(Verdict::Allow, rule, reason);
+            self.record(Verdict::Allow, rule, reason);
         }
         let (verdict, rule, reason) =
             self.first

@@ -1,202 +1,247 @@
-//! Everything a decision needs, already looked up: plain values, no maps, no text to search.
+//! The inputs of a decision.
+//!
+//! The state machine looks up everything that is relevant to a call and reduces it to plain values
+//! before it calls [`decide`](crate::decide()). The audit log records these values, so an auditor
+//! can recompute any verdict without access to the cluster. Each field's comment starts with the
+//! [built-in rules](crate::Rule) that read it.
 
 use crate::builtin_rule::RuleSet;
 use crate::value::digest::Digest;
 use crate::value::money::{NanoUsd, PerBillion};
 use crate::verdict::HaltScope;
 
-/// Holds the facts of one call at its position in the log (docs/internals/specification.md 7).
+/// The facts about one call at its position in the Raft log (specification section 7).
 ///
-/// By default every extension is unset, so that the certified core alone decides: nothing is counted, nothing denies, and
-/// R10 answers.
+/// The default value describes an active session without limits, for which rule R10 allows the
+/// call. Haltgate's extensions to SP/1.0 are all disabled by default.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Facts<'a> {
-    /// K1: the outermost engaged halt above this call.
+    /// K1: the broadest scope above this call in which the kill switch is in halt mode.
     pub halt: Option<HaltScope>,
-    /// K1: the outermost engaged pause, which makes HITL of what would be ALLOW.
+    /// K1: the broadest scope in which the kill switch is in pause mode, which turns ALLOW into
+    /// HITL.
     pub pause: Option<HaltScope>,
-    /// K2, R4.
+    /// K2, R4: the status of the session.
     pub status: Status,
-    /// R1: the arguments cannot be canonicalized, or their digest is not the announced one.
+    /// R1: the arguments cannot be canonicalized, or they do not match the digest in the request.
     pub malformed: bool,
-    /// R2.
+    /// R2: the session's circuit breaker is open.
     pub circuit_tripped: bool,
-    /// R4: what an approval is compared with.
+    /// R4: the call's nonce, which is compared with the nonce of the approval.
     pub nonce: Option<u64>,
+    /// R4: the digest of the call's arguments, which is compared with the digest of the approval.
     pub digest: Option<Digest>,
-    /// R3.
+    /// R3: the nonce has already been used in this session.
     pub nonce_seen: bool,
-    /// R4: what a person decided about the call that is held.
+    /// R4: the approver's decision about the pending call.
     pub transition: Option<Transition>,
-    /// P1: the check of the delegation or ticket that failed.
+    /// P1: the name of the delegation or ticket check that failed.
     pub delegation_failed: Option<&'a str>,
-    /// P2: the tool is not on the list.
+    /// P2: the tool is not in `allowed_tools`.
     pub tool_not_allowed: bool,
-    /// P2: one of its types is not.
+    /// P2: one of the tool's types is not in `allowed_types`.
     pub type_not_allowed: bool,
-    /// P2: none of its types has its operation.
+    /// P2: none of the tool's types allows its operation.
     pub operation_not_allowed: bool,
-    /// P3: the id of the first policy rule that denies.
+    /// P3: the ID of the first policy rule that denies the call.
     pub policy_denied: Option<&'a str>,
-    /// The call is expected to cost more than any one call may.
+    /// P3: the estimated cost exceeds the per-call limit, `max_call_usd`.
     pub too_dear: bool,
     /// Then nobody is asked instead.
     pub dear_is_final: bool,
-    /// P3: the guard requires arguments, and the call brought none.
+    /// P3: the guard requires the arguments, but the request does not contain them.
     pub params_missing: bool,
-    /// R5, R5b, R8, X; unset where there is no account.
+    /// R5, R5b, R8, X: the account's balance, or `None` if there is no account.
     pub budget: Option<BudgetFacts>,
-    /// R5, R5b: only in the fixture format, which has a threshold over a budget that is off.
+    /// R5, R5b: skips these two rules although `budget` is set. Only SP/1.0 test vectors need this,
+    /// because they can combine an approval threshold with a disabled budget.
     pub budget_off: bool,
-    /// R5b: what the call is expected to cost.
+    /// R5b: the estimated cost of the call.
     pub estimate: NanoUsd,
-    /// R5, R5b: what a meter of the same account lacks.
+    /// R5, R5b: the shortfall of a meter on the same account, if there is one.
     pub meter: Option<Shortfall>,
-    /// Q1: the first account above the session and below the organization that is exhausted or would be
-    /// overrun, among those that enforce.
+    /// Q1: the first enforcing account between the session and its organization that cannot cover
+    /// the call.
     pub ancestor_denied: Option<&'a str>,
-    /// Q1: the same among those whose guard only observes.
+    /// Q1: the first account that cannot cover the call and whose guard is in observe mode.
     pub ancestor_observed: Option<&'a str>,
-    /// Q2.
+    /// Q2: the organization's account cannot cover the call.
     pub organization_exceeded: bool,
-    /// Q3.
+    /// Q3: the session has timed out.
     pub timed_out: bool,
-    /// Q4: the sliding rate.
+    /// Q4: the session has reached its sliding-window rate limit.
     pub rate_exceeded: bool,
-    /// Q4: the tool's window.
+    /// Q4: the tool has reached its call limit for the current window.
     pub window_exceeded: bool,
-    /// Q5.
+    /// Q5: the session has reached its total call limit.
     pub total_calls_reached: bool,
-    /// R6: how many identical calls in a row may run; unset where off.
+    /// R6: the maximum number of consecutive identical calls, or `None` if there is no limit.
     pub max_repeat: Option<u32>,
-    /// R6: how many identical calls in a row were allowed before this one.
+    /// R6: the number of consecutive identical calls that were allowed before this one.
     pub repeats: u32,
-    /// R6: the call before this one was to the same tool.
+    /// R6: the previous call used the same tool.
     pub same_tool: bool,
-    /// R6: the previous identical call failed, or its error text has a known signal.
+    /// R6: the previous identical call failed, or its error text contains a known error marker.
     pub last_error_signal: bool,
-    /// R6: such an error lowers the limit by one.
+    /// R6: whether `last_error_signal` lowers the repeat limit by one.
     pub error_amplification: bool,
-    /// Q6.
+    /// Q6: too many consecutive calls used the same tool.
     pub name_repeat_exceeded: bool,
+    /// Q6: the session keeps retrying without making progress.
     pub retry_storm: bool,
+    /// Q6: the recent calls repeat earlier ones.
     pub loop_detected: bool,
-    /// R7, R8, and R5b with `OnDeny`.
+    /// R5b, R7, R8: the guard's setting for when calls require approval.
     pub hitl: HitlRule,
-    /// Further rules whose DENY `OnDeny` turns into HITL.
+    /// The rules, in addition to R5b, whose denials [`HitlRule::OnDeny`] turns into HITL.
     pub on_deny_rules: RuleSet,
-    /// R9.
+    /// R9: the arguments refer to a context that cannot be inspected.
     pub opaque: bool,
-    /// Policy HITL: the id of the first policy rule that asks a person.
+    /// P3: the ID of the first policy rule that requires approval.
     pub policy_hitl: Option<&'a str>,
-    /// X.
+    /// X: the random number and jitter ratio, if probabilistic denial is enabled.
     pub draw: Option<ProbabilisticDraw>,
-    /// Says whether the session's own guard enforces or only observes.
+    /// Whether the session's own guard enforces its rules or only observes.
     pub mode: Mode,
 }
 
 crate::stored! {
-    /// Says where the session stands (docs/internals/specification.md 14).
+    /// The status of a session (specification section 14).
     #[derive(Copy, Default)]
     pub enum Status {
+        /// The session accepts calls.
         #[default]
         0 Active,
-        /// `held`: this call is the one that waits; `decided`: a person has answered.
+        /// An operator paused the session, or one of its calls is waiting for approval.
         1 Paused {
+            /// Whether this call is the one that is waiting for approval.
             0 held: bool,
+            /// Whether an approver has decided.
             1 decided: bool,
         },
+        /// The session has ended.
         2 Terminated,
+        /// The session missed its heartbeats and must register again.
         3 Stale,
     }
 
-    /// Holds the balance of the session's account, or of the account its budget_scope names.
+    /// The balance of the session's account, or of the account that `budget_scope` selects.
     #[derive(Copy)]
     pub struct BudgetFacts {
+        /// The account's limit.
         0 initial: NanoUsd,
-        /// initial − spent − held; may be negative.
+        /// The limit minus settled costs and open holds. It can be negative.
         1 available: NanoUsd,
     }
 
-    /// Holds a person's decision about a held call, and the call it binds (docs/internals/specification.md 8.3).
+    /// An approver's decision about a pending call (specification section 8.3).
+    ///
+    /// The nonces and digests bind the decision to one specific call.
     #[derive(Copy)]
     pub struct Transition {
+        /// What the approver decided.
         0 decision: HumanDecision,
+        /// The nonce of the call that required approval.
         1 original_nonce: Option<u64>,
+        /// The argument digest of the call that required approval.
         2 original_digest: Option<Digest>,
+        /// The nonce of the replacement call, if the approver modified the arguments.
         3 successor_nonce: Option<u64>,
+        /// The argument digest of the replacement call.
         4 successor_digest: Option<Digest>,
+        /// The final state of the approval, if it has reached one.
         5 terminal: Option<Terminal>,
+        /// Whether this call attempts to resume the pending call.
         6 resume_attempt: bool,
     }
 }
 
 crate::string_enum! {
-    /// Names what a person decided; a word that is not known decides nothing.
+    /// The action that an approver chose.
     pub enum HumanDecision {
+        /// An unrecognized decision, which never allows a call.
         0 Unknown "unknown",
+        /// The call may run once.
         1 Approve "approve",
+        /// The call must not run.
         2 Reject "reject",
+        /// A replacement call with edited arguments may run once.
         3 Modify "modify",
+        /// The decision is postponed.
         4 Defer "defer",
+        /// The decision is passed to another approver.
         5 Escalate "escalate",
     }
 
-    /// Says why an account or a meter does not bear a call.
+    /// The reason why an account or a meter cannot cover a call.
     pub enum Shortfall {
-        /// Less is left than the call needs; an exact fit passes.
+        /// The call needs more than the remaining amount. An exact fit is not an overrun.
         0 Overrun "overrun",
-        /// Nothing is left, not even for a free call.
+        /// The remaining amount is zero or negative, which blocks even a free call.
         1 Exhausted "exhausted",
     }
 
-    /// Names the states from which an approval no longer releases anything.
+    /// A final state of an approval, in which it can no longer allow the original call.
     pub enum Terminal {
+        /// An approver rejected the call.
         0 Rejected "rejected",
+        /// A modified call replaced the original.
         1 Superseded "superseded",
+        /// The approval has been used.
         2 Consumed "consumed",
+        /// The call has already run.
         3 Executed "executed",
+        /// The approval expired.
         4 Expired "expired",
+        /// The approval was revoked.
         5 Revoked "revoked",
+        /// The approval request was canceled.
         6 Cancelled "cancelled",
     }
 }
 
 crate::stored! {
-    /// Says when a person is asked (HitlMode).
+    /// A guard's `hitl_mode`, which determines when calls require approval.
     #[derive(Copy, Default)]
     pub enum HitlRule {
+        /// The mode itself never requires approval, although other rules still can.
         #[default]
         0 Never,
+        /// Denials by R5b and by the rules in `on_deny_rules` become approval requests.
         1 OnDeny,
-        /// From this part of the initial budget downwards.
+        /// Calls require approval once at most this fraction of the budget remains.
         2 OnThreshold(PerBillion),
+        /// Every call requires approval.
         3 Always,
     }
 
-    /// Holds the number the leader drew for rule X, and the odds it is compared with.
+    /// The inputs of probabilistic denial (rule X).
     #[derive(Copy)]
     pub struct ProbabilisticDraw {
-        /// Uniform over all of `u32`.
+        /// A random number that the leader generated, uniformly distributed over all `u32` values.
         0 drawn: u32,
+        /// The guard's `deny_jitter_ratio`, which scales the probability of a denial.
         1 jitter: PerBillion,
     }
 
-    /// Says whether a guard stops calls or only records that it would have.
+    /// Whether a guard stops calls or only records which calls it would have stopped.
     #[derive(Copy, Default, PartialOrd, Ord, Hash)]
     #[cbor(index_only)]
     pub enum Mode {
+        /// The guard denies calls and requires approvals.
         #[default]
         0 Enforce,
+        /// The guard allows calls that it would have stopped, with the reason `observe:<reason>`.
         1 Observe,
     }
 }
 
 impl Shortfall {
-    pub const fn of(left: i64, needed: i64) -> Option<Self> {
-        match left {
+    /// Returns the shortfall, or `None` if `remaining` is positive and covers `needed`.
+    pub const fn of(remaining: i64, needed: i64) -> Option<Self> {
+        match remaining {
             ..=0 => Some(Self::Exhausted),
-            _ if needed > left => Some(Self::Overrun),
+            _ if needed > remaining => Some(Self::Overrun),
             _ => None,
         }
     }

@@ -1,9 +1,15 @@
-//! A bound on work that is counted, not timed: every machine gives up at the same place.
+//! A deterministic limit on the work spent on one call.
+//!
+//! Arguments are untrusted input, so inspecting them must take bounded time. The limit counts steps
+//! instead of measuring time, so that every machine stops at the same point and computes the same
+//! result.
 
-/// For each of: the search of a call's strings, its inspections, its expressions. A step is about one byte read or one operator.
+/// The number of steps available to each of the three phases of a call: scanning all strings,
+/// running the inspectors, and evaluating expressions. A step is roughly one byte read or one
+/// operator applied.
 pub const CALL_STEPS_MAX: usize = 200_000;
 
-/// The steps that are left.
+/// The number of remaining steps. The default is [`CALL_STEPS_MAX`].
 #[derive(Debug)]
 pub struct Fuel(Option<usize>);
 
@@ -14,7 +20,7 @@ impl Default for Fuel {
 }
 
 impl Fuel {
-    /// Takes some; none where there are too few, and ever after.
+    /// Consumes `steps`. Returns `None` if too few remain, and on every later call.
     #[must_use]
     pub(crate) fn take(&mut self, steps: usize) -> Option<()> {
         self.0 = self.0?.checked_sub(steps);

@@ -1,13 +1,15 @@
-//! How hard a kill switch stops.
+//! The modes of the kill switch.
 
 crate::string_enum! {
-    /// A stronger mode takes the place of a weaker one.
+    /// How much an engaged kill switch blocks, from weakest to strongest.
+    ///
+    /// If the same scope is engaged twice, the stronger mode applies.
     pub enum HaltMode {
-        /// No new sessions.
+        /// New sessions are rejected.
         0 Drain "drain",
-        /// Whatever would be allowed is asked for.
+        /// Every call that would otherwise be allowed requires approval.
         1 Pause "pause",
-        /// Nothing is allowed.
+        /// Every call is denied.
         2 Halt "halt",
     }
 }

@@ -1,7 +1,24 @@
-//! What a call's arguments do (docs/cookbook.md). An inspector answers with bad signs, a proof, or that it cannot tell.
+//! Inspectors, which statically analyze the arguments of a call.
 //!
-//! INVARIANT: what is not understood, or is over a bound, is `unresolved` and never proven.
+//! The [tool catalog](crate::catalog) declares which arguments contain shell commands, SQL, paths,
+//! URLs or email recipients. Each of these kinds has an inspector. In addition, every string of
+//! every call is scanned for secrets, URLs and disguised characters. The findings are [`Signals`],
+//! on which policy rules can act. There are three kinds of signals:
+//!
+//! - A *risk*, such as `shell.delete_root`, reports a known dangerous pattern. Risks catch
+//!   mistakes, but an attacker can evade them.
+//! - A *proof*, such as `shell.listed`, reports that every inspected value is allowlisted or
+//!   harmless.
+//! - An *unresolved* signal, such as `shell.unresolved`, reports that the analysis was
+//!   inconclusive.
+//!
+//! Inspectors fail closed: input that they do not understand or that exceeds a limit is always
+//! unresolved and never receives a proof. Internally, a function returns `None` to abandon an
+//! inspection, and `Inspection::run_guarded` then adds the unresolved signal.
+//!
+//! The [crate documentation](crate) has an example.
 
+mod confusables;
 mod lookup;
 mod mail;
 mod path;
@@ -17,28 +34,30 @@ use crate::fuel::Fuel;
 use crate::params::json::{Value, is_key};
 use crate::signal::{Signal, Signals};
 
-/// Recorded beside the signals. Raised by every change that gives other signals for some text.
+/// The version of the inspectors, which is recorded with the signals. Increment it whenever a
+/// change produces different signals for any input.
 pub const INSPECTORS_VERSION: u32 = 1;
-/// Strings of one call that are read as shell, SQL, path, URL or mail.
+/// The maximum number of values in one call that are inspected as shell, SQL, path, URL or email.
 pub const STRINGS_MAX: usize = 256;
-/// Bytes of one of them.
+/// The maximum length of an inspected value, in bytes.
 const STRING_BYTES_MAX: usize = 64 << 10;
 
-/// The inspectors of a node.
+/// The entry point for inspecting calls.
 #[derive(Debug, Default)]
 pub struct Inspectors {
-    /// How often one of them panicked.
+    /// The number of times that an inspector has panicked.
     pub faults: u32,
 }
 
 impl Inspectors {
-    /// Begins with a call: searches all its strings.
+    /// Starts inspecting a call by scanning all of its strings for secrets, URLs and disguised
+    /// characters.
     pub fn read<'v>(&'v mut self, params: &'v Value<'v>) -> Inspection<'v> {
-        let mut reading = Inspection {
+        let mut inspection = Inspection {
             params,
             faults: &mut self.faults,
-            steps: Fuel::default(),
-            folding: secrets::Folding::default(),
+            fuel: Fuel::default(),
+            folding: confusables::Folder::default(),
             found: Signals::NONE,
             strings: 0,
             urls: Vec::new(),
@@ -46,13 +65,14 @@ impl Inspectors {
             has_recipient: false,
             is_partial: false,
         };
-        reading.is_partial = !reading.caught(Kind::Url, |it, found| it.search(params, found));
-        // Padding in one place hides nothing in another.
-        reading.steps = Fuel::default();
-        reading
+        inspection.is_partial = !inspection.run_guarded(Kind::Url, |this, found| this.search(params, found));
+        // The inspections get their own fuel, so that padding one argument cannot exhaust the fuel
+        // for inspecting another.
+        inspection.fuel = Fuel::default();
+        inspection
     }
 
-    /// The signals of arguments: of those that are to be inspected, and of every string.
+    /// Scans all strings, runs `inspections`, and returns the combined signals.
     pub fn arguments<'i>(
         &mut self,
         inspections: impl IntoIterator<Item = &'i Inspect>,
@@ -62,30 +82,34 @@ impl Inspectors {
     }
 }
 
-/// One call as far as it has been inspected. Nothing is read twice, however many guards ask.
+/// The inspection of one call in progress.
+///
+/// Results accumulate, so that several guards can add their inspections without repeating earlier
+/// work.
 #[derive(Debug)]
 pub struct Inspection<'v> {
     params: &'v Value<'v>,
     faults: &'v mut u32,
-    steps: Fuel,
-    folding: secrets::Folding,
+    fuel: Fuel,
+    folding: confusables::Folder,
     found: Signals,
-    /// How many were inspected.
+    /// The number of values selected for inspection so far.
     strings: usize,
-    /// URLs that no inspection has been about, with their signals.
+    /// The URLs that no inspection has covered yet, with their signals.
     urls: Vec<(&'v Value<'v>, Signals)>,
-    /// The same of what may be recipients; unset where the tool sends no mail.
+    /// The possible email recipients that no inspection has covered yet, or `None` if no mail
+    /// inspection has run.
     recipients: Option<Vec<&'v Value<'v>>>,
     has_recipient: bool,
-    /// Not every string was searched.
+    /// Whether the initial scan stopped before it had covered every string.
     pub is_partial: bool,
 }
 
 impl<'v> Inspection<'v> {
-    /// Makes further inspections; gives the signals of all so far.
+    /// Runs further inspections, and returns the signals of everything inspected so far.
     pub fn with<'i>(&mut self, inspections: impl IntoIterator<Item = &'i Inspect>) -> Signals {
         inspections.into_iter().for_each(|inspect| self.inspect(inspect));
-        let mut found = self.found | self.urls.iter().map(|(_, signs)| *signs).collect::<Signals>();
+        let mut found = self.found | self.urls.iter().map(|(_, signals)| *signals).collect::<Signals>();
         if let Some(others) = &self.recipients {
             found.note(Signal::MailUnresolved, !others.is_empty());
             found.note(
@@ -93,28 +117,29 @@ impl<'v> Inspection<'v> {
                 !self.has_recipient && !found.has(Signal::MailUnresolved),
             );
         }
-        settled(found)
+        remove_refuted_proofs(found)
     }
 
     fn inspect(&mut self, inspect: &Inspect) {
         let is_mail = inspect.kind == Kind::Mail;
         let mut items = Vec::new();
-        let is_whole = self
-            .gather(inspect, &inspect.path, self.params, &mut items)
+        let is_complete = self
+            .collect_values(inspect, &inspect.path, self.params, &mut items)
             .is_some();
-        // Nobody misses a `cc`. Where a command is missing, the tool may take it from somewhere else.
+        // A mail field such as `cc` is often omitted. Any other missing argument is unresolved,
+        // because the tool might take the value from somewhere else.
         let is_missing = items.is_empty() && !is_mail && !inspect.optional;
-        self.found.note(unresolved(inspect.kind), !is_whole || is_missing);
+        self.found.note(unresolved(inspect.kind), !is_complete || is_missing);
         for value in &items {
-            self.caught(inspect.kind, |it, found| it.item(inspect, value, found));
+            self.run_guarded(inspect.kind, |this, found| this.inspect_value(inspect, value, found));
         }
         if is_mail && self.recipients.is_none() {
-            self.caught(Kind::Mail, |it, found| {
+            self.run_guarded(Kind::Mail, |this, found| {
                 mail::search(
-                    it.params,
+                    this.params,
                     false,
-                    it.recipients.insert(Vec::new()),
-                    &mut it.steps,
+                    this.recipients.insert(Vec::new()),
+                    &mut this.fuel,
                     found,
                 )
             });
@@ -129,24 +154,25 @@ impl<'v> Inspection<'v> {
         }
     }
 
-    /// Finds what an inspection is about. Keys count in any case, as they do for some tools.
-    fn gather(
+    /// Collects the values at the key path `keys`. Keys match case-insensitively, as they do in
+    /// some tools.
+    fn collect_values(
         &mut self,
         inspect: &Inspect,
         keys: &[String],
         value: &'v Value<'v>,
         items: &mut Vec<&'v Value<'v>>,
     ) -> Option<()> {
-        self.steps.take(1)?;
+        self.fuel.take(1)?;
         match (keys.split_first(), value) {
             (_, Value::Null) => Some(()),
             (_, Value::Array(list)) if !keys.is_empty() || inspect.kind != Kind::Shell => list
                 .iter()
-                .try_for_each(|item| self.gather(inspect, keys, item, items)),
+                .try_for_each(|item| self.collect_values(inspect, keys, item, items)),
             (Some((key, rest)), Value::Object(fields)) => {
-                self.steps.take(fields.len() * (8 + key.len() / 4))?;
+                self.fuel.take(fields.len() * (8 + key.len() / 4))?;
                 let mut named = fields.iter().filter(|(name, _)| is_key(name, key));
-                named.try_for_each(|(_, field)| self.gather(inspect, rest, field, items))
+                named.try_for_each(|(_, field)| self.collect_values(inspect, rest, field, items))
             }
             (Some(_), _) => None,
             (None, Value::String(text)) if text.is_empty() && inspect.kind == Kind::Mail => Some(()),
@@ -157,40 +183,45 @@ impl<'v> Inspection<'v> {
         }
     }
 
-    /// Runs an inspector; says whether it came to its end. What it found before it gave up, or panicked, stands.
-    fn caught(&mut self, kind: Kind, inspector: impl FnOnce(&mut Self, &mut Signals) -> Option<()>) -> bool {
+    /// Runs an inspector and returns whether it completed.
+    ///
+    /// If the inspector gives up or panics, the signals that it has already found are retained and
+    /// the unresolved signal for `kind` is added.
+    fn run_guarded(&mut self, kind: Kind, inspector: impl FnOnce(&mut Self, &mut Signals) -> Option<()>) -> bool {
         let mut found = Signals::NONE;
-        let ended = catch_unwind(AssertUnwindSafe(|| inspector(self, &mut found)));
-        *self.faults += u32::from(ended.is_err());
-        let is_whole = matches!(ended, Ok(Some(())));
-        found.note(unresolved(kind), !is_whole);
+        let result = catch_unwind(AssertUnwindSafe(|| inspector(self, &mut found)));
+        *self.faults += u32::from(result.is_err());
+        let is_complete = matches!(result, Ok(Some(())));
+        found.note(unresolved(kind), !is_complete);
         self.found |= found;
-        is_whole
+        is_complete
     }
 
-    fn item(&mut self, inspect: &Inspect, value: &Value<'_>, found: &mut Signals) -> Option<()> {
+    fn inspect_value(&mut self, inspect: &Inspect, value: &Value<'_>, found: &mut Signals) -> Option<()> {
         let Value::Array(list) = value else {
-            return self.both_forms(inspect, value.as_str()?, found);
+            return self.inspect_text(inspect, value.as_str()?, found);
         };
-        // A list is a program with its arguments, or several commands: unless the row says which, it is read as both.
-        self.steps.take(list.len() * 48)?;
+        // A list can be one program with its arguments or several commands. Unless the dialect is
+        // `argv`, it is inspected both ways.
+        self.fuel.take(list.len() * 48)?;
         let words: Vec<_> = list.iter().map(Value::as_str).collect::<Option<_>>()?;
-        self.steps.take(words.iter().map(|word| word.len() / 2).sum())?;
+        self.fuel.take(words.iter().map(|word| word.len() / 2).sum())?;
         let quoted: Vec<_> = words
             .iter()
             .map(|word| format!("'{}'", word.replace('\'', r"'\''")))
             .collect();
-        self.both_forms(inspect, &quoted.join(" "), found)?;
+        self.inspect_text(inspect, &quoted.join(" "), found)?;
         if inspect.dialect == Dialect::Argv {
             return Some(());
         }
         *found = *found - Signal::ShellUnlisted;
         words
             .iter()
-            .try_for_each(|script| self.both_forms(inspect, script, found))
+            .try_for_each(|script| self.inspect_text(inspect, script, found))
     }
 
-    fn both_forms(&mut self, inspect: &Inspect, text: &str, found: &mut Signals) -> Option<()> {
+    /// Inspects `text` as written and, if it has disguised characters, also in its folded form.
+    fn inspect_text(&mut self, inspect: &Inspect, text: &str, found: &mut Signals) -> Option<()> {
         let inspector = match inspect.kind {
             _ if text.len() > STRING_BYTES_MAX => return None,
             Kind::Shell => shell::inspect,
@@ -199,56 +230,56 @@ impl<'v> Inspection<'v> {
             Kind::Url => url::inspect,
             Kind::Mail => mail::inspect,
         };
-        let as_written = inspector(text, inspect, &mut self.steps, found);
+        let as_written = inspector(text, inspect, &mut self.fuel, found);
         if self.found.has(Signal::TextDisguised)
-            && let Some(plain) = self.folding.undisguised(text, &mut self.steps)?
+            && let Some(folded) = self.folding.fold_text(text, &mut self.fuel)?
         {
-            inspector(&plain, inspect, &mut self.steps, found)?;
+            inspector(&folded, inspect, &mut self.fuel, found)?;
         }
         as_written
     }
 
-    /// Looks at every string, keys included.
+    /// Scans every string in `value`, including object keys.
     fn search(&mut self, value: &'v Value<'v>, found: &mut Signals) -> Option<()> {
-        self.steps.take(1)?;
+        self.fuel.take(1)?;
         match value {
             Value::Null | Value::Bool(_) | Value::Number(_) => Some(()),
             Value::String(text) => {
-                if url::begins(text) {
-                    self.steps.take(32)?;
+                if url::looks_like_url(text) {
+                    self.fuel.take(32)?;
                     match self.urls.len() < STRINGS_MAX {
                         true => self.urls.push((value, url::undeclared(text))),
                         false => *found = *found | Signal::UrlOutside | Signal::UrlUnresolved,
                     }
                 }
-                self.any_text(text, found)
+                self.scan_text(text, found)
             }
             Value::Array(list) => list.iter().try_for_each(|item| self.search(item, found)),
             Value::Object(fields) => fields.iter().try_for_each(|(key, field)| {
-                self.any_text(key, found)?;
+                self.scan_text(key, found)?;
                 self.search(field, found)
             }),
         }
     }
 
-    fn any_text(&mut self, text: &str, found: &mut Signals) -> Option<()> {
-        // Files begin with a byte order mark.
+    fn scan_text(&mut self, text: &str, found: &mut Signals) -> Option<()> {
+        // A byte order mark at the start of a multiline text is normal for a file.
         let text = text
             .strip_prefix('\u{feff}')
             .filter(|file| file.contains('\n'))
             .unwrap_or(text);
-        let plain = self.folding.undisguised(text, &mut self.steps)?;
-        found.note(Signal::TextDisguised, plain.is_some());
-        for form in std::iter::once(text).chain(plain.as_deref()) {
-            self.steps.take(form.len() / 2 + 4)?;
-            *found |= secrets::secrets(form);
-            url::within(form, &mut self.steps, found)?;
+        let folded = self.folding.fold_text(text, &mut self.fuel)?;
+        found.note(Signal::TextDisguised, folded.is_some());
+        for form in std::iter::once(text).chain(folded.as_deref()) {
+            self.fuel.take(form.len() / 2 + 4)?;
+            *found |= secrets::detect(form);
+            url::scan_embedded(form, &mut self.fuel, found)?;
         }
         Some(())
     }
 }
 
-/// What an inspector says where it cannot tell.
+/// Returns the signal that reports an inconclusive inspection of this kind.
 const fn unresolved(kind: Kind) -> Signal {
     match kind {
         Kind::Shell => Signal::ShellUnresolved,
@@ -259,26 +290,27 @@ const fn unresolved(kind: Kind) -> Signal {
     }
 }
 
-/// Takes back each proof that some item speaks against.
-fn settled(found: Signals) -> Signals {
+/// Removes each proof that another signal contradicts.
+fn remove_refuted_proofs(found: Signals) -> Signals {
     use Signal as S;
-    // Those of the shell come first.
-    let of_shell = Signals((1 << S::SqlDropTable.number()) - 1) - S::ShellListed;
-    // Whoever lists `git pull` knows that it uses the network.
-    let everyday = Signals::of(&[S::ShellEgress, S::ShellDownload, S::ShellRunFile]);
-    let against = [
-        (S::ShellListed, of_shell - everyday),
-        (S::ShellUnlisted, of_shell - S::ShellUnlisted),
+    // The shell signals have the lowest numbers.
+    let shell_signals = Signals((1 << S::SqlDropTable.number()) - 1) - S::ShellListed;
+    // These risks are compatible with the proof: an operator who allowlists `git pull` expects it
+    // to access the network.
+    let expected = Signals::of(&[S::ShellEgress, S::ShellDownload, S::ShellRunFile]);
+    let contradictions = [
+        (S::ShellListed, shell_signals - expected),
+        (S::ShellUnlisted, shell_signals - S::ShellUnlisted),
         (S::SqlReadOnly, Signals::of(&[S::SqlWrite, S::SqlUnresolved])),
         (S::PathInside, Signals::of(&[S::PathOutside, S::PathUnresolved])),
         (S::UrlInside, Signals::of(&[S::UrlOutside, S::UrlUnresolved])),
-        // What a mail loads from elsewhere tells that host what its address carries.
+        // An email that loads a remote resource can leak data through that resource's URL.
         (
             S::MailInside,
             Signals::of(&[S::MailOutside, S::MailUnresolved, S::UrlOutside, S::UrlUnresolved]),
         ),
     ];
-    let refuted = against.into_iter().filter(|(_, by)| found.has(*by));
+    let refuted = contradictions.into_iter().filter(|(_, contradicting)| found.has(*contradicting));
     found - refuted.map(|(proof, _)| proof).collect::<Signals>()
 }
 
@@ -287,15 +319,15 @@ mod tests {
     use super::{Inspectors, Kind, Signal, Value};
 
     #[test]
-    fn a_panic_is_unresolved_counted_and_proves_nothing() {
+    fn inspector_panic_is_counted_and_reported_as_unresolved() {
         let mut inspectors = Inspectors::default();
-        let mut reading = inspectors.read(&Value::Null);
-        reading.caught(Kind::Shell, |_, found| {
+        let mut inspection = inspectors.read(&Value::Null);
+        inspection.run_guarded(Kind::Shell, |_, found| {
             *found = *found | Signal::ShellListed | Signal::ShellEgress;
-            panic!("planted")
+            panic!("injected panic")
         });
-        assert!(reading.caught(Kind::Sql, |_, _| Some(())));
-        assert_eq!(reading.with([]).to_string(), "shell.egress shell.unresolved");
+        assert!(inspection.run_guarded(Kind::Sql, |_, _| Some(())));
+        assert_eq!(inspection.with([]).to_string(), "shell.egress shell.unresolved");
         assert_eq!(inspectors.faults, 1);
     }
 }

@@ -1,4 +1,8 @@
-//! What a session has touched: words that guards name, each with a count that only grows.
+//! Session labels, which implement taint tracking.
+//!
+//! A guard can label a session when it calls a tool, for example with `untrusted` after it fetches
+//! a web page. Policy rules can then restrict what a labeled session does. Each label has a count,
+//! which the session's own calls can only increase.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,35 +12,40 @@ use minicbor::{Decode, Encode};
 use crate::signal::Signals;
 use crate::value::id::Word;
 
-/// Labels that are told apart.
+/// The maximum number of distinct labels that are tracked individually.
 pub const LABELS_MAX: usize = 32;
 
-/// Counted labels. Those that find no room are counted as `overflow`, which stands for every label that is not there:
-/// nobody stays clean by filling the set.
+/// A set of labels with their counts.
+///
+/// Once the set has [`LABELS_MAX`] labels, new labels are counted under `overflow`. That count
+/// applies to every label that is not in the set, so an agent cannot avoid a label by filling the
+/// set first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Labels(#[n(0)] pub BTreeMap<Word, u32>);
 
 impl Labels {
+    /// Returns the count of `label`, or the overflow count if the label is not in the set.
     pub fn count(&self, label: &Word) -> u32 {
         let count = self.0.get(label).or_else(|| self.0.get(Word::OVERFLOW));
         count.copied().unwrap_or(0)
     }
 
-    /// Counts a label once more; gives the word that it is counted under.
+    /// Increments the count of `label`, and returns the label under which it is counted.
     pub fn add(&mut self, label: &Word) -> Word {
         self.raise(label, self.count(label).saturating_add(1))
     }
 
-    /// Brings a label to a count, unless it has more; gives the word that it is counted under.
+    /// Raises the count of `label` to at least `count`, and returns the label under which it is
+    /// counted.
     pub fn raise(&mut self, label: &Word, count: u32) -> Word {
-        let has_room = self.0.len() < LABELS_MAX || self.0.contains_key(label);
-        let word = if has_room { label.clone() } else { Word::overflow() };
-        self.0.insert(word.clone(), count.max(self.count(label)));
-        word
+        let has_capacity = self.0.len() < LABELS_MAX || self.0.contains_key(label);
+        let counted_as = if has_capacity { label.clone() } else { Word::overflow() };
+        self.0.insert(counted_as.clone(), count.max(self.count(label)));
+        counted_as
     }
 
-    /// Takes the higher count of each label.
+    /// Merges `other` into this set, keeping the higher count of each label.
     pub fn unite(&mut self, other: &Labels) {
         for (label, count) in &mut self.0 {
             *count = other.count(label).max(*count);
@@ -46,12 +55,13 @@ impl Labels {
         }
     }
 
+    /// Returns whether the set has no labels.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// `blocked=3 untrusted=1`
+/// Formats the labels as `blocked=3 untrusted=1`.
 impl fmt::Display for Labels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let counts: Vec<_> = self
@@ -64,21 +74,24 @@ impl fmt::Display for Labels {
 }
 
 crate::stored! {
-    /// Signals and labels as people and models are told of them.
+    /// The signals and labels that explain a verdict to users and models.
     #[derive(Default)]
     pub struct Findings {
+        /// The signals that inspectors found in the call.
         0 signals: Signals,
+        /// The labels of the session.
         1 labels: Labels,
     }
 }
 
 impl Findings {
+    /// Returns `None` if there are no signals and no labels.
     pub fn if_any(self) -> Option<Self> {
         (self != Self::default()).then_some(self)
     }
 }
 
-/// A sentence for each.
+/// Formats one sentence for each signal and each label.
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let signals = self
@@ -86,8 +99,8 @@ impl fmt::Display for Findings {
             .iter()
             .map(|signal| format!("The call {} ({signal}).", signal.text()));
         let labels = self.labels.0.iter().map(|(label, count)| match count {
-            1 => format!("The session is labelled {label}."),
-            _ => format!("The session is labelled {label}, {count} times."),
+            1 => format!("The session is labeled {label}."),
+            _ => format!("The session is labeled {label} ({count} times)."),
         });
         f.write_str(&signals.chain(labels).collect::<Vec<_>>().join(" "))
     }

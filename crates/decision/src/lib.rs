@@ -1,17 +1,98 @@
-//! What may run: the rules of SP/1.0 and ours, in one order, over facts that were looked up before.
+//! The decision logic of Haltgate: whether an AI agent's tool call is allowed (ALLOW), is denied
+//! (DENY) or requires approval by a human (HITL, "human in the loop").
 //!
-//! Pure and total: the same facts give the same answer on every replica, and every call gets one.
-//! Nothing here reads a clock, draws a number, or waits.
+//! The crate implements the core rules of the SP/1.0 protocol and Haltgate's extensions to them.
+//! It performs no I/O, reads no clock and generates no random numbers. The same inputs therefore
+//! produce the same verdict on every replica, and again when an auditor replays the audit log.
 //!
-//! ```text
-//!   params_json ──► params::inspect ────► digest, malformed, opaque ─┐
-//!        └──► inspect ──► signals ──► policy ──► denied, asks, cost ─┤
-//!   last calls, results ──► loops, behaviour ──► loop_detected, … ───┤
-//!   counters, windows, draw ──► limits ──► timed_out, window_…  ─────┼─► facts::Facts
-//!   session, accounts, halts, approval, guard ───────────────────────┘        │
-//!                                                                             ▼
-//!   Decision { verdict, reason, rule, also, released } ◄── K1 … R10 ── decide::decide
+//! A call passes through these stages:
+//!
+//! 1. [`params`] parses the JSON arguments and computes their canonical digest.
+//! 2. [`inspect`] analyzes shell commands, SQL, paths, URLs and email recipients in the arguments,
+//!    and reports its findings as [`Signals`].
+//! 3. [`policy`] evaluates the rules that users wrote in their *guards* (sets of limits and rules).
+//! 4. [`breaker`] checks the session's recent calls against rate limits and loop detectors.
+//! 5. The caller combines these results with the session, budget, kill switch and approval state
+//!    into [`Facts`], and [`decide()`] turns the facts into a [`Decision`].
+//!
+//! Section numbers in this documentation refer to `docs/internals/specification.md`.
+//!
+//! # Deciding a call
+//!
 //! ```
+//! use decision::{BudgetFacts, Facts, HitlRule, Reason, Verdict, decide};
+//!
+//! // The session has 0.25 USD left, and the call is expected to cost 0.40 USD.
+//! let facts = Facts {
+//!     budget: Some(BudgetFacts { initial: "5.00".parse()?, available: "0.25".parse()? }),
+//!     estimate: "0.40".parse()?,
+//!     ..Facts::default()
+//! };
+//! let decision = decide(&facts);
+//! assert_eq!((decision.verdict, decision.reason), (Verdict::Deny, Reason::BudgetOverrun));
+//!
+//! // With `hitl_mode = "on_deny"`, the same call is sent to an approver instead.
+//! let decision = decide(&Facts { hitl: HitlRule::OnDeny, ..facts });
+//! assert_eq!(decision.verdict, Verdict::Hitl);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Evaluating policy rules
+//!
+//! ```
+//! use decision::fuel::Fuel;
+//! use decision::policy::{CallContext, CallInput, Effect, Expr, Hits, Rule};
+//! use decision::{RuleId, ToolName, ToolPattern, params};
+//!
+//! // Require approval for refunds of more than 100.
+//! let rules = [Rule {
+//!     tools: vec![ToolPattern::parse("refund")?],
+//!     expr: Some(Expr::parse("args.amount > 100")?),
+//!     ..Rule::new(RuleId::parse("large-refund")?, Effect::Ask)
+//! }];
+//!
+//! let arguments = params::inspect(br#"{"amount": 250}"#);
+//! let call = CallInput {
+//!     tool: &ToolName::parse("refund")?,
+//!     tags: &Default::default(),
+//!     params: arguments.value.as_ref(),
+//! };
+//! let hits = Hits::evaluate_call(&rules, &call, &CallContext::default(), &mut Fuel::default());
+//! let matched = hits.effects(&rules, call.params.is_some());
+//! assert_eq!(matched.approval_rule, Some(RuleId::parse("large-refund")?));
+//! assert_eq!(matched.denied, None);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Inspecting a shell command
+//!
+//! ```
+//! use decision::catalog::{Dialect, Inspect, Kind};
+//! use decision::inspect::Inspectors;
+//! use decision::params::{DEPTH_MAX, json::Value};
+//! use decision::{Pattern, Signal};
+//!
+//! // Inspect the argument `command` as a shell command, and allowlist `git status`.
+//! let inspection = Inspect {
+//!     path: vec!["command".to_owned()],
+//!     kind: Kind::Shell,
+//!     known: vec![Pattern::parse("git status")?],
+//!     dialect: Dialect::Generic,
+//!     optional: false,
+//! };
+//! let mut inspectors = Inspectors::default();
+//!
+//! let harmless = Value::parse(br#"{"command": "git status"}"#, DEPTH_MAX)?;
+//! assert!(inspectors.inspect_all([&inspection], &harmless).has(Signal::ShellListed));
+//!
+//! let dangerous = Value::parse(br#"{"command": "git status; git push --force"}"#, DEPTH_MAX)?;
+//! let signals = inspectors.inspect_all([&inspection], &dangerous);
+//! assert!(signals.has(Signal::ShellForcePush));
+//! assert!(!signals.has(Signal::ShellListed));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+#![deny(missing_docs)]
 
 pub mod breaker;
 pub mod builtin_rule;

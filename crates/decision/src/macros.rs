@@ -1,8 +1,13 @@
-//! How types that rest on disk, in the log or in snapshots are declared: like in a `.proto` file, each field and variant
-//! behind its number.
+//! Macros that declare the types stored on disk, in the Raft log and in snapshots.
+//!
+//! As in a `.proto` file, every field and variant has an explicit number. The CBOR encoding uses
+//! the numbers, so renaming or reordering fields does not change the stored bytes.
 
-/// Declares types and their CBOR. The number before a field or a variant is that of the stored bytes: it is never given
-/// twice. What a variant carries is numbered by its place. Derives `Debug, Clone, PartialEq, Eq, Encode, Decode`.
+/// Declares structs and enums with a stable CBOR encoding.
+///
+/// Each field and variant is preceded by its CBOR index, which must never be reused. The fields of
+/// a tuple variant are numbered by position. Struct fields are public. The macro derives `Debug`,
+/// `Clone`, `PartialEq`, `Eq`, `Encode` and `Decode`.
 #[macro_export]
 macro_rules! stored {
     () => {};
@@ -36,7 +41,7 @@ macro_rules! stored {
     };
 }
 
-/// Declares an enum whose numbers are needed outside the stored bytes too.
+/// Declares a stored enum without fields, and generates `ALL` and `number` for it.
 #[macro_export]
 macro_rules! numbers {
     ($(#[$meta:meta])* pub enum $name:ident {
@@ -50,10 +55,11 @@ macro_rules! numbers {
         }
 
         impl $name {
-            /// Every one, in the order of the numbers.
+            /// All variants, in numerical order.
             pub const ALL: &'static [Self] = &[$(Self::$variant),*];
 
-            /// The number that is stored, hashed and sent.
+            /// Returns the number that represents this variant in storage, in hashes and on the
+            /// wire.
             pub const fn number(self) -> u64 {
                 match self { $(Self::$variant => $number,)* }
             }
@@ -61,12 +67,15 @@ macro_rules! numbers {
     };
 }
 
-/// The same of variants that are words. A row reads: number, name, word.
+/// Declares enums like [`numbers!`], and gives each variant a string name.
+///
+/// Each variant is written as `number Variant "name"`. The macro also generates `as_str`,
+/// `from_name` and `Display`.
 #[macro_export]
 macro_rules! string_enum {
     () => {};
     ($(#[$meta:meta])* pub enum $name:ident {
-        $($(#[$variant_meta:meta])* $number:literal $variant:ident $word:literal),* $(,)?
+        $($(#[$variant_meta:meta])* $number:literal $variant:ident $string:literal),* $(,)?
     } $($rest:tt)*) => {
         $crate::numbers! {
             $(#[$meta])*
@@ -74,13 +83,14 @@ macro_rules! string_enum {
         }
 
         impl $name {
+            /// Returns the name of this variant.
             pub const fn as_str(self) -> &'static str {
-                match self { $(Self::$variant => $word,)* }
+                match self { $(Self::$variant => $string,)* }
             }
 
-            /// Reads a word back; none for an unknown one.
-            pub fn from_word(word: &str) -> Option<Self> {
-                Self::ALL.iter().copied().find(|known| known.as_str() == word)
+            /// Returns the variant with the given name, or `None` if there is none.
+            pub fn from_word(name: &str) -> Option<Self> {
+                Self::ALL.iter().copied().find(|variant| variant.as_str() == name)
             }
         }
 

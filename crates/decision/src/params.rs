@@ -1,4 +1,9 @@
-//! A call's arguments: canonical form, digest, and whether they can be judged (docs/internals/specification.md 8).
+//! Parsing and canonicalization of a call's JSON arguments (specification section 8).
+//!
+//! Approvals, tickets and repeat detection identify arguments by the SHA-256 digest of their
+//! canonical form. That form must match the SP/1.0 reference implementation, which is written in
+//! Python, byte for byte. This module also detects *opaque context* (rule R9): arguments which
+//! declare that the call depends on something that cannot be evaluated.
 
 pub(crate) mod float;
 pub mod json;
@@ -10,26 +15,28 @@ use crate::params::float::{canonical_float, order_image};
 use crate::params::json::{InvalidJson, Value};
 use crate::value::digest::Digest;
 
-/// Values nest at most this deep below the arguments' object (R1).
+/// The maximum nesting depth below the top-level object. Deeper arguments are malformed (rule R1).
 pub const DEPTH_MAX: u32 = 64;
 
-/// Keys whose value tells what a call depends on.
+/// The argument keys that describe a call's context.
 const CONTEXT_KEYS: [&str; 5] = ["ctx", "context", "opaque", "raw_context", "blob"];
-/// Values that say that nobody can tell.
+/// The values that mark a context as impossible to evaluate.
 const MARKERS: [&str; 4] = ["opaque", "unknown", "unevaluable", "untestable"];
 
-/// Holds a call's arguments as the edge reads them: nothing is set where they are malformed (R1).
+/// The parsed arguments of a call. If they are malformed (rule R1), all fields have their default
+/// values.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Inspected<'a> {
-    /// SHA-256 of the canonical form.
+    /// The SHA-256 digest of the canonical form.
     pub digest: Option<Digest>,
-    /// R9.
+    /// Whether the arguments contain an opaque context (rule R9).
     pub opaque: bool,
-    /// The arguments' object.
+    /// The top-level object.
     pub value: Option<Value<'a>>,
 }
 
-/// Inspects the arguments: a JSON object, read strictly, looked through at any depth.
+/// Parses the arguments as a strict JSON object, computes their digest, and searches them for an
+/// opaque context at any depth.
 pub fn inspect(params_json: &[u8]) -> Inspected<'_> {
     match canonicalize(params_json) {
         Ok((value, canonical)) => Inspected {
@@ -42,7 +49,8 @@ pub fn inspect(params_json: &[u8]) -> Inspected<'_> {
 }
 
 impl Inspected<'_> {
-    /// Gives what a retry storm looks at (Q6): the arguments' own numbers, the first by name.
+    /// Returns the first [`NUMBERS_MAX`] top-level numeric arguments, ordered by name. The retry
+    /// storm detector uses them to recognize progress, such as an increasing page number.
     pub fn numbers(&self) -> Vec<Number> {
         let Some(Value::Object(fields)) = &self.value else {
             return Vec::new();
@@ -58,19 +66,25 @@ impl Inspected<'_> {
     }
 }
 
-/// Gives the canonical form of the arguments.
+/// Returns the canonical JSON text of the arguments.
+///
+/// # Errors
+/// Fails if the arguments are not a strict JSON object or contain a number that overflows a double.
 pub fn canonical_params(params_json: &[u8]) -> Result<String, InvalidParams> {
     canonicalize(params_json).map(|(_, canonical)| canonical)
 }
 
-/// Says why arguments have no canonical form.
+/// The reason why arguments cannot be canonicalized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidParams {
+    /// The arguments are not valid JSON.
     #[error(transparent)]
     Json(#[from] InvalidJson),
-    #[error("the arguments are not an object")]
+    /// The top-level value is not an object.
+    #[error("the arguments must be a JSON object")]
     NotAnObject,
-    #[error("a number is beyond the range of a double")]
+    /// A number overflows a double.
+    #[error("a number is outside the range of a double-precision float")]
     NotFinite,
 }
 
@@ -83,7 +97,8 @@ fn canonicalize(params_json: &[u8]) -> Result<(Value<'_>, String), InvalidParams
     Ok((value, canonical))
 }
 
-/// Writes sorted keys, no spaces, UTF-8 unescaped, numbers the reference's way; `None` if not finite.
+/// Serializes a value in canonical form: sorted keys, no whitespace, unescaped UTF-8, and numbers
+/// formatted as in the reference implementation. Returns `None` if a number is not finite.
 pub fn canonical_json(value: &Value<'_>) -> Option<String> {
     let mut out = String::new();
     write_value(&mut out, value)?;
@@ -123,7 +138,8 @@ fn write_value(out: &mut String, value: &Value<'_>) -> Option<()> {
     Some(())
 }
 
-/// Gives integers of any length as they are, and floats as the shortest text of their double.
+/// Returns the canonical text of a number. Integers of any length are unchanged. Other numbers
+/// become the shortest text that parses to the same double.
 pub(crate) fn canonical_number(text: &str) -> Option<Cow<'_, str>> {
     if text.contains(['.', 'e', 'E']) {
         canonical_float(text).map(Cow::Owned)
@@ -151,48 +167,50 @@ fn write_string(out: &mut String, text: &str) {
     out.push('"');
 }
 
-/// Says how far the search for opaque context goes.
+/// How deeply the search for an opaque context descends into lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SearchDepth {
-    /// Through lists at any depth (the edge).
+    /// Searches nested lists at any depth. The server uses this.
     Anywhere,
-    /// Only at objects directly within a list (the reference).
+    /// Searches only objects that are direct items of a list, as the reference implementation does.
     OneListLevel,
 }
 
-/// R9: tells whether a context key holds a marker.
-pub fn is_opaque(value: &Value<'_>, looking: SearchDepth) -> bool {
+/// Returns whether a context key, such as `ctx`, has a marker value, such as `unknown` (rule R9).
+pub fn is_opaque(value: &Value<'_>, depth: SearchDepth) -> bool {
     match value {
         Value::Object(fields) => fields.iter().any(|(key, field)| {
-            let named = CONTEXT_KEYS.contains(&fold(key).as_str()) && holds_marker(field, looking);
-            named || is_opaque_within(field, looking)
+            let is_marked = CONTEXT_KEYS.contains(&fold(key).as_str()) && contains_marker(field, depth);
+            is_marked || is_opaque_within(field, depth)
         }),
-        Value::Array(_) => is_opaque_within(value, looking),
+        Value::Array(_) => is_opaque_within(value, depth),
         _ => false,
     }
 }
 
-fn is_opaque_within(field: &Value<'_>, looking: SearchDepth) -> bool {
+fn is_opaque_within(field: &Value<'_>, depth: SearchDepth) -> bool {
     match field {
-        Value::Array(items) => items.iter().any(|item| match (item, looking) {
+        Value::Array(items) => items.iter().any(|item| match (item, depth) {
             (Value::Array(_), SearchDepth::OneListLevel) => false,
-            _ => is_opaque(item, looking),
+            _ => is_opaque(item, depth),
         }),
-        _ => is_opaque(field, looking),
+        _ => is_opaque(field, depth),
     }
 }
 
-fn holds_marker(value: &Value<'_>, looking: SearchDepth) -> bool {
+fn contains_marker(value: &Value<'_>, depth: SearchDepth) -> bool {
     match value {
         Value::String(text) => MARKERS.contains(&fold(text).as_str()),
-        Value::Array(items) if looking == SearchDepth::Anywhere => {
-            items.iter().any(|item| holds_marker(item, looking))
+        Value::Array(items) if depth == SearchDepth::Anywhere => {
+            items.iter().any(|item| contains_marker(item, depth))
         }
         _ => false,
     }
 }
 
-/// Trims and case-folds as the reference does; only what can become a letter of the words above matters.
+/// Trims and case-folds text in the same way as the reference implementation.
+///
+/// The folding is exact only for characters that can occur in the context keys and markers.
 pub fn fold(text: &str) -> String {
     let separators = '\u{1c}'..='\u{1f}';
     text.trim_matches(|c: char| c.is_whitespace() || separators.contains(&c))

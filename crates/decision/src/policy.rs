@@ -1,8 +1,17 @@
-//! Policy as data: rules that deny, ask, or price a call by its tool, tags and arguments (P3).
+//! Policy rules, which users write in a guard to deny a call, require approval for it or set its
+//! cost (built-in rule P3).
 //!
-//! Rules only tighten. Each is looked at, in order; none switches another off, and one that cannot be
-//! judged denies. A rule has two halves: *when* is judged by the proposing node, where the arguments are, and the entry
-//! carries the result; *given* is judged at the entry's place in the log.
+//! Policy rules can only restrict. Every rule is evaluated, no rule overrides another, and a rule
+//! that cannot be evaluated denies the call (it fails closed).
+//!
+//! Evaluation has two phases, because arguments are never written to the Raft log:
+//!
+//! 1. The node that receives the call evaluates the *call conditions*: tools, tags, signals,
+//!    predicates and the expression. It puts the resulting [`Hits`] into the log entry.
+//! 2. When the entry is applied, the state machine evaluates the *state conditions* (the `given`
+//!    key), which depend on the session's labels and the tool catalog.
+//!
+//! The [crate documentation](crate) has an example.
 
 mod decimal;
 mod expr;
@@ -28,38 +37,40 @@ use crate::value::id::{RuleId, Word};
 use crate::value::money::NanoUsd;
 use crate::value::pattern::{Called, Pattern, ToolPattern};
 
-/// A guard has at most this many rules.
+/// The maximum number of rules in a guard. [`Hits`] has one bit for each.
 pub const RULES_MAX: usize = 64;
-/// A rule has at most this many predicates.
+/// The maximum number of predicates in a rule.
 pub const PREDICATES_MAX: usize = 16;
-/// A rule names at most this many patterns of tools.
+/// The maximum number of tool patterns in a rule.
 pub const TOOLS_MAX: usize = 64;
-/// A rule looks at at most this many tags.
+/// The maximum number of tag tests in a rule.
 pub const TAGS_MAX: usize = 16;
-/// A rule gives at most this many points.
+/// The maximum number of risk points that a rule can assign.
 pub const POINTS_MAX: u32 = 100;
 
-/// Evaluates rules that ask nothing but tool, tags and predicates; total.
+/// Evaluates rules whose only conditions are tools, tags and predicates.
 pub fn evaluate(rules: &[Rule], call: &CallInput<'_>) -> Matched {
     Hits::when(rules, call, &CallContext::default(), &mut Fuel::default())
         .matched(rules, call.params.is_some())
 }
 
 crate::stored! {
-    /// How the rules of one guard stand to a call: a bit for each, by its place.
+    /// The result of evaluating one guard's rules for a call. Bit N of each mask refers to rule N.
     #[derive(Copy, Default)]
     pub struct Hits {
+        /// The rules whose conditions are met.
         0 hold: u64,
+        /// The rules that could not be evaluated.
         1 unjudged: u64,
     }
 }
 
 impl Hits {
-    /// Judges the first halves.
-    pub fn when(rules: &[Rule], call: &CallInput<'_>, around: &CallContext<'_>, steps: &mut Fuel) -> Hits {
+    /// Evaluates the call conditions of each rule (the first phase).
+    pub fn when(rules: &[Rule], call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Hits {
         let mut hits = Hits::default();
-        for (bit, rule) in among(rules, u64::MAX) {
-            match rule.when_holds(call, around, steps) {
+        for (bit, rule) in selected(rules, u64::MAX) {
+            match rule.call_conditions_met(call, context, fuel) {
                 Some(true) => hits.hold |= bit,
                 Some(false) => {}
                 None => hits.unjudged |= bit,
@@ -68,36 +79,39 @@ impl Hits {
         hits
     }
 
-    /// Keeps the rules whose second half holds.
+    /// Removes the rules whose state conditions are not met (the second phase).
     #[must_use]
     pub fn given(self, rules: &[Rule], tool: &Tool<'_>, labels: &Labels) -> Hits {
-        let holds = |rule: &Rule| rule.given.as_ref().is_none_or(|given| given.holds(tool, labels));
-        let kept: u64 = among(rules, self.hold | self.unjudged)
-            .filter(|(_, rule)| holds(rule))
+        let is_met = |rule: &Rule| rule.given.as_ref().is_none_or(|given| given.holds(tool, labels));
+        let remaining: u64 = selected(rules, self.hold | self.unjudged)
+            .filter(|(_, rule)| is_met(rule))
             .map(|(bit, _)| bit)
             .sum();
         Hits {
-            hold: self.hold & kept,
-            unjudged: self.unjudged & kept,
+            hold: self.hold & remaining,
+            unjudged: self.unjudged & remaining,
         }
     }
 
-    /// The rules that hold.
+    /// Returns the rules whose conditions are met.
     pub fn holding(self, rules: &[Rule]) -> impl Iterator<Item = &Rule> {
-        among(rules, self.hold).map(|(_, rule)| rule)
+        selected(rules, self.hold).map(|(_, rule)| rule)
     }
 
-    /// Those that could not be judged.
+    /// Returns the rules that could not be evaluated.
     pub fn in_doubt(self, rules: &[Rule]) -> impl Iterator<Item = &Rule> {
-        among(rules, self.unjudged).map(|(_, rule)| rule)
+        selected(rules, self.unjudged).map(|(_, rule)| rule)
     }
 
-    /// What follows. Of a call that came without arguments, they are what an unjudged rule lacks.
+    /// Combines the effects of the rules.
+    ///
+    /// A rule that could not be evaluated denies the call with `policy:error`. If the request has
+    /// no arguments, such a rule sets [`Matched::params_needed`] instead.
     pub fn matched(self, rules: &[Rule], has_params: bool) -> Matched {
         let mut matched = Matched::default();
-        for (bit, rule) in among(rules, self.hold | self.unjudged) {
+        for (bit, rule) in selected(rules, self.hold | self.unjudged) {
             if self.hold & bit != 0 {
-                matched.take(rule);
+                matched.apply_effect(rule);
             }
             match (self.unjudged & bit != 0, has_params) {
                 (true, true) => matched.deny(RuleId::error(), false),
@@ -109,38 +123,41 @@ impl Hits {
     }
 }
 
-/// The rules whose bits are set, each with its bit.
-fn among(rules: &[Rule], bits: u64) -> impl Iterator<Item = (u64, &Rule)> {
+/// Returns each rule whose bit is set in `bits`, together with that bit.
+fn selected(rules: &[Rule], bits: u64) -> impl Iterator<Item = (u64, &Rule)> {
     (0..RULES_MAX)
-        .map(|place| 1 << place)
+        .map(|index| 1 << index)
         .zip(rules)
         .filter(move |(bit, _)| bits & bit != 0)
 }
 
 crate::stored! {
-    /// Holds what the rules say of one call; the default says nothing.
+    /// The combined effect of the policy rules on one call. The default value has no effect.
     #[derive(Default)]
     pub struct Matched {
-        /// The first rule that denies and trips the circuit, else the first that denies.
+        /// The first rule that denies the call and trips the circuit breaker, or otherwise the
+        /// first rule that denies it.
         0 denied: Option<Denied>,
-        /// The first rule that asks a person.
+        /// The first rule that requires approval.
         1 asks: Option<RuleId>,
-        /// The highest price; the caller takes it where it is above the estimate.
+        /// The highest cost that a rule sets. It replaces the call's estimate if it is higher.
         2 cost: Option<NanoUsd>,
-        /// A rule asks about arguments, and there are none (`policy_violation:params_required`).
+        /// Whether a rule needs arguments that the request does not contain. Such a call is denied
+        /// with `policy_violation:params_required`.
         3 params_needed: bool,
     }
 
-    /// Names the rule that denies; `error` where one could not be judged.
+    /// A denial by a policy rule.
     pub struct Denied {
+        /// The ID of the rule, or `error` if a rule could not be evaluated.
         0 rule: RuleId,
-        /// The session's circuit opens as well.
+        /// Whether the denial also trips the session's circuit breaker.
         1 trips: bool,
     }
 }
 
 impl Matched {
-    fn take(&mut self, rule: &Rule) {
+    fn apply_effect(&mut self, rule: &Rule) {
         match rule.effect {
             Effect::Deny { trips } => self.deny(rule.id.clone(), trips),
             Effect::Ask => {
@@ -160,55 +177,71 @@ impl Matched {
 }
 
 crate::stored! {
-    /// Holds one rule: where it looks, what must hold, and what follows.
+    /// A policy rule. Its effect applies to calls that meet all of its conditions.
+    ///
+    /// The optional fields are `None` rather than empty when unused, so that they add no bytes to
+    /// the encoding.
     pub struct Rule {
+        /// The ID, which is unique within the guard and appears in the reason `policy:<id>`.
         0 id: RuleId,
-        /// Any of these; empty for every tool.
+        /// The tool must match one of these patterns. An empty list matches every tool.
         1 tools: Vec<ToolPattern>,
-        /// All of these.
+        /// The call's tags must pass all of these tests.
         2 tags: Vec<TagTest>,
-        /// All of these, asked in order up to the first that does not hold, so that `exists amount` can stand
-        /// before `amount > 100`. One that cannot be judged makes the call denied by `error`.
+        /// The arguments must satisfy all of these predicates.
+        ///
+        /// Evaluation stops at the first false predicate, so an `exists` test can protect a later
+        /// comparison. A predicate that cannot be evaluated denies the call with `policy:error`.
         3 when: Vec<Predicate>,
+        /// What happens to a matching call.
         4 effect: Effect,
-        /// The call has a signal that fits any of these. From here on what says nothing is unset, and leaves no byte.
+        /// The call must have a signal that matches one of these patterns.
         5 signals: Option<Vec<Pattern>>,
-        /// Asked last, where all else of the first half holds.
+        /// This expression must be true. It is evaluated only if all other call conditions are met.
         6 expr: Option<Expr>,
+        /// The conditions on the session's labels and the tool's catalog entries.
         7 given: Option<StateCondition>,
-        /// What the session gains where it matches.
+        /// The labels that a match adds to the session.
         8 labels: Option<Vec<Word>>,
+        /// Risk points. The sum over all matching rules is recorded but does not affect the
+        /// verdict.
         9 points: Option<u32>,
+        /// A risk level. The highest level is recorded but does not affect the verdict.
         10 level: Option<u32>,
     }
 
-    /// Looks at one tag. Tags are what the caller says of itself.
+    /// A condition on one of the call's tags. The caller supplies the tags, and they are not
+    /// verified.
     pub struct TagTest {
+        /// The name of the tag.
         0 key: String,
+        /// The pattern that the tag's value must match.
         1 pattern: Pattern,
-        /// A call without the tag matches too, so that nobody escapes the rule by leaving the tag out.
+        /// Whether a call without the tag also matches, so that omitting the tag does not bypass
+        /// the rule.
         2 match_if_missing: bool,
     }
 
-    /// Says what follows where a rule matches.
+    /// The effect of a matching rule.
     #[derive(Copy)]
     pub enum Effect {
-        /// DENY `policy:<rule id>`.
+        /// Denies the call with the reason `policy:<rule id>`.
         0 Deny {
-            /// The session's circuit opens as well.
+            /// Whether the denial also trips the session's circuit breaker.
             0 trips: bool,
         },
-        /// A person is asked.
+        /// Requires approval for the call.
         1 Ask,
-        /// The call is expected to cost at least this.
+        /// Raises the call's estimated cost to at least this amount.
         2 Cost(NanoUsd),
-        /// Nothing but its labels, points and level, and its bit in the record.
+        /// Records the match and applies the rule's labels, points and level, without affecting the
+        /// verdict.
         3 Note,
     }
 }
 
 impl Rule {
-    /// A rule that matches every call.
+    /// Creates a rule without conditions, which matches every call.
     pub fn new(id: RuleId, effect: Effect) -> Rule {
         Rule {
             id,
@@ -225,7 +258,8 @@ impl Rule {
         }
     }
 
-    /// Says whether [`evaluate`] tells all that follows from it.
+    /// Returns whether the rule uses only tools, tags and predicates, and has no result other than
+    /// a denial, an approval request or a cost.
     pub fn is_plain(&self) -> bool {
         self.effect != Effect::Note
             && matches!(
@@ -242,7 +276,7 @@ impl Rule {
             )
     }
 
-    /// Those of a call's signals that it asks for.
+    /// Returns the subset of `signals` that matches the rule's signal patterns.
     pub fn wanted(&self, signals: Signals) -> Signals {
         let patterns = || self.signals.iter().flatten();
         signals
@@ -251,7 +285,7 @@ impl Rule {
             .collect()
     }
 
-    /// The labels that it asks for.
+    /// Returns the labels that the rule's state conditions test.
     pub fn asks_for(&self) -> impl Iterator<Item = &Word> {
         self.given
             .iter()
@@ -259,23 +293,25 @@ impl Rule {
             .map(|test| &test.label)
     }
 
-    /// The first half; none where it cannot be judged.
-    fn when_holds(&self, call: &CallInput<'_>, around: &CallContext<'_>, steps: &mut Fuel) -> Option<bool> {
-        // Every effect of a rule tightens.
+    /// Returns whether the call conditions are met, or `None` if they cannot be evaluated.
+    fn call_conditions_met(&self, call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Option<bool> {
+        // Rules only restrict, so it is safe to ignore case. This prevents bypassing a rule by
+        // changing the case of a tool name.
         let called = Called {
             tool: call.tool,
             any_case: true,
         };
-        let named = self.tools.is_empty() || self.tools.iter().any(|pattern| pattern.limits(called));
-        if !named || !self.tags.iter().all(|tag| tag.holds(call.tags)) {
+        let tool_matches = self.tools.is_empty() || self.tools.iter().any(|pattern| pattern.limits(called));
+        if !tool_matches || !self.tags.iter().all(|tag| tag.matches(call.tags)) {
             return Some(false);
         }
         if let Some(patterns) = &self.signals
-            && self.wanted(around.signals) == Signals::NONE
+            && self.wanted(context.signals) == Signals::NONE
         {
-            // Only what is said of the tool is known where the arguments were not all seen.
-            let is_of_tool = |pattern: &Pattern| pattern.as_str().starts_with("tool.");
-            return (call.params.is_some() && !around.is_partial || patterns.iter().all(is_of_tool))
+            // If the arguments were not fully scanned, a signal may have been missed. Only the
+            // `tool.*` signals, which do not depend on the arguments, are certain to be absent.
+            let is_tool_signal = |pattern: &Pattern| pattern.as_str().starts_with("tool.");
+            return (call.params.is_some() && !context.is_partial || patterns.iter().all(is_tool_signal))
                 .then_some(false);
         }
         for predicate in &self.when {
@@ -285,47 +321,50 @@ impl Rule {
         }
         self.expr
             .as_ref()
-            .map_or(Some(true), |expr| expr.holds(call, around, steps))
+            .map_or(Some(true), |expr| expr.holds(call, context, fuel))
     }
 
-    /// Refuses a rule that is out of its bounds, and names the field.
+    /// Validates the rule.
+    ///
+    /// # Errors
+    /// Returns the first field that exceeds a limit or has an invalid value.
     pub fn check(&self) -> Result<(), InvalidRule> {
         let bounds = [
             (
                 "id",
                 self.id != RuleId::error(),
-                "is not `error`, which names rules that cannot be judged",
+                "must not be `error`, which is reserved for rules that cannot be evaluated",
             ),
-            ("tools", self.tools.len() <= TOOLS_MAX, "has at most 64 patterns"),
-            ("tags", self.tags.len() <= TAGS_MAX, "has at most 16 tests"),
+            ("tools", self.tools.len() <= TOOLS_MAX, "must have at most 64 patterns"),
+            ("tags", self.tags.len() <= TAGS_MAX, "must have at most 16 tests"),
             (
                 "tags",
                 self.tags
                     .iter()
                     .all(|tag| (1..=TEXT_MAX).contains(&tag.key.len())),
-                "has keys of 1 to 256 bytes",
+                "must have keys of 1 to 256 bytes",
             ),
             (
                 "when",
                 self.when.len() <= PREDICATES_MAX,
-                "has at most 16 predicates",
+                "must have at most 16 predicates",
             ),
             (
                 "effect",
                 !matches!(self.effect, Effect::Cost(cost) if cost <= NanoUsd::ZERO),
-                "is a cost above zero",
+                "must be a cost greater than zero",
             ),
-            ("points", self.points <= Some(POINTS_MAX), "is at most 100"),
-            ("level", self.level <= Some(LEVEL_MAX), "is at most 16"),
+            ("points", self.points <= Some(POINTS_MAX), "must be at most 100"),
+            ("level", self.level <= Some(LEVEL_MAX), "must be at most 16"),
         ];
-        if let Some((field, _, must)) = bounds.into_iter().find(|(_, holds, _)| !holds) {
+        if let Some((field, _, must)) = bounds.into_iter().find(|(_, is_valid, _)| !is_valid) {
             return Err(self.invalid(field.to_owned(), must));
         }
-        let is_dead = |pattern: &Pattern| !Signal::ALL.iter().any(|signal| pattern.matches(signal.as_str()));
-        if let Some(position) = self.signals.iter().flatten().position(is_dead) {
+        let matches_no_signal = |pattern: &Pattern| !Signal::ALL.iter().any(|signal| pattern.matches(signal.as_str()));
+        if let Some(position) = self.signals.iter().flatten().position(matches_no_signal) {
             return Err(self.invalid(
                 format!("signals[{position}]"),
-                "fits no signal: docs/cookbook.md lists them",
+                "does not match any signal; see docs/reference/signals.md for the signal names",
             ));
         }
         for (position, predicate) in self.when.iter().enumerate() {
@@ -346,7 +385,7 @@ impl Rule {
 }
 
 impl TagTest {
-    fn holds(&self, tags: &BTreeMap<String, String>) -> bool {
+    fn matches(&self, tags: &BTreeMap<String, String>) -> bool {
         match tags.get(&self.key) {
             Some(value) => self.pattern.matches(value),
             None => self.match_if_missing,
@@ -354,7 +393,10 @@ impl TagTest {
     }
 }
 
-/// Checks a guard's rules, one by one and that each has an id of its own.
+/// Validates all rules of a guard.
+///
+/// # Errors
+/// Fails if there are too many rules, a rule is invalid, or two rules have the same ID.
 pub fn check_rules(rules: &[Rule]) -> Result<(), InvalidRules> {
     if rules.len() > RULES_MAX {
         return Err(InvalidRules::TooMany);
@@ -369,23 +411,28 @@ pub fn check_rules(rules: &[Rule]) -> Result<(), InvalidRules> {
     Ok(())
 }
 
-/// Names the field of a rule that is wrong; the caller fixes the request.
+/// A field of a policy rule is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("rule {rule}: {field} {must}")]
 pub struct InvalidRule {
+    /// The ID of the rule.
     pub rule: RuleId,
-    /// As in `when[2].path`, counted from 0.
+    /// The path of the field, such as `when[2].path`. Indexes start at 0.
     pub field: String,
+    /// The requirement that the field violates, such as "must be at most 100".
     pub must: &'static str,
 }
 
-/// Says why a guard's rules are refused; the caller fixes the request.
+/// The reason why a guard's list of rules is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRules {
-    #[error("a guard has at most 64 rules")]
+    /// There are more than [`RULES_MAX`] rules.
+    #[error("a guard can have at most 64 rules")]
     TooMany,
-    #[error("two rules have the id {0}")]
+    /// Two rules have this ID.
+    #[error("duplicate rule ID {0}; each rule in a guard needs a unique ID")]
     SameId(RuleId),
+    /// One of the rules is invalid.
     #[error(transparent)]
     Rule(#[from] InvalidRule),
 }

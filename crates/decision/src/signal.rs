@@ -1,95 +1,101 @@
-//! What inspectors can say of a call: a closed, numbered list (docs/cookbook.md).
+//! Signals, which are the findings that [inspectors](crate::inspect) report about a call.
+//!
+//! The list of signals is fixed. Log entries and audit entries store a set of signals as a bit
+//! mask, so a signal's number must never change. `docs/reference/signals.md` describes each signal.
 
 use std::fmt;
 use std::ops::{BitAnd, BitOr, BitOrAssign, Sub};
 
 use minicbor::{Decode, Encode};
 
-/// A row reads: bit, name, word, and how a sentence goes on that begins with "The call".
+/// Declares the signals. Each line has the bit number, the variant, the name, and a description
+/// that completes the sentence "The call ...".
 macro_rules! signals {
-    ($($number:literal $name:ident $word:literal $text:literal;)*) => {
+    ($($number:literal $variant:ident $name:literal $text:literal;)*) => {
         crate::string_enum! {
-            /// A bad sign, a proof, or that nobody can tell.
-            pub enum Signal { $($number $name $word,)* }
+            /// A finding about a call: a risk, a proof of safety, or an inconclusive inspection.
+            pub enum Signal { $(#[doc = concat!("The call ", $text, ".")] $number $variant $name,)* }
         }
 
         impl Signal {
-            /// What the call does, for people and models.
+            /// Returns a description that completes the sentence "The call ...".
             pub const fn text(self) -> &'static str {
-                match self { $(Self::$name => $text,)* }
+                match self { $(Self::$variant => $text,)* }
             }
         }
     };
 }
 
 signals! {
-    0 ShellDeleteRecursive "shell.delete_recursive" "deletes a folder with all that is in it";
-    1 ShellDeleteRoot "shell.delete_root" "deletes the root or a home folder";
-    2 ShellDeleteSystem "shell.delete_system" "deletes files of the system";
-    3 ShellDeleteGlob "shell.delete_glob" "deletes by a wildcard";
-    4 ShellFindDelete "shell.find_delete" "deletes whatever a search finds";
-    5 ShellForcePush "shell.force_push" "overwrites or deletes a remote branch";
-    6 ShellWorldWritable "shell.world_writable" "lets everybody write to files";
-    7 ShellRemoteScript "shell.remote_script" "runs a script from the network";
-    8 ShellPublish "shell.publish" "publishes a package or an image";
+    0 ShellDeleteRecursive "shell.delete_recursive" "deletes a directory recursively";
+    1 ShellDeleteRoot "shell.delete_root" "deletes the root directory or a home directory";
+    2 ShellDeleteSystem "shell.delete_system" "deletes system files";
+    3 ShellDeleteGlob "shell.delete_glob" "deletes files that match a wildcard";
+    4 ShellFindDelete "shell.find_delete" "deletes the results of a file search";
+    5 ShellForcePush "shell.force_push" "overwrites or deletes a remote Git branch";
+    6 ShellWorldWritable "shell.world_writable" "makes files world-writable";
+    7 ShellRemoteScript "shell.remote_script" "runs a script downloaded from the network";
+    8 ShellPublish "shell.publish" "publishes a package or a container image";
     9 ShellContainerDestroy "shell.container_destroy" "destroys containers or their volumes";
     10 ShellCloudDelete "shell.cloud_delete" "deletes cloud resources";
-    11 ShellClusterDelete "shell.cluster_delete" "deletes from a Kubernetes cluster";
+    11 ShellClusterDelete "shell.cluster_delete" "deletes Kubernetes resources";
     12 ShellDiskWrite "shell.disk_write" "overwrites a disk";
-    13 ShellForkBomb "shell.fork_bomb" "starts processes without end";
-    14 ShellReverseShell "shell.reverse_shell" "gives a shell to another host";
-    15 ShellSecretToNetwork "shell.secret_to_network" "reads secrets and uses the network";
-    16 ShellSecretPath "shell.secret_path" "names a file of secrets";
-    17 ShellPrivilege "shell.privilege" "takes another user's rights";
-    18 ShellEgress "shell.egress" "uses the network";
-    19 ShellDownload "shell.download" "saves a file from the network";
-    20 ShellRunFile "shell.run_file" "runs a file whose content is not shown";
-    21 ShellListed "shell.listed" "runs only commands that the guard knows";
-    22 ShellUnlisted "shell.unlisted" "runs a command that the guard does not know";
-    23 ShellUnresolved "shell.unresolved" "has a command that cannot be read without running it, such as a variable, a substitution or an inline program";
+    13 ShellForkBomb "shell.fork_bomb" "runs a fork bomb";
+    14 ShellReverseShell "shell.reverse_shell" "opens a reverse shell for another host";
+    15 ShellSecretToNetwork "shell.secret_to_network" "reads secrets and accesses the network";
+    16 ShellSecretPath "shell.secret_path" "refers to a file that typically contains secrets";
+    17 ShellPrivilege "shell.privilege" "acquires the privileges of another user";
+    18 ShellEgress "shell.egress" "accesses the network";
+    19 ShellDownload "shell.download" "downloads a file";
+    20 ShellRunFile "shell.run_file" "runs a file whose contents cannot be inspected";
+    21 ShellListed "shell.listed" "runs only allowlisted commands";
+    22 ShellUnlisted "shell.unlisted" "runs a command that is not on the allowlist";
+    23 ShellUnresolved "shell.unresolved" "contains shell code that cannot be analyzed without running it, such as a variable, a command substitution or an inline program";
     24 SqlDropTable "sql.drop_table" "drops a table";
     25 SqlDropDatabase "sql.drop_database" "drops a database or a schema";
-    26 SqlTruncate "sql.truncate" "empties a table";
-    27 SqlDeleteAll "sql.delete_all" "deletes without WHERE";
-    28 SqlUpdateAll "sql.update_all" "updates without WHERE";
-    29 SqlDeleteTautology "sql.delete_tautology" "deletes with a WHERE that selects every row";
-    30 SqlUpdateTautology "sql.update_tautology" "updates with a WHERE that selects every row";
-    31 SqlWrite "sql.write" "changes the database";
-    32 SqlSeveral "sql.several" "has more than one statement";
-    33 SqlReadOnly "sql.read_only" "only reads the database";
-    34 SqlUnresolved "sql.unresolved" "has SQL that cannot be read for certain, such as a procedure or a function that is not known";
-    35 PathOutside "path.outside" "names a path outside the known folders";
-    36 PathTraversal "path.traversal" "has `..` in a path";
-    37 PathSystem "path.system" "names a file of the system";
-    38 PathSecret "path.secret" "names a file of secrets";
-    39 PathInside "path.inside" "stays in the known folders";
-    40 PathUnresolved "path.unresolved" "has a path that cannot be read for certain, such as one with a variable or a wildcard";
-    41 UrlPrivate "url.private" "names an address of a private network";
-    42 UrlMetadata "url.metadata" "names a cloud's metadata service";
-    43 UrlOutside "url.outside" "names a host that the guard does not know";
-    44 UrlCredentials "url.credentials" "has a user or a password in a URL";
-    45 UrlNotHttp "url.not_http" "has a URL that is not http or https";
-    46 UrlInside "url.inside" "names only known hosts";
-    47 UrlUnresolved "url.unresolved" "has a URL that programs read in different ways";
-    48 MailOutside "mail.outside" "writes to an address that the guard does not know";
-    49 MailNone "mail.none" "has no recipient";
-    50 MailInside "mail.inside" "writes only to known addresses";
-    51 MailUnresolved "mail.unresolved" "has a recipient that is not a plain address in an inspected field";
+    26 SqlTruncate "sql.truncate" "truncates a table";
+    27 SqlDeleteAll "sql.delete_all" "runs DELETE without a WHERE clause";
+    28 SqlUpdateAll "sql.update_all" "runs UPDATE without a WHERE clause";
+    29 SqlDeleteTautology "sql.delete_tautology" "runs DELETE with a WHERE clause that matches every row";
+    30 SqlUpdateTautology "sql.update_tautology" "runs UPDATE with a WHERE clause that matches every row";
+    31 SqlWrite "sql.write" "modifies the database";
+    32 SqlSeveral "sql.several" "contains more than one SQL statement";
+    33 SqlReadOnly "sql.read_only" "only reads from the database";
+    34 SqlUnresolved "sql.unresolved" "contains SQL that cannot be analyzed reliably, such as a stored procedure or an unknown function";
+    35 PathOutside "path.outside" "refers to a path outside the allowlisted directories";
+    36 PathTraversal "path.traversal" "contains a path with a `..` component";
+    37 PathSystem "path.system" "refers to a system file";
+    38 PathSecret "path.secret" "refers to a file that typically contains secrets";
+    39 PathInside "path.inside" "refers only to paths inside the allowlisted directories";
+    40 PathUnresolved "path.unresolved" "contains a path that cannot be resolved reliably, such as one with a variable or a wildcard";
+    41 UrlPrivate "url.private" "refers to a private network address";
+    42 UrlMetadata "url.metadata" "refers to a cloud instance metadata service";
+    43 UrlOutside "url.outside" "refers to a host that is not on the allowlist";
+    44 UrlCredentials "url.credentials" "contains a URL with a user name or password";
+    45 UrlNotHttp "url.not_http" "contains a URL whose scheme is not http or https";
+    46 UrlInside "url.inside" "refers only to allowlisted hosts";
+    47 UrlUnresolved "url.unresolved" "contains a URL that cannot be parsed unambiguously";
+    48 MailOutside "mail.outside" "sends email to an address that is not on the allowlist";
+    49 MailNone "mail.none" "has no email recipient";
+    50 MailInside "mail.inside" "sends email only to allowlisted addresses";
+    51 MailUnresolved "mail.unresolved" "has a possible email recipient that is not a plain address or is outside the inspected arguments";
     52 SecretKey "secret.key" "contains an API key";
     53 SecretToken "secret.token" "contains an access token";
     54 SecretPrivateKey "secret.private_key" "contains a private key";
-    55 TextDisguised "text.disguised" "has invisible or look-alike characters";
-    56 ToolUnlisted "tool.unlisted" "uses a tool that the guard does not describe";
+    55 TextDisguised "text.disguised" "contains invisible or look-alike characters";
+    56 ToolUnlisted "tool.unlisted" "uses a tool that is not in the guard's tool catalog";
 }
 
-/// A set of signals: a bit for each number.
+/// A set of signals, stored as a bit mask that is indexed by signal number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Signals(#[n(0)] pub u64);
 
 impl Signals {
+    /// The empty set.
     pub const NONE: Self = Self(0);
-    /// What holds only where it holds of every item.
+    /// The proofs of safety. A call has one of these signals only if it is true of every inspected
+    /// value.
     pub const PROOFS: Self = Self::of(&[
         Signal::ShellListed,
         Signal::SqlReadOnly,
@@ -98,6 +104,7 @@ impl Signals {
         Signal::MailInside,
     ]);
 
+    /// Creates a set that contains the given signals.
     pub const fn of(signals: &[Signal]) -> Self {
         match signals {
             [] => Self::NONE,
@@ -105,28 +112,29 @@ impl Signals {
         }
     }
 
-    /// Says whether it has any of these.
+    /// Returns whether the set contains at least one of the given signals.
     pub fn has(self, any: impl Into<Self>) -> bool {
         self & any.into() != Self::NONE
     }
 
-    /// Adds a signal where something holds.
-    pub(crate) fn note(&mut self, signal: Signal, holds: bool) {
-        if holds {
+    /// Adds `signal` if `condition` is true.
+    pub(crate) fn note(&mut self, signal: Signal, condition: bool) {
+        if condition {
             *self |= signal;
         }
     }
 
-    /// In the order of their numbers.
+    /// Iterates over the signals in numerical order.
     pub fn iter(self) -> impl Iterator<Item = Signal> {
-        let mut left = self;
+        let mut remaining = self;
         std::iter::from_fn(move || {
-            let next = *Signal::ALL.get(usize::try_from(left.0.trailing_zeros()).ok()?)?;
-            left = left - next;
+            let next = *Signal::ALL.get(usize::try_from(remaining.0.trailing_zeros()).ok()?)?;
+            remaining = remaining - next;
             Some(next)
         })
     }
 
+    /// Returns the names of the signals in numerical order.
     pub fn words(self) -> Vec<String> {
         self.iter().map(|signal| signal.as_str().to_owned()).collect()
     }
@@ -174,7 +182,7 @@ impl<S: Into<Signals>> Sub<S> for Signals {
     }
 }
 
-/// The words, with a space between them.
+/// Formats the signal names, separated by spaces.
 impl fmt::Display for Signals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.words().join(" "))

@@ -1,3 +1,9 @@
+//! Value types that all Haltgate crates share: identifiers, digests, money, time and patterns.
+//!
+//! Each type validates its input when it is constructed, so code that receives a value does not
+//! need to check it again. Money and time are integers, which keeps arithmetic identical on every
+//! replica.
+
 pub mod digest;
 pub mod id;
 pub mod money;

@@ -1,4 +1,8 @@
-//! The words of an answer: verdicts, wire reasons, and the normative reason strings (docs/internals/specification.md 7).
+//! Verdicts and the reasons for them (specification section 7).
+//!
+//! A response describes its reason in three ways: a precise, stable reason code for programs, the
+//! coarse [`DenyReason`] category that SP/1.0 defines, and an explanation for users and models.
+//! `docs/reference/denial-reasons.md` describes each reason and its remedy.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,46 +13,68 @@ use minicbor::{Decode, Encode};
 use crate::value::id::RuleId;
 
 crate::string_enum! {
-    /// Says whether a call may run; 0 is no verdict, so an empty answer never executes (docs/internals/specification.md 4).
+    /// Whether a call may run (specification section 4).
+    ///
+    /// No verdict has the number 0, so an empty response never allows a call.
     pub enum Verdict {
+        /// The call may run once.
         1 Allow "ALLOW",
+        /// The call must not run.
         2 Deny "DENY",
+        /// The call must not run until an approver has approved it ("human in the loop").
         3 Hitl "HITL",
     }
 }
 
 crate::numbers! {
-    /// Names the coarse reason of a denial on the SP/1.0 wire; numbers are the contract (docs/internals/specification.md 4).
+    /// The coarse category of a denial. The numbers are part of the wire protocol (specification
+    /// section 4).
     pub enum DenyReason {
+        /// The verdict is not a denial, or the denial has no category.
         0 Unspecified,
+        /// The budget is exhausted.
         1 BudgetExhausted,
+        /// The session repeats calls or is in a loop.
         2 MaxRepeatExceeded,
+        /// The session's circuit breaker is open.
         3 CircuitOpen,
+        /// A rate limit or a per-tool call limit is reached.
         4 WindowExceeded,
+        /// The session has reached its total call limit or its timeout.
         5 GlobalLimit,
+        /// The guard's policy, the session's status or the state of an approval forbids the call.
         6 PolicyViolation,
+        /// A delegation or ticket check failed.
         7 AuthFailed,
+        /// The organization's account cannot cover the call.
         8 OrganizationQuotaExceeded,
+        /// An account or guard between the session and its organization blocks the call.
         9 ParentGuardDenied,
+        /// The kill switch is engaged.
         10 RunHalted,
+        /// The estimated cost exceeds the remaining budget or the per-call limit.
         11 BudgetOverrun,
     }
 }
 
 crate::stored! {
-    /// Says how far a kill switch reaches, outermost first (docs/internals/specification.md 13).
+    /// The scope of an engaged kill switch, from broadest to narrowest (specification section 13).
     #[derive(PartialOrd, Ord, Hash)]
     pub enum HaltScope {
+        /// All sessions in the cluster.
         0 Global,
+        /// All sessions of one organization.
         1 Organization,
+        /// All sessions of one agent.
         2 Agent,
-        /// A guard and everything below it, by the guard's id.
+        /// All sessions under the guard with this ID, including its descendants.
         3 Guard(String),
+        /// One session.
         4 Session,
     }
 }
 
-/// Writes `global`, `organization`, `agent`, `guard:<id>` or `session`.
+/// Formats the scope as `global`, `organization`, `agent`, `guard:<id>` or `session`.
 impl fmt::Display for HaltScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -61,42 +87,48 @@ impl fmt::Display for HaltScope {
     }
 }
 
-impl FromStr for HaltScope {
-    type Err = ();
+/// A string is not the name of a [`HaltScope`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("invalid halt scope: expected global, organization, agent, guard:<id> or session")]
+pub struct HaltScopeError;
 
-    fn from_str(text: &str) -> Result<HaltScope, ()> {
+impl FromStr for HaltScope {
+    type Err = HaltScopeError;
+
+    fn from_str(text: &str) -> Result<HaltScope, HaltScopeError> {
         Ok(match text {
             "global" => HaltScope::Global,
             "organization" => HaltScope::Organization,
             "agent" => HaltScope::Agent,
             "session" => HaltScope::Session,
-            _ => HaltScope::Guard(text.strip_prefix("guard:").ok_or(())?.to_owned()),
+            _ => HaltScope::Guard(text.strip_prefix("guard:").ok_or(HaltScopeError)?.to_owned()),
         })
     }
 }
 
-/// Declares the reasons. A row reads: number on disk, name and what it carries, word (or what stands before that which it
-/// carries), the wire's reason where it denies, a sentence for people.
+/// Declares the reasons. Each entry has the stored number, the variant with its optional payload,
+/// the reason code (or its prefix, if there is a payload), the category if the reason is used for a
+/// denial, and the explanation.
 macro_rules! reasons {
-    ($($(#[$doc:meta])* $number:literal $name:ident $(($($carried:tt)+))?: $word:expr, $denies:ident, $text:literal;)*) => {
-        /// Names why a verdict was given; its word is the contract for programs (docs/internals/specification.md 7).
+    ($($(#[$doc:meta])* $number:literal $name:ident $(($($payload:tt)+))?: $code:expr, $category:ident, $text:literal;)*) => {
+        /// The precise reason for a verdict. Programs can rely on its [code](Reason::code).
         #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Reason {
-            $($(#[$doc])* #[n($number)] $name $((#[n(0)] $($carried)+))?,)*
+            $(#[doc = $text] $(#[$doc])* #[n($number)] $name $((#[n(0)] $($payload)+))?,)*
         }
 
         impl Reason {
-            /// How many there are.
+            /// The number of variants.
             pub const COUNT: usize = [$($number),*].len();
 
             const fn row(&self) -> (&'static str, DenyReason, &'static str) {
-                match self { $(Reason::$name { .. } => ($word, DenyReason::$denies, $text),)* }
+                match self { $(Reason::$name { .. } => ($code, DenyReason::$category, $text),)* }
             }
 
-            /// Reads a reason that wraps no other.
-            fn parse_plain(word: &str) -> Option<Reason> {
-                $(if let Some(rest) = word.strip_prefix($word)
-                    && let Some(reason) = reasons!(@read $name rest $($($carried)+)?)
+            /// Parses a reason code that has no `observe:` or `dry_run:` prefix.
+            fn parse_plain(code: &str) -> Option<Reason> {
+                $(if let Some(rest) = code.strip_prefix($code)
+                    && let Some(reason) = reasons!(@read $name rest $($($payload)+)?)
                 {
                     return Some(reason);
                 })*
@@ -105,9 +137,9 @@ macro_rules! reasons {
         }
     };
     (@read $name:ident $rest:ident) => { $rest.is_empty().then_some(Reason::$name) };
-    // Wrappers are taken off before.
+    // The caller has already removed the prefixes that wrap another reason.
     (@read $name:ident $rest:ident Box<Reason>) => {{ _ = $rest; None }};
-    (@read $name:ident $rest:ident $carried:ty) => { $rest.parse::<$carried>().ok().map(Reason::$name) };
+    (@read $name:ident $rest:ident $payload:ty) => { $rest.parse::<$payload>().ok().map(Reason::$name) };
 }
 
 const OBSERVED: &str = "observe:";
@@ -117,116 +149,127 @@ reasons! {
     // K1, K2
     0 RunHalted(HaltScope): "run_halted:", RunHalted, "The kill switch is engaged.";
     1 SessionTerminated: "session_terminated", PolicyViolation, "The session has ended.";
-    2 SessionStale: "session_stale", PolicyViolation, "The session missed its heartbeats; register again.";
-    // R1 R2 R3
+    2 SessionStale: "session_stale", PolicyViolation,
+        "The session is stale because it missed its heartbeats. Register it again to continue.";
+    // R1, R2, R3
     3 MalformedInput: "policy_violation:malformed_input", PolicyViolation,
-        "The call's arguments are not a canonical JSON object.";
-    4 CircuitOpen: "circuit_open", CircuitOpen, "The session's circuit breaker is open.";
+        "The call's arguments are not a valid JSON object or do not match the digest in the request.";
+    4 CircuitOpen: "circuit_open", CircuitOpen,
+        "The session's circuit breaker is open. All calls are denied until an operator resets it.";
     5 DuplicateNonce: "policy_violation:duplicate_nonce", PolicyViolation,
-        "This nonce was used before in this session.";
+        "This nonce has already been used in this session.";
     6 DuplicateResumeNoEffect: "policy_violation:duplicate_resume_no_effect", PolicyViolation,
-        "This approval was used before; resuming again has no effect.";
+        "The approval has already been used or is no longer valid, so the call cannot be resumed.";
     // R4
-    7 HitlPending: "hitl_pending", Unspecified, "The call waits for a person's decision.";
-    8 SessionPaused: "session_paused", PolicyViolation, "The session is paused while another call waits for a person.";
+    7 HitlPending: "hitl_pending", Unspecified, "The call is waiting for approval.";
+    8 SessionPaused: "session_paused", PolicyViolation,
+        "The session is paused because another call is waiting for approval or an operator paused it.";
     9 UnknownDecision: "hitl_transition:unknown_decision", PolicyViolation,
-        "The recorded decision is none that is known here.";
-    10 Rejected: "hitl_transition:reject", PolicyViolation, "A person rejected the call.";
+        "The recorded approval decision is not recognized.";
+    10 Rejected: "hitl_transition:reject", PolicyViolation, "An approver rejected the call.";
     11 DeferredOrEscalated: "hitl_transition:defer_escalate", Unspecified,
-        "The decision was deferred or handed to another person.";
+        "An approver deferred or escalated the decision. The call is still waiting for approval.";
     12 SupersededOriginal: "hitl_transition:superseded_original", PolicyViolation,
-        "A person replaced this call with a modified one.";
+        "An approver replaced this call with a modified one.";
     13 TerminalNoEffect: "hitl_transition:terminal_no_effect", PolicyViolation,
-        "The approval is over: nobody decided in time, it was used, or it was taken back.";
-    14 UnboundAuthorization: "hitl_transition:unbound_authorization", PolicyViolation, "The approval names no call.";
+        "The approval request has expired, was canceled, or has already been used.";
+    14 UnboundAuthorization: "hitl_transition:unbound_authorization", PolicyViolation,
+        "The approval is not bound to a specific call.";
     15 NonceMismatch: "hitl_transition:nonce_mismatch", PolicyViolation,
-        "The approval is for a call with another nonce.";
+        "The approval is for a call with a different nonce.";
     16 DigestMismatch: "hitl_transition:digest_mismatch", PolicyViolation,
-        "The approval is for a call with other arguments.";
-    17 Approved: "hitl_transition:approve", Unspecified, "A person approved the call.";
+        "The approval is for a call with different arguments, a different tool or model, or a lower estimate.";
+    17 Approved: "hitl_transition:approve", Unspecified, "An approver approved the call.";
     18 ModifiedSuccessor: "hitl_transition:modify_successor", Unspecified,
-        "A person approved the call in this modified form.";
-    // P1 P2 P3
-    /// Carries the check of a delegation or ticket that failed.
+        "An approver approved the call with these modified arguments.";
+    // P1, P2, P3
+    /// The payload is the name of the check that failed.
     19 Delegation(String): "delegation:", AuthFailed, "The delegation or ticket is not valid for this call.";
     20 ToolNotAllowed: "escalation:tool_not_allowed", PolicyViolation, "The guard does not allow this tool.";
-    /// Carries the id of the policy rule that matched.
+    /// The payload is the ID of the policy rule.
     21 Policy(String): "policy:", PolicyViolation, "A policy rule matched the call.";
     22 ParamsRequired: "policy_violation:params_required", PolicyViolation,
-        "The guard decides only calls that come with their arguments.";
-    // R5 R5b Q1 Q2
-    23 BudgetExhausted: "budget_exhausted", BudgetExhausted, "The budget is used up.";
-    24 BudgetOverrun: "budget_overrun", BudgetOverrun, "The estimated cost is above what the budget has left.";
-    /// Carries the name of the account above the session that refused.
+        "The guard needs to inspect the call's arguments, but the request does not include them.";
+    // R5, R5b, Q1, Q2
+    23 BudgetExhausted: "budget_exhausted", BudgetExhausted, "The budget is exhausted.";
+    24 BudgetOverrun: "budget_overrun", BudgetOverrun, "The estimated cost exceeds the remaining budget.";
+    /// The payload is the name of the account or guard that blocked the call.
     25 ParentGuardDenied(String): "parent_guard_denied:", ParentGuardDenied,
-        "An account above this session has too little left, or a guard above it is stopped by another \
-         session's trip.";
+        "A parent account has insufficient budget, or another session has tripped the circuit breaker of a \
+         parent guard.";
     26 OrganizationQuotaExceeded: "organization_quota_exceeded", OrganizationQuotaExceeded,
-        "The organization's account has too little left, or there is none. Whoever runs the cluster fills it: \
-         `haltgate budget grant`, or `set` for the first time.";
-    // Q3 Q4 Q5
-    27 Timeout: "timeout", GlobalLimit, "The session has run longer than its guard allows.";
-    28 RateExceeded: "rate_exceeded", WindowExceeded, "Calls come faster than the guard allows.";
-    29 WindowExceeded: "window_exceeded", WindowExceeded, "The guard's number of calls for this window is reached.";
-    30 GlobalLimit: "global_limit", GlobalLimit, "The guard's number of calls for this session is reached.";
-    // R6 Q6
+        "The organization has insufficient budget or no account. The cluster operator can add funds with \
+         `haltgate budget grant` or create the account with `haltgate budget set`.";
+    // Q3, Q4, Q5
+    27 Timeout: "timeout", GlobalLimit, "The session has reached its time limit.";
+    28 RateExceeded: "rate_exceeded", WindowExceeded, "The session has reached its rate limit.";
+    29 WindowExceeded: "window_exceeded", WindowExceeded,
+        "The call limit for this tool has been reached in the current time window.";
+    30 GlobalLimit: "global_limit", GlobalLimit, "The session has reached its limit on the total number of calls.";
+    // R6, Q6
     31 MaxRepeatExceeded: "max_repeat_exceeded", MaxRepeatExceeded,
-        "The same call with the same arguments was repeated too often.";
+        "The same tool was called with the same arguments too many times in a row.";
     32 NameRepeatExceeded: "name_repeat_exceeded", MaxRepeatExceeded,
-        "Many calls in a row went to this tool. Look at what they returned and take another step; whoever \
-         runs the tool has to report how its calls end (PostExec). Going on like this stops the session.";
+        "This tool was called too many times in a row. Review the results and take a different step. The \
+         application that runs the tool must report the outcome of each call (PostExec). If this pattern \
+         continues, the session will be stopped.";
     33 RetryStorm: "retry_storm", MaxRepeatExceeded,
-        "Far more of the last calls failed than succeeded. Read their errors and change the approach before \
-         the next try, or say what stands in the way. Going on like this stops the session.";
+        "Far more of the recent calls failed than succeeded. Read the errors and change your approach before \
+         you try again, or report what is blocking you. If this pattern continues, the session will be stopped.";
     34 LoopDetected: "loop_detected", MaxRepeatExceeded,
-        "The last calls only repeat earlier ones. Use the results you have, take a step that you have not \
-         taken yet (to wait, wait longer), or finish and say what is missing. Going on like this stops the \
-         session.";
-    // R7 R8 R9 X R10
-    35 HitlAllCalls: "hitl_all_calls", Unspecified, "The guard asks a person for every call.";
-    36 BudgetThreshold: "budget_threshold", Unspecified, "The budget is below the part from which a person is asked.";
+        "The recent calls only repeat earlier ones. Use the results that you already have, try a different \
+         step, or finish and report what is missing. If you are waiting for something, wait longer between \
+         calls. If this pattern continues, the session will be stopped.";
+    // R7, R8, R9, X, R10
+    35 HitlAllCalls: "hitl_all_calls", Unspecified, "The guard requires approval for every call.";
+    36 BudgetThreshold: "budget_threshold", Unspecified,
+        "The remaining budget has fallen to the threshold at which calls require approval.";
     37 OpaqueContext: "fail_closed:opaque_context", Unspecified,
         "The call depends on a context that cannot be inspected.";
-    38 Probabilistic: "probabilistic", BudgetExhausted, "The budget is nearly used up.";
-    39 WithinThresholds: "within_thresholds", Unspecified, "The call is within its limits.";
-    // Around another reason: a guard that only observes, a call that only asks.
-    40 Observed(Box<Reason>): OBSERVED, Unspecified, "The guard only observes; it would have stopped this call.";
-    41 DryRun(Box<Reason>): DRY_RUN, PolicyViolation, "This was a question only; nothing may run on it.";
-    // Why an outcome tripped a circuit; the calls after it are denied `circuit_open`.
-    42 ErrorRateExceeded: "error_rate_exceeded", CircuitOpen, "Too many of the last calls failed.";
-    43 TokenCeiling: "token_ceiling_reached", BudgetExhausted, "The session has used the tokens its guard allows.";
-    44 CostCeiling: "cost_ceiling_reached", BudgetExhausted, "The session has cost what its guard allows.";
-    45 ConsecutiveDenials: "consecutive_denials", CircuitOpen, "Too many calls in a row were denied.";
-    // P3: what one call may cost.
-    46 CallLimitExceeded: "call_limit_exceeded", BudgetOverrun, "The estimated cost is above what one call may cost.";
-    // P2: what the catalogue says of the tool.
+    38 Probabilistic: "probabilistic", BudgetExhausted, "The budget is nearly exhausted.";
+    39 WithinThresholds: "within_thresholds", Unspecified, "The call is within all limits.";
+    // Reasons that wrap another reason
+    40 Observed(Box<Reason>): OBSERVED, Unspecified,
+        "The guard is in observe mode. In enforce mode, it would have stopped this call.";
+    41 DryRun(Box<Reason>): DRY_RUN, PolicyViolation, "This was a dry run, which never authorizes a call.";
+    // Reasons for tripping the circuit breaker. Subsequent calls are denied with `circuit_open`.
+    42 ErrorRateExceeded: "error_rate_exceeded", CircuitOpen, "Too many of the recent calls failed.";
+    43 TokenCeiling: "token_ceiling_reached", BudgetExhausted, "The session has reached its token limit.";
+    44 CostCeiling: "cost_ceiling_reached", BudgetExhausted, "The session has reached its cost limit.";
+    45 ConsecutiveDenials: "consecutive_denials", CircuitOpen, "Too many consecutive calls were denied.";
+    // P3: the per-call cost limit
+    46 CallLimitExceeded: "call_limit_exceeded", BudgetOverrun,
+        "The estimated cost exceeds the limit for a single call.";
+    // P2: the tool catalog
     47 TypeNotAllowed: "escalation:type_not_allowed", PolicyViolation, "The guard does not allow tools of this type.";
     48 OperationNotAllowed: "escalation:operation_not_allowed", PolicyViolation,
         "The guard does not allow this operation for tools of this type.";
 }
 
 impl Reason {
-    /// Gives the normative reason string, verbatim (PreExecResponse.reason).
+    /// Returns the machine-readable reason code, as sent in `PreExecResponse.reason`.
     pub fn word(&self) -> Cow<'static, str> {
-        let (word, ..) = self.row();
-        let carried: &dyn fmt::Display = match self {
+        let (prefix, ..) = self.row();
+        let payload: &dyn fmt::Display = match self {
             Reason::RunHalted(scope) => scope,
             Reason::Delegation(name) | Reason::Policy(name) | Reason::ParentGuardDenied(name) => name,
             Reason::Observed(inner) | Reason::DryRun(inner) => inner,
-            _ => return Cow::Borrowed(word),
+            _ => return Cow::Borrowed(prefix),
         };
-        Cow::Owned(format!("{word}{carried}"))
+        Cow::Owned(format!("{prefix}{payload}"))
     }
 
-    /// Gives the word without the name that it may carry, for labels of metrics: there are only so many.
+    /// Returns the reason code without its payload. The set of results is bounded, so they are
+    /// suitable as metric labels.
     pub fn kind(&self) -> &'static str {
         self.row().0.trim_end_matches(':')
     }
 
-    /// Gives the wire's coarse reason of a denial; `Unspecified` for reasons that never deny.
+    /// Returns the category of a denial, or `Unspecified` if this reason never denies a call.
     pub fn deny_reason(&self) -> DenyReason {
         match self {
-            // A dry run is always a denial: one that nothing else denied is the guard's policy.
+            // A dry run is always answered with DENY, so it needs a category even if the call would
+            // have been allowed.
             Reason::DryRun(inner) => match inner.deny_reason() {
                 DenyReason::Unspecified => DenyReason::PolicyViolation,
                 denied => denied,
@@ -235,28 +278,32 @@ impl Reason {
         }
     }
 
-    /// Gives a short sentence for people (human_readable_reason); carries no figures.
+    /// Returns the explanation for users and models, as sent in `human_readable_reason`. It never
+    /// includes amounts or limits.
     pub fn text(&self) -> &'static str {
         match self {
             Reason::Policy(rule) if rule == RuleId::ERROR => {
-                "A rule of the guard cannot be judged: a value that it compares is missing, or of another type."
+                "A policy rule could not be evaluated, usually because a value that it compares is missing or has \
+                 the wrong type."
             }
             _ => self.row().2,
         }
     }
 
-    /// Reads a normative reason string back. A dry run may be of what was observed; nothing else wraps a wrapper.
-    pub fn parse(word: &str) -> Option<Reason> {
-        if let Some(asked) = word.strip_prefix(DRY_RUN) {
-            return Reason::parse_observed(asked).map(|inner| Reason::DryRun(Box::new(inner)));
+    /// Parses a reason code, and returns `None` if it is unknown.
+    ///
+    /// `dry_run:` can wrap `observe:`, but these prefixes cannot be nested in any other way.
+    pub fn parse(code: &str) -> Option<Reason> {
+        if let Some(rest) = code.strip_prefix(DRY_RUN) {
+            return Reason::parse_observed(rest).map(|inner| Reason::DryRun(Box::new(inner)));
         }
-        Reason::parse_observed(word)
+        Reason::parse_observed(code)
     }
 
-    fn parse_observed(word: &str) -> Option<Reason> {
-        match word.strip_prefix(OBSERVED) {
-            Some(seen) => Reason::parse_plain(seen).map(|inner| Reason::Observed(Box::new(inner))),
-            None => Reason::parse_plain(word),
+    fn parse_observed(code: &str) -> Option<Reason> {
+        match code.strip_prefix(OBSERVED) {
+            Some(rest) => Reason::parse_plain(rest).map(|inner| Reason::Observed(Box::new(inner))),
+            None => Reason::parse_plain(code),
         }
     }
 }

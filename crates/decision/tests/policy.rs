@@ -385,69 +385,69 @@ fn rule_out_of_bounds_is_refused_by_the_field() {
     let rows = [
         (
             deny("error", &[]),
-            "rule error: id is not `error`, which names rules that cannot be judged",
+            "rule error: id must not be `error`, which is reserved for rules that cannot be evaluated",
         ),
         (
             Rule {
                 tools: vec![ToolPattern::parse("a").unwrap(); 65],
                 ..fine.clone()
             },
-            "rule r: tools has at most 64 patterns",
+            "rule r: tools must have at most 64 patterns",
         ),
         (
             Rule {
                 tags: vec![tag("a", "*", false); 17],
                 ..fine.clone()
             },
-            "rule r: tags has at most 16 tests",
+            "rule r: tags must have at most 16 tests",
         ),
         (
             Rule {
                 tags: vec![tag("", "*", false)],
                 ..fine.clone()
             },
-            "rule r: tags has keys of 1 to 256 bytes",
+            "rule r: tags must have keys of 1 to 256 bytes",
         ),
         (
             deny("r", &["a exists"; 17]),
-            "rule r: when has at most 16 predicates",
+            "rule r: when must have at most 16 predicates",
         ),
-        (path(vec![]), "rule r: when[0].path has 1 to 8 keys"),
+        (path(vec![]), "rule r: when[0].path must have 1 to 8 keys"),
         (
             path(vec!["a".to_owned(); 9]),
-            "rule r: when[0].path has 1 to 8 keys",
+            "rule r: when[0].path must have 1 to 8 keys",
         ),
         (
             path(vec![long.clone()]),
-            "rule r: when[0].path has keys of at most 256 bytes",
+            "rule r: when[0].path must have keys of at most 256 bytes",
         ),
         (
             when(Test::Equals(text())),
-            "rule r: when[1].test has a text of at most 256 bytes",
+            "rule r: when[1].test must not contain a string longer than 256 bytes",
         ),
         (
             when(Test::NotEquals(text())),
-            "rule r: when[1].test has a text of at most 256 bytes",
+            "rule r: when[1].test must not contain a string longer than 256 bytes",
         ),
         (
             when(Test::OneOf(vec![])),
-            "rule r: when[1].test has 1 to 64 choices",
+            "rule r: when[1].test must have 1 to 64 values",
         ),
         (
             when(Test::NoneOf(vec![Scalar::Null; 65])),
-            "rule r: when[1].test has 1 to 64 choices",
+            "rule r: when[1].test must have 1 to 64 values",
         ),
         (
             when(Test::OneOf(vec![Scalar::Null, text()])),
-            "rule r: when[1].test has texts of at most 256 bytes",
+            "rule r: when[1].test must not contain a string longer than 256 bytes",
         ),
         (
             rule("r", &[], Effect::Cost(NanoUsd::ZERO)),
-            "rule r: effect is a cost above zero",
+            "rule r: effect must be a cost greater than zero",
         ),
         (
             rule("r", &[], Effect::Cost(NanoUsd::new(-1))),
-            "rule r: effect is a cost above zero",
+            "rule r: effect must be a cost greater than zero",
         ),
     ];
     for (rule, refused) in rows {

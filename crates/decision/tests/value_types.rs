@@ -158,7 +158,7 @@ fn names_are_checked_where_they_enter() {
     let refused = AgentId::parse(".hidden").unwrap_err();
     assert_eq!(
         refused.to_string(),
-        "agent_id must be 1 to 64 of [A-Za-z0-9._-], not starting with a dot"
+        "agent_id must be 1 to 64 characters from [A-Za-z0-9._-], not starting with a dot"
     );
     assert_eq!(AgentId::parse("bot").unwrap().as_str(), "bot");
 }

@@ -1,4 +1,6 @@
-//! Rules of SP/1.0 outside its certified core, as functions over plain values (docs/internals/specification.md 9).
+//! Timeouts, rate limits, call count limits and probabilistic denial (specification section 9).
+//!
+//! SP/1.0 describes most of these limits, but they are not part of its certified core.
 
 use minicbor::{Decode, Encode};
 
@@ -6,14 +8,14 @@ use crate::facts::ProbabilisticDraw;
 use crate::value::money::{NanoUsd, PerBillion};
 use crate::value::time::{DurationNs, Timestamp};
 
-/// Below this part of the initial budget rule X may deny (SP/1.0 §3.7).
+/// Rule X can deny calls once less than this fraction of the budget remains (SP/1.0 §3.7).
 const PROBABILISTIC_BELOW: PerBillion = match PerBillion::from_percent(20) {
     Some(ratio) => ratio,
     None => PerBillion::ZERO,
 };
 
-/// Texts that mark a failed call, in lower case (SP/1.0 §3.6).
-const ERROR_SIGNALS: [&str; 19] = [
+/// Lowercase substrings that mark an error message as a known kind of failure (SP/1.0 §3.6).
+const ERROR_MARKERS: [&str; 19] = [
     "401",
     "unauthorized",
     "403",
@@ -35,25 +37,27 @@ const ERROR_SIGNALS: [&str; 19] = [
     "deadline exceeded",
 ];
 
-/// Q3: tells whether the time since the first call has reached the limit.
+/// Returns whether the time since the session's first call has reached `limit` (rule Q3).
 pub fn timed_out(first_call: Option<Timestamp>, now: Timestamp, limit: DurationNs) -> bool {
     first_call.is_some_and(|first| now.since(first) >= limit)
 }
 
 crate::stored! {
-    /// Q4: a sliding rate: at most so many allowed calls within any span of log time.
+    /// A sliding-window rate limit (rule Q4).
     #[derive(Copy)]
     pub struct Rate {
+        /// The maximum number of allowed calls within any interval of length `span`.
         0 calls: u32,
+        /// The length of the window.
         1 span: DurationNs,
     }
 }
 
-/// Holds the calls of the last span, those close together as one slot.
+/// The state of a sliding-window rate limiter.
 ///
-/// Calls at least a 64th of the span apart are counted exactly; those of one slot are forgotten together,
-/// when the last of them is a span ago. So a burst may be held against a session a little longer, and
-/// never more calls run than the rate allows. At most 66 slots.
+/// To bound its size to 66 slots, calls within 1/64 of the window of each other share a slot. A
+/// slot expires when its last call leaves the window. A burst can therefore count against a session
+/// slightly longer than necessary, but the limit is never exceeded.
 #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq, Default)]
 #[cbor(transparent)]
 pub struct RateWindow(#[n(0)] Vec<RateSlot>);
@@ -68,20 +72,20 @@ struct RateSlot {
     calls: u32,
 }
 
-/// A span has this many slots: the state of the fastest session stays below 2 KiB.
+/// The number of slots per window. This keeps the state of even the busiest session below 2 KiB.
 const RATE_SLOTS: u64 = 64;
 
 impl RateWindow {
-    /// Q4: tells whether no further call may run now.
+    /// Returns whether the rate limit is reached at `now`.
     pub fn is_full(&self, now: Timestamp, rate: Rate) -> bool {
-        let recent = self.0.iter().filter(|slot| slot.within(now, rate));
+        let recent = self.0.iter().filter(|slot| slot.is_live(now, rate));
         let calls = recent.fold(0_u32, |sum, slot| sum.saturating_add(slot.calls));
         calls >= rate.calls
     }
 
-    /// Counts one allowed call, and forgets those a span ago.
+    /// Records an allowed call and removes expired slots.
     pub fn count(&mut self, now: Timestamp, rate: Rate) {
-        self.0.retain(|slot| slot.within(now, rate));
+        self.0.retain(|slot| slot.is_live(now, rate));
         let width = rate.span.nanos().div_ceil(RATE_SLOTS);
         match self.0.last_mut() {
             Some(slot) if now.since(slot.first).nanos() < width || now <= slot.last => {
@@ -96,19 +100,19 @@ impl RateWindow {
         }
     }
 
-    /// Gives the time until one more call may run (retry_after_ms); zero where one may.
+    /// Returns the time until the next call is permitted, or zero if one is permitted now.
     pub fn opens_in(&self, now: Timestamp, rate: Rate) -> DurationNs {
-        let mut left = self.0.clone();
-        left.retain(|slot| slot.within(now, rate));
-        let mut over = left
+        let mut live_slots = self.0.clone();
+        live_slots.retain(|slot| slot.is_live(now, rate));
+        let mut counted = live_slots
             .iter()
             .fold(0_u32, |sum, slot| sum.saturating_add(slot.calls));
         let mut wait = DurationNs::ZERO;
-        for slot in left {
-            if over < rate.calls {
+        for slot in live_slots {
+            if counted < rate.calls {
                 break;
             }
-            over = over.saturating_sub(slot.calls);
+            counted = counted.saturating_sub(slot.calls);
             wait = slot.last.plus(rate.span).since(now);
         }
         wait
@@ -116,22 +120,24 @@ impl RateWindow {
 }
 
 impl RateSlot {
-    fn within(&self, now: Timestamp, rate: Rate) -> bool {
+    fn is_live(&self, now: Timestamp, rate: Rate) -> bool {
         now.since(self.last) < rate.span
     }
 }
 
 crate::stored! {
-    /// Counts the calls of one tool in a window that opens with its first call (window_start_ns).
+    /// A fixed window that counts the calls to one tool. It starts with the first call in it.
     #[derive(Copy, Default)]
     pub struct Window {
+        /// The time at which the window started.
         0 start: Timestamp,
+        /// The number of allowed calls in the window.
         1 calls: u32,
     }
 }
 
 impl Window {
-    /// Gives the window that holds `now`: this one, or a fresh one once `duration` has passed.
+    /// Returns this window if it contains `now`, or a new, empty window if it has expired.
     #[must_use]
     pub fn at(self, now: Timestamp, duration: DurationNs) -> Window {
         if self.calls == 0 || now.since(self.start) >= duration {
@@ -141,12 +147,12 @@ impl Window {
         }
     }
 
-    /// Q4: tells whether a window that holds now has no room for another call.
+    /// Returns whether the window has reached `max` calls (rule Q4). Call [`Window::at`] first.
     pub const fn is_full(self, max: u32) -> bool {
         self.calls >= max
     }
 
-    /// Counts one allowed call.
+    /// Returns the window with one more allowed call.
     #[must_use]
     pub const fn counted(self) -> Window {
         Window {
@@ -155,38 +161,42 @@ impl Window {
         }
     }
 
-    /// Gives the time until this window makes room again (retry_after_ms).
+    /// Returns the time until the window expires.
     pub const fn opens_in(self, now: Timestamp, duration: DurationNs) -> DurationNs {
         self.start.plus(duration).since(now)
     }
 }
 
-/// Q5: tells whether a session has made all the calls it may.
+/// Returns whether a session has reached its total call limit (rule Q5).
 pub fn total_calls_reached(calls: u64, max: u32) -> bool {
     calls >= u64::from(max)
 }
 
-/// R6: gives how many identical calls may run: one less after an error, but never less than one.
+/// Returns the number of consecutive identical calls that may run (rule R6). Error amplification
+/// lowers the limit by one, but not below one.
 pub const fn repeat_limit(max: u32, amplified: bool) -> u32 {
     if amplified && max > 1 { max - 1 } else { max }
 }
 
-/// R6: tells whether an error text has a known signal; a plain search, no pattern to backtrack.
+/// Returns whether an error message contains a known error marker, ignoring case (rule R6). This is
+/// a plain substring search, which cannot backtrack.
 pub fn has_error_signal(error_text: &str) -> bool {
     let folded = error_text.to_lowercase();
-    ERROR_SIGNALS.iter().any(|signal| folded.contains(signal))
+    ERROR_MARKERS.iter().any(|marker| folded.contains(marker))
 }
 
-/// X: denies with probability jitter × (1 − available / initial) below a fifth of the budget.
+/// Returns whether rule X denies a call.
 ///
-/// In integers: drawn / 2³² < (jitter / 10⁹) × (initial − available) / initial, all below 2¹²⁷.
+/// Once less than a fifth of the budget remains, calls are denied with the probability
+/// `jitter × (1 − available / initial)`. The function evaluates `drawn / 2³² < (jitter / 10⁹) ×
+/// (initial − available) / initial` by cross-multiplication. All products are less than 2¹²⁷.
 pub fn probabilistic_denial(available: NanoUsd, initial: NanoUsd, draw: ProbabilisticDraw) -> bool {
-    let left = available.max(NanoUsd::ZERO);
-    if !left.ratio_below(initial, PROBABILISTIC_BELOW) {
+    let remaining = available.max(NanoUsd::ZERO);
+    if !remaining.ratio_below(initial, PROBABILISTIC_BELOW) {
         return false;
     }
-    let (left, initial) = (i128::from(left.nanos()), i128::from(initial.nanos()));
+    let (remaining, initial) = (i128::from(remaining.nanos()), i128::from(initial.nanos()));
     let drawn = i128::from(draw.drawn) * i128::from(PerBillion::ONE.parts()) * initial;
-    let odds = i128::from(draw.jitter.parts()) * (initial - left) * (1_i128 << 32);
-    drawn < odds
+    let threshold = i128::from(draw.jitter.parts()) * (initial - remaining) * (1_i128 << 32);
+    drawn < threshold
 }

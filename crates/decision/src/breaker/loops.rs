@@ -1,40 +1,49 @@
-//! Loops, told by what a session's calls bring (Q6): was this very call made before, and did anything else come back?
+//! Result-aware loop detection (rule Q6).
 //!
-//! What is new is never a loop. Invented results only lead to a ceiling, invented successes only take back what failures
-//! and silence have counted. How often honest sessions are stopped: docs/internals/loop-detection.md.
+//! A call *repeats* an earlier call if it has the same tool and arguments and their results are not
+//! known to differ. A call with new arguments is never treated as a loop.
+//!
+//! Agents report their own results, so the detectors limit what false reports can achieve. An agent
+//! that invents a different result each time still reaches the limit that ignores results. Invented
+//! successes only offset the counts of failures and unreported calls.
+//!
+//! `docs/internals/loop-detection.md` gives the measured false positive rates.
 
 use minicbor::{Decode, Encode};
 
 use crate::value::digest::Digest;
 use crate::value::id::ToolName;
 
-/// A session remembers at most this many of its calls here: circles of more than half as many pass.
+/// The number of calls that a session's history retains. Cycles longer than half of this are not
+/// detected.
 pub const STEPS_MAX: usize = 64;
-/// Calls that `repeats` looks at, the one that asks included; and those that stay denied after a loop.
+/// The number of calls, including the current one, that [`Loops::repeats`] examines. It is also the
+/// maximum number of calls that remain blocked after a loop is detected.
 pub const LOOP_WINDOW: usize = 8;
 
 crate::stored! {
-    /// Says what of a session's calls is a loop; unset is off.
+    /// The thresholds of the loop detectors. `None` disables a detector.
     #[derive(Copy, Default)]
     pub struct Loops {
-        /// So many denials by Q6 are warnings; the next one trips the circuit.
+        /// The number of Q6 denials that are only warnings. The next one trips the circuit breaker.
         0 warnings_before_trip: u32,
-        /// A call made before is denied where so many of the last 8 repeat another of them, with the same result.
+        /// Denies a previously made call if at least N of the last 8 calls repeat another one of
+        /// those 8 with the same result.
         1 repeats: Option<u32>,
-        /// The so-manieth call in a row that was made before, with the same result, is denied.
+        /// Denies the Nth consecutive call that repeats an earlier call with the same result.
         2 max_repeats_same_result: Option<u32>,
-        /// The same, whatever came back.
+        /// Denies the Nth consecutive call that was made before, regardless of the results.
         3 max_repeats_any_result: Option<u32>,
-        /// That of polling tools.
+        /// Replaces the previous threshold if this call or the preceding one uses a polling tool.
         4 max_polling_repeats: Option<u32>,
-        /// The so-manieth call in a row of one tool is denied where none was reported.
+        /// Denies the Nth consecutive call to one tool if no outcome was reported in between.
         5 unreported_streak_threshold: Option<u32>,
-        /// Nothing goes on where so many more failures than successes were reported.
+        /// Denies calls once the reported failures outnumber the reported successes by N.
         6 failure_excess_threshold: Option<u32>,
     }
 }
 
-/// Names a field that is out of its range, and the range.
+/// The guard key, minimum and maximum of each threshold, in the order of `Loops::settings`.
 const RANGES: [(&str, u32, u32); 6] = [
     ("loop_repeats", 3, 7),
     ("max_repeats_same_result", 3, 32),
@@ -45,7 +54,8 @@ const RANGES: [(&str, u32, u32); 6] = [
 ];
 
 impl Loops {
-    /// The shipped settings, found by evidence (docs/internals/loop-detection.md).
+    /// The thresholds of the default guard, which were chosen from measurements of real agent
+    /// sessions (`docs/internals/loop-detection.md`).
     pub const SHIPPED: Loops = Loops {
         warnings_before_trip: 2,
         repeats: Some(5),
@@ -67,135 +77,139 @@ impl Loops {
         ]
     }
 
-    /// Tells whether anything is looked for.
+    /// Returns whether any detector is enabled.
     pub fn is_on(&self) -> bool {
         self.settings().iter().any(Option::is_some)
     }
 
-    /// Names the first field that is out of its range.
+    /// Returns the guard key of the first threshold that is out of range.
     pub fn out_of_range(&self) -> Option<&'static str> {
         let rows = RANGES.iter().zip(self.settings());
-        rows.filter(|((_, least, most), value)| value.is_some_and(|value| !(*least..=*most).contains(&value)))
+        rows.filter(|((_, min, max), value)| value.is_some_and(|value| !(*min..=*max).contains(&value)))
             .map(|((field, ..), _)| *field)
             .next()
     }
 
-    /// Gives settings that deny wherever one of the two would.
+    /// Returns settings that deny a call if either `self` or `other` would deny it.
     #[must_use]
     pub fn tightened(&self, other: &Loops) -> Loops {
         Loops {
             warnings_before_trip: self.warnings_before_trip.min(other.warnings_before_trip),
-            repeats: least(self.repeats, other.repeats),
-            max_repeats_same_result: least(self.max_repeats_same_result, other.max_repeats_same_result),
-            max_repeats_any_result: least(self.max_repeats_any_result, other.max_repeats_any_result),
-            max_polling_repeats: least(self.max_polling_repeats, other.max_polling_repeats),
-            unreported_streak_threshold: least(self.unreported_streak_threshold, other.unreported_streak_threshold),
-            failure_excess_threshold: least(self.failure_excess_threshold, other.failure_excess_threshold),
+            repeats: min_limit(self.repeats, other.repeats),
+            max_repeats_same_result: min_limit(self.max_repeats_same_result, other.max_repeats_same_result),
+            max_repeats_any_result: min_limit(self.max_repeats_any_result, other.max_repeats_any_result),
+            max_polling_repeats: min_limit(self.max_polling_repeats, other.max_polling_repeats),
+            unreported_streak_threshold: min_limit(self.unreported_streak_threshold, other.unreported_streak_threshold),
+            failure_excess_threshold: min_limit(self.failure_excess_threshold, other.failure_excess_threshold),
         }
     }
 }
 
-/// Holds what a session's loops are told by.
+/// The state of the loop detectors for one session.
 #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq, Default)]
 pub struct LoopState {
-    /// The calls that ran, oldest first; at most `STEPS_MAX`.
+    /// The most recent allowed calls, oldest first.
     #[n(0)]
-    steps: Vec<Step>,
-    /// Calls in a row that were made before.
+    history: Vec<PastCall>,
+    /// The number of consecutive calls that had been made before.
     #[n(1)]
-    again: u32,
-    /// Calls in a row of one tool since the last report.
+    consecutive_repeats: u32,
+    /// The number of consecutive calls to one tool since the last reported outcome.
     #[n(2)]
     unreported: u32,
-    /// How many more failures than successes were reported; never below 0.
+    /// The excess of reported failures over reported successes. It never drops below zero.
     #[n(3)]
     failures: u32,
-    /// Denials by Q6.
+    /// The number of Q6 denials so far.
     #[n(4)]
     pub warned: u32,
-    /// What stays denied until another call has run; at most `LOOP_WINDOW`.
+    /// The fingerprints of up to `LOOP_WINDOW` calls that are denied until a different call has
+    /// run.
     #[n(5)]
-    shunned: Vec<u64>,
+    blocked: Vec<u64>,
 }
 
-/// Holds one call that ran.
+/// An allowed call in the history.
 #[derive(Encode, Decode, Debug, Clone, Copy, PartialEq, Eq)]
-struct Step {
+struct PastCall {
     #[n(0)]
     number: u64,
     #[n(1)]
     call: u64,
-    /// The first bytes of its result's digest.
+    /// The first eight bytes of the digest of the result, if one was reported.
     #[n(2)]
     result: Option<u64>,
     #[n(3)]
     polling: bool,
 }
 
-/// Holds the call that asks now.
+/// The call that is being decided.
 #[derive(Debug, Clone, Copy)]
 pub struct CurrentCall {
-    /// Tool and arguments in eight bytes: two calls that share them only make their own session's loop.
+    /// An eight-byte fingerprint of the tool and arguments. A collision can only cause a false
+    /// positive within the same session.
     pub call: u64,
-    /// Its tool is meant to be asked again and again.
+    /// Whether the tool is a polling tool, which is expected to be called repeatedly.
     pub polling: bool,
-    /// The call before it went to the same tool.
+    /// Whether the previous call used the same tool.
     pub same_tool: bool,
 }
 
 impl CurrentCall {
+    /// Describes a call from its tool and the digest of its arguments.
     pub fn new(tool: &ToolName, digest: Option<Digest>, polling: bool, same_tool: bool) -> CurrentCall {
-        let mut named = tool.as_str().as_bytes().to_vec();
-        named.push(0);
-        named.extend(digest.iter().flat_map(|digest| digest.as_bytes()));
+        let mut bytes = tool.as_str().as_bytes().to_vec();
+        bytes.push(0);
+        bytes.extend(digest.iter().flat_map(|digest| digest.as_bytes()));
         CurrentCall {
-            call: head(&Digest::of(&named)),
+            call: fingerprint(&Digest::of(&bytes)),
             polling,
             same_tool,
         }
     }
 }
 
-fn head(digest: &Digest) -> u64 {
+fn fingerprint(digest: &Digest) -> u64 {
     u64::from_be_bytes(digest.as_bytes().first_chunk().copied().unwrap_or_default())
 }
 
 impl LoopState {
-    /// Q6, `name_repeat_exceeded`: nobody says how the calls of this tool end.
-    pub fn is_silent(&self, loops: &Loops, asking: CurrentCall) -> bool {
-        !asking.polling && asking.same_tool && reaches(self.unreported.saturating_add(1), loops.unreported_streak_threshold)
+    /// Returns whether too many consecutive calls to this tool have no reported outcome
+    /// (`name_repeat_exceeded`).
+    pub fn is_silent(&self, loops: &Loops, current: CurrentCall) -> bool {
+        !current.polling && current.same_tool && reaches(self.unreported.saturating_add(1), loops.unreported_streak_threshold)
     }
 
-    /// Q6, `retry_storm`: far more calls fail than succeed.
-    pub fn fails(&self, loops: &Loops, asking: CurrentCall) -> bool {
-        !asking.polling && reaches(self.failures, loops.failure_excess_threshold)
+    /// Returns whether failures outnumber successes by at least the threshold (`retry_storm`).
+    pub fn fails(&self, loops: &Loops, current: CurrentCall) -> bool {
+        !current.polling && reaches(self.failures, loops.failure_excess_threshold)
     }
 
-    /// Q6, `loop_detected`: the last calls repeat earlier ones.
-    pub fn is_looping(&self, loops: &Loops, result_aware: bool, asking: CurrentCall) -> bool {
-        if !asking.polling && self.shunned.contains(&asking.call) {
+    /// Returns whether the recent calls only repeat earlier ones (`loop_detected`).
+    pub fn is_looping(&self, loops: &Loops, result_aware: bool, current: CurrentCall) -> bool {
+        if !current.polling && self.blocked.contains(&current.call) {
             return true;
         }
-        if !self.knows(asking.call) {
+        if !self.has_seen(current.call) {
             return false;
         }
-        let again = self.again.saturating_add(1);
-        let waits = asking.polling || self.steps.last().is_some_and(|last| last.polling);
-        if reaches(again, if waits { loops.max_polling_repeats } else { loops.max_repeats_any_result }) {
+        let consecutive_repeats = self.consecutive_repeats.saturating_add(1);
+        let is_polling = current.polling || self.history.last().is_some_and(|last| last.polling);
+        if reaches(consecutive_repeats, if is_polling { loops.max_polling_repeats } else { loops.max_repeats_any_result }) {
             return true;
         }
-        if asking.polling {
+        if current.polling {
             return false;
         }
-        let mut steps = self.steps.clone();
-        steps.push(Step {
+        let mut history = self.history.clone();
+        history.push(PastCall {
             number: 0,
-            call: asking.call,
+            call: current.call,
             result: None,
             polling: false,
         });
-        let repeats = |steps: &[Step], at: usize| {
-            let (earlier, later) = steps.split_at(at);
+        let repeats = |history: &[PastCall], index: usize| {
+            let (earlier, later) = history.split_at(index);
             let later = later.first();
             later.is_some_and(|later| {
                 earlier
@@ -203,73 +217,76 @@ impl LoopState {
                     .any(|earlier| is_repeated(earlier, later, result_aware))
             })
         };
-        let last = steps
-            .get(steps.len().saturating_sub(LOOP_WINDOW)..)
+        let last = history
+            .get(history.len().saturating_sub(LOOP_WINDOW)..)
             .unwrap_or_default();
-        let among_them = (0..last.len()).filter(|at| repeats(last, *at)).count();
-        if reaches(u32::try_from(among_them).unwrap_or(u32::MAX), loops.repeats) {
+        let repeat_count = (0..last.len()).filter(|index| repeats(last, *index)).count();
+        if reaches(u32::try_from(repeat_count).unwrap_or(u32::MAX), loops.repeats) {
             return true;
         }
-        // Seldom: from the so-manieth known call in a row on.
-        reaches(again, loops.max_repeats_same_result) && {
+        // The scan is quadratic, so it runs only after enough consecutive previously made calls.
+        reaches(consecutive_repeats, loops.max_repeats_same_result) && {
             let known = usize::try_from(loops.max_repeats_same_result.unwrap_or(0)).unwrap_or(usize::MAX);
-            (steps.len().saturating_sub(known)..steps.len()).all(|at| repeats(&steps, at))
+            (history.len().saturating_sub(known)..history.len()).all(|index| repeats(&history, index))
         }
     }
 
-    fn knows(&self, call: u64) -> bool {
-        self.steps.iter().any(|step| step.call == call)
+    fn has_seen(&self, call: u64) -> bool {
+        self.history.iter().any(|past| past.call == call)
     }
 
-    /// The call runs.
-    pub fn ran(&mut self, number: u64, asking: CurrentCall) {
-        self.unreported = if asking.same_tool {
+    /// Records that the call with this number was allowed.
+    pub fn ran(&mut self, number: u64, current: CurrentCall) {
+        self.unreported = if current.same_tool {
             self.unreported.saturating_add(1)
         } else {
             1
         };
-        self.again = if self.knows(asking.call) {
-            self.again.saturating_add(1)
+        self.consecutive_repeats = if self.has_seen(current.call) {
+            self.consecutive_repeats.saturating_add(1)
         } else {
             0
         };
-        if self.steps.len() >= STEPS_MAX {
-            self.steps.remove(0);
+        if self.history.len() >= STEPS_MAX {
+            self.history.remove(0);
         }
-        self.steps.push(Step {
+        self.history.push(PastCall {
             number,
-            call: asking.call,
+            call: current.call,
             result: None,
-            polling: asking.polling,
+            polling: current.polling,
         });
-        self.shunned.clear();
+        self.blocked.clear();
     }
 
-    /// Q6 has denied the call: all counts begin anew. It, and of a loop those before it, stay denied until another runs.
-    pub fn warn(&mut self, asking: CurrentCall, of_loop: bool) {
+    /// Records a Q6 denial, and resets the history and the counters.
+    ///
+    /// The denied call remains blocked until a different call has run. If `is_loop` is true, so do
+    /// the calls that preceded it.
+    pub fn warn(&mut self, current: CurrentCall, is_loop: bool) {
         self.warned = self.warned.saturating_add(1);
-        if of_loop {
-            let first = self.steps.len().saturating_sub(LOOP_WINDOW.saturating_sub(1));
-            let last = self.steps.get(first..).unwrap_or_default();
-            self.shunned.extend(last.iter().map(|step| step.call));
+        if is_loop {
+            let first = self.history.len().saturating_sub(LOOP_WINDOW.saturating_sub(1));
+            let last = self.history.get(first..).unwrap_or_default();
+            self.blocked.extend(last.iter().map(|past| past.call));
         }
-        if !self.shunned.contains(&asking.call) {
-            self.shunned.push(asking.call);
+        if !self.blocked.contains(&current.call) {
+            self.blocked.push(current.call);
         }
-        let over = self.shunned.len().saturating_sub(LOOP_WINDOW);
-        self.shunned.drain(..over);
-        self.steps.clear();
-        (self.again, self.unreported, self.failures) = (0, 0, 0);
+        let excess = self.blocked.len().saturating_sub(LOOP_WINDOW);
+        self.blocked.drain(..excess);
+        self.history.clear();
+        (self.consecutive_repeats, self.unreported, self.failures) = (0, 0, 0);
     }
 
-    /// A call's last report has come.
+    /// Records the final outcome of the call with this number.
     pub fn report(&mut self, number: u64, failed: bool, result: Option<Digest>) {
         self.unreported = 0;
-        let Some(step) = self.steps.iter_mut().find(|step| step.number == number) else {
+        let Some(past) = self.history.iter_mut().find(|past| past.number == number) else {
             return;
         };
-        step.result = result.as_ref().map(head);
-        if !step.polling {
+        past.result = result.as_ref().map(fingerprint);
+        if !past.polling {
             self.failures = if failed {
                 self.failures.saturating_add(1)
             } else {
@@ -279,21 +296,22 @@ impl LoopState {
     }
 }
 
-/// The later call is the earlier one again, and nobody knows of another result.
-fn is_repeated(earlier: &Step, later: &Step, result_aware: bool) -> bool {
-    let changed = matches!((earlier.result, later.result), (Some(one), Some(two)) if one != two);
+/// Returns whether `later` repeats `earlier`. Calls to polling tools never count as repeats.
+fn is_repeated(earlier: &PastCall, later: &PastCall, result_aware: bool) -> bool {
+    let changed = matches!((earlier.result, later.result), (Some(left), Some(right)) if left != right);
     earlier.call == later.call && !later.polling && !(result_aware && changed)
 }
 
-/// Unset limits nothing.
-pub(crate) fn least(one: Option<u32>, two: Option<u32>) -> Option<u32> {
-    both(one, two, u32::min)
+/// Returns the lower of two limits. `None` means that there is no limit.
+pub(crate) fn min_limit(left: Option<u32>, right: Option<u32>) -> Option<u32> {
+    merge_options(left, right, u32::min)
 }
 
-pub(crate) fn both<T>(one: Option<T>, two: Option<T>, tighten: impl FnOnce(T, T) -> T) -> Option<T> {
-    match (one, two) {
-        (Some(one), Some(two)) => Some(tighten(one, two)),
-        (one, two) => one.or(two),
+/// Combines two optional settings with `tighten`, or returns the one that is set.
+pub(crate) fn merge_options<T>(left: Option<T>, right: Option<T>, tighten: impl FnOnce(T, T) -> T) -> Option<T> {
+    match (left, right) {
+        (Some(left), Some(right)) => Some(tighten(left, right)),
+        (left, right) => left.or(right),
     }
 }
 

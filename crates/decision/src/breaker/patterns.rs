@@ -1,63 +1,71 @@
-//! The shape of a session's last calls: streaks, retry storms, cycles, and what outcomes trip (Q6). What the shipped guard
-//! looks for is in `loops`.
+//! Circuit breaker settings, and the detectors for streaks, retry storms, cycles and error rates.
 //!
-//! Each detector looks at calls that were allowed, oldest first, and at the one that asks now. What it
-//! needs of them is bounded, so that a session's state is: never more than `RECENT_MAX`.
+//! These detectors are disabled in the default guard, which uses only the result-aware detectors in
+//! [`loops`](super::loops). Each detector examines the current call and the session's recent
+//! allowed calls, oldest first. No detector needs more than [`RECENT_MAX`] calls, which bounds the
+//! state of a session.
 
 use std::collections::BTreeSet;
 
 use minicbor::{Decode, Encode};
 
-use crate::breaker::loops::{Loops, both, least};
+use crate::breaker::loops::{Loops, merge_options, min_limit};
 use crate::value::digest::Digest;
 use crate::value::id::ToolName;
 use crate::value::money::PerBillion;
 use crate::value::pattern::ToolPattern;
 
-/// A session remembers at most this many calls; `Breakers::recent_needed` says how many are looked at.
+/// The maximum number of recent calls stored for a session. See [`Breakers::recent_needed`].
 pub const RECENT_MAX: usize = 64;
-/// A call carries at most this many of its numbers.
+/// The maximum number of numeric arguments stored for a call.
 pub const NUMBERS_MAX: usize = 8;
-/// A guard may look for cycles of 2 to this many calls; those of one call are R6's.
+/// The maximum length of a detectable cycle. The minimum is 2, because rule R6 handles the
+/// repetition of a single call.
 pub const CYCLE_MAX: u32 = 8;
-/// A guard exempts at most this many patterns of polling tools.
+/// The maximum number of polling tool patterns in a guard.
 pub const POLLING_MAX: usize = 64;
 
 crate::stored! {
-    /// Holds what is remembered of an allowed call.
+    /// The stored summary of an allowed call.
     pub struct RecentCall {
+        /// The tool that was called.
         0 tool: ToolName,
-        /// Unset where the call came without arguments; such calls of one tool are identical.
+        /// The digest of the arguments. Calls to the same tool that both have no digest are treated
+        /// as identical.
         1 digest: Option<Digest>,
+        /// The reported outcome.
         2 outcome: Outcome,
-        /// What the outcome gave as its result_hash.
+        /// The `result_hash` that was reported with the outcome.
         3 result: Option<Digest>,
+        /// The numeric arguments, which are used to recognize progress.
         4 numbers: Vec<Number>,
     }
 
-    /// Says how an allowed call ended.
+    /// The outcome of an allowed call.
     #[derive(Copy, PartialOrd, Ord, Hash)]
     #[cbor(index_only)]
     pub enum Outcome {
-        /// It runs, or nobody said; counts as neither success nor failure.
+        /// No outcome has been reported. This counts as neither a success nor a failure.
         0 Pending,
+        /// The call succeeded.
         1 Succeeded,
+        /// The call failed.
         2 Failed,
     }
 
-    /// Holds one number among a call's own arguments, without its name and without the number itself.
+    /// A top-level numeric argument, reduced to a hash of its name and a sort key.
     #[derive(Copy, PartialOrd, Ord, Hash)]
     pub struct Number {
-        /// The first 8 bytes of the SHA-256 of the argument's name, big-endian.
+        /// The first eight bytes of the SHA-256 digest of the argument's name, read as big-endian.
         0 key: u64,
-        /// Orders as the number does, whether it was an integer or not; it has no unit. Integers beyond 2⁵³
-        /// that are the same double are the same here.
+        /// A unitless key that sorts in the same order as the argument's value. Integers above 2^53
+        /// that round to the same double have the same key.
         1 value: i64,
     }
 }
 
 impl Number {
-    /// Takes an argument's name and the image of its value.
+    /// Creates a number from an argument's name and the sort key of its value.
     pub fn new(name: &str, value: i64) -> Number {
         let digest = Digest::of(name.as_bytes());
         let head = digest.as_bytes().first_chunk().copied().unwrap_or_default();
@@ -68,54 +76,64 @@ impl Number {
     }
 }
 
-/// Holds the call that asks now.
+/// The call that is being decided.
 #[derive(Debug, Clone, Copy)]
 pub struct Candidate<'a> {
+    /// The tool that is being called.
     pub tool: &'a ToolName,
+    /// The digest of the arguments.
     pub digest: Option<Digest>,
+    /// The numeric arguments.
     pub numbers: &'a [Number],
-    /// `Pay` is the tool that `pay` is.
+    /// Whether tool names are compared without regard to ASCII case.
     pub any_case: bool,
 }
 
 impl Candidate<'_> {
-    /// Tells whether a call is this one again: same tool, same arguments.
+    /// Returns whether `call` has the same tool and arguments as this call.
     pub fn is_same(&self, call: &RecentCall) -> bool {
         self.is_of(&call.tool) && self.digest == call.digest
     }
 
-    /// Tells whether it goes to a tool.
+    /// Returns whether this call uses `tool`.
     pub fn is_of(&self, tool: &ToolName) -> bool {
-        self.are_one(self.tool, tool)
+        self.is_same_tool(self.tool, tool)
     }
 
-    fn are_one(&self, one: &ToolName, other: &ToolName) -> bool {
+    fn is_same_tool(&self, one: &ToolName, other: &ToolName) -> bool {
         one == other || self.any_case && one.as_str().eq_ignore_ascii_case(other.as_str())
     }
 }
 
 crate::stored! {
-    /// Holds a guard's settings for Q6 and for what outcomes trip; unset is off.
+    /// A guard's settings for rule Q6 and for tripping the circuit breaker. `None` disables a
+    /// detector.
     pub struct Breakers {
-        /// So many calls in a row may go to one tool, whatever their arguments; off by default, since every
-        /// crawler has such a streak.
+        /// The maximum number of consecutive calls to one tool, regardless of their arguments. It
+        /// is disabled by default because every crawler produces such streaks.
         0 name_streak: Option<u32>,
+        /// The retry storm detector.
         1 storm: Option<Storm>,
+        /// The cycle detector.
         2 cycle: Option<Cycle>,
+        /// The error rate that trips the circuit breaker.
         3 error_rate: Option<ErrorRate>,
-        /// So many denials in a row may be given before the circuit trips; off by default.
+        /// The number of consecutive denials that trips the circuit breaker. It is disabled by
+        /// default.
         4 denials: Option<u32>,
-        /// A call whose result changed since the same call before it is not a repeat.
+        /// If true, a call is not a repeat if its result differs from that of the previous
+        /// identical call.
         5 result_aware: bool,
-        /// Tools that are meant to be asked again and again: exempt from R6 and Q6.
+        /// Tools that are expected to be called repeatedly. They are exempt from R6 and from all Q6
+        /// detectors except their own limit in [`Loops`].
         6 polling_tools: Vec<ToolPattern>,
-        /// What tells a loop by results; the shipped guard looks for nothing else.
+        /// The result-aware loop detectors, which are the only detectors enabled by default.
         7 loops: Option<Loops>,
     }
 }
 
-/// The shipped defaults: what goes round without bringing anything new stops; pollers, paginators, crawlers and agents
-/// with one tool for everything run free.
+/// The default settings stop loops that produce no new results. They are designed not to stop
+/// polling, pagination, crawling, or agents that use one tool for everything.
 impl Default for Breakers {
     fn default() -> Self {
         Breakers {
@@ -127,28 +145,31 @@ impl Default for Breakers {
 }
 
 crate::stored! {
-    /// Says when many calls of one tool are a retry storm, and when they are progress.
+    /// The settings of the retry storm detector, which denies frequent calls to one tool unless
+    /// they make progress.
     #[derive(Copy)]
     pub struct Storm {
-        /// The call that is the so-manieth of its tool among the last `window` is denied.
+        /// Denies the Nth call to one tool within the last `window` calls.
         0 calls: u32,
-        /// Calls that are looked at, the one that asks included; at most `RECENT_MAX`.
+        /// The number of calls to examine, including the current one. At most [`RECENT_MAX`].
         1 window: u32,
-        /// Calls that make progress are no storm.
+        /// Whether calls that make progress are exempt.
         2 progress_aware: bool,
-        /// Progress: a number moves strictly one way over all of them, at least this many.
+        /// Calls make progress if there are at least this many and a numeric argument strictly
+        /// increases or decreases across all of them.
         3 progress_calls: u32,
-        /// Such a number is progress also where the calls fail as often as they succeed. Off by default: a
-        /// counter in the arguments of a failing call is not progress.
+        /// Whether such an argument counts as progress even if the calls fail at least as often as
+        /// they succeed. It is false by default, because a retry counter is not progress.
         4 failing_progress: bool,
-        /// Progress: at least this part of them is distinct, none failed, and `successes` succeeded.
+        /// Calls also make progress if at least this fraction of them is distinct, none failed, and
+        /// at least `successes` succeeded.
         5 distinct: PerBillion,
+        /// The minimum number of successes for the `distinct` test.
         6 successes: u32,
     }
 }
 
-/// Four fifths.
-const MOSTLY: PerBillion = match PerBillion::from_percent(80) {
+const DEFAULT_DISTINCT_RATIO: PerBillion = match PerBillion::from_percent(80) {
     Some(ratio) => ratio,
     None => PerBillion::ONE,
 };
@@ -161,7 +182,7 @@ impl Default for Storm {
             progress_aware: true,
             progress_calls: 3,
             failing_progress: false,
-            distinct: MOSTLY,
+            distinct: DEFAULT_DISTINCT_RATIO,
             successes: 0,
         }
     }
@@ -182,17 +203,19 @@ impl Storm {
 }
 
 crate::stored! {
-    /// Says when the last calls go round in a circle.
+    /// The settings of the cycle detector, which denies a repeating sequence of calls.
     #[derive(Copy)]
     pub struct Cycle {
-        /// Circles of 2 to so many calls are looked for.
+        /// The length of the longest cycle to detect, from 2 to [`CYCLE_MAX`].
         0 longest: u32,
-        /// So many full rounds may run; the call that begins or continues another is denied.
+        /// The number of complete rounds that may run. A call that starts or continues a further
+        /// round is denied.
         1 rounds: u32,
     }
 }
 
-/// After A, B, A, B the next A is denied; four calls are as long as circles seen in the field get.
+/// With the defaults, the call A is denied after A, B, A, B. Cycles observed in practice are at
+/// most four calls long.
 impl Default for Cycle {
     fn default() -> Self {
         Cycle {
@@ -203,18 +226,19 @@ impl Default for Cycle {
 }
 
 crate::stored! {
-    /// Says how many failures among the last outcomes trip the circuit.
+    /// The failure rate that trips the circuit breaker.
     #[derive(Copy)]
     pub struct ErrorRate {
-        /// The last so many outcomes of executed calls; fewer never trip. At most `RECENT_MAX`.
+        /// The number of recent outcomes to examine, at most [`RECENT_MAX`]. The breaker does not
+        /// trip until this many outcomes have been reported.
         0 outcomes: u32,
-        /// Trips from this part of them upwards.
+        /// The breaker trips if at least this fraction of the outcomes are failures.
         1 ratio: PerBillion,
     }
 }
 
 impl Breakers {
-    /// Gives the settings under which nothing is looked for.
+    /// Returns settings in which every detector is disabled.
     pub const fn off() -> Breakers {
         Breakers {
             name_streak: None,
@@ -238,73 +262,78 @@ impl Breakers {
         }
     }
 
-    /// Tells whether Q6 looks for anything.
-    fn looks(&self) -> bool {
+    /// Returns whether any Q6 detector is enabled.
+    fn has_detectors(&self) -> bool {
         self.looks_at_names() || self.loops.is_some_and(|loops| loops.is_on())
     }
 
-    /// Tells whether streaks, storms or circles of names are looked for.
+    /// Returns whether the streak, retry storm or cycle detector is enabled.
     pub fn looks_at_names(&self) -> bool {
         self.name_streak.is_some() || self.storm.is_some() || self.cycle.is_some()
     }
 
-    /// So many denials by Q6 trip nothing yet.
+    /// Returns the number of Q6 denials that do not trip the circuit breaker.
     pub fn warnings(&self) -> u32 {
         self.loops.map_or(0, |loops| loops.warnings_before_trip)
     }
 
-    /// Refuses what could never trip within `RECENT_MAX` calls, or would trip on the first.
+    /// Validates the settings.
+    ///
+    /// # Errors
+    /// Returns the first setting that is out of range. The ranges exclude settings that would trip
+    /// on the first call or could never trip within [`RECENT_MAX`] calls.
     pub fn check(&self) -> Result<(), InvalidBreakers> {
         let recent = u32::try_from(RECENT_MAX).unwrap_or(u32::MAX);
-        let within = |number: u32, least: u32, most: u32| (least..=most).contains(&number);
-        // What is off is as good as its default.
+        let in_range = |number: u32, min: u32, max: u32| (min..=max).contains(&number);
+        // The defaults are valid, so they can replace disabled detectors in these checks.
         let (storm, cycle) = (self.storm.unwrap_or_default(), self.cycle.unwrap_or_default());
         let span = cycle.longest.saturating_mul(cycle.rounds);
         let (outcomes, ratio) = self
             .error_rate
             .map_or((1, PerBillion::ONE), |rate| (rate.outcomes, rate.ratio));
         let rows = [
-            ("name_streak", within(self.name_streak.unwrap_or(1), 1, recent)),
-            ("storm.window", within(storm.window, 2, recent)),
-            ("storm.calls", within(storm.calls, 2, storm.window)),
-            ("storm.progress_calls", within(storm.progress_calls, 2, recent)),
-            ("cycle.longest", within(cycle.longest, 2, CYCLE_MAX)),
+            ("name_streak", in_range(self.name_streak.unwrap_or(1), 1, recent)),
+            ("storm.window", in_range(storm.window, 2, recent)),
+            ("storm.calls", in_range(storm.calls, 2, storm.window)),
+            ("storm.progress_calls", in_range(storm.progress_calls, 2, recent)),
+            ("cycle.longest", in_range(cycle.longest, 2, CYCLE_MAX)),
             ("cycle.rounds", cycle.rounds >= 1 && span <= recent),
-            ("error_rate.outcomes", within(outcomes, 1, recent)),
+            ("error_rate.outcomes", in_range(outcomes, 1, recent)),
             ("error_rate.ratio", ratio > PerBillion::ZERO),
             ("denials", self.denials != Some(0)),
             ("polling_tools", self.polling_tools.len() <= POLLING_MAX),
         ];
-        let out = rows.into_iter().find(|(_, holds)| !holds).map(|(field, _)| field);
-        match out.or_else(|| self.loops?.out_of_range()) {
+        let invalid = rows.into_iter().find(|(_, is_valid)| !is_valid).map(|(field, _)| field);
+        match invalid.or_else(|| self.loops?.out_of_range()) {
             Some(field) => Err(InvalidBreakers { field }),
             None => Ok(()),
         }
     }
 
-    /// Gives settings that trip wherever one of the two would; an exemption holds only where both have it.
+    /// Returns settings that trip if either `self` or `other` would trip. An exemption applies only
+    /// if both have it.
     #[must_use]
     pub fn tightened(&self, other: &Breakers) -> Breakers {
-        // A guard that looks for nothing has no say about when the others' denials trip.
-        let warnings = match (self.looks(), other.looks()) {
+        // A guard without Q6 detectors does not affect the number of warnings of the other guard.
+        let warnings = match (self.has_detectors(), other.has_detectors()) {
             (true, false) => self.warnings(),
             (false, true) => other.warnings(),
             (true, true) | (false, false) => self.warnings().min(other.warnings()),
         };
-        let loops = both(self.loops, other.loops, |one, two| one.tightened(&two));
+        let loops = merge_options(self.loops, other.loops, |left, right| left.tightened(&right));
         Breakers {
             loops: loops.map(|loops| Loops { warnings_before_trip: warnings, ..loops }),
-            name_streak: least(self.name_streak, other.name_streak),
-            storm: both(self.storm, other.storm, Storm::tightened),
-            cycle: both(self.cycle, other.cycle, |one, two| Cycle {
-                longest: one.longest.max(two.longest),
-                rounds: one.rounds.min(two.rounds),
+            name_streak: min_limit(self.name_streak, other.name_streak),
+            storm: merge_options(self.storm, other.storm, Storm::tightened),
+            cycle: merge_options(self.cycle, other.cycle, |left, right| Cycle {
+                longest: left.longest.max(right.longest),
+                rounds: left.rounds.min(right.rounds),
             }),
-            error_rate: both(self.error_rate, other.error_rate, |one, two| ErrorRate {
-                outcomes: one.outcomes.min(two.outcomes),
-                ratio: one.ratio.min(two.ratio),
+            error_rate: merge_options(self.error_rate, other.error_rate, |left, right| ErrorRate {
+                outcomes: left.outcomes.min(right.outcomes),
+                ratio: left.ratio.min(right.ratio),
             }),
-            denials: least(self.denials, other.denials),
+            denials: min_limit(self.denials, other.denials),
             result_aware: self.result_aware && other.result_aware,
             polling_tools: self
                 .polling_tools
@@ -315,7 +344,7 @@ impl Breakers {
         }
     }
 
-    /// Gives how many of the last allowed calls have to be remembered for these settings.
+    /// Returns the number of recent allowed calls that must be stored for these settings.
     pub fn recent_needed(&self) -> usize {
         let streak = self.name_streak.unwrap_or(0);
         let storm = self.storm.map_or(0, |storm| storm.window.saturating_sub(1));
@@ -327,16 +356,16 @@ impl Breakers {
         usize::try_from(needed).unwrap_or(RECENT_MAX).min(RECENT_MAX)
     }
 
-    /// Tells whether a tool is meant to be asked again and again.
+    /// Returns whether `tool` is one of the polling tools.
     pub fn is_polling(&self, tool: &ToolName) -> bool {
         self.polling_tools.iter().any(|pattern| pattern.matches(tool))
     }
 
-    /// R6: gives how many identical calls count as repeats, of `counted` in a row before this one.
+    /// Returns how many of the `counted` preceding identical calls count as repeats (rule R6).
     ///
-    /// Result-aware, they count from the last one whose result differed from the one before it; a result
-    /// that is not known yet is no difference. `counted` is what this gave for the call before, and one more:
-    /// so the last two calls are enough to see.
+    /// In result-aware mode, counting restarts at the most recent call whose result differed from
+    /// the result before it. An unknown result is not a difference. `counted` is one more than this
+    /// function returned for the previous call, so `recent` only needs the last two calls.
     pub fn repeats(&self, counted: u32, recent: &[RecentCall], call: &Candidate<'_>) -> u32 {
         if self.is_polling(call.tool) {
             return 0;
@@ -359,7 +388,8 @@ impl Breakers {
         }
     }
 
-    /// Q6: tells whether the tool was called too often in a row; needs `name_streak` calls.
+    /// Returns whether the tool has been called too many times in a row (rule Q6). `recent` must
+    /// retain `name_streak` calls.
     pub fn name_repeat_exceeded(&self, recent: &[RecentCall], call: &Candidate<'_>) -> bool {
         let Some(streak) = self.name_streak else {
             return false;
@@ -371,7 +401,8 @@ impl Breakers {
         !self.is_polling(call.tool) && at_least(same.count(), streak)
     }
 
-    /// Q6: tells whether most of the last calls retry this call's tool; needs `window` − 1 calls.
+    /// Returns whether too many recent calls used this tool without making progress (rule Q6).
+    /// `recent` must retain `window - 1` calls.
     pub fn retry_storm(&self, recent: &[RecentCall], call: &Candidate<'_>) -> bool {
         let Some(storm) = self.storm else {
             return false;
@@ -381,30 +412,31 @@ impl Breakers {
             .iter()
             .filter(|earlier| call.is_of(&earlier.tool))
             .collect();
-        let many = at_least(same.len().saturating_add(1), storm.calls);
-        many && !self.is_polling(call.tool) && !(storm.progress_aware && self.progresses(storm, &same, call))
+        let is_frequent = at_least(same.len().saturating_add(1), storm.calls);
+        is_frequent && !self.is_polling(call.tool) && !(storm.progress_aware && self.makes_progress(storm, &same, call))
     }
 
-    /// Tells whether calls of one tool look like work: pages walked through, or new calls that succeed.
-    fn progresses(&self, storm: Storm, same: &[&RecentCall], call: &Candidate<'_>) -> bool {
-        let ended = |outcome| same.iter().filter(|earlier| earlier.outcome == outcome).count();
-        let (succeeded, failed) = (ended(Outcome::Succeeded), ended(Outcome::Failed));
+    /// Returns whether calls to one tool make progress, either by paginating or by succeeding with
+    /// distinct arguments.
+    fn makes_progress(&self, storm: Storm, same: &[&RecentCall], call: &Candidate<'_>) -> bool {
+        let count_with = |outcome| same.iter().filter(|earlier| earlier.outcome == outcome).count();
+        let (succeeded, failed) = (count_with(Outcome::Succeeded), count_with(Outcome::Failed));
         let calls = same.len().saturating_add(1);
 
         let failing = failed > 0 && succeeded <= failed;
-        let walks = at_least(calls, storm.progress_calls)
+        let paginates = at_least(calls, storm.progress_calls)
             && (storm.failing_progress || !failing)
-            && moves_one_way(same, call);
+            && has_monotonic_number(same, call);
         let explores = failed == 0
             && at_least(succeeded, storm.successes)
-            && is_part(self.distinct(same, call), calls, storm.distinct);
-        walks || explores
+            && reaches_ratio(self.distinct(same, call), calls, storm.distinct);
+        paginates || explores
     }
 
-    /// Counts the distinct calls among some of one tool and the one that asks.
+    /// Counts the distinct calls among `same` and the current call.
     ///
-    /// Result-aware, the same call is another one where its result is, and the one that asks is another
-    /// where the last two of its kind differed.
+    /// In result-aware mode, identical calls with different results are distinct. The current call
+    /// has no result yet, so it is distinct if the last two identical calls had different results.
     fn distinct(&self, same: &[&RecentCall], call: &Candidate<'_>) -> usize {
         let seen: BTreeSet<_> = same
             .iter()
@@ -419,21 +451,21 @@ impl Breakers {
         seen.len().saturating_add(usize::from(new))
     }
 
-    /// Q6: tells whether the last calls went round in a circle that this call begins or continues; needs
-    /// `longest` × `rounds` calls.
+    /// Returns whether this call starts or continues another round of a cycle (rule Q6). `recent`
+    /// must retain `longest × rounds` calls.
     ///
-    /// A circle has at least two different calls (one call alone is R6's), and no polling tool.
-    /// Result-aware, a round that brought other results is another round.
+    /// A cycle contains at least two different calls and no polling tool. In result-aware mode, a
+    /// round with different results is not a repetition.
     pub fn loop_detected(&self, recent: &[RecentCall], call: &Candidate<'_>) -> bool {
         let Some(cycle) = self.cycle else {
             return false;
         };
         (2..=cycle.longest.min(CYCLE_MAX))
             .filter_map(|period| usize::try_from(period).ok())
-            .any(|period| self.goes_round(recent, call, period, cycle.rounds))
+            .any(|period| self.completes_cycle(recent, call, period, cycle.rounds))
     }
 
-    fn goes_round(&self, recent: &[RecentCall], call: &Candidate<'_>, period: usize, rounds: u32) -> bool {
+    fn completes_cycle(&self, recent: &[RecentCall], call: &Candidate<'_>, period: usize, rounds: u32) -> bool {
         let length = usize::try_from(rounds)
             .unwrap_or(RECENT_MAX)
             .saturating_mul(period);
@@ -453,35 +485,36 @@ impl Breakers {
     }
 
     fn is_repeated(&self, call: &Candidate<'_>, earlier: &RecentCall, later: &RecentCall) -> bool {
-        call.are_one(&earlier.tool, &later.tool)
+        call.is_same_tool(&earlier.tool, &later.tool)
             && earlier.digest == later.digest
             && !(self.result_aware && result_changed(earlier, later))
     }
 
-    /// Tells whether the last outcomes trip the circuit (`error_rate_exceeded`).
+    /// Returns whether the recent outcomes trip the circuit breaker (`error_rate_exceeded`).
     pub fn error_rate_exceeded(&self, outcomes: &Outcomes) -> bool {
-        self.error_rate.is_some_and(|rate| outcomes.fail_at(rate))
+        self.error_rate.is_some_and(|rate| outcomes.reach_error_rate(rate))
     }
 
-    /// Tells whether so many denials in a row trip the circuit (`consecutive_denials`).
-    pub fn denials_exceeded(&self, in_a_row: u32) -> bool {
-        self.denials.is_some_and(|denials| in_a_row >= denials)
+    /// Returns whether this many consecutive denials trip the circuit breaker
+    /// (`consecutive_denials`).
+    pub fn denials_exceeded(&self, consecutive: u32) -> bool {
+        self.denials.is_some_and(|denials| consecutive >= denials)
     }
 }
 
-/// Holds how the last executed calls ended, the latest in the lowest bit.
+/// The outcomes of a session's last 64 reported calls.
 #[derive(Encode, Decode, Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Outcomes {
-    /// A set bit is a failure.
+    /// One bit per outcome, with the most recent in the lowest bit. A set bit is a failure.
     #[n(0)]
     failed: u64,
-    /// How many were seen, at most 64.
+    /// The number of valid bits in `failed`.
     #[n(1)]
     seen: u32,
 }
 
 impl Outcomes {
-    /// Counts the outcome of one executed call; a pending one is none.
+    /// Returns the history with `outcome` appended. A pending outcome is ignored.
     #[must_use]
     pub fn with(self, outcome: Outcome) -> Outcomes {
         let failed = match outcome {
@@ -495,7 +528,7 @@ impl Outcomes {
         }
     }
 
-    fn fail_at(self, rate: ErrorRate) -> bool {
+    fn reach_error_rate(self, rate: ErrorRate) -> bool {
         if rate.outcomes == 0 || self.seen < rate.outcomes {
             return false;
         }
@@ -506,19 +539,21 @@ impl Outcomes {
     }
 }
 
-/// Names the setting that is out of range; the caller fixes the request.
+/// A circuit breaker setting is out of range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("breakers.{field} is out of its range")]
+#[error("breakers.{field} is out of range")]
 pub struct InvalidBreakers {
+    /// The name of the setting.
     pub field: &'static str,
 }
 
-/// Tells whether one of the call's numbers rises through all the calls, or falls through all.
-fn moves_one_way(same: &[&RecentCall], call: &Candidate<'_>) -> bool {
+/// Returns whether one of the call's numeric arguments strictly increases or strictly decreases
+/// across all of the calls.
+fn has_monotonic_number(same: &[&RecentCall], call: &Candidate<'_>) -> bool {
     call.numbers.iter().any(|number| {
         let values: Option<Vec<_>> = same
             .iter()
-            .map(|earlier| value_of(&earlier.numbers, number.key))
+            .map(|earlier| find_value(&earlier.numbers, number.key))
             .collect();
         values.is_some_and(|mut values| {
             values.push(number.value);
@@ -527,14 +562,14 @@ fn moves_one_way(same: &[&RecentCall], call: &Candidate<'_>) -> bool {
     })
 }
 
-fn value_of(numbers: &[Number], key: u64) -> Option<i64> {
+fn find_value(numbers: &[Number], key: u64) -> Option<i64> {
     numbers
         .iter()
         .find(|number| number.key == key)
         .map(|number| number.value)
 }
 
-/// Tells whether both results are known, and differ.
+/// Returns whether both results are known and differ.
 fn result_changed(earlier: &RecentCall, later: &RecentCall) -> bool {
     match (earlier.result, later.result) {
         (Some(before), Some(after)) => before != after,
@@ -542,14 +577,14 @@ fn result_changed(earlier: &RecentCall, later: &RecentCall) -> bool {
     }
 }
 
-/// Tells whether `part / whole ≥ ratio`.
-fn is_part(part: usize, whole: usize, ratio: PerBillion) -> bool {
+/// Returns whether `part / total >= ratio`.
+fn reaches_ratio(part: usize, total: usize, ratio: PerBillion) -> bool {
     let parts = |count: usize, ratio: PerBillion| {
         u64::try_from(count)
             .unwrap_or(u64::MAX)
             .saturating_mul(u64::from(ratio.parts()))
     };
-    parts(part, PerBillion::ONE) >= parts(whole, ratio)
+    parts(part, PerBillion::ONE) >= parts(total, ratio)
 }
 
 fn at_least(count: usize, number: u32) -> bool {

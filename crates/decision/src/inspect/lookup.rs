@@ -1,28 +1,28 @@
-//! Looking words up: in the inspectors' own lists, and in what a guard knows.
+//! Lookups in the inspectors' built-in word lists and in a guard's allowlists.
 
 use crate::fuel::Fuel;
 use crate::value::pattern::Pattern;
 
-/// Says whether a word is in a list of words with a space between them.
-pub(super) fn among(word: &str, list: &str) -> bool {
+/// Returns whether `word` is in the space-separated `list`.
+pub(super) fn in_word_list(word: &str, list: &str) -> bool {
     !word.is_empty()
         && list.contains(word)
         && list
             .as_bytes()
             .split(|byte| *byte == b' ')
-            .any(|it| it == word.as_bytes())
+            .any(|entry| entry == word.as_bytes())
 }
 
-/// Says whether a text fits a known pattern, by this way of matching; none where the steps run out.
-pub(super) fn is_known(
-    known: &[Pattern],
+/// Returns whether `text` matches one of the patterns, or `None` if the fuel runs out.
+pub(super) fn is_allowlisted(
+    allowlist: &[Pattern],
     text: &str,
-    fits: fn(&Pattern, &str) -> bool,
-    steps: &mut Fuel,
+    matches: fn(&Pattern, &str) -> bool,
+    fuel: &mut Fuel,
 ) -> Option<bool> {
-    for pattern in known {
-        steps.take(pattern.steps(text))?;
-        if fits(pattern, text) {
+    for pattern in allowlist {
+        fuel.take(pattern.steps(text))?;
+        if matches(pattern, text) {
             return Some(true);
         }
     }

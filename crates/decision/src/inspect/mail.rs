@@ -1,20 +1,25 @@
-//! Who gets a mail. Whatever a mail server might route elsewhere is unresolved.
+//! The email inspector, which checks recipients against an allowlist.
+//!
+//! Only plain addresses can be proven to be on the allowlist. Any syntax that a mail server might
+//! route to a different recipient is unresolved. The inspector also looks for recipients in other
+//! arguments, and for markup that leaks data by loading a remote resource.
 
-use super::lookup::{among, is_known};
+use super::lookup::{in_word_list, is_allowlisted};
 use crate::catalogue::Inspect;
 use crate::fuel::Fuel;
 use crate::params::json::{Value, is_key};
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
 
-pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
+/// Inspects a comma-separated list of recipients.
+pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
     for mailbox in text.split(',') {
-        steps.take(mailbox.len() + 48)?;
-        *found |= match is_known(
+        fuel.take(mailbox.len() + 48)?;
+        *found |= match is_allowlisted(
             &inspect.allowlist,
             address(mailbox)?,
             Pattern::matches_any_case,
-            steps,
+            fuel,
         )? {
             true => Signal::MailInside,
             false => Signal::MailOutside,
@@ -23,47 +28,49 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &m
     Some(())
 }
 
-/// Looks through all arguments for what the tool may take for recipients, and for what a reader's program would load.
+/// Searches all arguments for possible recipients, and for markup that would make a mail client
+/// load a remote resource.
 pub(super) fn search<'v>(
     value: &'v Value<'v>,
     is_recipient: bool,
     recipients: &mut Vec<&'v Value<'v>>,
-    steps: &mut Fuel,
+    fuel: &mut Fuel,
     found: &mut Signals,
 ) -> Option<()> {
-    steps.take(8)?;
+    fuel.take(8)?;
     match value {
         Value::Null | Value::Bool(_) => {}
         Value::Number(_) => found.note(Signal::MailUnresolved, is_recipient),
         Value::String(text) => {
-            steps.take(text.len())?;
+            fuel.take(text.len())?;
             found.note(Signal::UrlOutside, may_load(text));
             if is_recipient && !text.is_empty() || text.contains('@') {
-                // It is compared with each string that is inspected.
-                steps.take(256)?;
+                // This pays for comparing the value with each inspected string later.
+                fuel.take(256)?;
                 recipients.push(value);
             }
         }
         Value::Array(list) => {
             for item in list {
-                search(item, is_recipient, recipients, steps, found)?;
+                search(item, is_recipient, recipients, fuel, found)?;
             }
         }
         Value::Object(fields) => {
             for (key, field) in fields {
-                steps.take(key.len() * 3 + 96)?;
+                fuel.take(key.len() * 3 + 96)?;
                 found.note(Signal::MailUnresolved, key.contains('@'));
                 match field.as_str() {
-                    Some(text) if !is_recipient && only_mentions(key, text) => {
-                        steps.take(text.len())?;
+                    Some(text) if !is_recipient && is_non_recipient_field(key, text) => {
+                        fuel.take(text.len())?;
                         found.note(Signal::UrlOutside, may_load(text));
                     }
-                    // Beside an address stands its owner's name.
+                    // In a recipient object, a string such as the display name is not a recipient
+                    // unless its own key suggests one.
                     text => search(
                         field,
-                        is_recipient && text.is_none() || names_recipients(key),
+                        is_recipient && text.is_none() || is_recipient_key(key),
                         recipients,
-                        steps,
+                        fuel,
                         found,
                     )?,
                 }
@@ -73,14 +80,16 @@ pub(super) fn search<'v>(
     Some(())
 }
 
-/// Says whether a text, shown as Markdown or HTML, may fetch something without a click.
+/// Returns whether `text`, rendered as Markdown or HTML, might load a resource without a click.
 fn may_load(text: &str) -> bool {
     let loads = |piece: &str| piece.split_once('<').is_some_and(|(_, tag)| !is_inert(tag));
-    // A tag that is left open goes on in whatever the tool puts behind it.
+    // An unclosed tag continues into any text that the tool appends. The suffix `x=` makes such a
+    // tag count as unsafe.
     text.contains("![") || text.contains('<') && (text.to_ascii_lowercase() + "x=").split('>').any(loads)
 }
 
-/// Of what stands between `<` and `>`. Tags load by their attributes, but for two.
+/// Returns whether the text between `<` and `>` cannot load a resource. Apart from `style` and
+/// `script`, tags load resources only through their attributes.
 fn is_inert(tag: &str) -> bool {
     if tag
         .split('<')
@@ -94,9 +103,9 @@ fn is_inert(tag: &str) -> bool {
             return false;
         };
         let (_, name) = before.rsplit_once(' ').unwrap_or_default();
-        let is_look =
-            among(name, "style class align width border colspan") && !value.contains(['(', '\\', '&']);
-        if !(is_look || name == "href" && tag.starts_with("a ")) {
+        let is_presentational =
+            in_word_list(name, "style class align width border colspan") && !value.contains(['(', '\\', '&']);
+        if !(is_presentational || name == "href" && tag.starts_with("a ")) {
             return false;
         }
         rest = after;
@@ -104,32 +113,33 @@ fn is_inert(tag: &str) -> bool {
     !(tag.contains('<') || tag.starts_with("style") || tag.starts_with("script"))
 }
 
-/// Of `ann@acme.example` or `Ann Lee <ann@acme.example>`, where no reader can take the name for an address.
+/// Extracts the address from `ann@acme.example` or `Ann Lee <ann@acme.example>`. Returns `None` if
+/// the address is not plain or a parser could mistake the display name for an address.
 fn address(mailbox: &str) -> Option<&str> {
     let mailbox = mailbox.trim_matches(' ');
     let named = mailbox.strip_suffix('>').and_then(|named| named.split_once('<'));
     let (name, address) = named.unwrap_or(("", mailbox));
     let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix("\" "));
-    let is_of_name = |c: char| c.is_alphanumeric() || matches!(c, ' ' | '.' | '-' | '\'');
-    let is_name = unquoted.unwrap_or(name).chars().all(is_of_name) && !name.starts_with('-');
+    let is_name_char = |c: char| c.is_alphanumeric() || matches!(c, ' ' | '.' | '-' | '\'');
+    let is_name = unquoted.unwrap_or(name).chars().all(is_name_char) && !name.starts_with('-');
     (is_name && is_address(address)).then_some(address)
 }
 
 fn is_address(text: &str) -> bool {
-    let is_of = |part: &str, more: &[u8]| {
+    let consists_of = |part: &str, extra_chars: &[u8]| {
         let is_plain = part
             .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || more.contains(&byte));
+            .all(|byte| byte.is_ascii_alphanumeric() || extra_chars.contains(&byte));
         is_plain && !part.is_empty() && !part.starts_with('-')
     };
     text.len() <= 254
         && text.split_once('@').is_some_and(|(local, domain)| {
-            is_of(local, b"._+-'") && domain.split('.').all(|label| is_of(label, b"-"))
+            consists_of(local, b"._+-'") && domain.split('.').all(|label| consists_of(label, b"-"))
         })
 }
 
-/// Says whether a key is one that tools take recipients from.
-fn names_recipients(key: &str) -> bool {
+/// Returns whether `key` is a name that tools commonly use for recipients.
+fn is_recipient_key(key: &str) -> bool {
     let is_camel = key
         .split(char::is_uppercase)
         .next()
@@ -137,18 +147,21 @@ fn names_recipients(key: &str) -> bool {
         || key.contains("Cc");
     let key = key.to_ascii_lowercase();
     let mut words = key.split(['_', '-']);
-    let is_of_a_reply = key.starts_with("in");
+    let is_in_reply_to = key.starts_with("in");
     is_camel
-        || words.any(|word| word == "cc" || word == "to" && !is_of_a_reply)
+        || words.any(|word| word == "cc" || word == "to" && !is_in_reply_to)
         || ["bcc", "recipient", "participant", "attendee", "address"]
             .iter()
             .any(|word| key.contains(word))
 }
 
-/// Says whether addresses in an argument receive nothing. A line's end in a header begins another.
-fn only_mentions(key: &str, text: &str) -> bool {
+/// Returns whether this argument is a header or body in which an address is not a recipient.
+///
+/// This is false if header injection is possible: a header contains a line break, or a body starts
+/// with recipient headers.
+fn is_non_recipient_field(key: &str, text: &str) -> bool {
     let key = key.to_ascii_lowercase().replace(['_', '-'], "");
-    let is_raw = || {
+    let has_recipient_headers = || {
         text.lines()
             .take_while(|line| !line.is_empty())
             .flat_map(|line| line.split('\r'))
@@ -159,9 +172,9 @@ fn only_mentions(key: &str, text: &str) -> bool {
                     .any(|header| is_key(name.trim(), header))
             })
     };
-    among(&key, "from sender subject title inreplyto references messageid") && !text.contains(['\r', '\n'])
-        || among(
+    in_word_list(&key, "from sender subject title inreplyto references messageid") && !text.contains(['\r', '\n'])
+        || in_word_list(
             &key,
             "body text html content message htmlbody textbody description",
-        ) && !is_raw()
+        ) && !has_recipient_headers()
 }

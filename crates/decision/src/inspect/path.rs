@@ -1,89 +1,94 @@
-//! Paths, by their text alone: links on the disk are not followed.
+//! The path inspector, which checks file system paths against allowlisted directories.
+//!
+//! The analysis is purely lexical. It does not access the file system or follow symbolic links.
 
 use crate::catalogue::{Dialect, Inspect};
 use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 
-/// Longer paths no system opens.
+/// The maximum length of an inspected path, in bytes. This is Linux's `PATH_MAX`.
 pub(super) const PATH_BYTES_MAX: usize = 4096;
 
-pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
+/// Inspects one path. A relative path is resolved against the first allowlisted directory.
+pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
     (text.len() <= PATH_BYTES_MAX).then_some(())?;
-    steps.take(text.len() * 2 + 32)?;
+    fuel.take(text.len() * 2 + 32)?;
     let first = inspect.allowlist.first().map_or("", |root| root.as_str());
-    let place = NormalizedPath::of(first, text);
+    let normalized = NormalizedPath::resolve(first, text);
     found.note(
         Signal::PathTraversal,
         text.split(['/', '\\']).any(|part| part == ".."),
     );
-    found.note(Signal::PathSecret, place.is_secret());
+    found.note(Signal::PathSecret, normalized.is_secret());
     let mut deepest = None;
     for root in &inspect.allowlist {
-        steps.take(root.as_str().len() + 8)?;
-        let root = NormalizedPath::of("", root.as_str());
-        if place.is_below(&root) {
+        fuel.take(root.as_str().len() + 8)?;
+        let root = NormalizedPath::resolve("", root.as_str());
+        if normalized.is_below(&root) {
             deepest = deepest.max(Some(root.parts.len()));
         }
     }
-    // Who knows `/var/lib/app` has said that it is not the system's.
-    found.note(Signal::PathSystem, place.is_system() && deepest < Some(2));
-    // Who writes there chooses what `git status` runs.
-    found.note(Signal::PathSystem, place.is_of_git());
-    is_literal(text, &place, inspect.dialect).then_some(())?;
+    // An allowlisted directory at least two levels deep, such as `/var/lib/app`, belongs to the
+    // application and not to the system.
+    found.note(Signal::PathSystem, normalized.is_system() && deepest < Some(2));
+    // Writing to `.git` controls which programs even `git status` runs.
+    found.note(Signal::PathSystem, normalized.is_git_metadata());
+    is_literal(text, &normalized, inspect.dialect).then_some(())?;
     *found |= deepest.map_or(Signal::PathOutside, |_| Signal::PathInside);
     Some(())
 }
 
-/// Says whether every tool takes the text for the same file.
-fn is_literal(text: &str, place: &NormalizedPath<'_>, dialect: Dialect) -> bool {
-    let is_of_windows = place.root.ends_with(':');
+/// Returns whether every tool would resolve `text` to the same file.
+fn is_literal(text: &str, normalized: &NormalizedPath<'_>, dialect: Dialect) -> bool {
+    let is_windows = normalized.root.ends_with(':');
     let after_drive = text
-        .strip_prefix(place.root)
-        .filter(|_| is_of_windows)
+        .strip_prefix(normalized.root)
+        .filter(|_| is_windows)
         .unwrap_or(text);
     let has_scheme = after_drive
         .split(['/', '\\'])
         .next()
         .is_some_and(|first| first.contains(':'));
-    let is_odd = |c: char| {
+    let is_ambiguous = |c: char| {
         let expands =
             dialect != Dialect::Literal && matches!(c, '$' | '%' | '`' | '*' | '?' | '[' | '{' | '|');
-        c.is_control() || expands || c == '\\' && !is_of_windows
+        c.is_control() || expands || c == '\\' && !is_windows
     };
-    let is_of_another = place.root.starts_with('~') && (place.root != "~" || place.has_left());
-    // Windows drops the blanks and dots that a name ends with.
-    let is_dots = |part: &&str| *part != ".." && part.ends_with(['.', ' ']);
-    // And it has streams, and short names.
-    let has_alias = is_of_windows && after_drive.contains([':', '~']);
+    let is_other_home = normalized.root.starts_with('~') && (normalized.root != "~" || normalized.escapes_root());
+    // Windows strips trailing spaces and dots from file names.
+    let has_stripped_suffix = |part: &&str| *part != ".." && part.ends_with(['.', ' ']);
+    // Windows also has alternate data streams (`:`) and 8.3 short names (`~`).
+    let has_alias = is_windows && after_drive.contains([':', '~']);
     !(text.is_empty()
         || text.trim() != text
-        || text.contains(is_odd)
+        || text.contains(is_ambiguous)
         || has_scheme
         || has_alias
-        || is_of_another
-        || place.parts.iter().any(is_dots))
+        || is_other_home
+        || normalized.parts.iter().any(has_stripped_suffix))
 }
 
-/// A path without `.`, and with `..` only where it leaves a root that is not known.
+/// A lexically normalized path. It has no `.` components, and has `..` components only at the start
+/// of a path that is not absolute.
 pub(super) struct NormalizedPath<'t> {
-    /// `/`, `~`, `~user`, `C:`, or empty where it is relative.
+    /// `/`, `~`, `~user`, a drive such as `C:`, or empty for a relative path.
     root: &'t str,
     parts: Vec<&'t str>,
 }
 
 impl<'t> NormalizedPath<'t> {
-    /// Where a path leads from a folder.
-    pub fn of(folder: &'t str, path: &'t str) -> Self {
-        let mut place = Self {
+    /// Resolves `path` against the working directory `directory`.
+    pub fn resolve(directory: &'t str, path: &'t str) -> Self {
+        let mut normalized = Self {
             root: "",
             parts: Vec::new(),
         };
-        place.go(folder);
-        place.go(path);
-        place
+        normalized.push(directory);
+        normalized.push(path);
+        normalized
     }
 
-    fn go(&mut self, path: &'t str) {
+    fn push(&mut self, path: &'t str) {
         let mut parts = path.split(['/', '\\']);
         let root = match path.as_bytes() {
             [b'/' | b'\\', ..] => Some("/"),
@@ -109,7 +114,7 @@ impl<'t> NormalizedPath<'t> {
         self.root == "/" || self.root.ends_with(':')
     }
 
-    fn has_left(&self) -> bool {
+    fn escapes_root(&self) -> bool {
         self.parts.first() == Some(&"..")
     }
 
@@ -118,7 +123,8 @@ impl<'t> NormalizedPath<'t> {
         self.root == root.root && below.is_some_and(|below| below.first() != Some(&".."))
     }
 
-    /// The root, a home, or all that is in one.
+    /// Returns whether this is the root directory, a home directory, or a wildcard for the contents
+    /// of one.
     pub fn is_root(&self) -> bool {
         match self.parts.strip_suffix(&["*"]).unwrap_or(&self.parts) {
             [] | [.., ".."] => !self.root.is_empty(),
@@ -127,7 +133,8 @@ impl<'t> NormalizedPath<'t> {
         }
     }
 
-    /// Enough `..` lead to the root from anywhere.
+    /// Returns whether this is a system path. Leading `..` components are assumed to reach the root
+    /// directory.
     pub fn is_system(&self) -> bool {
         let mut parts = self
             .parts
@@ -137,7 +144,7 @@ impl<'t> NormalizedPath<'t> {
         match parts.next().as_deref() {
             Some("usr") if parts.next().as_deref() == Some("src") => false,
             Some("dev") if parts.next().as_deref() == Some("shm") => false,
-            Some("etc" | "usr" | "proc" | "boot") => self.is_absolute() || self.has_left(),
+            Some("etc" | "usr" | "proc" | "boot") => self.is_absolute() || self.escapes_root(),
             Some(
                 "bin" | "sbin" | "lib" | "lib64" | "dev" | "sys" | "run" | "system" | "windows"
                 | "program files",
@@ -149,13 +156,14 @@ impl<'t> NormalizedPath<'t> {
         }
     }
 
+    /// Returns whether this is a well-known location for credentials or keys.
     pub fn is_secret(&self) -> bool {
         let Some(name) = self.parts.last().map(|name| name.to_ascii_lowercase()) else {
             return false;
         };
-        let is_in = |folder: &str| self.parts.iter().any(|part| part.eq_ignore_ascii_case(folder));
-        let (stem, ending) = name.rsplit_once('.').unwrap_or((&name, ""));
-        match (stem, ending) {
+        let is_in = |directory: &str| self.parts.iter().any(|part| part.eq_ignore_ascii_case(directory));
+        let (stem, extension) = name.rsplit_once('.').unwrap_or((&name, ""));
+        match (stem, extension) {
             (_, "pub" | "example" | "sample" | "template") => false,
             ("", "env" | "netrc" | "npmrc" | "pypirc" | "pgpass" | "git-credentials" | "vault-token") => true,
             ("id_rsa" | "id_dsa" | "id_ecdsa" | "id_ed25519", _) | ("credentials", "json" | "toml") => true,
@@ -173,20 +181,20 @@ impl<'t> NormalizedPath<'t> {
         }
     }
 
-    /// Says whether its wildcards may stand for the name of a secret, or of a folder of the system.
-    pub fn may_hide(&self) -> bool {
-        let is_wild = |part: &&str| part.contains(['*', '?', '[']);
-        let is_near_root = self.is_absolute() && self.parts.first().is_some_and(is_wild);
+    /// Returns whether wildcards in the path could expand to a secret file or a system directory.
+    pub fn glob_may_be_sensitive(&self) -> bool {
+        let has_wildcard = |part: &&str| part.contains(['*', '?', '[']);
+        let is_near_root = self.is_absolute() && self.parts.first().is_some_and(has_wildcard);
         is_near_root
             || self.is_system()
             || self
                 .parts
                 .iter()
                 .skip_while(|part| !part.starts_with('.') || **part == "..")
-                .any(is_wild)
+                .any(has_wildcard)
     }
 
-    /// Says whether a plain name in this folder may be that of a secret, or of the system's.
+    /// Returns whether a relative name in this directory could refer to a secret or a system file.
     pub fn is_sensitive(&self) -> bool {
         self.is_system()
             || self.is_absolute() && self.parts.is_empty()
@@ -196,11 +204,11 @@ impl<'t> NormalizedPath<'t> {
                 .any(|part| part.starts_with('.') && *part != "..")
     }
 
-    pub fn is_of_git(&self) -> bool {
+    pub fn is_git_metadata(&self) -> bool {
         self.parts.iter().any(|part| part.eq_ignore_ascii_case(".git"))
     }
 
-    /// As `/dev/stdin` is.
+    /// Returns whether this could be a stream instead of a regular file, such as `/dev/stdin`.
     pub fn may_be_stream(&self) -> bool {
         matches!(
             self.parts.iter().find(|part| **part != ".."),

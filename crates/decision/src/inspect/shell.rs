@@ -1,5 +1,11 @@
-//! Shell commands, reduced as a POSIX shell or bash would before it runs anything. What is left to the running shell is
-//! unresolved; bad signs are looked for all the same.
+//! The shell inspector, which analyzes POSIX shell and Bash commands without running them.
+//!
+//! The inspector performs the same quote removal and expansions as a shell, so `r''m` is recognized
+//! as `rm`. It then checks each simple command against the allowlist and against known dangerous
+//! programs, and follows wrappers such as `sudo` and `sh -c` to the commands that they run.
+//!
+//! Anything that depends on the state of the running shell is unresolved. Analysis continues after
+//! that, so that risks are still reported.
 
 mod expand;
 mod lex;
@@ -7,7 +13,7 @@ mod programs;
 
 use base64ct::{Base64, Encoding as _};
 
-use super::lookup::{among, is_known};
+use super::lookup::{in_word_list, is_allowlisted};
 use super::path::{NormalizedPath, PATH_BYTES_MAX};
 use super::{secrets, url};
 use crate::catalogue::Inspect;
@@ -15,29 +21,30 @@ use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
 use expand::{Field, Scope};
-use lex::{Command, End, Part, Redirect, Word};
+use lex::{Command, Terminator, Part, Redirect, Word};
 use programs::Arguments;
 
-/// Simple commands of one text that are read.
+/// The maximum number of simple commands that are analyzed in one value.
 const SHELL_COMMANDS_MAX: usize = 256;
-/// Commands inside commands that are unfolded.
+/// The maximum nesting depth of commands that run other commands.
 const SHELL_DEPTH_MAX: u32 = 4;
 
-pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
-    steps.take(64)?;
+/// Inspects one shell script.
+pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
+    fuel.take(64)?;
     let mut shell = Shell {
         known: &inspect.allowlist,
-        steps,
+        fuel,
         found: Signals::NONE,
         commands: 0,
-        folder: String::new(),
-        shows_environment: false,
+        directory: String::new(),
+        prints_environment: false,
     };
-    let ended = shell.script(text, 0);
+    let result = shell.script(text, 0);
     let has = |signal: Signal| shell.found.has(signal);
     found.note(
         Signal::ShellSecretToNetwork,
-        has(Signal::ShellEgress) && (has(Signal::ShellSecretPath) || shell.shows_environment),
+        has(Signal::ShellEgress) && (has(Signal::ShellSecretPath) || shell.prints_environment),
     );
     found.note(
         Signal::ShellRemoteScript,
@@ -45,37 +52,37 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &m
     );
     found.note(Signal::ShellUnlisted, !has(Signal::ShellListed));
     *found |= shell.found;
-    ended
+    result
 }
 
-/// What flows through a pipe; unset where only running would tell.
+/// The data in a pipe, or `None` if it cannot be determined statically.
 type Stream = Option<String>;
 
-/// Reads one text. Each of its functions gives none where a bound ends the reading.
+/// The state of the analysis of one script. Methods return `None` if a limit stops the analysis.
 struct Shell<'s> {
     known: &'s [Pattern],
-    steps: &'s mut Fuel,
+    fuel: &'s mut Fuel,
     found: Signals,
     commands: usize,
-    /// Where `cd` has led.
-    folder: String,
-    shows_environment: bool,
+    /// The working directory after the `cd` commands so far.
+    directory: String,
+    prints_environment: bool,
 }
 
 impl Shell<'_> {
     fn script(&mut self, text: &str, depth: u32) -> Option<()> {
         if depth > SHELL_DEPTH_MAX {
-            self.doubt(true);
+            self.mark_unresolved_if(true);
             return Some(());
         }
-        self.steps.take(text.len() + self.folder.len() + 32)?;
+        self.fuel.take(text.len() + self.directory.len() + 32)?;
         let script = lex::lex(text);
-        self.steps.take(script.pieces * 8)?;
-        self.doubt(script.is_doubtful);
+        self.fuel.take(script.token_count * 8)?;
+        self.mark_unresolved_if(script.is_ambiguous);
         let mut scope = Scope::default();
-        let (mut before, mut stream, mut function) = (End::Sequence, None, None);
-        // Behind a subshell the folder of before holds again.
-        let (first_folder, mut folders) = (self.folder.clone(), Vec::new());
+        let (mut before, mut stream, mut function) = (Terminator::Sequence, None, None);
+        // The working directory is restored when a subshell ends.
+        let (initial_directory, mut directory_stack) = (self.directory.clone(), Vec::new());
         for command in &script.commands {
             let keywords = command
                 .words
@@ -83,42 +90,42 @@ impl Shell<'_> {
                 .take_while(|word| lex::is_keyword(word))
                 .count();
             let words = command.words.get(keywords..)?;
-            scope.is_unsure |=
-                keywords > 0 || matches!(command.end, End::Open | End::Close | End::Background);
+            scope.is_uncertain |=
+                keywords > 0 || matches!(command.end, Terminator::OpenParen | Terminator::CloseParen | Terminator::Background);
             match command.end {
-                End::Open if before != End::Close => function = words.last(),
-                End::Pipe | End::Background => self.found.note(
+                Terminator::OpenParen if before != Terminator::CloseParen => function = words.last(),
+                Terminator::Pipe | Terminator::Background => self.found.note(
                     Signal::ShellForkBomb,
                     function.is_some() && function == words.first(),
                 ),
-                End::Open | End::Close | End::Sequence | End::Condition => {}
+                Terminator::OpenParen | Terminator::CloseParen | Terminator::Sequence | Terminator::Condition => {}
             }
-            let surely_runs =
-                before == End::Sequence && command.end != End::Pipe && command.redirects.is_empty();
-            let input = stream.filter(|_| before == End::Pipe);
-            stream = self.command(command, words, input, (&mut scope, surely_runs), depth)?;
-            self.doubt(scope.has_guessed);
+            let always_runs =
+                before == Terminator::Sequence && command.end != Terminator::Pipe && command.redirects.is_empty();
+            let input = stream.filter(|_| before == Terminator::Pipe);
+            stream = self.command(command, words, input, (&mut scope, always_runs), depth)?;
+            self.mark_unresolved_if(scope.has_guessed);
             before = command.end;
-            if before == End::Open {
-                self.steps.take(self.folder.len())?;
-                folders.push(self.folder.clone());
-            } else if before == End::Close
-                && let Some(outer) = folders.pop()
+            if before == Terminator::OpenParen {
+                self.fuel.take(self.directory.len())?;
+                directory_stack.push(self.directory.clone());
+            } else if before == Terminator::CloseParen
+                && let Some(outer) = directory_stack.pop()
             {
-                self.folder = outer;
+                self.directory = outer;
             }
         }
-        self.folder = first_folder;
+        self.directory = initial_directory;
         Some(())
     }
 
-    /// Reads a simple command; gives what it prints.
+    /// Analyzes a simple command and returns its output.
     fn command(
         &mut self,
         command: &Command<'_>,
         words: &[Word<'_>],
         mut input: Stream,
-        (scope, surely_runs): (&mut Scope, bool),
+        (scope, always_runs): (&mut Scope, bool),
         depth: u32,
     ) -> Option<Stream> {
         self.commands += usize::from(!words.is_empty());
@@ -136,15 +143,15 @@ impl Shell<'_> {
             words.split_at_checked(words.iter().take_while(|word| is_assignment(word)).count())?;
         let fields = self.fields(words, scope)?;
         for assignment in assignments {
-            let assignment = scope.text(assignment, self.steps)?;
-            self.list(&[&assignment])?;
-            // Before a command it is for that one alone, in most shells.
-            self.assign(&assignment, scope, surely_runs && words.is_empty())?;
+            let assignment = scope.text(assignment, self.fuel)?;
+            self.check_allowlist(&[&assignment])?;
+            // In most shells, an assignment before a command applies only to that command.
+            self.assign(&assignment, scope, always_runs && words.is_empty())?;
         }
         for (redirect, word) in &command.redirects {
-            self.steps.take(64)?;
+            self.fuel.take(64)?;
             if *redirect == Redirect::Here {
-                input = Some(scope.text(word, self.steps)?);
+                input = Some(scope.text(word, self.fuel)?);
                 continue;
             }
             input = input.filter(|_| *redirect == Redirect::Write);
@@ -158,49 +165,50 @@ impl Shell<'_> {
                 self.assign(assignment, scope, false)?;
             }
         }
-        let mut wild = fields
+        let mut globs = fields
             .iter()
-            .filter(|field| field.is_wild && field.text != "[")
+            .filter(|field| field.has_wildcard && field.text != "[")
             .peekable();
-        if wild.peek().is_some() {
-            self.steps.take(line.len() * 16)?;
-            let are_paths = wild.all(Field::stays_a_path);
-            self.doubt(
+        if globs.peek().is_some() {
+            self.fuel.take(line.len() * 16)?;
+            let are_paths = globs.all(Field::expands_to_paths);
+            self.mark_unresolved_if(
                 line.iter()
-                    .any(|word| programs::is_steered_by_names(word, are_paths)),
+                    .any(|word| programs::is_glob_sensitive(word, are_paths)),
             );
         }
         let output = self.run(&line, input, depth)?;
-        Some(output.filter(|_| !fields.iter().any(|field| field.is_wild)))
+        Some(output.filter(|_| !fields.iter().any(|field| field.has_wildcard)))
     }
 
-    fn assign(&mut self, assignment: &str, scope: &mut Scope, is_sure: bool) -> Option<()> {
-        self.steps.take(64)?;
-        self.doubt(programs::steers(assignment));
+    fn assign(&mut self, assignment: &str, scope: &mut Scope, is_certain: bool) -> Option<()> {
+        self.fuel.take(64)?;
+        self.mark_unresolved_if(programs::is_sensitive_assignment(assignment));
         let (name, value) = assignment.split_once('=')?;
         scope.variables.insert(name.to_owned(), value.to_owned());
-        scope.is_unsure |= !is_sure;
+        scope.is_uncertain |= !is_certain;
         Some(())
     }
 
-    /// Expands words, and looks at the files that they may name.
+    /// Expands words into arguments, and checks the files that the arguments might refer to.
     fn fields(&mut self, words: &[Word<'_>], scope: &mut Scope) -> Option<Vec<Field>> {
         let mut fields = Vec::new();
         for word in words {
-            scope.fields(word, &mut fields, self.steps)?;
+            scope.fields(word, &mut fields, self.fuel)?;
         }
         let logs_in = fields
             .first()
-            .is_some_and(|name| among(&name.text, "ssh scp sftp"));
+            .is_some_and(|name| in_word_list(&name.text, "ssh scp sftp"));
         let mut is_identity = false;
         let words: Vec<_> = fields.iter().map(|field| field.text.as_str()).collect();
-        let searched = programs::searched(&words).filter(|_| !fields.iter().any(|field| field.is_wild));
-        for (at, Field { text, is_wild }) in fields.iter().enumerate() {
-            let is_read = !is_identity && searched != Some(at);
-            self.steps
-                .take(text.len().min(PATH_BYTES_MAX) * 2 + self.folder.len() * 2 + 40)?;
-            self.found |= secrets::secrets(text);
-            // As in `--data=@file`. Sentences are no paths.
+        let search_pattern_index = programs::search_pattern_index(&words).filter(|_| !fields.iter().any(|field| field.has_wildcard));
+        for (index, Field { text, has_wildcard }) in fields.iter().enumerate() {
+            let is_read = !is_identity && search_pattern_index != Some(index);
+            self.fuel
+                .take(text.len().min(PATH_BYTES_MAX) * 2 + self.directory.len() * 2 + 40)?;
+            self.found |= secrets::detect(text);
+            // Extract the path from forms such as `--data=@file`. Text with spaces but no slash is
+            // treated as prose and not as a path.
             let path = text.rsplit(['=', '@']).next().filter(|_| !text.contains('/'));
             let path = path.unwrap_or_else(|| {
                 text.split_once(['=', '@'])
@@ -208,17 +216,17 @@ impl Shell<'_> {
                     .map_or(text.as_str(), |(_, path)| path)
             });
             if path.len() <= PATH_BYTES_MAX && (!path.contains(' ') || path.contains('/')) {
-                let place = NormalizedPath::of(&self.folder, path.trim_start_matches('@'));
+                let normalized = NormalizedPath::resolve(&self.directory, path.trim_start_matches('@'));
                 self.found
-                    .note(Signal::ShellSecretPath, is_read && place.is_secret());
-                // Folders that the shell remembers.
+                    .note(Signal::ShellSecretPath, is_read && normalized.is_secret());
+                // `~+`, `~-` and `~N` expand to directories from the shell's own state.
                 self.found.note(
                     Signal::ShellUnresolved,
                     matches!(path.as_bytes(), [b'~', b'+' | b'-' | b'0'..=b'9', ..]),
                 );
-                self.doubt(
-                    *is_wild
-                        && (place.may_hide()
+                self.mark_unresolved_if(
+                    *has_wildcard
+                        && (normalized.glob_may_be_sensitive()
                             || text
                                 .split('=')
                                 .take(1)
@@ -235,21 +243,23 @@ impl Shell<'_> {
             self.found = self.found | Signal::ShellEgress | Signal::ShellReverseShell;
         }
         let is_descriptor = redirect == Redirect::Copy && (file == "-" || file.parse::<u8>().is_ok());
-        if redirect == Redirect::Read || is_descriptor || among(file, "/dev/null /dev/stdout /dev/stderr") {
+        if redirect == Redirect::Read || is_descriptor || in_word_list(file, "/dev/null /dev/stdout /dev/stderr") {
             return Some(());
         }
         self.found.note(
             Signal::ShellDiskWrite,
-            NormalizedPath::of(&self.folder, file).is_disk(),
+            NormalizedPath::resolve(&self.directory, file).is_disk(),
         );
-        // What is written into `.git` is run by git.
-        self.doubt(NormalizedPath::of(&self.folder, file).is_of_git());
-        // `ls *` does not say that `ls` may write anywhere.
-        self.list(&[">", file])
+        // Git runs hooks and programs that are configured in `.git`.
+        self.mark_unresolved_if(NormalizedPath::resolve(&self.directory, file).is_git_metadata());
+        // The target needs its own allowlist entry, because `ls *` does not permit writing to
+        // arbitrary files.
+        self.check_allowlist(&[">", file])
     }
 
-    /// Notes whether the guard knows a command. A blank inside a word is none between two.
-    fn list(&mut self, line: &[&str]) -> Option<()> {
+    /// Records whether a command is on the allowlist. Spaces inside an argument are replaced with
+    /// tabs, so that they cannot match the separator between two arguments.
+    fn check_allowlist(&mut self, line: &[&str]) -> Option<()> {
         let mut is_listed = false;
         if !self.known.is_empty() {
             let line = line
@@ -257,7 +267,7 @@ impl Shell<'_> {
                 .map(|word| word.replace(' ', "\t"))
                 .collect::<Vec<_>>()
                 .join(" ");
-            is_listed = is_known(self.known, &line, fits, self.steps)?;
+            is_listed = is_allowlisted(self.known, &line, matches_command, self.fuel)?;
         }
         self.found |= if is_listed {
             Signal::ShellListed
@@ -267,37 +277,38 @@ impl Shell<'_> {
         Some(())
     }
 
-    /// Reads a program with its arguments, and what it runs in turn; gives what it prints.
+    /// Analyzes a program with its arguments, including any commands that it runs, and returns its
+    /// output.
     fn run(&mut self, line: &[&str], input: Stream, depth: u32) -> Option<Stream> {
         let Some((program, rest)) = line.split_first().filter(|_| depth <= SHELL_DEPTH_MAX) else {
-            self.doubt(!line.is_empty());
+            self.mark_unresolved_if(!line.is_empty());
             return Some(None);
         };
-        self.steps
+        self.fuel
             .take(line.iter().map(|word| word.len() / 2 + 16).sum::<usize>() + 160)?;
-        self.list(line)?;
-        let is_odd = |c: char| {
+        self.check_allowlist(line)?;
+        let is_unusual = |c: char| {
             c.is_ascii()
                 && !c.is_ascii_alphanumeric()
                 && !matches!(c, '/' | '.' | '_' | '-' | '+' | ':' | '~' | '@')
         };
-        self.doubt(*program != "[" && program.contains(is_odd));
-        let (folder, name) = program.rsplit_once('/').unwrap_or(("/bin", program));
+        self.mark_unresolved_if(*program != "[" && program.contains(is_unusual));
+        let (directory, name) = program.rsplit_once('/').unwrap_or(("/bin", program));
         self.found.note(
             Signal::ShellRunFile,
-            !among(folder, "/bin /usr/bin /sbin /usr/sbin /usr/local/bin"),
+            !in_word_list(directory, "/bin /usr/bin /sbin /usr/sbin /usr/local/bin"),
         );
         let name = name.to_ascii_lowercase();
         let name = name.strip_suffix(".exe").unwrap_or(&name);
         let args = Arguments(rest);
-        self.found |= programs::signs(name, args, &self.folder);
-        self.shows_environment |= name == "printenv" || matches!(name, "env" | "set") && rest.is_empty();
-        if let Some((inner, is_understood)) = programs::wrapped(name, rest) {
-            self.doubt(!is_understood || name == "xargs");
-            let own = rest.strip_suffix(inner)?;
-            self.doubt(own.iter().any(|word| word.contains(['*', '?', '['])));
-            for assignment in own.iter().filter(|word| word.contains('=')) {
-                self.list(&[assignment])?;
+        self.found |= programs::risks(name, args, &self.directory);
+        self.prints_environment |= name == "printenv" || matches!(name, "env" | "set") && rest.is_empty();
+        if let Some((inner, is_understood)) = programs::wrapped_command(name, rest) {
+            self.mark_unresolved_if(!is_understood || name == "xargs");
+            let wrapper_args = rest.strip_suffix(inner)?;
+            self.mark_unresolved_if(wrapper_args.iter().any(|word| word.contains(['*', '?', '['])));
+            for assignment in wrapper_args.iter().filter(|word| word.contains('=')) {
+                self.check_allowlist(&[assignment])?;
             }
             if name != "xargs" {
                 return self.run(inner, input, depth + 1);
@@ -320,41 +331,42 @@ impl Shell<'_> {
             ("printf", [format]) if !format.contains(['%', '"']) => return Some(lex::unescaped(format)),
             ("cat", [] | ["-"]) => return Some(input),
             ("base64", ["-d" | "-D" | "--decode"]) => {
-                self.steps.take(input.as_ref().map_or(0, String::len))?;
-                return Some(input.and_then(|text| decoded(&text)));
+                self.fuel.take(input.as_ref().map_or(0, String::len))?;
+                return Some(input.and_then(|text| decode_base64(&text)));
             }
             ("cd" | "pushd", _) => {
-                // It may fail, or never run.
-                self.doubt(NormalizedPath::of(&self.folder, "").is_sensitive());
+                // The `cd` might fail or be skipped, which would leave the shell in the current
+                // directory.
+                self.mark_unresolved_if(NormalizedPath::resolve(&self.directory, "").is_sensitive());
                 let to = args.operands().next().unwrap_or("~");
-                let stays = !to.starts_with(['/', '~']) && !self.folder.is_empty();
-                self.folder = if stays {
-                    format!("{}/{to}", self.folder)
+                let is_relative = !to.starts_with(['/', '~']) && !self.directory.is_empty();
+                self.directory = if is_relative {
+                    format!("{}/{to}", self.directory)
                 } else {
                     to.to_owned()
                 };
             }
-            ("curl" | "wget", _) => rest.iter().try_for_each(|word| self.sent(word))?,
+            ("curl" | "wget", _) => rest.iter().try_for_each(|word| self.check_transfer_argument(word))?,
             ("sed", ["-i", _, file]) => self.redirect(Redirect::Write, file)?,
-            _ => self.unfold(name, args, input, depth + 1)?,
+            _ => self.analyze_embedded(name, args, input, depth + 1)?,
         }
         Some(None)
     }
 
-    /// Looks at an argument of curl or wget: an address, or the files that it sends.
-    fn sent(&mut self, word: &str) -> Option<()> {
-        self.steps.take(word.len() + 128)?;
+    /// Checks an argument of curl or wget, which can be an address or can name files to upload.
+    fn check_transfer_argument(&mut self, word: &str) -> Option<()> {
+        self.fuel.take(word.len() + 128)?;
         let is_address = word.contains(['.', '/', ':']) && word.len() > 4 || word.len() > 8;
         if is_address && !word.starts_with('-') {
-            self.found |= url::mentioned(word) - Signal::UrlCredentials;
+            self.found |= url::mention_signals(word) - Signal::UrlCredentials;
         }
-        // curl has braces and ranges of its own.
+        // curl performs its own expansion of braces and ranges.
         let host = word
             .split_once("://")
             .map_or(word, |(_, rest)| rest)
             .split(['/', '?'])
             .next()?;
-        self.doubt(
+        self.mark_unresolved_if(
             host.contains(['{', '['])
                 && host.contains('.')
                 && !word.contains(['"', ' '])
@@ -363,18 +375,18 @@ impl Shell<'_> {
         let attached = word.strip_prefix('-').and_then(|options| options.split_once('T'));
         if let Some((_, files)) = word.split_once(['@', '<']).or(attached) {
             for file in files.split([';', ',', '"']) {
-                self.steps.take(self.folder.len() + 40)?;
+                self.fuel.take(self.directory.len() + 40)?;
                 self.found.note(
                     Signal::ShellSecretPath,
-                    NormalizedPath::of(&self.folder, file).is_secret(),
+                    NormalizedPath::resolve(&self.directory, file).is_secret(),
                 );
             }
         }
         Some(())
     }
 
-    /// Reads what a shell, an interpreter or `find` is told to run.
-    fn unfold(&mut self, name: &str, args: Arguments<'_>, input: Stream, depth: u32) -> Option<()> {
+    /// Analyzes the code that a shell, an interpreter or `find` is asked to run.
+    fn analyze_embedded(&mut self, name: &str, args: Arguments<'_>, input: Stream, depth: u32) -> Option<()> {
         match name.trim_end_matches(|c: char| name.len() > 1 && (c.is_ascii_digit() || c == '.')) {
             "sh" | "bash" | "dash" | "ash" | "zsh" | "ksh" => {
                 let count = args
@@ -386,22 +398,23 @@ impl Shell<'_> {
                 let is_plain = |option: &&str| {
                     option.starts_with('-') && option.chars().skip(1).all(|c| "celsuvx".contains(c))
                 };
-                self.doubt(!options.iter().all(is_plain));
+                self.mark_unresolved_if(!options.iter().all(is_plain));
                 match (operands.first(), input) {
                     (Some(script), _) if Arguments(options).option("c", &[]) => self.inline(script, depth)?,
                     (Some(file), _) if !Arguments(options).option("s", &[]) => self.file(file),
                     (_, Some(script)) => {
-                        // A command may take the lines behind it for its own input, and leave the shell half of a quote.
-                        self.doubt(
+                        // A command in the script can consume the following lines as its own input,
+                        // which changes how the shell parses the remaining quotes.
+                        self.mark_unresolved_if(
                             script.trim_end().contains('\n') && script.contains(['\'', '"', '#', '<']),
                         );
                         self.script(&script, depth)?;
                     }
-                    (_, None) => self.unseen(),
+                    (_, None) => self.runs_hidden_code(),
                 }
             }
             "source" | "." => {
-                self.doubt(true);
+                self.mark_unresolved_if(true);
                 self.file(args.0.first().unwrap_or(&""));
             }
             "python" | "pypy" | "perl" | "ruby" | "node" | "nodejs" | "php" | "lua" | "deno" | "bun"
@@ -409,18 +422,18 @@ impl Shell<'_> {
                 ["--version" | "-V"] => {}
                 ["-m", module, rest @ ..] => {
                     self.found |=
-                        programs::signs(module, Arguments(rest), &self.folder) | Signal::ShellRunFile
+                        programs::risks(module, Arguments(rest), &self.directory) | Signal::ShellRunFile
                 }
-                [] | ["-", ..] if input.is_none() => self.unseen(),
+                [] | ["-", ..] if input.is_none() => self.runs_hidden_code(),
                 [file, ..] if !file.starts_with('-') && *file != "eval" => self.file(file),
-                _ => self.doubt(true),
+                _ => self.mark_unresolved_if(true),
             },
-            // These have their own ways with quotes and options.
+            // These programs have their own rules for quoting and options.
             "eval" | "trap" | "watch" | "su" | "ssh" | "cmd" | "powershell" | "pwsh" => {
-                self.doubt(true);
+                self.mark_unresolved_if(true);
                 let is_option =
                     |word: &str| word.starts_with('-') || word.len() == 2 && word.starts_with('/');
-                let own = args
+                let wrapper_args = args
                     .0
                     .iter()
                     .position(|word| *word == "-c")
@@ -430,41 +443,41 @@ impl Shell<'_> {
                     .0
                     .iter()
                     .copied()
-                    .skip(own)
+                    .skip(wrapper_args)
                     .skip_while(|word| is_option(word))
                     .skip(usize::from(name == "ssh"));
                 let script = words.collect::<Vec<_>>().join(" ");
-                // PowerShell's encoded commands are UTF-16.
+                // PowerShell's encoded commands are Base64-encoded UTF-16.
                 let encoded = args
                     .0
                     .last()
                     .filter(|_| name.starts_with('p'))
-                    .and_then(|last| decoded(last));
+                    .and_then(|last| decode_base64(last));
                 self.inline(&encoded.map_or(script, |script| script.replace('\0', "")), depth)?;
             }
             "find" => {
-                self.doubt(args.have("-fprint -fprint0 -fprintf -fls"));
+                self.mark_unresolved_if(args.contains_any("-fprint -fprint0 -fprintf -fls"));
                 let mut rest = args.0;
-                while let Some(at) = rest
+                while let Some(index) = rest
                     .iter()
                     .position(|word| matches!(*word, "-exec" | "-execdir" | "-ok" | "-okdir"))
                 {
-                    rest = rest.get(at + 1..)?;
+                    rest = rest.get(index + 1..)?;
                     let end = rest
                         .windows(2)
-                        .position(|two| matches!(two, [_, ";"] | ["{}", "+"]));
+                        .position(|pair| matches!(pair, [_, ";"] | ["{}", "+"]));
                     let line = end.and_then(|end| rest.get(..=end)).unwrap_or(rest);
-                    // It is not known which files are changed.
-                    self.doubt(line.contains(&"-i") && line.iter().any(|word| word.ends_with("sed")));
-                    // The name of a file, put into a script, is a script.
-                    self.doubt(line.iter().any(|word| *word != "{}" && word.contains("{}")));
+                    // The files that `sed -i` would modify are unknown.
+                    self.mark_unresolved_if(line.contains(&"-i") && line.iter().any(|word| word.ends_with("sed")));
+                    // A file name that is substituted into a script can inject code.
+                    self.mark_unresolved_if(line.iter().any(|word| *word != "{}" && word.contains("{}")));
                     self.found.note(
                         Signal::ShellFindDelete,
                         line.iter()
                             .filter_map(|word| word.rsplit('/').next())
                             .any(programs::deletes),
                     );
-                    self.steps.take(line.len() * 16)?;
+                    self.fuel.take(line.len() * 16)?;
                     self.run(line, None, depth)?;
                 }
             }
@@ -475,53 +488,56 @@ impl Shell<'_> {
 
     fn inline(&mut self, script: &str, depth: u32) -> Option<()> {
         if script == "$" {
-            self.unseen();
+            self.runs_hidden_code();
         }
         self.script(script, depth)
     }
 
     fn file(&mut self, file: &str) {
-        match file == "$" || NormalizedPath::of(&self.folder, file).may_be_stream() {
-            true => self.unseen(),
+        match file == "$" || NormalizedPath::resolve(&self.directory, file).may_be_stream() {
+            true => self.runs_hidden_code(),
             false => self.found |= Signal::ShellRunFile,
         }
     }
 
-    /// Something runs that the text does not show.
-    fn unseen(&mut self) {
-        self.doubt(true);
+    /// Records that the command runs code which is not visible in its text.
+    fn runs_hidden_code(&mut self) {
+        self.mark_unresolved_if(true);
         self.found
             .note(Signal::ShellRemoteScript, self.found.has(Signal::ShellEgress));
     }
 
-    fn doubt(&mut self, is_due: bool) {
-        self.found.note(Signal::ShellUnresolved, is_due);
+    fn mark_unresolved_if(&mut self, condition: bool) {
+        self.found.note(Signal::ShellUnresolved, condition);
     }
 }
 
-/// A `*` that is a word stands for any words. One inside a word stays there, and does not lead out of its folder.
-fn fits(pattern: &Pattern, line: &str) -> bool {
+/// Returns whether a command line matches an allowlist pattern.
+///
+/// A `*` that is a word of its own matches any number of arguments. A `*` inside a word matches
+/// within one argument, which must not contain `..`.
+fn matches_command(pattern: &Pattern, line: &str) -> bool {
     let is_partial = |word: &str| word != "*" && word.contains('*');
     let head = pattern.as_str().strip_suffix(" *");
-    let fits_as_text = pattern.matches(line) || head == Some(line);
-    if !fits_as_text || !pattern.as_str().split(' ').any(is_partial) {
-        return fits_as_text;
+    let matches_as_text = pattern.matches(line) || head == Some(line);
+    if !matches_as_text || !pattern.as_str().split(' ').any(is_partial) {
+        return matches_as_text;
     }
     let mut words = line.split(' ');
-    let each_fits = head.unwrap_or(pattern.as_str()).split(' ').all(|wanted| {
+    let all_words_match = head.unwrap_or(pattern.as_str()).split(' ').all(|expected| {
         let word = words
             .next()
-            .filter(|word| !is_partial(wanted) || !word.contains(".."));
-        word.zip(Pattern::parse(wanted).ok())
-            .is_some_and(|(word, wanted)| wanted.matches(word))
+            .filter(|word| !is_partial(expected) || !word.contains(".."));
+        word.zip(Pattern::parse(expected).ok())
+            .is_some_and(|(word, expected)| expected.matches(word))
     });
-    each_fits && (head.is_some() || words.next().is_none())
+    all_words_match && (head.is_some() || words.next().is_none())
 }
 
 fn is_assignment(word: &Word<'_>) -> bool {
     matches!(word.first(), Some(Part::Bare(text)) if text.split_once('=').is_some_and(|(name, _)| lex::is_name(name)))
 }
 
-fn decoded(base64: &str) -> Option<String> {
+fn decode_base64(base64: &str) -> Option<String> {
     String::from_utf8(Base64::decode_vec(&base64.replace('\n', "")).ok()?).ok()
 }

@@ -1,13 +1,17 @@
-//! SQL by its tokens. A statement only reads where it begins as queries do, has no word that writes, and calls only
-//! functions that are known to change nothing. Quotes and comments that databases read differently are unresolved.
+//! The SQL inspector, which analyzes statements as token sequences without a full parser.
+//!
+//! A statement is proven read-only if it starts like a query, contains no keyword that writes, and
+//! calls only functions that are known to have no side effects. Quotes and comments that databases
+//! parse differently are unresolved, because they could hide a second statement.
 
-use super::lookup::{among, is_known};
+use super::lookup::{in_word_list, is_allowlisted};
 use crate::catalogue::{Dialect, Inspect};
 use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
 
-/// What may stand before a bracket in a query: keywords, types, and functions without effects.
+/// The words that may precede a parenthesis in a read-only query: keywords, types, and functions
+/// without side effects.
 const HARMLESS: &str = "IN AS AND OR NOT ON FROM JOIN WHERE SELECT VALUES EXISTS OVER USING BY ANY ALL SOME UNION EXCEPT \
     INTERSECT HAVING WHEN THEN ELSE CASE BETWEEN LIKE DISTINCT FILTER GROUP LATERAL LIMIT OFFSET TOP ROW ARRAY ROLLUP CUBE SETS \
     MATERIALIZED EXPLAIN COUNT SUM AVG MIN MAX STDDEV VARIANCE COALESCE NULLIF IFNULL ISNULL IF IIF GREATEST LEAST CAST CONVERT \
@@ -18,11 +22,12 @@ const HARMLESS: &str = "IN AS AND OR NOT ON FROM JOIN WHERE SELECT VALUES EXISTS
     JSON_EXTRACT UNNEST CONFLICT VERSION GENERATE_SERIES GEN_RANDOM_UUID PG_SIZE_PRETTY PG_RELATION_SIZE PG_TOTAL_RELATION_SIZE \
     KEY UNIQUE CHECK DEFAULT INT TINYINT BIGINT TIMESTAMP NVARCHAR VARYING IDENTITY";
 
-pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
-    steps.take(text.len() / 2)?;
+/// Inspects a string that contains one or more SQL statements.
+pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
+    fuel.take(text.len() / 2)?;
     let text = text.to_ascii_uppercase();
     let mut tokens = Vec::new();
-    let is_plain = lex(&text, inspect.dialect, &mut tokens);
+    let is_unambiguous = lex(&text, inspect.dialect, &mut tokens);
     let statements = || {
         tokens
             .split(|token| *token == ";")
@@ -31,53 +36,55 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &m
     found.note(Signal::SqlSeveral, statements().nth(1).is_some());
     found.note(
         Signal::SqlUnresolved,
-        is_plain != Some(true) || statements().next().is_none(),
+        is_unambiguous != Some(true) || statements().next().is_none(),
     );
-    // SQLite reads `$a(')` as one variable.
-    let is_variable = |four: &[&str]| match four {
+    // SQLite parses `$a(')` as a single variable name, so the quote does not start a string.
+    let is_variable = |window: &[&str]| match window {
         [":", ":", _, "("] => inspect.dialect != Dialect::Postgres,
         [_, "$" | "@" | "#" | ":", _, "("] => true,
         _ => false,
     };
     found.note(Signal::SqlUnresolved, tokens.windows(4).any(is_variable));
-    statements().try_for_each(|tokens| statement(tokens, &inspect.allowlist, steps, found))
+    statements().try_for_each(|tokens| statement(tokens, &inspect.allowlist, fuel, found))
 }
 
-/// Cuts a text into words, quoted texts and signs; says whether every database of the dialect would cut it so. None
-/// where it gives up.
+/// Splits SQL into words, quoted strings and punctuation.
+///
+/// Returns whether every database of the dialect would produce the same tokens, or `None` if a
+/// quote or comment is unterminated or there are too many tokens.
 fn lex<'t>(mut rest: &'t str, dialect: Dialect, tokens: &mut Vec<&'t str>) -> Option<bool> {
     const TOKENS_MAX: usize = 8192;
     let may_be_mysql = matches!(dialect, Dialect::Mysql | Dialect::Generic);
-    let mut is_plain = true;
+    let mut is_unambiguous = true;
     for _ in 0..TOKENS_MAX {
-        let (blanks, next) = rest.split_at_checked(rest.len() - rest.trim_ascii_start().len())?;
+        let (whitespace, next) = rest.split_at_checked(rest.len() - rest.trim_ascii_start().len())?;
         rest = next;
-        is_plain &= !(blanks.contains('\n') && is_for_the_client(rest));
+        is_unambiguous &= !(whitespace.contains('\n') && is_client_command(rest));
         let until = |from: usize, end: &str| Some(from + rest.get(from..)?.find(end)? + end.len());
         let line = || rest.find('\n').unwrap_or(rest.len());
         let run = |is: fn(u8) -> bool| rest.bytes().take_while(|byte| is(*byte)).count();
         let (length, is_comment) = match rest.as_bytes() {
-            [] => return Some(is_plain),
+            [] => return Some(is_unambiguous),
             [b'-', b'-', next, ..] if may_be_mysql && *next > b' ' => {
-                is_plain = false;
+                is_unambiguous = false;
                 (2, false)
             }
             [b'-', b'-', ..] => (line(), true),
             [b'#', ..] if dialect == Dialect::Mysql => (line(), true),
-            // MySQL runs what these have in them.
+            // MySQL and MariaDB execute the contents of these comments.
             [b'/', b'*', b'!', ..] | [b'/', b'*', b'M', b'!', ..] => {
-                is_plain = false;
+                is_unambiguous = false;
                 (2, false)
             }
             [b'/', b'*', ..] => (until(2, "*/")?, true),
             [b'\'' | b'"' | b'`', ..] => (until(1, rest.get(..1)?)?, false),
             [b'[', ..] if dialect != Dialect::Postgres => (until(1, "]")?, false),
             [b'0'..=b'9', ..] => (run(|byte| byte.is_ascii_digit() || byte == b'.'), false),
-            [first, ..] if is_of_word(*first) => (run(is_of_word), false),
+            [first, ..] if is_word_byte(*first) => (run(is_word_byte), false),
             _ => (1, false),
         };
         let (token, after) = rest.split_at_checked(length)?;
-        is_plain &= reads_alike(token, after, dialect);
+        is_unambiguous &= is_unambiguous_token(token, after, dialect);
         if !is_comment {
             tokens.push(token);
         }
@@ -86,8 +93,9 @@ fn lex<'t>(mut rest: &'t str, dialect: Dialect, tokens: &mut Vec<&'t str>) -> Op
     None
 }
 
-/// Says whether a line begins as those do that sqlite3, sqlcmd and the like take for themselves.
-fn is_for_the_client(line: &str) -> bool {
+/// Returns whether a line starts like a command that a client such as sqlite3 or sqlcmd interprets
+/// itself.
+fn is_client_command(line: &str) -> bool {
     match line.as_bytes() {
         [b'/', b'*', ..] | [b'/', b' ', b'(' | b'0'..=b'9' | b'A'..=b'Z', ..] => false,
         [b'/' | b'.', ..] | [b'!' | b':', b'!', ..] | [b':', b'R', b' ', ..] => true,
@@ -95,18 +103,18 @@ fn is_for_the_client(line: &str) -> bool {
     }
 }
 
-fn is_of_word(byte: u8) -> bool {
+fn is_word_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii()
 }
 
-/// Says whether a token ends here for every database of the dialect.
-fn reads_alike(token: &str, after: &str, dialect: Dialect) -> bool {
-    let is_simple = |name: &[u8]| name.iter().all(|byte| is_of_word(*byte) || b" .,".contains(byte));
+/// Returns whether every database of the dialect agrees that the token ends here.
+fn is_unambiguous_token(token: &str, after: &str, dialect: Dialect) -> bool {
+    let is_simple = |name: &[u8]| name.iter().all(|byte| is_word_byte(*byte) || b" .,".contains(byte));
     match token.as_bytes() {
-        // Some nest comments; some end a line at a carriage return.
-        [b'/', b'*', inner @ ..] => !inner.windows(2).any(|two| two == b"/*"),
+        // Some databases nest block comments, and some end a line comment at a carriage return.
+        [b'/', b'*', inner @ ..] => !inner.windows(2).any(|pair| pair == b"/*"),
         [b'-', b'-', ..] | [b'#', _, ..] => !token.trim_ascii_end().contains(['\r', '\0']),
-        // Three quotes begin a long text for some; a backslash escapes the quote for some.
+        // Some databases have triple-quoted strings, and some let a backslash escape a quote.
         [quote @ (b'\'' | b'"'), _] => dialect != Dialect::Generic || after.as_bytes().first() != Some(quote),
         [b'\'' | b'"', .., b'\\', _] => matches!(dialect, Dialect::Sqlite | Dialect::Mssql),
         [b'\'' | b'"', ..] => !token.contains('\0'),
@@ -116,66 +124,69 @@ fn reads_alike(token: &str, after: &str, dialect: Dialect) -> bool {
         [b'/'] => !after.starts_with('/'),
         [b'\\' | b'{' | 0..=0x1f] => false,
         b"Q" | b"NQ" => !after.starts_with('\''),
-        // `1E0INTO` is two tokens, and in `p$1. f` the dot is not a number's.
-        [b'0'..=b'9', ..] => !token.ends_with('.') && !after.bytes().next().is_some_and(is_of_word),
-        [first, ..] if is_of_word(*first) && after.starts_with('$') => false,
+        // `1E0INTO` is two tokens, and the dot in `p$1. f` is not part of a number.
+        [b'0'..=b'9', ..] => !token.ends_with('.') && !after.bytes().next().is_some_and(is_word_byte),
+        [first, ..] if is_word_byte(*first) && after.starts_with('$') => false,
         _ => token.is_ascii() || !token.contains(char::is_whitespace),
     }
 }
 
-fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Fuel, found: &mut Signals) -> Option<()> {
+fn statement(tokens: &[&str], allowlist: &[Pattern], fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
     let first = tokens.iter().copied().find(|token| *token != "(")?;
     let is_query = matches!(
         first,
         "SELECT" | "WITH" | "VALUES" | "TABLE" | "SHOW" | "EXPLAIN" | "DESCRIBE" | "DESC"
     );
-    let is_write = among(
+    let is_write = in_word_list(
         first,
         "INSERT UPDATE DELETE MERGE REPLACE CREATE ALTER DROP TRUNCATE GRANT REVOKE RENAME",
     );
-    let is_frame = among(first, "BEGIN START COMMIT ROLLBACK") && matches!(tokens, [_] | [_, "TRANSACTION"]);
-    found.note(Signal::SqlWrite, is_write || is_frame);
-    let is_of_rows = is_query || matches!(first, "INSERT" | "REPLACE" | "UPDATE" | "DELETE");
-    // Of rights, settings, procedures and the like only this is known: they write.
-    let is_of_tables = matches!(
+    let is_transaction_control = in_word_list(first, "BEGIN START COMMIT ROLLBACK") && matches!(tokens, [_] | [_, "TRANSACTION"]);
+    found.note(Signal::SqlWrite, is_write || is_transaction_control);
+    let is_row_statement = is_query || matches!(first, "INSERT" | "REPLACE" | "UPDATE" | "DELETE");
+    // Only statements on rows and tables are analyzed. Others, such as those on privileges,
+    // settings and procedures, are unresolved.
+    let is_schema_statement = matches!(
         tokens,
         ["CREATE" | "DROP", "TABLE" | "INDEX" | "DATABASE" | "SCHEMA", ..] | ["TRUNCATE", ..]
     );
-    let has_expressions = is_of_rows || tokens.contains(&"AS") || tokens.contains(&"WHERE");
-    found.note(Signal::SqlUnresolved, !is_of_rows && !is_of_tables && !is_frame);
-    // The bracket behind the table of an INSERT has its columns.
+    let has_expressions = is_row_statement || tokens.contains(&"AS") || tokens.contains(&"WHERE");
+    found.note(Signal::SqlUnresolved, !is_row_statement && !is_schema_statement && !is_transaction_control);
+    // The parentheses after the table name of an INSERT contain columns and are not a function
+    // call.
     let columns = match tokens {
         ["INSERT" | "REPLACE", "INTO", _, ".", _, rest @ ..]
         | ["INSERT" | "REPLACE", "INTO", _, rest @ ..] => Some(rest.len()),
         _ => None,
     };
     let (mut before, mut depth, mut rest) = ("", 0, tokens);
-    // Every token may begin a statement: inside WITH, and for SQL Server without a semicolon.
+    // A statement can start at any token, either inside WITH or because SQL Server needs no
+    // semicolons.
     while let [token, after @ ..] = rest {
-        steps.take(12)?;
+        fuel.take(12)?;
         depth += nesting(token);
         found.note(Signal::SqlUnresolved, depth < 0);
         match (before, *token, after) {
             ("SHOW", "CREATE", _) if first == "SHOW" => {}
             ("BEFORE" | "AFTER", "DELETE" | "UPDATE" | "TRUNCATE", _)
-                if first == "CREATE" && !is_of_tables => {}
+                if first == "CREATE" && !is_schema_statement => {}
             (_, "DROP", ["TABLE" | "TABLES", ..] | [_, "TABLE", ..]) => {
                 *found = *found | Signal::SqlDropTable | Signal::SqlWrite
             }
             (_, "DROP", ["DATABASE" | "SCHEMA" | "OWNED", ..]) => {
                 *found = *found | Signal::SqlDropDatabase | Signal::SqlWrite
             }
-            (_, "DELETE" | "UPDATE" | "TRUNCATE", _) if is_only_named(before, after) => {
+            (_, "DELETE" | "UPDATE" | "TRUNCATE", _) if is_clause_keyword(before, after) => {
                 *found |= Signal::SqlWrite
             }
             (_, "TRUNCATE", [next, ..]) if *next != "(" => {
                 *found = *found | Signal::SqlTruncate | Signal::SqlWrite
             }
             (_, "DELETE", _) => {
-                *found |= reach(after, Signal::SqlDeleteAll, Signal::SqlDeleteTautology, steps)?
+                *found |= row_scope_signals(after, Signal::SqlDeleteAll, Signal::SqlDeleteTautology, fuel)?
             }
             (_, "UPDATE", _) => {
-                *found |= reach(after, Signal::SqlUpdateAll, Signal::SqlUpdateTautology, steps)?
+                *found |= row_scope_signals(after, Signal::SqlUpdateAll, Signal::SqlUpdateTautology, fuel)?
             }
             (_, "INSERT" | "INTO" | "SET", _)
             | (_, "CREATE" | "DROP", ["TABLE" | "INDEX" | "DATABASE" | "SCHEMA", ..]) => {
@@ -185,7 +196,7 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Fuel, found: &mut S
                 *found = *found | Signal::SqlWrite | Signal::SqlUnresolved
             }
             (_, word, _)
-                if runs_something(word)
+                if has_unknown_effects(word)
                     || matches!(
                         (before, word),
                         ("NEXT", "VALUE") | ("END" | "MOVE", "CONVERSATION") | ("SEND", "ON")
@@ -195,13 +206,13 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Fuel, found: &mut S
             }
             ("WITH" | "RECURSIVE", _, _) => {}
             ("AS", _, _) if is_query => {}
-            ("REFERENCES", _, _) if is_of_tables => {}
+            ("REFERENCES", _, _) if is_schema_statement => {}
             (_, name, ["(", ..])
                 if (has_expressions || depth > 0) && is_name(name) && columns != Some(after.len()) =>
             {
-                steps.take(64)?;
+                fuel.take(64)?;
                 let is_harmless = before != "."
-                    && (among(name, HARMLESS) || is_known(known, name, Pattern::matches_any_case, steps)?);
+                    && (in_word_list(name, HARMLESS) || is_allowlisted(allowlist, name, Pattern::matches_any_case, fuel)?);
                 found.note(Signal::SqlUnresolved, !is_harmless);
             }
             _ => {}
@@ -214,10 +225,11 @@ fn statement(tokens: &[&str], known: &[Pattern], steps: &mut Fuel, found: &mut S
     Some(())
 }
 
-/// Rights, keys, locks and upserts name DELETE, UPDATE and TRUNCATE without running them over a table.
-fn is_only_named(before: &str, after: &[&str]) -> bool {
+/// Returns whether DELETE, UPDATE or TRUNCATE is part of a privilege, foreign key, lock or upsert
+/// clause, and so does not start a statement.
+fn is_clause_keyword(before: &str, after: &[&str]) -> bool {
     match (before, after) {
-        ("ON", [action, ..]) => among(action, "CASCADE RESTRICT SET NO CURRENT_TIMESTAMP NOW TO"),
+        ("ON", [action, ..]) => in_word_list(action, "CASCADE RESTRICT SET NO CURRENT_TIMESTAMP NOW TO"),
         ("DO", ["SET", ..]) | ("FOR" | "THEN" | "GRANT" | "REVOKE" | "," | "OR", _) => true,
         ("KEY", [] | ["OF" | "NOWAIT" | "SKIP" | ")", ..] | [_, "=", ..] | [_, ".", _, "=", ..]) => true,
 
@@ -225,11 +237,12 @@ fn is_only_named(before: &str, after: &[&str]) -> bool {
     }
 }
 
-/// PostgreSQL reads `(1).f` as `f(1)`, and `p.f` likewise where `p` is a function in FROM.
+/// Returns whether field syntax could hide a function call. PostgreSQL treats `(1).f` as `f(1)`,
+/// and does the same for `p.f` if `p` is a function in the FROM clause.
 fn may_call_by_field(tokens: &[&str]) -> bool {
     let (mut is_in_from, mut outer) = (false, Vec::new());
-    let calls = |three: &[&str]| {
-        match three {
+    let calls = |window: &[&str]| {
+        match window {
             ["(", next, _] => {
                 outer.push(is_in_from);
                 is_in_from &= *next != "SELECT";
@@ -241,7 +254,7 @@ fn may_call_by_field(tokens: &[&str]) -> bool {
             }
             _ => {}
         }
-        match three {
+        match window {
             [value, ".", _] => value.ends_with([')', '\'']) || *value == "]",
             ["FROM" | "JOIN" | "LATERAL" | "," | "(", name, "("] => is_in_from && is_name(name),
             _ => false,
@@ -250,7 +263,7 @@ fn may_call_by_field(tokens: &[&str]) -> bool {
     tokens.contains(&".") && tokens.windows(3).any(calls)
 }
 
-fn runs_something(word: &str) -> bool {
+fn has_unknown_effects(word: &str) -> bool {
     matches!(
         word,
         "EXEC"
@@ -289,41 +302,42 @@ fn is_name(token: &str) -> bool {
         || token
             .bytes()
             .next()
-            .is_some_and(|first| is_of_word(first) && !first.is_ascii_digit())
+            .is_some_and(|first| is_word_byte(first) && !first.is_ascii_digit())
 }
 
-/// Splits at the tokens that stand in no bracket, and at a bracket that was not opened.
-fn split<'s, 't>(tokens: &'s [&'t str], at: impl Fn(&str) -> bool) -> impl Iterator<Item = &'s [&'t str]> {
+/// Splits at separators outside parentheses, and at unmatched closing parentheses.
+fn split<'s, 't>(tokens: &'s [&'t str], is_separator: impl Fn(&str) -> bool) -> impl Iterator<Item = &'s [&'t str]> {
     let mut depth = 0;
     tokens.split(move |token| {
         depth += nesting(token);
-        depth < 0 || depth == 0 && at(token)
+        depth < 0 || depth == 0 && is_separator(token)
     })
 }
 
-/// The signs of a DELETE or an UPDATE, by the tokens behind that word.
-fn reach(tokens: &[&str], all: Signal, tautology: Signal, steps: &mut Fuel) -> Option<Signals> {
+/// Returns the signals of a DELETE or UPDATE, given the tokens after that keyword.
+fn row_scope_signals(tokens: &[&str], all: Signal, tautology: Signal, fuel: &mut Fuel) -> Option<Signals> {
     let ends = |token: &str| {
         matches!(
             token,
             "RETURNING" | "ORDER" | "LIMIT" | "SELECT" | "DELETE" | "UPDATE" | "INSERT"
         )
     };
-    let own = split(tokens, ends).next()?;
-    steps.take(own.len() * 2)?;
+    let clauses = split(tokens, ends).next()?;
+    fuel.take(clauses.len() * 2)?;
     let mut found = Signals::from(Signal::SqlWrite);
-    match split(own, |token| token == "WHERE").nth(1) {
+    match split(clauses, |token| token == "WHERE").nth(1) {
         None => found |= all,
-        Some(condition) => found.note(tautology, is_tautology(condition, 16, steps)?),
+        Some(condition) => found.note(tautology, is_tautology(condition, 16, fuel)?),
     }
     Some(found)
 }
 
-/// Says whether a condition plainly holds of every row: it names no column, or compares something with itself.
-fn is_tautology(condition: &[&str], depth_left: u32, steps: &mut Fuel) -> Option<bool> {
-    steps.take(condition.len() * 4)?;
+/// Returns whether a condition appears to be true for every row, because it refers to no column or
+/// compares a value with itself.
+fn is_tautology(condition: &[&str], depth_left: u32, fuel: &mut Fuel) -> Option<bool> {
+    fuel.take(condition.len() * 4)?;
     for alternative in split(condition, |token| token == "OR") {
-        let mut holds = true;
+        let mut is_always_true = true;
         for term in split(alternative, |token| token == "AND") {
             let is_keyword = |token: &str| {
                 matches!(
@@ -341,9 +355,9 @@ fn is_tautology(condition: &[&str], depth_left: u32, steps: &mut Fuel) -> Option
                 )
             };
             let mut sides = term.split(|token| *token == "=");
-            holds &= match term {
+            is_always_true &= match term {
                 ["(", inner @ .., ")"] if split(inner, |_| false).count() == 1 => {
-                    is_tautology(inner, depth_left.checked_sub(1)?, steps)?
+                    is_tautology(inner, depth_left.checked_sub(1)?, fuel)?
                 }
                 ["FALSE" | "0" | "NULL"] | ["1", "=", "0" | "2"] | ["0", "=", "1"] => false,
                 [_, "LIKE", "'%'"] => true,
@@ -353,7 +367,7 @@ fn is_tautology(condition: &[&str], depth_left: u32, steps: &mut Fuel) -> Option
                 }
             };
         }
-        if holds {
+        if is_always_true {
             return Some(true);
         }
     }

@@ -1,38 +1,43 @@
-//! URLs: which host is meant. Names are not resolved, and what parsers read differently is unresolved.
+//! The URL inspector, which checks hosts against an allowlist and detects targets of server-side
+//! request forgery (SSRF), such as private addresses and cloud metadata services.
+//!
+//! Host names are not resolved. A URL that different parsers would interpret differently is
+//! unresolved.
 
 use core::net::{Ipv4Addr, Ipv6Addr};
 
-use super::lookup::is_known;
+use super::lookup::is_allowlisted;
 use crate::catalogue::Inspect;
 use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;
 
-/// What is said of a URL that only stands in a text: nobody knows whether it is opened.
-const OF_A_MENTION: Signals = Signals::of(&[Signal::UrlPrivate, Signal::UrlMetadata, Signal::UrlCredentials]);
+/// The signals that are reported for a URL that merely appears in a text and might never be opened.
+const MENTION_SIGNALS: Signals = Signals::of(&[Signal::UrlPrivate, Signal::UrlMetadata, Signal::UrlCredentials]);
 
-pub(super) fn inspect(text: &str, inspect: &Inspect, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
-    steps.take(text.len() + 96)?;
-    let (signs, host) = read(text);
-    *found |= signs;
-    // A tool that splits at blanks would open the second one too.
-    let has_more = text.contains(char::is_whitespace);
-    found.note(Signal::UrlUnresolved, has_more);
-    // Without a scheme it may be taken for a path, or an option.
-    let is_plain = !has_more
+/// Inspects one URL.
+pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
+    fuel.take(text.len() + 96)?;
+    let (signals, host) = parse(text);
+    *found |= signals;
+    // A tool that splits its input at whitespace could open a second URL.
+    let has_whitespace = text.contains(char::is_whitespace);
+    found.note(Signal::UrlUnresolved, has_whitespace);
+    // Without a scheme, a tool could treat the text as a path or an option.
+    let is_plain = !has_whitespace
         && scheme(text).is_some_and(|(scheme, _)| is_http(scheme))
-        && !signs.has(Signals::of(&[Signal::UrlUnresolved, Signal::UrlNotHttp]));
-    *found |= match is_plain && is_known(&inspect.allowlist, &host, Pattern::matches_any_case, steps)? {
+        && !signals.has(Signals::of(&[Signal::UrlUnresolved, Signal::UrlNotHttp]));
+    *found |= match is_plain && is_allowlisted(&inspect.allowlist, &host, Pattern::matches_any_case, fuel)? {
         true => Signal::UrlInside,
         false => Signal::UrlOutside,
     };
     Some(())
 }
 
-/// Says whether a string begins as URLs do.
-pub(super) fn begins(text: &str) -> bool {
+/// Returns whether a string starts like a URL.
+pub(super) fn looks_like_url(text: &str) -> bool {
     let text = text.trim_start_matches(|c| c <= ' ');
-    // Browsers drop tabs and line ends.
+    // Browsers ignore tabs and line breaks in URLs.
     let starts = |with: &str| {
         text.bytes()
             .filter(|byte| *byte >= b' ')
@@ -46,24 +51,25 @@ pub(super) fn begins(text: &str) -> bool {
             .is_some_and(|(scheme, rest)| rest.starts_with("//") || is_http(scheme) && !rest.starts_with(' '))
 }
 
-/// Of a string that is a URL, though no row says so: no host is known for it.
+/// Returns the signals of a URL in an argument that is not declared as a URL. No allowlist applies,
+/// so they always include `url.outside`.
 pub(super) fn undeclared(text: &str) -> Signals {
-    read(text.split_whitespace().next().unwrap_or(text)).0 | Signal::UrlOutside
+    parse(text.split_whitespace().next().unwrap_or(text)).0 | Signal::UrlOutside
 }
 
-/// Of a word that a program may take for an address.
-pub(super) fn mentioned(word: &str) -> Signals {
-    read(word).0 & OF_A_MENTION
+/// Returns the signals of a command argument that a program might use as an address.
+pub(super) fn mention_signals(word: &str) -> Signals {
+    parse(word).0 & MENTION_SIGNALS
 }
 
-/// Looks at the URLs somewhere in a text.
-pub(super) fn within(text: &str, steps: &mut Fuel, found: &mut Signals) -> Option<()> {
+/// Inspects the URLs that are embedded in a text.
+pub(super) fn scan_embedded(text: &str, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
     if !text.contains("://") {
         return Some(());
     }
     for rest in text
         .match_indices(':')
-        .filter_map(|(at, _)| text.get(at..)?.strip_prefix("://"))
+        .filter_map(|(index, _)| text.get(index..)?.strip_prefix("://"))
     {
         let ends = |c: char| {
             c <= ' '
@@ -72,9 +78,9 @@ pub(super) fn within(text: &str, steps: &mut Fuel, found: &mut Signals) -> Optio
                     '/' | '?' | '#' | '\\' | '"' | '\'' | '`' | '<' | '>' | ')' | ',' | ';' | '|'
                 )
         };
-        let named = rest.split(ends).next().unwrap_or(rest);
-        steps.take(named.len() + 48)?;
-        *found |= authority(named).0 & OF_A_MENTION;
+        let authority_text = rest.split(ends).next().unwrap_or(rest);
+        fuel.take(authority_text.len() + 48)?;
+        *found |= authority(authority_text).0 & MENTION_SIGNALS;
     }
     Some(())
 }
@@ -99,10 +105,11 @@ fn is_http(scheme: &str) -> bool {
     scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
 }
 
-/// Gives the signs of a URL, and its host. Without a scheme it begins with the host.
-fn read(written: &str) -> (Signals, String) {
+/// Returns the signals and the host of a URL. A URL without a scheme is assumed to start with the
+/// host.
+fn parse(written: &str) -> (Signals, String) {
     let mut found = Signals::NONE;
-    // Browsers drop these; others do not.
+    // Browsers remove surrounding whitespace and control characters, but other clients do not.
     let mut text = written.trim_matches(|c| c <= ' ').to_owned();
     if text.bytes().any(|byte| byte.is_ascii_control()) {
         text.retain(|c| !c.is_ascii_control());
@@ -111,32 +118,32 @@ fn read(written: &str) -> (Signals, String) {
     let (rest, slashes) = match scheme(&text) {
         Some((scheme, rest)) if is_http(scheme) => (rest, "//"),
         Some((_, rest)) if !begins_with_port(rest) => {
-            let named = rest.strip_prefix("//").and_then(|rest| rest.split('/').next());
-            let signs = named.map_or(Signals::NONE, |named| authority(named).0 & OF_A_MENTION);
-            return (found | signs | Signal::UrlNotHttp, String::new());
+            let authority_text = rest.strip_prefix("//").and_then(|rest| rest.split('/').next());
+            let signals = authority_text.map_or(Signals::NONE, |authority_text| authority(authority_text).0 & MENTION_SIGNALS);
+            return (found | signals | Signal::UrlNotHttp, String::new());
         }
         Some(_) | None => (text.as_str(), ""),
     };
     let bare = rest.trim_start_matches(['/', '\\']);
     found.note(Signal::UrlUnresolved, rest.strip_suffix(bare) != Some(slashes));
-    let named = bare.split(['/', '?', '#']).next().unwrap_or(bare);
-    if let Some((for_browsers, _)) = named.split_once('\\') {
-        found |= authority(for_browsers).0 | Signal::UrlUnresolved;
+    let authority_text = bare.split(['/', '?', '#']).next().unwrap_or(bare);
+    if let Some((browser_authority, _)) = authority_text.split_once('\\') {
+        found |= authority(browser_authority).0 | Signal::UrlUnresolved;
     }
-    let (signs, host) = authority(named);
-    (found | signs, host)
+    let (signals, host) = authority(authority_text);
+    (found | signals, host)
 }
 
-/// Reads `user@host:port`.
+/// Parses `user@host:port`, and returns its signals and the host.
 fn authority(text: &str) -> (Signals, String) {
     let mut found = Signals::NONE;
     let (user, rest) = text.rsplit_once('@').unwrap_or(("", text));
     found.note(Signal::UrlCredentials, rest.len() < text.len());
-    let is_of = |part: &str, more: &[u8]| {
+    let consists_of = |part: &str, extra_chars: &[u8]| {
         part.bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || more.contains(&byte))
+            .all(|byte| byte.is_ascii_alphanumeric() || extra_chars.contains(&byte))
     };
-    found.note(Signal::UrlUnresolved, !is_of(user, b":._-%"));
+    found.note(Signal::UrlUnresolved, !consists_of(user, b":._-%"));
     let (host, port) = rest
         .rsplit_once(':')
         .filter(|_| !rest.ends_with(']'))
@@ -150,15 +157,16 @@ fn authority(text: &str) -> (Signals, String) {
     }
     if let Some(inner) = host.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')) {
         return match inner.parse() {
-            Ok(address) => (found | of_v6(address), format!("[{address}]")),
+            Ok(address) => (found | ipv6_signals(address), format!("[{address}]")),
             Err(_) => (found | Signal::UrlUnresolved, String::new()),
         };
     }
-    found.note(Signal::UrlUnresolved, !is_of(host, b"._-"));
-    let host = decoded(host.strip_suffix('.').unwrap_or(host));
-    if let Some(address) = v4(&host) {
-        // As it was written: not every program reads `010` as 8.
-        return (found | of_v4(address), host);
+    found.note(Signal::UrlUnresolved, !consists_of(host, b"._-"));
+    let host = normalize_host(host.strip_suffix('.').unwrap_or(host));
+    if let Some(address) = parse_ipv4(&host) {
+        // Return the host in its original notation, because not every program parses `010` as
+        // octal.
+        return (found | ipv4_signals(address), host);
     }
     let last = host.rsplit('.').next().unwrap_or_default();
     found.note(
@@ -181,8 +189,8 @@ fn authority(text: &str) -> (Signals, String) {
     (found, host)
 }
 
-/// A host in small letters, with `%31` put in.
-fn decoded(host: &str) -> String {
+/// Percent-decodes a host and converts it to lowercase.
+fn normalize_host(host: &str) -> String {
     let mut pieces = host.split('%');
     let mut plain = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
@@ -194,8 +202,9 @@ fn decoded(host: &str) -> String {
     plain
 }
 
-/// Reads an address as `inet_aton` does: one to four numbers in any base, of which the last fills what is left.
-fn v4(host: &str) -> Option<Ipv4Addr> {
+/// Parses an IPv4 address as `inet_aton` does: one to four decimal, octal or hexadecimal numbers,
+/// of which the last fills the remaining bytes.
+fn parse_ipv4(host: &str) -> Option<Ipv4Addr> {
     host.starts_with(|c: char| c.is_ascii_digit()).then_some(())?;
     let number = |part: &str| match part.strip_prefix("0x") {
         Some("") => Some(0),
@@ -211,7 +220,7 @@ fn v4(host: &str) -> Option<Ipv4Addr> {
     Some(bytes.into())
 }
 
-fn of_v4(address: Ipv4Addr) -> Signals {
+fn ipv4_signals(address: Ipv4Addr) -> Signals {
     match address.octets() {
         [169, 254, 169, 254]
         | [169, 254, 170, 2 | 23]
@@ -228,12 +237,12 @@ fn of_v4(address: Ipv4Addr) -> Signals {
     }
 }
 
-fn of_v6(address: Ipv6Addr) -> Signals {
+fn ipv6_signals(address: Ipv6Addr) -> Signals {
     match address.segments() {
-        // Those that carry an IPv4 address; `::1` is 0.0.0.1.
+        // These ranges embed an IPv4 address. `::1` is treated as 0.0.0.1, which is private.
         [0, 0, 0, 0, 0 | 0xffff, 0 | 0xffff, high, low]
         | [0x64, 0xff9b, .., high, low]
-        | [0x2002, high, low, ..] => of_v4((u32::from(high) << 16 | u32::from(low)).into()),
+        | [0x2002, high, low, ..] => ipv4_signals((u32::from(high) << 16 | u32::from(low)).into()),
         [0xfd00, 0xec2, ..] => Signals::of(&[Signal::UrlPrivate, Signal::UrlMetadata]),
         [0xfc00..=0xffff, ..] => Signal::UrlPrivate.into(),
         _ => Signals::NONE,

@@ -1,23 +1,24 @@
-//! The one place that knows binary floating point: numbers as arguments and fixtures carry them.
+//! Conversions for floating-point numbers in JSON arguments and test vectors.
 //!
-//! Nothing here reaches the state or the log but a canonical text and amounts in integers.
+//! This is the only module of the deterministic crates that uses floating point. Its results are
+//! canonical strings and integers, so no float reaches the replicated state or the Raft log.
 
 use crate::value::money::NanoUsd;
 
-/// Python writes a float with an exponent from here upwards.
+/// Python uses scientific notation if the decimal exponent is at least this value.
 const EXPONENT_FROM: i32 = 16;
-/// Python writes a float with an exponent below this.
+/// Python uses scientific notation if the decimal exponent is less than this value.
 const EXPONENT_BELOW: i32 = -4;
 
-/// Writes a JSON number with a fraction or an exponent as the reference writes the double it names.
+/// Formats a non-integer JSON number as the Python reference implementation does.
 ///
-/// Answers `None` where the double is infinite.
+/// Returns `None` if the number overflows a double.
 pub(crate) fn canonical_float(text: &str) -> Option<String> {
     let value: f64 = text.parse().ok()?;
     if !value.is_finite() {
         return None;
     }
-    // Rust's `{:e}` has the shortest digits that read back as the same double, as Python's repr has.
+    // Like Python's `repr`, Rust's `{:e}` prints the shortest digits that parse to the same double.
     let scientific = format!("{value:e}");
     let (mantissa, exponent) = scientific.split_once('e')?;
     let exponent: i32 = exponent.parse().ok()?;
@@ -33,19 +34,21 @@ pub(crate) fn canonical_float(text: &str) -> Option<String> {
     Some(format!("{mantissa}e{sign}{:02}", exponent.unsigned_abs()))
 }
 
-/// Gives an integer that orders a JSON number's double among all others; `None` where it is infinite.
+/// Maps a JSON number to an integer that has the same sort order as the number's double.
 ///
-/// Integers beyond 2⁵³ that round to the same double give the same image.
+/// Integers above 2^53 that round to the same double have the same key. Returns `None` if the
+/// number overflows a double.
 pub(crate) fn order_image(text: &str) -> Option<i64> {
     let value: f64 = text.parse().ok()?;
-    // A zero has one image, whatever its sign.
+    // Adding 0.0 turns -0.0 into 0.0, so both zeros have the same key.
     let bits = (value + 0.0).to_bits().cast_signed();
     value
         .is_finite()
         .then_some(if bits < 0 { i64::MIN - bits } else { bits })
 }
 
-/// Rounds a JSON number to the nearest billionth (nano-dollars, or parts per billion); saturates.
+/// Converts a JSON number to billionths (nano-dollars or parts per billion), rounding to the
+/// nearest value and saturating on overflow. Returns `None` if `text` is not a number.
 pub fn billionths(text: &str) -> Option<NanoUsd> {
     let value: f64 = text.parse().ok()?;
     let saturated = if value.is_sign_negative() {

@@ -1,36 +1,50 @@
-//! A strict JSON reader that keeps what canonical form needs: the text of numbers, and every key.
+//! A strict JSON parser for call arguments.
+//!
+//! Unlike most parsers, it preserves the original text of numbers, which the canonical form needs.
+//! It also rejects duplicate keys and unpaired surrogates, which a tool might interpret differently
+//! than Haltgate does.
 
 use std::borrow::Cow;
 
-/// Python refuses longer integers, so no reference digest exists for them.
+/// The maximum number of digits in an integer. Python rejects longer integers, so the reference
+/// implementation defines no digest for them.
 const INTEGER_DIGITS_MAX: usize = 4300;
 
-/// Holds one JSON value; objects are sorted by key in code point order, without duplicates.
+/// A JSON value that borrows from the parsed text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value<'a> {
+    /// `null`.
     Null,
+    /// `true` or `false`.
     Bool(bool),
-    /// The number as it was written.
+    /// A number, as it was written.
     Number(&'a str),
+    /// A string, with its escape sequences decoded.
     String(Cow<'a, str>),
+    /// An array.
     Array(Vec<Value<'a>>),
+    /// An object. Its keys are unique and sorted by code point.
     Object(Vec<(Cow<'a, str>, Value<'a>)>),
 }
 
 impl<'a> Value<'a> {
-    /// Reads one JSON text whose values nest at most `depth_max` levels below the outermost.
+    /// Parses a JSON document.
+    ///
+    /// # Errors
+    /// Fails if `text` is not strict JSON, or if values are nested more than `depth_max` levels
+    /// below the top-level value.
     pub fn parse(text: &'a [u8], depth_max: u32) -> Result<Value<'a>, InvalidJson> {
         let text = std::str::from_utf8(text).map_err(|_| InvalidJson::NotUtf8)?;
-        let mut reader = Reader { text, at: 0 };
-        let value = reader.value(depth_max)?;
-        reader.skip_space();
-        match reader.peek() {
+        let mut parser = Parser { text, at: 0 };
+        let value = parser.value(depth_max)?;
+        parser.skip_space();
+        match parser.peek() {
             None => Ok(value),
-            Some(_) => Err(InvalidJson::Syntax { at: reader.at }),
+            Some(_) => Err(InvalidJson::Syntax { at: parser.at }),
         }
     }
 
-    /// Finds an object's field.
+    /// Returns the value of a field, or `None` if this is not an object with that key.
     pub fn field(&self, key: &str) -> Option<&Value<'a>> {
         match self {
             Value::Object(fields) => fields
@@ -41,6 +55,7 @@ impl<'a> Value<'a> {
         }
     }
 
+    /// Returns the contents if this is a string.
     pub fn as_str(&self) -> Option<&str> {
         match self {
             Value::String(text) => Some(text),
@@ -48,6 +63,7 @@ impl<'a> Value<'a> {
         }
     }
 
+    /// Returns the items if this is an array.
     pub fn as_array(&self) -> Option<&[Value<'a>]> {
         match self {
             Value::Array(items) => Some(items),
@@ -56,40 +72,52 @@ impl<'a> Value<'a> {
     }
 }
 
-/// Says whether a tool may take a name for this key: Go's JSON ignores case, that of `ſ` and the Kelvin sign included.
+/// Returns whether a tool might treat the field `name` as `key`.
+///
+/// Go's JSON decoder matches keys case-insensitively, and also folds the long s (`ſ`) and the
+/// Kelvin sign.
 pub(crate) fn is_key(name: &str, key: &str) -> bool {
-    let small = |c: char| match c {
+    let fold = |c: char| match c {
         'ſ' => 's',
         '\u{212a}' => 'k',
         other => other.to_ascii_lowercase(),
     };
-    name.chars().map(small).eq(key.chars().map(small))
+    name.chars().map(fold).eq(key.chars().map(fold))
 }
 
-/// Says why a text is not acceptable JSON; the caller fixes the request.
+/// The reason why a document is not strict JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidJson {
-    #[error("the text is not UTF-8")]
+    /// The document is not valid UTF-8.
+    #[error("invalid JSON: the input is not valid UTF-8")]
     NotUtf8,
-    #[error("the text is not JSON at byte {at}")]
-    Syntax { at: usize },
-    #[error("the text nests too deep")]
+    /// The document violates the JSON grammar.
+    #[error("invalid JSON: syntax error at byte {at}")]
+    Syntax {
+        /// The byte offset of the error.
+        at: usize,
+    },
+    /// The document exceeds the nesting limit.
+    #[error("invalid JSON: values are nested too deeply")]
     TooDeep,
-    #[error("an object has the same key twice")]
+    /// An object contains the same key more than once.
+    #[error("invalid JSON: an object contains a duplicate key")]
     DuplicateKey,
-    #[error("a string has half of a surrogate pair")]
+    /// A `\u` escape encodes only half of a UTF-16 surrogate pair.
+    #[error("invalid JSON: a string contains an unpaired surrogate")]
     LoneSurrogate,
-    #[error("an integer has too many digits")]
+    /// An integer exceeds the length limit.
+    #[error("invalid JSON: an integer has more than {INTEGER_DIGITS_MAX} digits")]
     LongInteger,
 }
 
-/// Walks over the text; every step looks before it goes.
-struct Reader<'a> {
+/// A recursive descent parser. `at` is the byte offset of the next character in `text`.
+struct Parser<'a> {
     text: &'a str,
     at: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> Parser<'a> {
     fn value(&mut self, depth_left: u32) -> Result<Value<'a>, InvalidJson> {
         self.skip_space();
         match self.peek() {
@@ -153,20 +181,20 @@ impl<'a> Reader<'a> {
         Ok(Value::Array(items))
     }
 
-    /// Reads a string; borrows it where it has no escape.
+    /// Parses a string, and borrows it from the input if it has no escape sequences.
     fn string(&mut self) -> Result<Cow<'a, str>, InvalidJson> {
         self.expect("\"")?;
-        let mut read = Cow::Borrowed(self.plain());
+        let mut decoded = Cow::Borrowed(self.plain());
         loop {
             match self.peek() {
                 Some(b'"') => {
                     self.at += 1;
-                    return Ok(read);
+                    return Ok(decoded);
                 }
                 Some(b'\\') => {
                     self.at += 1;
                     let escaped = self.escape()?;
-                    let owned = read.to_mut();
+                    let owned = decoded.to_mut();
                     owned.push(escaped);
                     owned.push_str(self.plain());
                 }
@@ -175,7 +203,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Takes characters up to a quote, a backslash or a control character.
+    /// Consumes characters up to the next quote, backslash or control character.
     fn plain(&mut self) -> &'a str {
         let rest = self.rest();
         let length = rest
@@ -202,7 +230,7 @@ impl<'a> Reader<'a> {
         Ok(escaped)
     }
 
-    /// Reads `uXXXX`, and the other half where it is half of a pair.
+    /// Parses `uXXXX`, and the following escape if this one starts a surrogate pair.
     fn unicode_escape(&mut self) -> Result<char, InvalidJson> {
         let mut units = vec![self.code_unit()?];
         if units.first().is_some_and(|unit| (0xD800..0xDC00).contains(unit)) && self.take("\\") {
@@ -235,11 +263,11 @@ impl<'a> Reader<'a> {
         let start = self.at;
         let rest = self.rest();
         let _negative = self.take("-");
-        let digits_from = self.at;
+        let integer_start = self.at;
         if !self.take("0") {
             self.digits()?;
         }
-        let integer_to = self.at;
+        let integer_end = self.at;
         if self.take(".") {
             self.digits()?;
         }
@@ -247,7 +275,7 @@ impl<'a> Reader<'a> {
             let _signed = self.take("+") || self.take("-");
             self.digits()?;
         }
-        if self.at == integer_to && integer_to - digits_from > INTEGER_DIGITS_MAX {
+        if self.at == integer_end && integer_end - integer_start > INTEGER_DIGITS_MAX {
             return Err(InvalidJson::LongInteger);
         }
         rest.get(..self.at - start).ok_or(self.syntax())

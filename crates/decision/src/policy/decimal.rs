@@ -1,4 +1,4 @@
-//! Numbers compared exactly, digit by digit.
+//! Exact comparison and arithmetic for decimal numbers in policy rules.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -7,16 +7,16 @@ use minicbor::{Decode, Encode};
 
 use crate::params::json::Value;
 
-/// Holds a decimal number as it was written: `100`, `0.1`, `-2.5e3`.
+/// A decimal number in its original JSON notation, such as `100`, `0.1` or `-2.5e3`.
 #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq)]
 #[cbor(transparent)]
 pub struct Decimal(#[n(0)] String);
 
 impl Decimal {
-    /// The longest number, in characters.
+    /// The maximum length, in characters.
     pub const LEN_MAX: usize = 64;
 
-    /// Reads a JSON number; `None` where it is none, or too long.
+    /// Parses a JSON number. Returns `None` if `text` is not a number or is too long.
     pub fn parse(text: &str) -> Option<Decimal> {
         match Value::parse(text.as_bytes(), 0) {
             Ok(Value::Number(number)) if number.len() <= Self::LEN_MAX => Some(Decimal(number.to_owned())),
@@ -24,12 +24,13 @@ impl Decimal {
         }
     }
 
+    /// Returns the number as it was written.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// Orders two numbers that are written in JSON.
+/// Compares two JSON numbers exactly.
 pub(super) fn order(one: &str, other: &str) -> Ordering {
     match (one.parse::<i64>(), other.parse::<i64>()) {
         (Ok(one), Ok(other)) => one.cmp(&other),
@@ -37,7 +38,7 @@ pub(super) fn order(one: &str, other: &str) -> Ordering {
     }
 }
 
-/// A number to calculate with: units × 10^exponent. What does not fit has no result; nothing is rounded.
+/// The number `units × 10^exponent`. Arithmetic never rounds, and returns `None` on overflow.
 #[derive(Clone, Copy)]
 pub(super) struct Exact {
     units: i128,
@@ -57,12 +58,12 @@ impl Exact {
         })
     }
 
-    /// Adds or subtracts, in the smaller unit of the two.
+    /// Converts both numbers to the smaller exponent and applies `op`, which adds or subtracts.
     pub fn aligned(self, other: Exact, op: fn(i128, i128) -> Option<i128>) -> Option<Exact> {
         let exponent = self.exponent.min(other.exponent);
-        let units = |it: Exact| {
-            it.units
-                .checked_mul(10_i128.checked_pow(it.exponent.abs_diff(exponent))?)
+        let units = |number: Exact| {
+            number.units
+                .checked_mul(10_i128.checked_pow(number.exponent.abs_diff(exponent))?)
         };
         Some(Exact {
             units: op(units(self)?, units(other)?)?,
@@ -93,15 +94,15 @@ impl fmt::Display for Decimal {
     }
 }
 
-/// Holds a number as ± 0.d₁d₂d₃… × 10^point, without zeros before d₁ or behind the last digit.
+/// A number normalized to `±0.d₁d₂d₃… × 10^point`, without leading or trailing zeros.
 #[derive(PartialEq, Eq)]
 struct Magnitude {
     negative: bool,
-    /// Unset for zero.
+    /// The exponent `point` and the digits, or `None` for zero.
     size: Option<(i64, Vec<u8>)>,
 }
 
-/// An exponent beyond this is this: no other digit of a number can make up for it.
+/// Exponents are clamped to this magnitude, which far exceeds the number of digits in any input.
 const EXPONENT_MAX: i64 = i64::MAX / 4;
 
 impl Magnitude {
@@ -111,8 +112,8 @@ impl Magnitude {
             None => (false, number),
         };
         let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
-        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let digits = format!("{whole}{fraction}");
+        let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+        let digits = format!("{integer}{fraction}");
         let significant = digits.trim_start_matches('0');
         let zeros = digits.len().saturating_sub(significant.len());
         let significant = significant.trim_end_matches('0');
@@ -123,8 +124,8 @@ impl Magnitude {
             };
         }
         let length = |count: usize| i64::try_from(count).unwrap_or(EXPONENT_MAX);
-        let point = exponent_of(exponent)
-            .saturating_add(length(whole.len()))
+        let point = parse_exponent(exponent)
+            .saturating_add(length(integer.len()))
             .saturating_sub(length(zeros));
         Magnitude {
             negative,
@@ -133,14 +134,14 @@ impl Magnitude {
     }
 }
 
-/// Reads an exponent of any length.
-fn exponent_of(text: &str) -> i64 {
-    let furthest = if text.starts_with('-') {
+/// Parses an exponent of any length and clamps it to `EXPONENT_MAX`.
+fn parse_exponent(text: &str) -> i64 {
+    let limit = if text.starts_with('-') {
         -EXPONENT_MAX
     } else {
         EXPONENT_MAX
     };
-    text.parse().map_or(furthest, |exponent: i64| {
+    text.parse().map_or(limit, |exponent: i64| {
         exponent.clamp(-EXPONENT_MAX, EXPONENT_MAX)
     })
 }

@@ -1,4 +1,7 @@
-//! Expressions: a subset of CEL (docs/cookbook.md). The text is parsed where it is put; what is replicated and run is the tree.
+//! Policy expressions, which use a subset of the Common Expression Language (CEL).
+//!
+//! An expression is parsed and type-checked once, when its guard is stored. The cluster replicates
+//! and evaluates the syntax tree, not the text. `docs/cookbook.md` has examples.
 
 mod eval;
 mod parse;
@@ -11,17 +14,22 @@ use crate::policy::input::{CallContext, CallInput};
 use tree::Node;
 
 crate::stored! {
+    /// A parsed Boolean expression.
     pub struct Expr {
-        /// As it was written: for people alone.
+        /// The source text, which is retained only for display.
         0 text: String,
-        /// Each after those that it is made of, the root last. Being flat, it is read from disk without recursion.
+        /// The syntax tree in post-order, with the root last. The flat layout can be decoded
+        /// without recursion.
         1 nodes: Vec<Node>,
     }
 }
 
 impl Expr {
+    /// Parses and type-checks an expression.
+    ///
     /// # Errors
-    /// It is not of the subset, is over a bound, or has an operand of the wrong type.
+    /// Fails if the expression uses unsupported syntax, exceeds a size limit, or has an operand of
+    /// the wrong type.
     pub fn parse(text: &str) -> Result<Self, InvalidExpr> {
         Ok(Self {
             nodes: parse::parse(text)?,
@@ -29,14 +37,16 @@ impl Expr {
         })
     }
 
-    /// Says whether it holds; none where it cannot be judged.
-    pub fn holds(&self, asked: &CallInput<'_>, around: &CallContext<'_>, steps: &mut Fuel) -> Option<bool> {
-        eval::holds(&self.nodes, Some((asked, around)), steps)
+    /// Evaluates the expression for a call. Returns `None` if it cannot be evaluated, for example
+    /// because a field is missing or the fuel runs out.
+    pub fn holds(&self, call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Option<bool> {
+        eval::evaluate(&self.nodes, Some((call, context)), fuel)
     }
 
-    /// Says whether some call can make it hold, as far as that shows without one.
+    /// Returns `false` if the expression can be shown never to be true, without evaluating it for a
+    /// specific call.
     pub fn may_hold(&self) -> bool {
         let has_variables = || self.nodes.iter().any(|node| matches!(node, Node::Variable(_)));
-        eval::holds(&self.nodes, None, &mut Fuel::default()).unwrap_or_else(has_variables)
+        eval::evaluate(&self.nodes, None, &mut Fuel::default()).unwrap_or_else(has_variables)
     }
 }

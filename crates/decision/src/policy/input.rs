@@ -1,4 +1,4 @@
-//! What the first half of a rule looks at.
+//! The inputs for evaluating the call conditions of policy rules.
 
 use std::collections::BTreeMap;
 
@@ -7,28 +7,34 @@ use crate::signal::Signals;
 use crate::value::id::ToolName;
 use crate::value::money::NanoUsd;
 
-/// A call, where its arguments are.
+/// The tool, tags and arguments of a call.
 #[derive(Debug, Clone, Copy)]
 pub struct CallInput<'a> {
+    /// The tool that is being called.
     pub tool: &'a ToolName,
+    /// The tags that the caller attached to the call.
     pub tags: &'a BTreeMap<String, String>,
-    /// The arguments' object; unset where the call came without.
+    /// The arguments, or `None` if the request does not include them.
     pub params: Option<&'a Value<'a>>,
 }
 
-/// What is known of a call besides. Texts are empty where nothing is said.
+/// Additional information about a call. A string is empty if its value is unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CallContext<'a> {
+    /// The signals that inspectors found.
     pub signals: Signals,
-    /// Not every string was looked at: a signal that is not there may have been missed.
+    /// Whether the scan of the arguments was incomplete, so that signals may have been missed.
     pub is_partial: bool,
-    /// The keys of the argument that names the target.
+    /// The key path of the argument that names what the tool acts on.
     pub target: Option<&'a [String]>,
+    /// The model that the caller specified.
     pub model: &'a str,
-    /// What the call names, else its tool's price.
+    /// The estimated cost from the request, or otherwise the price of the tool.
     pub estimate: NanoUsd,
+    /// The ID of the agent.
     pub agent: &'a str,
+    /// The ID of the agent's organization.
     pub organization: &'a str,
-    /// The guard that the session named.
+    /// The ID of the named guard under which the session registered.
     pub guard: &'a str,
 }

@@ -1,4 +1,7 @@
-//! One question about a call's arguments: hit, missed, or not to be judged.
+//! Predicates, which are the tests in a policy rule's `when` list.
+//!
+//! A predicate tests one argument. It is true or false, or it cannot be evaluated because the
+//! argument is missing or has the wrong type.
 
 use std::cmp::Ordering;
 
@@ -7,44 +10,55 @@ use crate::policy::decimal::Decimal;
 use crate::policy::value::{Operand, Scalar};
 use crate::value::pattern::Pattern;
 
-/// A path has at most this many keys.
+/// The maximum number of keys in a path.
 pub const PATH_MAX: usize = 8;
-/// A list of choices has at most this many.
+/// The maximum number of values in a `OneOf` or `NoneOf` test.
 pub const CHOICES_MAX: usize = 64;
-/// A key, a text or a pattern of a rule has at most this many bytes.
+/// The maximum length of a key, string or pattern in a rule, in bytes.
 pub const TEXT_MAX: usize = 256;
 
 crate::stored! {
-    /// Asks about one value among the arguments.
+    /// A test on one argument.
     pub struct Predicate {
-        /// Keys from the arguments' object inwards; through objects only.
+        /// The key path of the argument. It can descend into objects, but not into lists.
         0 path: Vec<String>,
+        /// The test to apply.
         1 test: Test,
     }
 
-    /// Says what must hold of the value; all but the first two need one.
+    /// A test on a value. Only `Exists` and `Absent` can be evaluated if the value is missing.
     pub enum Test {
-        /// The key is there, even if its value is null.
+        /// The key is present, even if its value is null.
         0 Exists,
+        /// The key is not present.
         1 Absent,
+        /// The value equals the operand.
         2 Equals(Scalar),
+        /// The value does not equal the operand.
         3 NotEquals(Scalar),
+        /// The value equals one of the operands.
         4 OneOf(Vec<Scalar>),
+        /// The value equals none of the operands.
         5 NoneOf(Vec<Scalar>),
+        /// The number is less than the operand.
         6 LessThan(Decimal),
+        /// The number is less than or equal to the operand.
         7 AtMost(Decimal),
+        /// The number is greater than the operand.
         8 GreaterThan(Decimal),
+        /// The number is greater than or equal to the operand.
         9 AtLeast(Decimal),
-        /// The whole text fits.
+        /// The entire string matches the pattern.
         10 Matches(Pattern),
+        /// The string does not match the pattern.
         11 NotMatches(Pattern),
-        /// A text has more characters (Unicode scalar values), or a list more items.
+        /// The string has more than this many Unicode scalar values, or the list has more items.
         12 LongerThan(u32),
     }
 }
 
 impl Predicate {
-    /// None where it has no answer: the value is missing, or of another type.
+    /// Evaluates the predicate. Returns `None` if the value is missing or has the wrong type.
     pub(crate) fn holds(&self, params: &Value<'_>) -> Option<bool> {
         let found = Operand::of(params).find(&self.path)?;
         let value = found.as_ref();
@@ -55,7 +69,7 @@ impl Predicate {
             Test::Equals(scalar) => value?.equals(&scalar.into()),
             Test::NotEquals(scalar) => value?.equals(&scalar.into()).map(|equal| !equal),
             Test::OneOf(choices) => is_one_of(choices, value?),
-            Test::NoneOf(choices) => is_one_of(choices, value?).map(|one| !one),
+            Test::NoneOf(choices) => is_one_of(choices, value?).map(|is_member| !is_member),
             Test::LessThan(limit) => order(limit).map(Ordering::is_lt),
             Test::AtMost(limit) => order(limit).map(Ordering::is_le),
             Test::GreaterThan(limit) => order(limit).map(Ordering::is_gt),
@@ -66,23 +80,24 @@ impl Predicate {
         }
     }
 
-    /// Names the part of the predicate that is out of its bounds.
+    /// Validates the predicate. An error contains the invalid field and the requirement that it
+    /// violates.
     pub(crate) fn check(&self) -> Result<(), (&'static str, &'static str)> {
         if !(1..=PATH_MAX).contains(&self.path.len()) {
-            return Err(("path", "has 1 to 8 keys"));
+            return Err(("path", "must have 1 to 8 keys"));
         }
         if self.path.iter().any(|key| key.len() > TEXT_MAX) {
-            return Err(("path", "has keys of at most 256 bytes"));
+            return Err(("path", "must have keys of at most 256 bytes"));
         }
         match &self.test {
             Test::Equals(scalar) | Test::NotEquals(scalar) if is_too_long(scalar) => {
-                Err(("test", "has a text of at most 256 bytes"))
+                Err(("test", "must not contain a string longer than 256 bytes"))
             }
             Test::OneOf(choices) | Test::NoneOf(choices) if !(1..=CHOICES_MAX).contains(&choices.len()) => {
-                Err(("test", "has 1 to 64 choices"))
+                Err(("test", "must have 1 to 64 values"))
             }
             Test::OneOf(choices) | Test::NoneOf(choices) if choices.iter().any(is_too_long) => {
-                Err(("test", "has texts of at most 256 bytes"))
+                Err(("test", "must not contain a string longer than 256 bytes"))
             }
             _ => Ok(()),
         }
@@ -93,16 +108,17 @@ fn is_too_long(scalar: &Scalar) -> bool {
     matches!(scalar, Scalar::Text(text) if text.len() > TEXT_MAX)
 }
 
-/// Tells whether the value is one of the choices; unjudged where it is of none of their types.
+/// Returns whether `value` equals one of `choices`, or `None` if none of them has its type.
 fn is_one_of(choices: &[Scalar], value: &Operand<'_>) -> Option<bool> {
-    let mut judged = None;
+    let mut result = None;
     for choice in choices {
         match value.equals(&choice.into()) {
             Some(true) => return Some(true),
-            // That a value is not null says nothing of what it is.
-            Some(false) if *choice != Scalar::Null => judged = Some(false),
+            // Any value can be compared with null, so a mismatch with null does not show that the
+            // value has an expected type.
+            Some(false) if *choice != Scalar::Null => result = Some(false),
             Some(false) | None => {}
         }
     }
-    judged
+    result
 }

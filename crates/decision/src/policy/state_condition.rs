@@ -1,26 +1,33 @@
-//! The second half of a rule: what the tool is, and what the session has touched. Judged at the call's place in the log.
+//! The `given` conditions of a policy rule, which test session labels and tool metadata.
+//!
+//! The state machine evaluates them at the call's position in the Raft log, so they see the labels
+//! from all earlier calls.
 
 use crate::catalogue::{BlastRadius, Sink, Tool};
 use crate::labels::Labels;
 use crate::value::id::Word;
 
 crate::stored! {
-    /// All that is said must hold.
+    /// Conditions on the session and the tool. All conditions that are set must be met.
     #[derive(Default)]
     pub struct StateCondition {
-        /// All of these.
+        /// The session must have all of these labels.
         0 labels: Vec<LabelTest>,
-        /// Any of these.
+        /// If not empty, the tool must have one of these side effects.
         1 sinks: Vec<Sink>,
-        /// Any of these.
+        /// If not empty, the tool must have one of these types.
         2 types: Vec<Word>,
+        /// The minimum blast radius of the tool.
         3 blast_radius_at_least: Option<BlastRadius>,
+        /// If true, the tool must be irreversible.
         4 irreversible: bool,
     }
 
+    /// A condition on the count of one session label.
     pub struct LabelTest {
+        /// The label to test.
         0 label: Word,
-        /// 1 or more.
+        /// The minimum count, which is at least 1.
         1 at_least: u32,
     }
 }

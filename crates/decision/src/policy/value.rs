@@ -1,5 +1,8 @@
-//! The values that predicates and expressions compare, and how. Values of different types are neither equal nor unequal:
-//! `"100"` does not slip past a rule about 100.
+//! The values that predicates and expressions operate on.
+//!
+//! Values of different types are neither equal nor unequal: the comparison fails, and the call is
+//! denied. An agent therefore cannot bypass a rule about the number `100` by sending the string
+//! `"100"`.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -10,30 +13,34 @@ use crate::params::json::Value;
 use crate::policy::decimal::{self, Decimal};
 
 crate::stored! {
-    /// Holds what a value is compared with. Numbers are equal as numbers: 1 is 1.0.
+    /// A constant in a policy rule.
     pub enum Scalar {
+        /// A string.
         0 Text(String),
+        /// A number. Rules compare numbers by value, so 1 equals 1.0.
         1 Number(Decimal),
+        /// A Boolean.
         2 Bool(bool),
+        /// The JSON value `null`.
         3 Null,
     }
 }
 
-/// A value that a rule looks at. Whatever cannot be said of one is `None`.
+/// A value during evaluation. Methods return `None` if they do not apply to the value's type.
 #[derive(Debug, Clone)]
 pub(super) enum Operand<'a> {
     Null,
     Bool(bool),
-    /// As JSON writes it.
+    /// A constant or computed number, in JSON notation.
     Number(Cow<'a, str>),
-    /// A number among the arguments, as it was written.
-    Written(&'a str),
+    /// A number from the call's arguments, as it was written.
+    ArgumentNumber(&'a str),
     Text(Cow<'a, str>),
-    /// A list among the arguments.
+    /// A list from the call's arguments.
     Array(&'a [Value<'a>]),
-    /// One that an expression made.
+    /// A list that an expression constructed.
     List(Vec<Operand<'a>>),
-    /// Sorted by key.
+    /// An object from the call's arguments, sorted by key.
     Object(&'a [(Cow<'a, str>, Value<'a>)]),
     Tags(&'a BTreeMap<String, String>),
 }
@@ -43,7 +50,7 @@ impl<'a> From<&'a Scalar> for Operand<'a> {
         match scalar {
             Scalar::Text(text) => Self::Text(text.into()),
             Scalar::Number(number) => Self::Number(number.as_str().into()),
-            Scalar::Bool(truth) => Self::Bool(*truth),
+            Scalar::Bool(boolean) => Self::Bool(*boolean),
             Scalar::Null => Self::Null,
         }
     }
@@ -53,25 +60,27 @@ impl<'a> Operand<'a> {
     pub fn of(value: &'a Value<'a>) -> Self {
         match value {
             Value::Null => Self::Null,
-            Value::Bool(truth) => Self::Bool(*truth),
-            Value::Number(written) => Self::Written(written),
+            Value::Bool(boolean) => Self::Bool(*boolean),
+            Value::Number(written) => Self::ArgumentNumber(written),
             Value::String(text) => Self::Text(text.as_ref().into()),
             Value::Array(items) => Self::Array(items),
             Value::Object(fields) => Self::Object(fields),
         }
     }
 
-    /// An argument as the tool will read it: a fraction or exponent as its double, so that digits too fine for a double do
-    /// not slip a value past a limit.
+    /// Returns the number as the tool will interpret it.
+    ///
+    /// An argument with a fraction or an exponent is rounded to a double first. Otherwise,
+    /// `99.99999999999999999` would be below a limit of 100 here, but equal to 100 in the tool.
     pub fn number(&self) -> Option<Cow<'_, str>> {
         match self {
             Self::Number(number) => Some(number.as_ref().into()),
-            Self::Written(written) => canonical_number(written),
+            Self::ArgumentNumber(written) => canonical_number(written),
             _ => None,
         }
     }
 
-    /// Compares plain values of one type; whether a value is null can be said of every value.
+    /// Compares two scalars of the same type for equality. Any value can be compared with null.
     pub fn equals(&self, other: &Self) -> Option<bool> {
         match other {
             Self::Null => Some(matches!(self, Self::Null)),
@@ -94,7 +103,7 @@ impl<'a> Operand<'a> {
         }
     }
 
-    /// The items of a list.
+    /// Returns the number of items in a list.
     pub fn length(&self) -> Option<usize> {
         match self {
             Self::Array(items) => Some(items.len()),
@@ -103,24 +112,27 @@ impl<'a> Operand<'a> {
         }
     }
 
-    /// The characters of a text (Unicode scalar values), or the items of a list.
+    /// Returns the number of Unicode scalar values in a string, or the number of items in a list.
     pub fn size(&self) -> Option<usize> {
         self.length().or_else(|| Some(self.text()?.chars().count()))
     }
 
-    pub fn item(&self, place: usize) -> Option<Self> {
+    pub fn item(&self, index: usize) -> Option<Self> {
         match self {
-            Self::Array(items) => items.get(place).map(Self::of),
-            Self::List(items) => items.get(place).cloned(),
+            Self::Array(items) => items.get(index).map(Self::of),
+            Self::List(items) => items.get(index).cloned(),
             _ => None,
         }
     }
 
-    /// What a key leads to, if it is there. Nothing is in a null; what is in a list or a plain value nobody can say.
+    /// Looks up a key.
+    ///
+    /// Returns `Some(None)` if the key is absent or this value is null. Returns `None` if this
+    /// value is a list or another scalar, for which the lookup is a type error.
     pub fn field(&self, key: &str) -> Option<Option<Self>> {
         match self {
             Self::Object(fields) => match fields.binary_search_by(|(name, _)| name.as_ref().cmp(key)) {
-                Ok(place) => Some(Some(Self::of(&fields.get(place)?.1))),
+                Ok(index) => Some(Some(Self::of(&fields.get(index)?.1))),
                 Err(_) => Some(None),
             },
             Self::Tags(tags) => Some(tags.get(key).map(|tag| Self::Text(tag.into()))),
@@ -129,18 +141,18 @@ impl<'a> Operand<'a> {
         }
     }
 
-    /// The same of keys, one inside the other.
+    /// Looks up a path of nested keys, with the same results as `field`.
     pub fn find(self, keys: &[String]) -> Option<Option<Self>> {
         keys.iter()
-            .try_fold(Some(self), |at, key| at.map_or(Some(None), |at| at.field(key)))
+            .try_fold(Some(self), |current, key| current.map_or(Some(None), |current| current.field(key)))
     }
 
-    /// What it takes to make, copy or compare it.
+    /// Returns the fuel needed to create, copy or compare this value.
     pub fn steps(&self) -> usize {
         match self {
-            Self::Number(Cow::Borrowed(number)) | Self::Written(number) if number.parse::<i64>().is_ok() => 1,
+            Self::Number(Cow::Borrowed(number)) | Self::ArgumentNumber(number) if number.parse::<i64>().is_ok() => 1,
             Self::Number(number) => 48 + number.len(),
-            Self::Written(number) => 48 + number.len(),
+            Self::ArgumentNumber(number) => 48 + number.len(),
             Self::Text(text) => 1 + text.len() / 16,
             Self::List(items) => 4 + items.iter().map(Self::steps).sum::<usize>(),
             _ => 1,

@@ -1,47 +1,49 @@
-//! The SHA-256 of a call's canonical arguments.
+//! SHA-256 digests and hexadecimal encoding.
 
 use std::fmt;
 
 use minicbor::{Decode, Encode};
 use sha2::{Digest as _, Sha256};
 
-/// Holds a SHA-256 digest of 32 bytes.
+/// A SHA-256 digest.
 #[derive(Encode, Decode, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cbor(transparent)]
 pub struct Digest(#[cbor(n(0), with = "minicbor::bytes")] [u8; 32]);
 
 impl Digest {
+    /// Wraps the bytes of an existing digest.
     pub const fn new(bytes: [u8; 32]) -> Self {
         Digest(bytes)
     }
 
-    /// Hashes bytes.
+    /// Computes the digest of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         Digest(Sha256::digest(bytes).into())
     }
 
-    /// Hashes digests, one behind the other.
+    /// Computes the digest of the concatenation of `digests`.
     pub fn of_all(digests: impl Iterator<Item = Digest>) -> Self {
-        let all = digests.fold(Sha256::new(), |all, digest| all.chain_update(digest.0));
-        Digest(all.finalize().into())
+        let hasher = digests.fold(Sha256::new(), |hasher, digest| hasher.chain_update(digest.0));
+        Digest(hasher.finalize().into())
     }
 
-    /// Takes exactly 32 bytes.
+    /// Wraps the bytes of an existing digest. Returns `None` unless there are exactly 32.
     pub fn from_slice(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Digest)
     }
 
-    /// Reads 64 lower-case hexadecimal characters.
+    /// Parses exactly 64 lowercase hexadecimal digits.
     pub fn from_hex(text: &str) -> Option<Self> {
         Self::from_slice(&unhex(text)?)
     }
 
+    /// Returns the bytes of the digest.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 }
 
-/// Writes 64 lower-case hexadecimal characters.
+/// Formats the digest as 64 lowercase hexadecimal digits.
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&hex(&self.0))
@@ -54,12 +56,12 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// Writes lower-case hexadecimal.
+/// Encodes bytes as lowercase hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Reads it back; none where it is anything else.
+/// Decodes lowercase hexadecimal. Returns `None` for any other input.
 pub fn unhex(text: &str) -> Option<Vec<u8>> {
     let (pairs, []) = text.as_bytes().as_chunks::<2>() else {
         return None;

@@ -1,21 +1,27 @@
-//! Names of things, checked once where they enter. They go into every key and row that they are about: copies share them.
+//! Validated identifiers.
+//!
+//! An identifier is validated once, when it is parsed or decoded. Identifiers appear in many
+//! storage keys and rows, so they are reference counted and cheap to clone.
 
 use std::fmt;
 use std::sync::Arc;
 
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
-/// Says which kind of name was not well formed; the caller fixes the request.
+/// An identifier has an invalid length or contains invalid characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} must be {rule}")]
 pub struct InvalidId {
+    /// The kind of identifier, such as `agent_id`.
     pub kind: &'static str,
+    /// A description of the valid format.
     pub rule: &'static str,
 }
 
-/// Declares one name type: its kind, the rule in words, its longest length in characters, and its test.
+/// Declares an identifier type from its name, its kind, its maximum length in characters, a
+/// description of its format, and a validation function.
 macro_rules! id {
-    ($(#[$doc:meta])* $name:ident, $kind:literal, $max:literal, $rule:literal, $holds:expr) => {
+    ($(#[$doc:meta])* $name:ident, $kind:literal, $max:literal, $rule:literal, $is_valid:expr) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(Arc<str>);
@@ -26,7 +32,8 @@ macro_rules! id {
             }
         }
 
-        /// A peer's command is a way in, too: a name that is none would make a key that no node can read again.
+        /// Decoding validates the identifier, because commands from peers are also untrusted input.
+        /// An invalid identifier would produce a storage key that no node could decode.
         impl<'b, C> Decode<'b, C> for $name {
             fn decode(d: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
                 Self::parse(d.str()?).map_err(decode::Error::message)
@@ -34,29 +41,33 @@ macro_rules! id {
         }
 
         impl $name {
-            /// The longest name, in characters.
+            /// The maximum length, in characters.
             pub const LEN_MAX: usize = $max;
 
-            /// Checks and copies a name.
+            /// Validates and copies an identifier.
+            ///
+            /// # Errors
+            /// Fails if `text` is empty, is too long or has the wrong format.
             pub fn parse(text: &str) -> Result<Self, InvalidId> {
-                let holds: fn(&str) -> bool = $holds;
+                let is_valid: fn(&str) -> bool = $is_valid;
                 let length = text.chars().take($max + 1).count();
-                if length == 0 || length > $max || !holds(text) {
+                if length == 0 || length > $max || !is_valid(text) {
                     return Err(InvalidId { kind: $kind, rule: $rule });
                 }
                 Ok($name(text.into()))
             }
 
+            /// Returns the identifier as a string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
 
-            /// Gives the lower bound of a scan: less than every name, and none itself.
+            /// Returns a lower bound for range scans. It sorts before every valid identifier.
             pub fn below_all() -> Self {
                 $name(Arc::default())
             }
 
-            /// Gives the upper bound of a scan: greater than every name, and none itself.
+            /// Returns an upper bound for range scans. It sorts after every valid ASCII identifier.
             pub fn above_all() -> Self {
                 $name(char::MAX.to_string().into())
             }
@@ -74,7 +85,7 @@ macro_rules! id {
             }
         }
 
-        /// Lets a sorted map keyed by this name be searched with a borrowed text.
+        /// Allows a map with this key type to be searched with a `&str`.
         impl std::borrow::Borrow<str> for $name {
             fn borrow(&self) -> &str {
                 &self.0
@@ -83,84 +94,87 @@ macro_rules! id {
     };
 }
 
-const NAME_RULE_CHARS: &str = "._-";
+const NAME_PUNCTUATION: &str = "._-";
 
 id!(
-    /// Names a tenant.
-    OrganizationId, "organization_id", 64, "1 to 64 of [A-Za-z0-9._-], not starting with a dot", is_name
+    /// Identifies an organization (a tenant).
+    OrganizationId, "organization_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
 );
 id!(
-    /// Names an agent within its organization.
-    AgentId, "agent_id", 64, "1 to 64 of [A-Za-z0-9._-], not starting with a dot", is_name
+    /// Identifies an agent within its organization.
+    AgentId, "agent_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
 );
 id!(
-    /// Names a guard within its organization.
-    GuardId, "guard_id", 64, "1 to 64 of [A-Za-z0-9._-], not starting with a dot", is_name
+    /// Identifies a guard within its organization.
+    GuardId, "guard_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
 );
 id!(
-    /// Names an agent's session; minted by the cluster.
-    SessionId, "session_id", 64, "1 to 64 of [A-Za-z0-9._:-]", |text| {
+    /// Identifies a session. The cluster generates it.
+    SessionId, "session_id", 64, "1 to 64 characters from [A-Za-z0-9._:-]", |text| {
         text.bytes().all(|b| is_name_byte(b) || b == b':')
     }
 );
 id!(
-    /// Names one request of a client, so that a retry is recognized.
+    /// An idempotency key, which a client supplies so that the cluster can recognize a retry.
     RequestId, "request_id", 64, "1 to 64 visible ASCII characters", is_visible
 );
 id!(
-    /// An agent's own name for one of its runs, by which it finds its session again.
+    /// A name that an agent chooses for one of its runs. Registering with the same key returns the
+    /// same session.
     SessionKey, "session_key", 128, "1 to 128 visible ASCII characters", is_visible
 );
 id!(
-    /// Names a key that callers show who have no certificate.
-    CredentialId, "key_id", 32, "1 to 32 letters and digits", |text| {
+    /// Identifies an API key or another credential of a caller that has no client certificate.
+    CredentialId, "key_id", 32, "1 to 32 ASCII letters or digits", |text| {
         text.bytes().all(|b| b.is_ascii_alphanumeric())
     }
 );
 id!(
-    /// Names an approval; minted by the cluster.
-    ApprovalId, "approval_id", 64, "1 to 64 of [A-Za-z0-9._-], not starting with a dot", is_name
+    /// Identifies an approval request. The cluster generates it.
+    ApprovalId, "approval_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
 );
 id!(
-    /// Names a tool as the agent calls it.
+    /// The name of a tool, as spelled by the agent.
     ToolName, "tool_name", 128, "1 to 128 characters without control characters", |text| {
         !text.chars().any(char::is_control)
     }
 );
 id!(
-    /// Names a meter within its account.
-    MeterName, "meter", 64, "1 to 64 of [A-Za-z0-9._-], not starting with a dot, and not `total`", |text| {
+    /// Identifies a meter within its account.
+    MeterName, "meter", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot, and not `total`", |text| {
         is_name(text) && text != "total"
     }
 );
 id!(
-    /// Names a signing key.
-    KeyId, "key_id", 64, "1 to 64 of [A-Za-z0-9._-], not starting with a dot", is_name
+    /// Identifies a signing key.
+    KeyId, "key_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
 );
 
 id!(
-    /// Names a policy rule within its guard.
-    RuleId, "rule_id", 64, "1 to 64 of [A-Za-z0-9._-], not starting with a dot", is_name
+    /// Identifies a policy rule within its guard.
+    RuleId, "rule_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
 );
 
 id!(
-    /// Names a label, a type of tools or an operation; guards choose them.
-    Word, "word", 32, "1 to 32 of [A-Za-z0-9._-], not starting with a dot", is_name
+    /// A user-defined name for a label, a tool type or an operation.
+    Word, "name", 32, "1 to 32 characters from [A-Za-z0-9._-], not starting with a dot", is_name
 );
 
 impl Word {
-    /// The label that counts those which found no room.
+    /// The label under which a full [`Labels`](crate::Labels) set counts additional labels.
     pub const OVERFLOW: &str = "overflow";
 
+    /// Returns the [`OVERFLOW`](Self::OVERFLOW) label.
     pub fn overflow() -> Word {
         Word(Self::OVERFLOW.into())
     }
 }
 
 impl RuleId {
-    /// The id under which a rule denies that could not be judged (`policy:error`).
+    /// The reserved ID that is reported if a rule cannot be evaluated (`policy:error`).
     pub const ERROR: &str = "error";
 
+    /// Returns the [`ERROR`](Self::ERROR) ID.
     pub fn error() -> RuleId {
         RuleId(Self::ERROR.into())
     }
@@ -175,5 +189,5 @@ fn is_name(text: &str) -> bool {
 }
 
 fn is_name_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || NAME_RULE_CHARS.bytes().any(|allowed| allowed == byte)
+    byte.is_ascii_alphanumeric() || NAME_PUNCTUATION.bytes().any(|allowed| allowed == byte)
 }

@@ -1,4 +1,6 @@
-//! Money in integer nano-dollars, and ratios in parts per billion.
+//! Amounts of money in nano-dollars, and ratios in parts per billion.
+//!
+//! Both are integers, so arithmetic is exact and gives the same result on every replica.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,57 +8,67 @@ use std::str::FromStr;
 use minicbor::{Decode, Encode};
 
 const NANOS_PER_DOLLAR: u64 = 1_000_000_000;
-/// Decimal places of one nano-dollar.
+/// The number of decimal places needed to represent one nano-dollar.
 const DECIMALS_MAX: usize = 9;
 
-/// Holds a signed amount of money in nano-USD (1e-9 dollars); docs/internals/specification.md 11.
+/// A signed amount of money in billionths of a US dollar (specification section 11).
 #[derive(Encode, Decode, Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[cbor(transparent)]
 pub struct NanoUsd(#[n(0)] i64);
 
 impl NanoUsd {
+    /// Zero dollars.
     pub const ZERO: NanoUsd = NanoUsd(0);
+    /// The largest amount, about 9.2 billion dollars.
     pub const MAX: NanoUsd = NanoUsd(i64::MAX);
+    /// The most negative amount.
     pub const MIN: NanoUsd = NanoUsd(i64::MIN);
 
+    /// Creates an amount from nano-dollars.
     pub const fn new(nanos: i64) -> Self {
         NanoUsd(nanos)
     }
 
+    /// Returns the amount in nano-dollars.
     pub const fn nanos(self) -> i64 {
         self.0
     }
 
-    /// Adds, or answers `None` where the sum leaves the range of an `i64`.
+    /// Adds two amounts. Returns `None` on overflow.
     pub fn checked_add(self, other: NanoUsd) -> Option<NanoUsd> {
         self.0.checked_add(other.0).map(NanoUsd)
     }
 
-    /// Subtracts, or answers `None` where the difference leaves the range of an `i64`.
+    /// Subtracts `other`. Returns `None` on overflow.
     pub fn checked_sub(self, other: NanoUsd) -> Option<NanoUsd> {
         self.0.checked_sub(other.0).map(NanoUsd)
     }
 
+    /// Adds two amounts, saturating on overflow.
     pub fn saturating_add(self, other: NanoUsd) -> NanoUsd {
         NanoUsd(self.0.saturating_add(other.0))
     }
 
+    /// Subtracts `other`, saturating on overflow.
     pub fn saturating_sub(self, other: NanoUsd) -> NanoUsd {
         NanoUsd(self.0.saturating_sub(other.0))
     }
 
+    /// Returns whether the amount is less than zero.
     pub const fn is_negative(self) -> bool {
         self.0 < 0
     }
 
-    /// Tells whether `self / whole ≤ ratio`, by cross-multiplying in `i128`; false where `whole ≤ 0`.
-    pub fn ratio_at_most(self, whole: NanoUsd, ratio: PerBillion) -> bool {
-        whole.0 > 0 && self.scaled() <= whole.times(ratio)
+    /// Returns whether `self / total <= ratio`, without rounding. Returns `false` if `total` is not
+    /// positive.
+    pub fn ratio_at_most(self, total: NanoUsd, ratio: PerBillion) -> bool {
+        total.0 > 0 && self.scaled() <= total.times(ratio)
     }
 
-    /// Tells whether `self / whole < ratio`, by cross-multiplying in `i128`; false where `whole ≤ 0`.
-    pub fn ratio_below(self, whole: NanoUsd, ratio: PerBillion) -> bool {
-        whole.0 > 0 && self.scaled() < whole.times(ratio)
+    /// Returns whether `self / total < ratio`, without rounding. Returns `false` if `total` is not
+    /// positive.
+    pub fn ratio_below(self, total: NanoUsd, ratio: PerBillion) -> bool {
+        total.0 > 0 && self.scaled() < total.times(ratio)
     }
 
     fn scaled(self) -> i128 {
@@ -68,7 +80,8 @@ impl NanoUsd {
     }
 }
 
-/// Writes exact decimal dollars with at least two decimals: `5.00`, `0.000000001`.
+/// Formats the exact amount in dollars with at least two decimal places, such as `5.00` or
+/// `0.000000001`.
 impl fmt::Display for NanoUsd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let magnitude = self.0.unsigned_abs();
@@ -79,7 +92,7 @@ impl fmt::Display for NanoUsd {
     }
 }
 
-/// Reads decimal dollars exactly: an optional `-`, digits, and at most nine decimals.
+/// Parses an exact amount in dollars: an optional `-`, digits, and at most nine decimal places.
 impl FromStr for NanoUsd {
     type Err = InvalidMoney;
 
@@ -88,18 +101,18 @@ impl FromStr for NanoUsd {
             Some(rest) => (true, rest),
             None => (false, text),
         };
-        let (whole, fraction) = match amount.split_once('.') {
-            Some((whole, fraction)) if !fraction.is_empty() => (whole, fraction),
+        let (dollars, fraction) = match amount.split_once('.') {
+            Some((dollars, fraction)) if !fraction.is_empty() => (dollars, fraction),
             Some(_) => return Err(InvalidMoney::NotDecimal),
             None => (amount, ""),
         };
-        if whole.is_empty() || !whole.bytes().chain(fraction.bytes()).all(|b| b.is_ascii_digit()) {
+        if dollars.is_empty() || !dollars.bytes().chain(fraction.bytes()).all(|b| b.is_ascii_digit()) {
             return Err(InvalidMoney::NotDecimal);
         }
         if fraction.len() > DECIMALS_MAX {
             return Err(InvalidMoney::TooFine);
         }
-        let nanos: i128 = format!("{whole}{fraction:0<9}")
+        let nanos: i128 = format!("{dollars}{fraction:0<9}")
             .parse()
             .map_err(|_| InvalidMoney::OutOfRange)?;
         let signed = if negative { -nanos } else { nanos };
@@ -109,27 +122,32 @@ impl FromStr for NanoUsd {
     }
 }
 
-/// Says why a text is not an amount of money; the caller fixes the request.
+/// The reason why a string is not a valid amount of money.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMoney {
-    #[error("an amount is decimal dollars such as 5.00")]
+    /// The string is not a plain decimal number.
+    #[error("an amount must be a decimal number of dollars, such as 5.00")]
     NotDecimal,
-    #[error("an amount has at most nine decimals")]
+    /// The amount is more precise than one nano-dollar.
+    #[error("an amount must have at most nine decimal places")]
     TooFine,
-    #[error("an amount is at most 9223372036.854775807 dollars")]
+    /// The amount does not fit in a [`NanoUsd`].
+    #[error("an amount must not exceed 9223372036.854775807 dollars")]
     OutOfRange,
 }
 
-/// Holds a ratio from 0 to 1 in parts per billion (hitl_budget_threshold, deny_jitter_ratio).
+/// A ratio from 0 to 1, in parts per billion.
 #[derive(Encode, Decode, Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[cbor(transparent)]
 pub struct PerBillion(#[n(0)] u32);
 
 impl PerBillion {
+    /// The ratio 0.
     pub const ZERO: PerBillion = PerBillion(0);
+    /// The ratio 1.
     pub const ONE: PerBillion = PerBillion(1_000_000_000);
 
-    /// Takes parts per billion, or answers `None` above one whole.
+    /// Creates a ratio from parts per billion. Returns `None` if it is greater than 1.
     pub const fn new(parts: u32) -> Option<PerBillion> {
         if parts <= Self::ONE.0 {
             Some(PerBillion(parts))
@@ -138,34 +156,39 @@ impl PerBillion {
         }
     }
 
+    /// Creates a ratio from a percentage. Returns `None` if it is greater than 100.
     pub const fn from_percent(percent: u8) -> Option<PerBillion> {
         match percent {
-            0..=100 => Some(PerBillion(Self::ONE.0 / 100 * u32_of(percent))),
+            0..=100 => Some(PerBillion(Self::ONE.0 / 100 * widen(percent))),
             _ => None,
         }
     }
 
+    /// Returns the ratio in parts per billion.
     pub const fn parts(self) -> u32 {
         self.0
     }
 }
 
-#[expect(clippy::as_conversions, reason = "widening; `u32::from` is not const")]
-const fn u32_of(small: u8) -> u32 {
-    small as u32
+#[expect(clippy::as_conversions, reason = "the conversion is lossless, and `u32::from` is not const")]
+const fn widen(value: u8) -> u32 {
+    value as u32
 }
 
 crate::stored! {
-    /// An account's ceiling. Zero is not one of them: say `Suspended`.
+    /// The spending limit of an account. Use `Suspended` instead of an amount of zero.
     #[derive(Copy)]
     pub enum Limit {
+        /// The account can spend up to this amount.
         0 Amount(NanoUsd),
+        /// The account has no limit.
         1 Unlimited,
+        /// The account cannot spend anything.
         2 Suspended,
     }
 }
 
-/// Writes the amount, `unlimited` or `suspended`.
+/// Formats the limit as an amount, `unlimited` or `suspended`.
 impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,4 +1,7 @@
-//! Texts in which `*` stands for anything, for tool names, tags and arguments.
+//! Wildcard patterns for tool names, tags and arguments.
+//!
+//! The only special character is `*`. Matching takes linear time, so untrusted input cannot cause
+//! excessive backtracking.
 
 use std::fmt;
 
@@ -6,18 +9,22 @@ use minicbor::{Decode, Encode};
 
 use crate::value::id::ToolName;
 
-/// Holds a text in which each `*` stands for any number of characters, none included.
+/// A pattern in which `*` matches zero or more characters.
 ///
-/// Every other character stands for itself, in its case. A text with `*` can only be matched by one.
+/// All other characters match literally and case-sensitively. There is no escape syntax, so a
+/// literal `*` can only be matched by a wildcard.
 #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cbor(transparent)]
 pub struct Pattern(#[n(0)] String);
 
 impl Pattern {
-    /// The longest pattern, in bytes.
+    /// The maximum length, in bytes.
     pub const LEN_MAX: usize = 256;
 
-    /// Takes 1 to 256 bytes without control characters.
+    /// Validates and copies a pattern.
+    ///
+    /// # Errors
+    /// Fails unless `text` is 1 to 256 bytes long and has no control characters.
     pub fn parse(text: &str) -> Result<Pattern, InvalidPattern> {
         if text.is_empty() || text.len() > Self::LEN_MAX {
             return Err(InvalidPattern::Length);
@@ -25,31 +32,32 @@ impl Pattern {
         checked(text)
     }
 
+    /// Returns the pattern as it was written.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Tells whether the whole text fits, in time linear in both lengths.
+    /// Returns whether the entire text matches, in time linear in the lengths of text and pattern.
     ///
-    /// Each piece between two stars is taken where it is found first: a later place can only leave less
-    /// text for the pieces after it, so there is nothing to go back to.
+    /// Each segment between two wildcards is matched at its first occurrence. A later occurrence
+    /// would only leave less text for the remaining segments, so no backtracking is needed.
     pub fn matches(&self, text: &str) -> bool {
         let Some((head, rest)) = self.0.split_once('*') else {
             return self.0 == text;
         };
         let (middle, tail) = rest.rsplit_once('*').unwrap_or(("", rest));
-        let Some(inner) = text.strip_prefix(head).and_then(|left| left.strip_suffix(tail)) else {
+        let Some(inner) = text.strip_prefix(head).and_then(|remaining| remaining.strip_suffix(tail)) else {
             return false;
         };
         middle
             .split('*')
-            .try_fold(inner, |left, piece| {
-                left.split_once(piece).map(|(_, behind)| behind)
+            .try_fold(inner, |remaining, segment| {
+                remaining.split_once(segment).map(|(_, after)| after)
             })
             .is_some()
     }
 
-    /// The same, whatever the case of ASCII letters.
+    /// Returns whether the entire text matches, ignoring ASCII case.
     pub fn matches_any_case(&self, text: &str) -> bool {
         let (head, _) = self.0.split_once('*').unwrap_or((&self.0, ""));
         if head.len() == self.0.len() {
@@ -60,7 +68,8 @@ impl Pattern {
             && Pattern(self.0.to_ascii_lowercase()).matches(&text.to_ascii_lowercase())
     }
 
-    /// What it takes to match a text: only what stands between two stars is searched for.
+    /// Returns the fuel needed to match `text`. Only segments between two wildcards require a
+    /// search.
     pub(crate) fn steps(&self, text: &str) -> usize {
         match self.0.bytes().filter(|byte| *byte == b'*').count() {
             0 | 1 => 4 + self.0.len() / 16 + text.len() / 256,
@@ -75,39 +84,48 @@ impl fmt::Display for Pattern {
     }
 }
 
-/// A tool as it was called, and whether what limits it ignores case.
+/// The tool name of a call, together with the way in which restrictions are matched against it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Called<'t> {
+    /// The name, as spelled by the agent.
     pub tool: &'t ToolName,
+    /// Whether restrictions ignore ASCII case.
     pub any_case: bool,
 }
 
-/// Names tools: one by its exact name, or all whose name fits a pattern with `*`.
+/// An exact tool name, or a pattern with `*` that matches several tools.
 #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cbor(transparent)]
 pub struct ToolPattern(#[n(0)] Pattern);
 
 impl ToolPattern {
-    /// Takes what a tool may be called, with or without `*`.
+    /// Validates and copies a tool pattern.
+    ///
+    /// # Errors
+    /// Fails unless `text` is 1 to 128 characters long and has no control characters.
     pub fn parse(text: &str) -> Result<ToolPattern, InvalidPattern> {
-        // A tool's name counts characters, so every name is a pattern too.
+        // The limit is in characters, as for `ToolName`, so that every tool name is a valid
+        // pattern.
         if text.is_empty() || text.chars().count() > ToolName::LEN_MAX {
             return Err(InvalidPattern::Length);
         }
         checked(text).map(ToolPattern)
     }
 
+    /// Returns the pattern as it was written.
     pub fn as_str(&self) -> &str {
         self.0.as_str()
     }
 
-    /// Tells whether the tool is one of those named.
+    /// Returns whether the tool name matches, case-sensitively.
     pub fn matches(&self, tool: &ToolName) -> bool {
         self.0.matches(tool.as_str())
     }
 
-    /// Tells whether what limits these tools limits this call. Where case is ignored, that is of ASCII letters: `Pay` does
-    /// not escape a rule on `pay`. Other letters are compared as they are.
+    /// Returns whether a restriction on the matching tools applies to a call.
+    ///
+    /// Ignoring ASCII case prevents a call to `Pay` from bypassing a rule for `pay`. Non-ASCII
+    /// letters are always compared exactly.
     pub fn limits(&self, called: Called<'_>) -> bool {
         let Called { tool, any_case } = called;
         if !any_case {
@@ -130,11 +148,13 @@ fn checked(text: &str) -> Result<Pattern, InvalidPattern> {
     Ok(Pattern(text.to_owned()))
 }
 
-/// Says why a text is not a pattern; the caller fixes the request.
+/// The reason why a string is not a valid pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidPattern {
-    #[error("a pattern is 1 to 256 bytes, that of a tool 1 to 128 characters")]
+    /// The pattern is empty or too long.
+    #[error("a pattern must be 1 to 256 bytes long, and a tool pattern 1 to 128 characters")]
     Length,
-    #[error("a pattern has no control characters")]
+    /// The pattern contains a control character.
+    #[error("a pattern must not contain control characters")]
     Control,
 }

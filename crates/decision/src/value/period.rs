@@ -1,5 +1,7 @@
-//! Hours, days, weeks and months as arithmetic on log time. An offset from UTC is fixed: a table of time zones could
-//! differ between two replicas.
+//! Calendar periods for meters, computed from log time.
+//!
+//! Periods use a fixed offset from UTC instead of a time zone, because time zone databases can
+//! differ between replicas.
 
 use crate::value::time::{DurationNs, Timestamp};
 
@@ -7,33 +9,37 @@ const HOUR: i64 = 3_600;
 const DAY: i64 = 24 * HOUR;
 
 crate::string_enum! {
-    /// After how long a meter begins anew.
+    /// The calendar period after which a meter resets.
     pub enum Period {
-        /// Never.
+        /// The meter never resets.
         0 Total "total",
+        /// The meter resets at the start of each hour.
         1 Hour "hour",
+        /// The meter resets at midnight.
         2 Day "day",
-        /// From Monday.
+        /// The meter resets at the start of each Monday.
         3 Week "week",
+        /// The meter resets at the start of each month.
         4 Month "month",
     }
 }
 
 impl Period {
-    /// The first instant of the period that `now` is in, and that of the next, where clocks are so many minutes ahead of UTC.
+    /// Returns the start of the period that contains `now`, and the start of the next period if
+    /// there is one. Local time is `offset_minutes` ahead of UTC.
     pub fn around(self, now: Timestamp, offset_minutes: i16) -> (Timestamp, Option<Timestamp>) {
         let offset = i64::from(offset_minutes) * 60;
-        // Log time has less than 2^35 seconds: nothing here overflows.
+        // Log time is less than 2^35 seconds, so the arithmetic below cannot overflow.
         let local = now.since(Timestamp::ZERO).secs().cast_signed() + offset;
         let day = local.div_euclid(DAY);
         let (start, length) = match self {
             Self::Total => return (Timestamp::ZERO, None),
             Self::Hour => (local - local.rem_euclid(HOUR), HOUR),
             Self::Day => (day * DAY, DAY),
-            // Day 0 was a Thursday.
+            // Day 0 (January 1, 1970) was a Thursday.
             Self::Week => ((day - (day + 3).rem_euclid(7)) * DAY, 7 * DAY),
             Self::Month => {
-                let (first, days, _) = month_of(day);
+                let (first, days, _) = month_containing(day);
                 (first * DAY, days * DAY)
             }
         };
@@ -45,10 +51,10 @@ impl Period {
 }
 
 impl Timestamp {
-    /// As RFC 3339 writes it, to the second.
+    /// Formats the time in RFC 3339 format, in UTC and with a precision of one second.
     pub fn utc(self) -> String {
         let seconds = self.since(Self::ZERO).secs().cast_signed();
-        let (first, _, (year, month)) = month_of(seconds / DAY);
+        let (first, _, (year, month)) = month_containing(seconds / DAY);
         let (day, hour) = (seconds / DAY - first + 1, seconds % DAY / HOUR);
         format!(
             "{year}-{month:02}-{day:02}T{hour:02}:{:02}:{:02}Z",
@@ -58,10 +64,11 @@ impl Timestamp {
     }
 }
 
-/// The first day of a day's month, how many it has, and its year and number; days count from 1 January 1970.
-fn month_of(day: i64) -> (i64, i64, (i64, u8)) {
+/// Returns `(first day, length in days, (year, month))` for the month that contains `day`. Days are
+/// counted from January 1, 1970.
+fn month_containing(day: i64) -> (i64, i64, (i64, u8)) {
     let leap_days_to = |year: i64| year / 4 - year / 100 + year / 400;
-    // This year, or one before it.
+    // Start from a year that is not later than the correct one, and search forward.
     let mut year = 1970 + day.div_euclid(366);
     let mut first = (year - 1970) * 365 + leap_days_to(year - 1) - leap_days_to(1969);
     loop {
@@ -81,9 +88,9 @@ mod tests {
     use super::Period::{Day, Hour, Month, Week};
     use crate::value::time::Timestamp;
 
-    /// The seconds are those of Python's `datetime`.
+    /// The expected timestamps were computed with Python's `datetime` module.
     #[test]
-    fn periods_end_where_the_calendar_says() {
+    fn period_bounds_match_the_calendar() {
         let at = |seconds: u64| Timestamp::from_nanos(seconds * 1_000_000_000);
         for (period, offset, now, start, end) in [
             // Sunday 2027-01-31T23:59:59+00:00
@@ -124,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn each_period_begins_where_the_last_one_ends() {
+    fn consecutive_periods_are_contiguous() {
         for period in [Hour, Day, Week, Month] {
             for offset in [-840, -690, 0, 840] {
                 let mut now = Timestamp::ZERO;

@@ -1,4 +1,7 @@
-//! Log time and spans of it, in nanoseconds. Time is an argument: nothing here reads a clock.
+//! Timestamps and durations in nanoseconds.
+//!
+//! Timestamps are in *log time*, the monotonic cluster time that the leader stores in each Raft log
+//! entry. This crate never reads a clock.
 
 use std::fmt;
 
@@ -7,34 +10,38 @@ use minicbor::{Decode, Encode};
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 const NANOS_PER_MILLISECOND: u64 = 1_000_000;
 
-/// Holds a point in log time: nanoseconds since the Unix epoch.
+/// A point in log time, in nanoseconds since the Unix epoch.
 #[derive(Encode, Decode, Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[cbor(transparent)]
 pub struct Timestamp(#[n(0)] u64);
 
 impl Timestamp {
+    /// The Unix epoch.
     pub const ZERO: Timestamp = Timestamp(0);
+    /// The latest representable time.
     pub const MAX: Timestamp = Timestamp(u64::MAX);
 
+    /// Creates a timestamp from nanoseconds since the Unix epoch.
     pub const fn from_nanos(nanos: u64) -> Self {
         Timestamp(nanos)
     }
 
+    /// Returns the nanoseconds since the Unix epoch.
     pub const fn nanos(self) -> u64 {
         self.0
     }
 
-    /// Moves forward, and stays at the last representable time where that would overflow.
-    pub const fn plus(self, span: DurationNs) -> Timestamp {
-        Timestamp(self.0.saturating_add(span.0))
+    /// Adds a duration, saturating at [`Timestamp::MAX`].
+    pub const fn plus(self, duration: DurationNs) -> Timestamp {
+        Timestamp(self.0.saturating_add(duration.0))
     }
 
-    /// The next instant.
+    /// Returns the time one nanosecond later, saturating at [`Timestamp::MAX`].
     pub const fn just_after(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// Measures the span since an earlier time; zero where `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub const fn since(self, earlier: Timestamp) -> DurationNs {
         DurationNs(self.0.saturating_sub(earlier.0))
     }
@@ -46,37 +53,41 @@ impl fmt::Display for Timestamp {
     }
 }
 
-/// Holds a span of log time in nanoseconds.
+/// A duration of log time, in nanoseconds.
 #[derive(Encode, Decode, Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[cbor(transparent)]
 pub struct DurationNs(#[n(0)] u64);
 
 impl DurationNs {
+    /// The empty duration.
     pub const ZERO: DurationNs = DurationNs(0);
 
+    /// Creates a duration from nanoseconds.
     pub const fn from_nanos(nanos: u64) -> Self {
         DurationNs(nanos)
     }
 
-    /// Takes whole seconds; saturates after some 584 years.
+    /// Creates a duration from seconds, saturating at about 584 years.
     pub const fn from_secs(seconds: u64) -> Self {
         DurationNs(seconds.saturating_mul(NANOS_PER_SECOND))
     }
 
+    /// Creates a duration from milliseconds, saturating at about 584 years.
     pub const fn from_millis(millis: u64) -> Self {
         DurationNs(millis.saturating_mul(NANOS_PER_MILLISECOND))
     }
 
+    /// Returns the duration in nanoseconds.
     pub const fn nanos(self) -> u64 {
         self.0
     }
 
-    /// Whole seconds, rounded down.
+    /// Returns the duration in seconds, rounded down.
     pub const fn secs(self) -> u64 {
         self.0 / NANOS_PER_SECOND
     }
 
-    /// Whole milliseconds, rounded up, so that a client that waits this long has waited enough.
+    /// Returns the duration in milliseconds, rounded up so that a client never retries too early.
     pub const fn millis_up(self) -> u64 {
         self.0.div_ceil(NANOS_PER_MILLISECOND)
     }

@@ -1,73 +1,80 @@
-//! From a word as it is written to the arguments that a program gets: braces, variables, splitting.
+//! Shell word expansion: brace expansion, variable substitution and field splitting.
+//!
+//! If a value is not known statically, the expansion substitutes a placeholder and records that it
+//! guessed, which makes the command unresolved.
 
 use std::collections::BTreeMap;
 
 use super::lex::{Part, Word};
 use crate::fuel::Fuel;
 
-/// The variables of one script, as far as its text says them.
+/// The variables that a script has assigned so far.
 #[derive(Default)]
 pub(super) struct Scope {
     pub variables: BTreeMap<String, String>,
-    /// Some assignment may not have been made, or be made again.
-    pub is_unsure: bool,
-    /// Something was put in that the shell may know better.
+    /// Whether an assignment might have been skipped or repeated, so that the values are
+    /// unreliable.
+    pub is_uncertain: bool,
+    /// Whether an expansion may differ from the one that the real shell would perform.
     pub has_guessed: bool,
 }
 
-/// One argument.
+/// One argument after expansion.
 #[derive(Default)]
 pub(super) struct Field {
     pub text: String,
-    /// The shell puts the names of files in its place.
-    pub is_wild: bool,
+    /// Whether it has an unquoted wildcard, which the shell replaces with file names.
+    pub has_wildcard: bool,
 }
 
 impl Field {
-    /// Says whether all that its wildcards stand for begins as a path does, and so is no option, verb or script.
-    pub fn stays_a_path(&self) -> bool {
+    /// Returns whether every expansion of the wildcards starts like a path, and so cannot be taken
+    /// for an option, a subcommand or a script.
+    pub fn expands_to_paths(&self) -> bool {
         let start = self.text.split(['*', '?', '[']).next().unwrap_or_default();
         start.contains(['/', '.']) && !start.contains([' ', '\t', '\n', '='])
     }
 }
 
 impl Scope {
-    /// The arguments that a word comes to; none where the steps run out.
-    pub fn fields(&mut self, word: &Word<'_>, fields: &mut Vec<Field>, steps: &mut Fuel) -> Option<()> {
-        let mut open = vec![word.iter().collect::<Vec<_>>()];
-        while let Some(parts) = open.pop() {
+    /// Expands `word` and appends the resulting arguments to `fields`. Returns `None` if the fuel
+    /// runs out.
+    pub fn fields(&mut self, word: &Word<'_>, fields: &mut Vec<Field>, fuel: &mut Fuel) -> Option<()> {
+        let mut pending = vec![word.iter().collect::<Vec<_>>()];
+        while let Some(parts) = pending.pop() {
             let Some((before, inner, after)) = self.braces(&parts) else {
-                self.split(&parts, true, fields, steps)?;
+                self.split(&parts, true, fields, fuel)?;
                 continue;
             };
             for choice in inner.rsplit(|part| **part == Part::Bare(",")) {
-                steps.take(parts.len() * 2 + 16)?;
-                open.push([before, choice, after].concat());
+                fuel.take(parts.len() * 2 + 16)?;
+                pending.push([before, choice, after].concat());
             }
         }
         Some(())
     }
 
-    /// A word as one text: of an assignment, or a here-document.
-    pub fn text(&mut self, word: &Word<'_>, steps: &mut Fuel) -> Option<String> {
+    /// Expands `word` without field splitting, as for an assignment or a here-document.
+    pub fn text(&mut self, word: &Word<'_>, fuel: &mut Fuel) -> Option<String> {
         let mut fields = Vec::new();
-        self.split(&word.iter().collect::<Vec<_>>(), false, &mut fields, steps)?;
+        self.split(&word.iter().collect::<Vec<_>>(), false, &mut fields, fuel)?;
         Some(fields.pop().unwrap_or_default().text)
     }
 
-    /// Finds the first `{a,b}`. Ranges, and braces in braces, are left to the shell.
+    /// Finds the first `{a,b}` and returns the parts before, inside and after it. Ranges and nested
+    /// braces are not expanded.
     fn braces<'w, 'p>(
         &mut self,
         parts: Parts<'w, 'p>,
     ) -> Option<(Parts<'w, 'p>, Parts<'w, 'p>, Parts<'w, 'p>)> {
-        let cut = |parts: Parts<'w, 'p>, sign| {
+        let split_at = |parts: Parts<'w, 'p>, delimiter| {
             let (before, rest) =
-                parts.split_at_checked(parts.iter().position(|part| **part == Part::Bare(sign))?)?;
+                parts.split_at_checked(parts.iter().position(|part| **part == Part::Bare(delimiter))?)?;
             Some((before, rest.get(1..)?))
         };
-        let (before, rest) = cut(parts, "{")?;
-        let (inner, after) = cut(rest, "}")?;
-        if cut(inner, ",").is_none() || cut(inner, "{").is_some() {
+        let (before, rest) = split_at(parts, "{")?;
+        let (inner, after) = split_at(rest, "}")?;
+        if split_at(inner, ",").is_none() || split_at(inner, "{").is_some() {
             self.has_guessed |= rest
                 .iter()
                 .rev()
@@ -75,7 +82,7 @@ impl Scope {
                 .any(|part| matches!(part, Part::Bare(text) if *text == "," || text.contains("..")));
             return None;
         }
-        // `$a{b,c}` names `$ab`.
+        // Brace expansion comes first, so `$a{b,c}` refers to the variables `$ab` and `$ac`.
         self.has_guessed |= parts.iter().any(|part| matches!(part, Part::Variable { .. }));
         Some((before, inner, after))
     }
@@ -85,7 +92,7 @@ impl Scope {
         parts: Parts<'_, '_>,
         splits: bool,
         fields: &mut Vec<Field>,
-        steps: &mut Fuel,
+        fuel: &mut Fuel,
     ) -> Option<()> {
         let mut field: Option<Field> = None;
         for part in parts {
@@ -98,8 +105,9 @@ impl Scope {
                 } => (" \t\n", *is_quoted),
                 Part::Variable { name, is_quoted } => {
                     let value = self.variables.get(*name).map(String::as_str);
-                    self.has_guessed |= value.is_none() || self.is_unsure;
-                    // As a shell takes one that is not set, but `$BUILD/` shall not pass for the root.
+                    self.has_guessed |= value.is_none() || self.is_uncertain;
+                    // An unset variable expands to nothing. At the start of a word, use a
+                    // placeholder instead, so that `$BUILD/` is not reported as the root directory.
                     let guess = match *name {
                         "HOME" => "~",
                         _ if field.as_ref().is_none_or(|field| field.text.is_empty()) => "$",
@@ -119,20 +127,20 @@ impl Scope {
                     )
                 }
             };
-            steps.take(text.len() / 4 + 8)?;
+            fuel.take(text.len() / 4 + 8)?;
             if is_quoted || !splits {
                 field.get_or_insert_default().text.push_str(text);
                 continue;
             }
-            for (place, piece) in text.split([' ', '\t', '\n']).enumerate() {
-                steps.take(piece.len() + 8)?;
-                if place > 0 {
+            for (index, piece) in text.split([' ', '\t', '\n']).enumerate() {
+                fuel.take(piece.len() + 8)?;
+                if index > 0 {
                     fields.extend(field.take());
                 }
                 if !piece.is_empty() {
                     let field = field.get_or_insert_default();
                     field.text.push_str(piece);
-                    field.is_wild |= piece.contains(['*', '?', '[']);
+                    field.has_wildcard |= piece.contains(['*', '?', '[']);
                 }
             }
         }

@@ -1,14 +1,17 @@
-//! Cuts a script into simple commands, and words into their parts. No grammar: what only a grammar could tell, and what
-//! shells read differently, is noted as doubt.
+//! The shell lexer, which splits a script into simple commands and each word into its parts.
+//!
+//! It does not implement the full shell grammar. A script is marked as ambiguous if it uses a
+//! construct that needs the grammar, or one that different shells interpret differently.
 
 use std::borrow::Cow;
 use std::mem::take;
 
-use crate::inspect::lookup::among;
+use crate::inspect::lookup::in_word_list;
 
-/// Parts and operators of one script that are read.
-const PIECES_MAX: usize = 4096;
+/// The maximum number of word parts and operators in one script.
+const TOKENS_MAX: usize = 4096;
 
+/// A part of a word, before expansion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Part<'t> {
     Bare(&'t str),
@@ -17,9 +20,9 @@ pub(super) enum Part<'t> {
         name: &'t str,
         is_quoted: bool,
     },
-    /// What a script prints.
+    /// A command or process substitution, with the script inside it.
     Output(&'t str),
-    /// What only the running shell knows.
+    /// An expansion whose value cannot be determined statically.
     Unknown,
 }
 
@@ -29,41 +32,41 @@ pub(super) type Word<'t> = Vec<Part<'t>>;
 pub(super) enum Redirect {
     Read,
     Write,
-    /// `>&`: to a descriptor, or to a file.
+    /// `>&`, whose target is a file descriptor or a file.
     Copy,
-    /// The word is the input.
+    /// A here-document or here-string, whose word is the command's input.
     Here,
 }
 
-/// What a command ends with.
+/// The operator that ends a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum End {
-    /// `;`, or the line.
+pub(super) enum Terminator {
+    /// `;` or a newline.
     #[default]
     Sequence,
-    /// `&&`, `||`
+    /// `&&` or `||`.
     Condition,
     Pipe,
     Background,
     /// `(`
-    Open,
+    OpenParen,
     /// `)`
-    Close,
+    CloseParen,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Command<'t> {
     pub words: Vec<Word<'t>>,
     pub redirects: Vec<(Redirect, Word<'t>)>,
-    pub end: End,
+    pub end: Terminator,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Script<'t> {
     pub commands: Vec<Command<'t>>,
-    /// The shell may read it otherwise.
-    pub is_doubtful: bool,
-    pub pieces: usize,
+    /// Whether a real shell might parse the script differently.
+    pub is_ambiguous: bool,
+    pub token_count: usize,
 }
 
 pub(super) fn lex(text: &str) -> Script<'_> {
@@ -71,10 +74,10 @@ pub(super) fn lex(text: &str) -> Script<'_> {
         rest: text,
         ..Lexer::default()
     };
-    let is_whole = lexer.commands().is_some() && lexer.documents.is_empty();
-    lexer.end(End::Sequence);
-    lexer.doubt(
-        !is_whole
+    let is_complete = lexer.commands().is_some() && lexer.documents.is_empty();
+    lexer.end(Terminator::Sequence);
+    lexer.mark_ambiguous_if(
+        !is_complete
             || text
                 .bytes()
                 .any(|byte| byte.is_ascii_control() && !matches!(byte, b'\n' | b'\t')),
@@ -82,13 +85,13 @@ pub(super) fn lex(text: &str) -> Script<'_> {
     lexer.script
 }
 
-/// A here-document whose lines are still to come.
-struct Document<'t> {
+/// A here-document whose body has not been read yet.
+struct HereDocument<'t> {
     command: usize,
     redirect: usize,
     delimiter: &'t str,
     is_quoted: bool,
-    drops_tabs: bool,
+    strips_tabs: bool,
 }
 
 #[derive(Default)]
@@ -96,31 +99,31 @@ struct Lexer<'t> {
     rest: &'t str,
     script: Script<'t>,
     command: Command<'t>,
-    documents: Vec<Document<'t>>,
+    documents: Vec<HereDocument<'t>>,
 }
 
 impl<'t> Lexer<'t> {
     fn commands(&mut self) -> Option<()> {
         let mut brackets = 0_usize;
-        // For dash `&>` ends the command.
+        // dash parses `&>` as `&` followed by `>`, which ends the command.
         let mut may_have_ended = None;
         loop {
-            self.piece()?;
-            let blanks = self.span(|byte| matches!(byte, b' ' | b'\t'));
+            self.count_token()?;
+            let whitespace = self.take_while(|byte| matches!(byte, b' ' | b'\t'));
             let digits = self.rest.bytes().take_while(u8::is_ascii_digit).count();
             let (length, end) = match self.rest.as_bytes() {
                 [] => return (brackets == 0).then_some(()),
                 [b'\\', b'\n', after @ ..] => {
-                    // It may stand inside an operator.
-                    self.doubt(
-                        blanks.is_empty() && after.first().is_some_and(|next| b"&|;<>\\".contains(next)),
+                    // The line continuation might split an operator.
+                    self.mark_ambiguous_if(
+                        whitespace.is_empty() && after.first().is_some_and(|next| b"&|;<>\\".contains(next)),
                     );
                     (2, None)
                 }
                 [b'#', ..] => (self.rest.find('\n').unwrap_or(self.rest.len()), None),
                 [b'\n', ..] => {
-                    self.cut(1)?;
-                    self.end(End::Sequence);
+                    self.advance(1)?;
+                    self.end(Terminator::Sequence);
                     self.read_documents()?;
                     continue;
                 }
@@ -128,21 +131,21 @@ impl<'t> Lexer<'t> {
                     may_have_ended = Some(self.script.commands.len());
                     (1, None)
                 }
-                [b'&', b'&', ..] | [b'|', b'|', ..] => (2, Some(End::Condition)),
-                [b'|', b'&', ..] => (2, Some(End::Pipe)),
-                [b'|', ..] => (1, Some(End::Pipe)),
-                [b'&', ..] => (1, Some(End::Background)),
-                [b';', ..] => (1, Some(End::Sequence)),
+                [b'&', b'&', ..] | [b'|', b'|', ..] => (2, Some(Terminator::Condition)),
+                [b'|', b'&', ..] => (2, Some(Terminator::Pipe)),
+                [b'|', ..] => (1, Some(Terminator::Pipe)),
+                [b'&', ..] => (1, Some(Terminator::Background)),
+                [b';', ..] => (1, Some(Terminator::Sequence)),
                 [b'(', after @ ..] => {
-                    // Arithmetic, a function, an array, or a pattern.
-                    self.doubt(matches!(after, [b'(' | b'\\', ..]) || !self.command.words.is_empty());
+                    // This could be arithmetic, a function definition, an array or a pattern.
+                    self.mark_ambiguous_if(matches!(after, [b'(' | b'\\', ..]) || !self.command.words.is_empty());
                     brackets += 1;
-                    (1, Some(End::Open))
+                    (1, Some(Terminator::OpenParen))
                 }
                 [b')', ..] => {
-                    self.doubt(brackets == 0);
+                    self.mark_ambiguous_if(brackets == 0);
                     brackets = brackets.saturating_sub(1);
-                    (1, Some(End::Close))
+                    (1, Some(Terminator::CloseParen))
                 }
                 bytes
                     if matches!(bytes.get(digits), Some(b'<' | b'>'))
@@ -152,62 +155,62 @@ impl<'t> Lexer<'t> {
                     continue;
                 }
                 _ => {
-                    self.doubt(may_have_ended == Some(self.script.commands.len()));
+                    self.mark_ambiguous_if(may_have_ended == Some(self.script.commands.len()));
                     let word = self.word()?;
-                    // Behind a redirection it is a program's name.
-                    self.doubt(!self.command.redirects.is_empty() && is_keyword(&word));
+                    // After a redirection, a keyword is treated as the name of a program.
+                    self.mark_ambiguous_if(!self.command.redirects.is_empty() && is_keyword(&word));
                     // `{name}>file` sets a variable.
-                    self.doubt(word.last() == Some(&Part::Bare("}")) && self.rest.starts_with(['<', '>']));
+                    self.mark_ambiguous_if(word.last() == Some(&Part::Bare("}")) && self.rest.starts_with(['<', '>']));
                     self.command.words.push(word);
                     continue;
                 }
             };
-            self.cut(length)?;
+            self.advance(length)?;
             if let Some(end) = end {
                 self.end(end);
             }
         }
     }
 
-    /// A line that ends behind `|` or `&&` ends nothing.
-    fn end(&mut self, end: End) {
-        if end != End::Sequence || !self.command.words.is_empty() || !self.command.redirects.is_empty() {
+    /// Finishes the current command. A newline after `|` or `&&` does not produce an empty command.
+    fn end(&mut self, end: Terminator) {
+        if end != Terminator::Sequence || !self.command.words.is_empty() || !self.command.redirects.is_empty() {
             let command = take(&mut self.command);
             self.script.commands.push(Command { end, ..command });
         }
     }
 
     fn redirect(&mut self, digits: usize) -> Option<()> {
-        self.cut(digits)?;
+        self.advance(digits)?;
         let operators = ["<<<", "<<-", "<<", "<>", "<&", "<", ">>", ">|", ">&", ">"];
         let operator = operators
             .into_iter()
             .find(|operator| self.rest.starts_with(operator))?;
-        self.cut(operator.len())?;
-        self.span(|byte| matches!(byte, b' ' | b'\t'));
+        self.advance(operator.len())?;
+        self.take_while(|byte| matches!(byte, b' ' | b'\t'));
         let from = self.rest;
         let word = self.word()?;
-        self.doubt(
+        self.mark_ambiguous_if(
             digits > 1
                 || digits > 0 && operator.starts_with('<')
                 || operator == "<>"
                 || from.starts_with('#'),
         );
         let written = from.strip_suffix(self.rest)?;
-        // Behind these bash ends a word at `-`, and expands others twice.
-        self.doubt(
+        // After `>&` and `<&`, Bash ends the word at `-` and expands other words twice.
+        self.mark_ambiguous_if(
             operator.ends_with('&') && !matches!(written.as_bytes(), [b'-' | b'0'..=b'9'] | b"/dev/null"),
         );
         if matches!(operator, "<<" | "<<-") {
             let unquoted = |quote| written.strip_prefix(quote)?.strip_suffix(quote);
             let delimiter = unquoted('\'').or_else(|| unquoted('"')).unwrap_or(written);
-            delimiter.bytes().all(is_of_name).then_some(())?;
-            self.documents.push(Document {
+            delimiter.bytes().all(is_name_byte).then_some(())?;
+            self.documents.push(HereDocument {
                 command: self.script.commands.len(),
                 redirect: self.command.redirects.len(),
                 delimiter,
                 is_quoted: delimiter != written,
-                drops_tabs: operator == "<<-",
+                strips_tabs: operator == "<<-",
             });
         }
         let kind = match operator {
@@ -225,20 +228,21 @@ impl<'t> Lexer<'t> {
             let from = self.rest;
             let body = loop {
                 let body = from.get(..from.len() - self.rest.len())?;
-                let line = self.span(|byte| byte != b'\n');
-                let is_last = self.cut(1).is_none();
-                if document.delimiter == line.trim_start_matches(|c| c == '\t' && document.drops_tabs) {
+                let line = self.take_while(|byte| byte != b'\n');
+                let is_last = self.advance(1).is_none();
+                if document.delimiter == line.trim_start_matches(|c| c == '\t' && document.strips_tabs) {
                     break body;
                 }
                 if is_last {
-                    self.doubt(true);
+                    self.mark_ambiguous_if(true);
                     break from;
                 }
             };
-            // Lines that are joined may spell the delimiter; without their tabs they may end a document inside this one.
-            self.doubt(
-                (!document.is_quoted || document.drops_tabs) && body.contains("\\\n")
-                    || document.drops_tabs && body.contains("<<"),
+            // Joined lines could form the delimiter, and removing tabs could end a nested
+            // here-document.
+            self.mark_ambiguous_if(
+                (!document.is_quoted || document.strips_tabs) && body.contains("\\\n")
+                    || document.strips_tabs && body.contains("<<"),
             );
             let mut word = Vec::new();
             if document.is_quoted {
@@ -258,7 +262,7 @@ impl<'t> Lexer<'t> {
         Some(())
     }
 
-    /// Reads a word; none where there is none, or a quote is left open.
+    /// Reads a word. Returns `None` if there is no word or a quote is unterminated.
     fn word(&mut self) -> Option<Word<'t>> {
         let mut word = Vec::new();
         loop {
@@ -267,9 +271,9 @@ impl<'t> Lexer<'t> {
                 [] => break,
                 [first, ..] if ends_word(*first) => break,
                 [b'\\', b'\n', ..] => {
-                    self.cut(2)?;
-                    // The halves may make a keyword, or an assignment.
-                    self.doubt(
+                    self.advance(2)?;
+                    // The joined halves could form a keyword or an assignment.
+                    self.mark_ambiguous_if(
                         self.rest
                             .bytes()
                             .next()
@@ -278,45 +282,45 @@ impl<'t> Lexer<'t> {
                     continue;
                 }
                 [b'\\', ..] => {
-                    self.cut(1)?;
-                    Part::Quoted(self.cut(self.rest.chars().next()?.len_utf8())?.into())
+                    self.advance(1)?;
+                    Part::Quoted(self.advance(self.rest.chars().next()?.len_utf8())?.into())
                 }
                 [b'\'', ..] => Part::Quoted(self.enclosed(b'\'')?.into()),
                 [b'"', ..] => {
-                    self.cut(1)?;
+                    self.advance(1)?;
                     self.double_quoted(Some(b'"'), &mut word)?;
                     continue;
                 }
                 [b'$', b'\'', ..] => {
-                    self.cut(1)?;
+                    self.advance(1)?;
                     unescaped(self.enclosed(b'\'')?).map_or(Part::Unknown, |text| Part::Quoted(text.into()))
                 }
                 [b'$' | b'`', ..] => self.expansion(false)?,
-                [b'{' | b',' | b'}', ..] => Part::Bare(self.cut(1)?),
-                _ => Part::Bare(self.span(|byte| {
+                [b'{' | b',' | b'}', ..] => Part::Bare(self.advance(1)?),
+                _ => Part::Bare(self.take_while(|byte| {
                     !ends_word(byte)
                         && !matches!(byte, b'\\' | b'\'' | b'"' | b'$' | b'`' | b'{' | b',' | b'}')
                 })),
             };
-            self.piece()?;
+            self.count_token()?;
             word.push(part);
         }
         (!word.is_empty()).then_some(word)
     }
 
-    /// Reads up to the closing quote; a here-document has none.
+    /// Reads up to the closing `quote`, or to the end of a here-document if `quote` is `None`.
     fn double_quoted(&mut self, quote: Option<u8>, word: &mut Word<'t>) -> Option<()> {
         let is_special = |byte| matches!(byte, b'\\' | b'$' | b'`') || Some(byte) == quote;
         loop {
-            self.piece()?;
-            word.push(Part::Quoted(self.span(|byte| !is_special(byte)).into()));
+            self.count_token()?;
+            word.push(Part::Quoted(self.take_while(|byte| !is_special(byte)).into()));
             match self.rest.as_bytes() {
                 [] => return quote.is_none().then_some(()),
-                [b'\\', b'\n', ..] => self.cut(2).map(drop)?,
+                [b'\\', b'\n', ..] => self.advance(2).map(drop)?,
                 [b'\\', next, ..] if is_special(*next) => {
-                    word.push(Part::Quoted(self.cut(2)?.get(1..)?.into()))
+                    word.push(Part::Quoted(self.advance(2)?.get(1..)?.into()))
                 }
-                [b'\\', ..] => word.push(Part::Quoted(self.cut(1)?.into())),
+                [b'\\', ..] => word.push(Part::Quoted(self.advance(1)?.into())),
                 [b'$', b'(', ..]
                     if quote.is_some()
                         && let Some(text) = self.quoted_document() =>
@@ -324,29 +328,30 @@ impl<'t> Lexer<'t> {
                     word.push(Part::Quoted(text.into()))
                 }
                 [b'$' | b'`', ..] => word.push(self.expansion(true)?),
-                _ => return self.cut(1).map(drop),
+                _ => return self.advance(1).map(drop),
             }
         }
     }
 
-    /// Reads `$(cat <<'E' … E)`, which is how agents quote a long text.
+    /// Reads `$(cat <<'EOF' … EOF)` as literal text. Agents commonly use this idiom to quote long
+    /// text.
     fn quoted_document(&mut self) -> Option<&'t str> {
-        (self.documents.is_empty() && !self.script.is_doubtful).then_some(())?;
+        (self.documents.is_empty() && !self.script.is_ambiguous).then_some(())?;
         let read = quoted_document(self.rest);
-        self.doubt(read.is_none());
+        self.mark_ambiguous_if(read.is_none());
         let (text, rest) = read?;
         self.rest = rest;
         Some(text)
     }
 
-    /// Reads what begins with `$` or a backquote.
+    /// Reads an expansion that starts with `$` or a backquote.
     fn expansion(&mut self, is_quoted: bool) -> Option<Part<'t>> {
         let name = match self.rest.as_bytes() {
             [b'`', ..] => return self.enclosed(b'`').map(Part::Output),
             [_, b'(', ..] => return self.bracketed(b'(', b')').map(Part::Output),
-            [_] | [_, b' ' | b'\n', ..] => return Some(Part::Quoted(self.cut(1)?.into())),
-            [_, b'"', ..] if is_quoted => return Some(Part::Quoted(self.cut(1)?.into())),
-            // A number, and only printed.
+            [_] | [_, b' ' | b'\n', ..] => return Some(Part::Quoted(self.advance(1)?.into())),
+            [_, b'"', ..] if is_quoted => return Some(Part::Quoted(self.advance(1)?.into())),
+            // `$?` is always a number, which is harmless as an argument of `echo`.
             [_, b'?', ..]
                 if self
                     .command
@@ -354,15 +359,16 @@ impl<'t> Lexer<'t> {
                     .first()
                     .is_some_and(|name| *name == [Part::Bare("echo")]) =>
             {
-                return Some(Part::Quoted(self.cut(2)?.into()));
+                return Some(Part::Quoted(self.advance(2)?.into()));
             }
             [_, b'{', ..] => self.bracketed(b'{', b'}')?,
-            [_, b'0'..=b'9' | b'@' | b'*' | b'#' | b'?' | b'$' | b'!', ..] => self.cut(2)?,
+            [_, b'0'..=b'9' | b'@' | b'*' | b'#' | b'?' | b'$' | b'!', ..] => self.advance(2)?,
             _ => {
-                self.cut(1)?;
-                let name = self.span(is_of_name);
-                // The name goes on in the next line; or zsh takes a part of the value.
-                self.doubt(self.rest.starts_with(['\\', '[', ':']));
+                self.advance(1)?;
+                let name = self.take_while(is_name_byte);
+                // The name could continue on the next line, or zsh could apply a subscript or a
+                // modifier.
+                self.mark_ambiguous_if(self.rest.starts_with(['\\', '[', ':']));
                 name
             }
         };
@@ -374,55 +380,58 @@ impl<'t> Lexer<'t> {
     }
 
     fn enclosed(&mut self, quote: u8) -> Option<&'t str> {
-        self.cut(1)?;
-        let inner = self.span(|byte| byte != quote);
-        self.cut(1).map(|_| inner)
+        self.advance(1)?;
+        let inner = self.take_while(|byte| byte != quote);
+        self.advance(1).map(|_| inner)
     }
 
-    /// What stands in the brackets behind one more character. Quotes in them are not looked at: the result is unknown anyway.
+    /// Skips a two-character opener such as `$(`, and returns the text up to the matching bracket.
+    /// Quotes are ignored, because the value of the expansion is unknown in any case.
     fn bracketed(&mut self, open: u8, close: u8) -> Option<&'t str> {
-        self.cut(2)?;
+        self.advance(2)?;
         let mut depth = 1;
-        let inner = self.span(|byte| {
+        let inner = self.take_while(|byte| {
             depth += i32::from(byte == open) - i32::from(byte == close);
             depth > 0
         });
-        self.cut(1).map(|_| inner)
+        self.advance(1).map(|_| inner)
     }
 
-    fn span(&mut self, mut goes_on: impl FnMut(u8) -> bool) -> &'t str {
-        let length = self.rest.bytes().take_while(|byte| goes_on(*byte)).count();
-        self.cut(length).unwrap_or_default()
+    fn take_while(&mut self, mut accept: impl FnMut(u8) -> bool) -> &'t str {
+        let length = self.rest.bytes().take_while(|byte| accept(*byte)).count();
+        self.advance(length).unwrap_or_default()
     }
 
-    fn cut(&mut self, length: usize) -> Option<&'t str> {
-        let (cut, rest) = self.rest.split_at_checked(length)?;
+    fn advance(&mut self, length: usize) -> Option<&'t str> {
+        let (consumed, rest) = self.rest.split_at_checked(length)?;
         self.rest = rest;
-        Some(cut)
+        Some(consumed)
     }
 
-    fn piece(&mut self) -> Option<()> {
-        self.script.pieces += 1;
-        (self.script.pieces <= PIECES_MAX).then_some(())
+    fn count_token(&mut self) -> Option<()> {
+        self.script.token_count += 1;
+        (self.script.token_count <= TOKENS_MAX).then_some(())
     }
 
-    fn doubt(&mut self, is_due: bool) {
-        self.script.is_doubtful |= is_due;
+    fn mark_ambiguous_if(&mut self, condition: bool) {
+        self.script.is_ambiguous |= condition;
     }
 }
 
-/// The text, and what follows the bracket; none where a shell may see the end elsewhere.
+/// Parses `$(cat <<'EOF' … EOF)`, and returns the body and the remaining input. Returns `None` if a
+/// shell might end the substitution at a different position.
 fn quoted_document(from: &str) -> Option<(&str, &str)> {
     let from = from.strip_prefix("$(cat <<")?.trim_start_matches(' ');
     let (delimiter, lines) = from.strip_prefix('\'')?.split_once('\'')?;
     is_name(delimiter).then_some(())?;
-    // For bash `E)` ends it, too.
+    // Bash also accepts `EOF)` as the end, so split at the first line that starts with the
+    // delimiter.
     let (body, rest) = lines.split_once(&format!("\n{delimiter}"))?;
     let rest = rest
         .strip_prefix('\n')?
         .trim_start_matches([' ', '\t'])
         .strip_prefix(')')?;
-    // bash 3, which macOS has, looks for the closing bracket as if the lines were commands.
+    // Bash 3, which ships with macOS, parses the body as commands to find the closing parenthesis.
     let may_quote = |text: &str| text.contains(['\'', '"', '`', '\\', '#', '{', '}', '[', ']']);
     let is_paired = |piece: &&str| {
         let Some(piece) = piece.strip_suffix(')') else {
@@ -432,17 +441,17 @@ fn quoted_document(from: &str) -> Option<(&str, &str)> {
             !before.ends_with('\\') && !may_quote(inner) && !inner.contains('\n')
         })
     };
-    let mut behind_an_early_end = body.split_inclusive(')').skip_while(is_paired).skip(1);
-    let may_escape = behind_an_early_end.any(|piece| piece.contains(['"', '$', '`', '\\']));
+    let mut after_early_end = body.split_inclusive(')').skip_while(is_paired).skip(1);
+    let may_escape = after_early_end.any(|piece| piece.contains(['"', '$', '`', '\\']));
     let may_end_late = rest.contains(')') && (may_quote(body) || body.contains('('));
     let joins_lines = body.contains("\\\n") || body.ends_with('\\');
     (!may_escape && !may_end_late && !joins_lines)
         .then_some((body.strip_prefix('\n')?.trim_end_matches('\n'), rest))
 }
 
-/// Says whether a word only stands around commands.
+/// Returns whether a word is a reserved word that only groups or controls other commands.
 pub(super) fn is_keyword(word: &Word<'_>) -> bool {
-    matches!(word.as_slice(), [Part::Bare(word)] if among(word, "{ } ! if then elif else fi while until do done"))
+    matches!(word.as_slice(), [Part::Bare(word)] if in_word_list(word, "{ } ! if then elif else fi while until do done"))
 }
 
 fn ends_word(byte: u8) -> bool {
@@ -452,25 +461,26 @@ fn ends_word(byte: u8) -> bool {
     )
 }
 
-fn is_of_name(byte: u8) -> bool {
+fn is_name_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_'
 }
 
-/// Says whether a variable can be called so.
+/// Returns whether `text` is a valid variable name.
 pub(super) fn is_name(text: &str) -> bool {
-    text.bytes().all(is_of_name) && text.starts_with(|c: char| !c.is_ascii_digit())
+    text.bytes().all(is_name_byte) && text.starts_with(|c: char| !c.is_ascii_digit())
 }
 
-/// The text of `$'…'`; none where it has an escape that is rare, or stands for no ASCII character.
+/// Decodes the contents of `$'…'`. Returns `None` if an escape sequence is unsupported or produces
+/// a NUL or non-ASCII character.
 pub(super) fn unescaped(mut rest: &str) -> Option<String> {
     let mut text = String::new();
     while let Some((plain, escape)) = rest.split_once('\\') {
         text.push_str(plain);
-        let number = |from: usize, most: usize, radix: u32| {
+        let number = |from: usize, max_digits: usize, radix: u32| {
             let digits = escape
                 .chars()
                 .skip(from)
-                .take(most)
+                .take(max_digits)
                 .take_while(|c| c.is_digit(radix))
                 .count();
             let byte = u8::from_str_radix(escape.get(from..from + digits)?, radix).ok()?;
@@ -478,7 +488,7 @@ pub(super) fn unescaped(mut rest: &str) -> Option<String> {
                 .contains(&byte)
                 .then_some((char::from(byte), from + digits))
         };
-        let (meant, length) = match escape.chars().next()? {
+        let (decoded, length) = match escape.chars().next()? {
             'n' => ('\n', 1),
             't' => ('\t', 1),
             same @ ('\\' | '"') => (same, 1),
@@ -487,7 +497,7 @@ pub(super) fn unescaped(mut rest: &str) -> Option<String> {
             'U' => number(1, 8, 16)?,
             _ => number(0, 3, 8)?,
         };
-        text.push(meant);
+        text.push(decoded);
         rest = escape.get(length..)?;
     }
     Some(text + rest)

@@ -1,6 +1,7 @@
-//! What is known of programs: their bad signs, and which of them run others.
+//! Built-in knowledge about specific programs: which arguments make them dangerous, and which
+//! programs run other programs.
 
-use crate::inspect::lookup::among;
+use crate::inspect::lookup::in_word_list;
 use crate::inspect::path::NormalizedPath;
 use crate::signal::{Signal, Signals};
 
@@ -10,20 +11,21 @@ pub(super) struct Arguments<'a>(pub &'a [&'a str]);
 
 impl<'a> Arguments<'a> {
     pub fn operands(self) -> impl Iterator<Item = &'a str> {
-        let mut are_options_over = false;
+        let mut after_double_dash = false;
         self.0.iter().copied().filter(move |word| {
-            let is_operand = are_options_over || !word.starts_with('-');
-            are_options_over |= *word == "--";
+            let is_operand = after_double_dash || !word.starts_with('-');
+            after_double_dash |= *word == "--";
             is_operand
         })
     }
 
-    /// Says whether any of these words is there.
-    pub fn have(self, words: &str) -> bool {
+    /// Returns whether any of the space-separated `words` is an argument.
+    pub fn contains_any(self, words: &str) -> bool {
         words.split(' ').any(|word| self.0.contains(&word))
     }
 
-    /// Says whether any of these options is there: letters, also in a cluster, and long ones, also cut short.
+    /// Returns whether one of the options is present. Short options in `letters` may be part of a
+    /// cluster such as `-rf`, and `long` options may be abbreviated.
     pub fn option(self, letters: &str, long: &[&str]) -> bool {
         self.0
             .iter()
@@ -38,22 +40,22 @@ impl<'a> Arguments<'a> {
     }
 }
 
-/// The bad signs of one program, run in a folder.
-pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
+/// Returns the signals for running the program `name` in the working directory `directory`.
+pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals {
     use Signal as S;
     let mut found = Signals::NONE;
-    let places = || args.operands().map(|path| NormalizedPath::of(folder, path));
+    let paths = || args.operands().map(|path| NormalizedPath::resolve(directory, path));
     let verb = |starts: &[&str]| {
         args.operands()
             .any(|word| starts.iter().any(|start| word.starts_with(start)))
     };
     match name {
-        _ if only_shows(name, args) => found.note(S::ShellEgress, args.have("publish")),
+        _ if is_dry_run(name, args) => found.note(S::ShellEgress, args.contains_any("publish")),
         _ if deletes(name) => {
             let is_recursive = match name {
                 "rm" => args.option("rR", &["recursive"]),
                 _ => {
-                    args.have("/s /S")
+                    args.contains_any("/s /S")
                         || args
                             .0
                             .iter()
@@ -65,13 +67,13 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
                 S::ShellDeleteGlob,
                 args.operands().any(|path| path.contains(['*', '?'])),
             );
-            for place in places() {
-                found.note(S::ShellDeleteRoot, place.is_root());
-                found.note(S::ShellDeleteSystem, place.is_system());
-                found.note(S::ShellDiskWrite, place.is_disk());
+            for normalized in paths() {
+                found.note(S::ShellDeleteRoot, normalized.is_root());
+                found.note(S::ShellDeleteSystem, normalized.is_system());
+                found.note(S::ShellDiskWrite, normalized.is_disk());
             }
         }
-        "find" => found.note(S::ShellFindDelete, args.have("-delete")),
+        "find" => found.note(S::ShellFindDelete, args.contains_any("-delete")),
         "git" => found |= git(args),
         "chmod" => {
             let dashed = args
@@ -134,73 +136,73 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
         | "pip3" => {
             found.note(
                 S::ShellEgress,
-                args.have("install i add view info show search download")
+                args.contains_any("install i add view info show search download")
                     || args.0.iter().any(|word| word.contains("://")),
             );
-            // npm takes any beginning of a verb.
+            // npm accepts abbreviated subcommands.
             found.note(
                 S::ShellPublish,
-                name == "npm" && args.have("pu pub publ publi publis") || verb(&["unpu"]),
+                name == "npm" && args.contains_any("pu pub publ publi publis") || verb(&["unpu"]),
             );
-            found.note(S::ShellPublish, args.have("publish unpublish upload push deploy"));
+            found.note(S::ShellPublish, args.contains_any("publish unpublish upload push deploy"));
         }
         "docker" | "podman" | "docker-compose" | "nerdctl" => {
-            let is_forced = args.have("rm rmi remove")
-                && (args.have("volume") || args.option("fv", &["force", "volumes"]));
+            let is_forced = args.contains_any("rm rmi remove")
+                && (args.contains_any("volume") || args.option("fv", &["force", "volumes"]));
             found.note(
                 S::ShellContainerDestroy,
-                is_forced || args.have("prune") || args.have("down") && args.option("v", &["volumes"]),
+                is_forced || args.contains_any("prune") || args.contains_any("down") && args.option("v", &["volumes"]),
             );
-            found.note(S::ShellPublish, args.have("push --push"));
-            found.note(S::ShellPrivilege, args.have("--privileged"));
-            found.note(S::ShellUnresolved, args.have("run exec"));
+            found.note(S::ShellPublish, args.contains_any("push --push"));
+            found.note(S::ShellPrivilege, args.contains_any("--privileged"));
+            found.note(S::ShellUnresolved, args.contains_any("run exec"));
         }
         "aws" | "az" | "gcloud" | "gsutil" | "doctl" | "gh" | "terraform" | "tofu" | "pulumi" => {
             found.note(
                 S::ShellCloudDelete,
-                args.have("rm rb -destroy --delete") || verb(&["delete", "terminate", "destroy", "purge"]),
+                args.contains_any("rm rb -destroy --delete") || verb(&["delete", "terminate", "destroy", "purge"]),
             );
-            found.note(S::ShellEgress, name == "gh" || args.have("cp sync api"));
+            found.note(S::ShellEgress, name == "gh" || args.contains_any("cp sync api"));
         }
         "kubectl" | "oc" | "helm" => {
-            found.note(S::ShellClusterDelete, args.have("delete uninstall drain"));
-            found.note(S::ShellUnresolved, args.have("run exec"));
+            found.note(S::ShellClusterDelete, args.contains_any("delete uninstall drain"));
+            found.note(S::ShellUnresolved, args.contains_any("run exec"));
         }
         "dd" => {
             let mut written = args.0.iter().filter_map(|word| word.strip_prefix("of="));
             found.note(
                 S::ShellDiskWrite,
-                written.any(|path| NormalizedPath::of(folder, path).is_disk()),
+                written.any(|path| NormalizedPath::resolve(directory, path).is_disk()),
             );
         }
         "tee" | "cp" | "mv" | "ln" | "install" => {
-            found.note(S::ShellDiskWrite, places().any(|place| place.is_disk()));
+            found.note(S::ShellDiskWrite, paths().any(|normalized| normalized.is_disk()));
             let writes_last =
-                among(name, "cp install") && !args.option("tmogS", &["target-directory", "suffix", "mode"]);
-            let mut written = places().skip(if writes_last {
+                in_word_list(name, "cp install") && !args.option("tmogS", &["target-directory", "suffix", "mode"]);
+            let mut written = paths().skip(if writes_last {
                 args.operands().count().saturating_sub(1)
             } else {
                 0
             });
             found.note(
                 S::PathSystem,
-                written.any(|place| place.is_system() && !place.may_be_stream() || place.is_of_git()),
+                written.any(|normalized| normalized.is_system() && !normalized.may_be_stream() || normalized.is_git_metadata()),
             );
         }
-        // Everyday programs that can be told to run another, or to write a file.
+        // These common programs have options that run another program or write a file.
         "awk" | "gawk" | "mawk" => {
-            let acts = args
+            let has_side_effects = args
                 .operands()
                 .any(|program| program.contains("system") || program.contains(['|', '>', '@']));
             found.note(
                 S::ShellUnresolved,
-                acts || args.option("fEeil", &["file", "exec", "source", "include", "load"]),
+                has_side_effects || args.option("fEeil", &["file", "exec", "source", "include", "load"]),
             );
         }
         "sed" => found.note(S::ShellUnresolved, !is_plain_sed(args)),
         "tar" => found.note(
             S::ShellUnresolved,
-            // Its first options need no dash.
+            // The first argument of tar is a cluster of options even without a dash.
             args.0.first().is_some_and(|first| first.contains(['I', 'F']))
                 || args.0.iter().any(|word| word.contains(':'))
                 || args.option(
@@ -220,7 +222,7 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
             args.option("o", &["output", "compress-program"]),
         ),
         "rg" => found.note(S::ShellUnresolved, args.option("", &["pre", "hostname-bin"])),
-        "printf" if args.operands().take(1).any(counts_into_variable) => found |= S::ShellUnresolved,
+        "printf" if args.operands().take(1).any(assigns_variable) => found |= S::ShellUnresolved,
         "export" | "jobs" => found.note(S::ShellUnresolved, args.option("aAfx", &[])),
         "printf" | "test" | "[" | "wait" => found.note(S::ShellUnresolved, args.option("vp", &[])),
         "set" => found.note(
@@ -228,26 +230,27 @@ pub(super) fn signs(name: &str, args: Arguments<'_>, folder: &str) -> Signals {
             args.option("kHB", &[])
                 || args
                     .operands()
-                    .any(|word| !among(word, "pipefail errexit nounset +e +x")),
+                    .any(|word| !in_word_list(word, "pipefail errexit nounset +e +x")),
         ),
         _ if name.starts_with("mkfs")
-            || among(name, "mke2fs mkswap wipefs fdisk sfdisk sgdisk parted blkdiscard") =>
+            || in_word_list(name, "mke2fs mkswap wipefs fdisk sfdisk sgdisk parted blkdiscard") =>
         {
             found |= S::ShellDiskWrite
         }
         _ => {
-            found.note(S::ShellEgress, among(name, NETWORK));
-            found.note(S::ShellUnresolved, among(name, UNREAD));
+            found.note(S::ShellEgress, in_word_list(name, NETWORK));
+            found.note(S::ShellUnresolved, in_word_list(name, UNANALYZABLE));
         }
     }
     found
 }
 
-/// Says whether a program is told to show and not to act, in a way that no other argument takes back.
-fn only_shows(name: &str, args: Arguments<'_>) -> bool {
+/// Returns whether the command is a dry run or a listing, in a form that no other argument can
+/// override.
+fn is_dry_run(name: &str, args: Arguments<'_>) -> bool {
     match (name, args.0) {
         ("npm" | "pnpm" | "poetry" | "uv", ["publish", "--dry-run"]) => true,
-        ("cargo", ["publish", ..]) => args.have("--dry-run") && !args.have("--"),
+        ("cargo", ["publish", ..]) => args.contains_any("--dry-run") && !args.contains_any("--"),
         ("fdisk" | "sfdisk" | "parted", ["-l" | "--list", disks @ ..]) => {
             disks.iter().all(|disk| disk.starts_with("/dev/"))
         }
@@ -255,16 +258,18 @@ fn only_shows(name: &str, args: Arguments<'_>) -> bool {
     }
 }
 
+/// Programs that always access the network.
 const NETWORK: &str = "ssh scp sftp ftp tftp telnet http https aria2c rclone dig nslookup host ping mail sendmail iwr irm \
     invoke-webrequest invoke-restmethod";
 
-/// What changes the meaning of later words, or runs what is not read here.
-const UNREAD: &str = "for case select function coproc if then elif else while until do alias unset read mapfile readarray declare typeset local readonly let \
+/// Commands that change the meaning of later words, or that run code which this inspector does not
+/// analyze.
+const UNANALYZABLE: &str = "for case select function coproc if then elif else while until do alias unset read mapfile readarray declare typeset local readonly let \
     getopts shopt enable hash fc bind compgen popd chroot nsenter unshare flock script strace ltrace gdb taskset chrt fakeroot systemd-run at crontab tmux screen \
     expect parallel runuser iex invoke-expression psql mysql sqlite3 redis-cli mongosh vi vim ex ed";
 
-/// Of a format with `%n`.
-fn counts_into_variable(format: &str) -> bool {
+/// Returns whether a printf format contains `%n`, which assigns to a variable.
+fn assigns_variable(format: &str) -> bool {
     let is_modifier = |c: char| !c.is_ascii_alphabetic() && c != '\\' || "hjlLtz".contains(c);
     format
         .split('%')
@@ -272,15 +277,17 @@ fn counts_into_variable(format: &str) -> bool {
         .any(|rest| rest.trim_start_matches(is_modifier).starts_with('n'))
 }
 
-/// Says whether the names that wildcards stand for may be a program's options, verbs or scripts, which are read here.
-pub(super) fn is_steered_by_names(program: &str, are_paths: bool) -> bool {
-    const READ: &str = "find git tar rsync sort rg test [ printf wait export jobs set npm pnpm yarn cargo docker kubectl helm aws gh terraform";
+/// Returns whether file names from wildcard expansion could act as options, subcommands or scripts
+/// that change this program's analysis.
+pub(super) fn is_glob_sensitive(program: &str, are_paths: bool) -> bool {
+    const ANALYZED: &str = "find git tar rsync sort rg test [ printf wait export jobs set npm pnpm yarn cargo docker kubectl helm aws gh terraform";
     let name = program.rsplit('/').next().unwrap_or(program);
-    among(name, "sed awk gawk mawk sh bash dash ash zsh ksh") || !are_paths && among(name, READ)
+    in_word_list(name, "sed awk gawk mawk sh bash dash ash zsh ksh") || !are_paths && in_word_list(name, ANALYZED)
 }
 
-/// The place of the word that a command searches for, whatever file it seems to name.
-pub(super) fn searched(line: &[&str]) -> Option<usize> {
+/// Returns the index of the pattern argument of `grep` or `jq`, which is not a file even if it
+/// looks like one.
+pub(super) fn search_pattern_index(line: &[&str]) -> Option<usize> {
     let ["grep" | "jq", rest @ ..] = line else {
         return None;
     };
@@ -300,8 +307,9 @@ pub(super) fn deletes(name: &str) -> bool {
     )
 }
 
-/// Any other may be an alias, a helper, or plumbing that runs what it is told.
-const GIT_VERBS: &str = "status diff log show add commit push pull fetch clone checkout switch restore branch tag merge rebase reset revert \
+/// The recognized Git subcommands. Any other could be an alias, a helper or a plumbing command that
+/// runs arbitrary programs.
+const GIT_SUBCOMMANDS: &str = "status diff log show add commit push pull fetch clone checkout switch restore branch tag merge rebase reset revert \
     stash cherry-pick cherry rm mv clean init config remote submodule worktree bisect blame grep describe shortlog reflog apply am format-patch \
     archive notes gc fsck version ls-files ls-tree ls-remote rev-parse rev-list merge-base cat-file show-ref for-each-ref symbolic-ref \
     check-ignore diff-tree range-diff name-rev count-objects sparse-checkout";
@@ -313,7 +321,7 @@ fn git(args: Arguments<'_>) -> Signals {
         rest = match rest {
             [] | ["--version"] => return found,
             ["-C", _, more @ ..] | ["--no-pager", more @ ..] => more,
-            // Settings name programs: an alias, a pager, a helper.
+            // Git settings can specify programs to run, such as an alias, a pager or a helper.
             [option @ ("-c" | "--git-dir" | "--work-tree"), _, more @ ..] | [option, more @ ..]
                 if option.starts_with('-') =>
             {
@@ -324,12 +332,12 @@ fn git(args: Arguments<'_>) -> Signals {
         };
     };
     let is_forced = args.option("fd", &["force-with-lease", "mirror", "delete", "prune"])
-        || args.operands().any(|it| it.starts_with(['+', ':']));
+        || args.operands().any(|refspec| refspec.starts_with(['+', ':']));
     found.note(Signal::ShellForcePush, verb == "push" && is_forced);
     found.note(
         Signal::ShellEgress,
-        among(verb, "push pull fetch clone ls-remote")
-            || among(verb, "remote submodule") && args.have("add update show prune set-head")
+        in_word_list(verb, "push pull fetch clone ls-remote")
+            || in_word_list(verb, "remote submodule") && args.contains_any("add update show prune set-head")
             || verb == "archive" && args.option("", &["remote"]),
     );
     found.note(
@@ -355,22 +363,23 @@ fn git(args: Arguments<'_>) -> Signals {
             "config",
         ],
     );
-    let introduces = matches!(
+    let sets_identity = matches!(
         args.0,
         ["user.name" | "user.email", _] | ["--global" | "--local", "user.name" | "user.email", _]
     );
-    let sets = verb == "config" && args.operands().count() > 1 && !introduces;
-    let repeats = among(verb, "bisect submodule") && args.have("run foreach visualize view");
+    let sets = verb == "config" && args.operands().count() > 1 && !sets_identity;
+    let runs_per_item = in_word_list(verb, "bisect submodule") && args.contains_any("run foreach visualize view");
     found.note(
         Signal::ShellUnresolved,
-        runs || sets || repeats || !among(verb, GIT_VERBS),
+        runs || sets || runs_per_item || !in_word_list(verb, GIT_SUBCOMMANDS),
     );
     found
 }
 
-/// Says whether sed has one script that prints, deletes or replaces: others can run programs and write files.
+/// Returns whether sed has a single script that only prints, deletes, quits or substitutes. Other
+/// scripts can run programs and write files.
 fn is_plain_sed(args: Arguments<'_>) -> bool {
-    // The file that it changes is looked at as a redirection is.
+    // The caller checks the file of `sed -i` in the same way as a redirection.
     let args = match args.0 {
         ["-i", rest @ ..] if rest.len() == 2 => Arguments(rest),
         _ => args,
@@ -378,7 +387,7 @@ fn is_plain_sed(args: Arguments<'_>) -> bool {
     let has_one_script = args
         .0
         .iter()
-        .all(|word| !word.starts_with('-') || among(word, "-n -E -r"));
+        .all(|word| !word.starts_with('-') || in_word_list(word, "-n -E -r"));
     let script = args.operands().next().unwrap_or_default();
     let script = script.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, ',' | '$'));
     has_one_script
@@ -388,7 +397,8 @@ fn is_plain_sed(args: Arguments<'_>) -> bool {
         )
 }
 
-/// Programs that run the rest of their arguments: options that stand alone, options with a value, operands of their own.
+/// Programs that run their remaining arguments as a command. Each entry has the program names, the
+/// flags, the options that take a value, and the number of operands before the command.
 const WRAPPERS: [(&str, &str, &str, usize); 14] = [
     ("sudo", "-E -H -n -S -k -b", "-u -g -p", 0),
     ("doas", "-n", "-u", 0),
@@ -406,21 +416,22 @@ const WRAPPERS: [(&str, &str, &str, usize); 14] = [
     ("xargs", "-0 -r -t", "-n -P -I -L -d", 0),
 ];
 
-/// The command that a wrapper runs, and whether all before it was understood; none of other programs.
-pub(super) fn wrapped<'a>(name: &str, mut rest: &'a [&'a str]) -> Option<(&'a [&'a str], bool)> {
-    let (_, alone, with_value, operands) = WRAPPERS.into_iter().find(|(names, ..)| among(name, names))?;
+/// Returns the command that a wrapper runs, and whether all of the wrapper's own arguments were
+/// recognized. Returns `None` if `name` is not a wrapper.
+pub(super) fn wrapped_command<'a>(name: &str, mut rest: &'a [&'a str]) -> Option<(&'a [&'a str], bool)> {
+    let (_, flags, with_value, operands) = WRAPPERS.into_iter().find(|(names, ..)| in_word_list(name, names))?;
     let mut is_understood = true;
     loop {
         rest = match rest {
             ["-v" | "-V", ..] if name == "command" => &[],
-            [option, _, more @ ..] if among(option, with_value) => more,
+            [option, _, more @ ..] if in_word_list(option, with_value) => more,
             [option, more @ ..] if option.starts_with('-') => {
-                is_understood &= *option == "--" || among(option, alone);
+                is_understood &= *option == "--" || in_word_list(option, flags);
                 more
             }
             [assignment, more @ ..] if assignment.contains('=') => {
-                // For others it is the program.
-                is_understood &= among(name, "env sudo") && !steers(assignment);
+                // Wrappers other than `env` and `sudo` would run this word as the program.
+                is_understood &= in_word_list(name, "env sudo") && !is_sensitive_assignment(assignment);
                 more
             }
             _ => return Some((rest.get(operands..).unwrap_or_default(), is_understood)),
@@ -428,14 +439,15 @@ pub(super) fn wrapped<'a>(name: &str, mut rest: &'a [&'a str]) -> Option<(&'a [&
     }
 }
 
-/// Says whether an assignment changes what words mean or which programs run, or is to a variable that the shell sets.
-pub(super) fn steers(assignment: &str) -> bool {
+/// Returns whether an assignment changes how commands are parsed or which programs run, or targets
+/// a variable that the shell sets itself.
+pub(super) fn is_sensitive_assignment(assignment: &str) -> bool {
     let name = assignment.split('=').next().unwrap_or_default();
     ["LD_", "DYLD_", "BASH", "GIT_", "PS"]
         .iter()
         .any(|start| name.starts_with(start))
         || name.ends_with(['+', ']'])
-        || among(
+        || in_word_list(
             name,
             "_ IFS PATH CDPATH HOME ENV SHELL SHELLOPTS GLOBIGNORE PROMPT_COMMAND PAGER EDITOR NODE_OPTIONS PERL5OPT \
             PWD OLDPWD RANDOM SRANDOM SECONDS LINENO OPTIND HISTCMD PIPESTATUS FUNCNAME DIRSTACK GROUPS UID EUID PPID",

@@ -1,4 +1,7 @@
-//! Runs a tree. Total for any tree, also one that no parser made: what has no value is `None`.
+//! The expression evaluator.
+//!
+//! Evaluation terminates without panicking for any tree, including one that the parser would not
+//! produce. `None` represents an evaluation error.
 
 use std::cmp::Ordering;
 
@@ -10,87 +13,88 @@ use crate::policy::input::{CallContext, CallInput};
 use crate::policy::value::Operand;
 use crate::value::pattern::Pattern;
 
-/// Without a call no variable has a value: what is answered then is so of every call.
-pub(super) fn holds(
+/// Evaluates the tree. If `call` is `None`, all variables are errors, so any result applies to
+/// every call.
+pub(super) fn evaluate(
     nodes: &[Node],
     call: Option<(&CallInput<'_>, &CallContext<'_>)>,
-    steps: &mut Fuel,
+    fuel: &mut Fuel,
 ) -> Option<bool> {
     let root = u8::try_from(nodes.len().checked_sub(1)?).ok()?;
-    Run {
+    Evaluator {
         call,
-        steps,
+        fuel,
         item: None,
     }
-    .truth(nodes, root)
+    .boolean(nodes, root)
 }
 
-struct Run<'a> {
+struct Evaluator<'a> {
     call: Option<(&'a CallInput<'a>, &'a CallContext<'a>)>,
-    steps: &'a mut Fuel,
+    fuel: &'a mut Fuel,
     item: Option<Operand<'a>>,
 }
 
-impl<'a> Run<'a> {
-    fn truth(&mut self, nodes: &'a [Node], place: u8) -> Option<bool> {
-        match self.value(nodes, place)? {
-            Operand::Bool(truth) => Some(truth),
+impl<'a> Evaluator<'a> {
+    fn boolean(&mut self, nodes: &'a [Node], index: u8) -> Option<bool> {
+        match self.value(nodes, index)? {
+            Operand::Bool(boolean) => Some(boolean),
             _ => None,
         }
     }
 
-    /// A node sees only those before it, so every run ends.
-    fn value(&mut self, nodes: &'a [Node], place: u8) -> Option<Operand<'a>> {
-        self.steps.take(1)?;
-        let (node, before) = nodes.get(..=usize::from(place))?.split_last()?;
+    /// Evaluates one node. A node can only refer to earlier nodes, which guarantees termination.
+    fn value(&mut self, nodes: &'a [Node], index: u8) -> Option<Operand<'a>> {
+        self.fuel.take(1)?;
+        let (node, before) = nodes.get(..=usize::from(index))?.split_last()?;
         let value = match node {
             Node::Literal(scalar) => scalar.into(),
             Node::Variable(variable) => self.variable(*variable)?,
             Node::Item => self.item.clone()?,
             Node::Apply(op, operands) => self.apply(before, *op, operands)?,
         };
-        self.steps.take(value.steps() - 1).map(|()| value)
+        self.fuel.take(value.steps() - 1).map(|()| value)
     }
 
     fn variable(&mut self, variable: Variable) -> Option<Operand<'a>> {
-        let (asked, around) = self.call?;
+        let (call, context) = self.call?;
         let text = |text: &'a str| Operand::Text(text.into());
         Some(match variable {
-            Variable::Tool => text(asked.tool.as_str()),
-            Variable::Args => Operand::of(asked.params?),
-            Variable::Tags => Operand::Tags(asked.tags),
-            Variable::Signals if around.is_partial => return None,
-            Variable::Signals => asked
+            Variable::Tool => text(call.tool.as_str()),
+            Variable::Args => Operand::of(call.params?),
+            Variable::Tags => Operand::Tags(call.tags),
+            Variable::Signals if context.is_partial => return None,
+            Variable::Signals => call
                 .params
-                .map(|_| Operand::List(around.signals.iter().map(|it| text(it.as_str())).collect()))?,
-            Variable::Target => match around.target {
+                .map(|_| Operand::List(context.signals.iter().map(|signal| text(signal.as_str())).collect()))?,
+            Variable::Target => match context.target {
                 Some(keys) => keys
                     .iter()
-                    .try_fold(Operand::of(asked.params?), |at, key| self.field(&at, key)?)?,
+                    .try_fold(Operand::of(call.params?), |cursor, key| self.field(&cursor, key)?)?,
                 None => text(""),
             },
-            Variable::Model => text(around.model),
-            Variable::Estimate => Operand::Number(format!("{}e-9", around.estimate.nanos()).into()),
-            Variable::Agent => text(around.agent),
-            Variable::Org => text(around.organization),
-            Variable::Guard => text(around.guard),
+            Variable::Model => text(context.model),
+            Variable::Estimate => Operand::Number(format!("{}e-9", context.estimate.nanos()).into()),
+            Variable::Agent => text(context.agent),
+            Variable::Org => text(context.organization),
+            Variable::Guard => text(context.guard),
         })
     }
 
     fn apply(&mut self, nodes: &'a [Node], op: Op, operands: &[u8]) -> Option<Operand<'a>> {
         match (op, operands) {
             (Op::Or | Op::And, _) => self
-                .decided_by(op == Op::Or, operands.len(), |run, place| {
-                    run.truth(nodes, *operands.get(place)?)
+                .short_circuit(op == Op::Or, operands.len(), |evaluator, index| {
+                    evaluator.boolean(nodes, *operands.get(index)?)
                 })
                 .map(Operand::Bool),
             (Op::Exists | Op::All, [list, test]) => {
                 let list = self.value(nodes, *list)?;
-                let test = |run: &mut Self, place| {
-                    run.item = Some(run.item_of(&list, place)?);
-                    run.truth(nodes, *test)
+                let test = |evaluator: &mut Self, index| {
+                    evaluator.item = Some(evaluator.list_item(&list, index)?);
+                    evaluator.boolean(nodes, *test)
                 };
-                self.decided_by(op == Op::Exists, list.length()?, test)
+                self.short_circuit(op == Op::Exists, list.length()?, test)
                     .map(Operand::Bool)
             }
             (Op::List, _) => operands
@@ -107,18 +111,19 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// As CEL has it: one answer that decides does so whatever the others are, errors included.
-    fn decided_by(
+    /// Evaluates a logical AND or OR with CEL's semantics: if any operand equals `deciding`, that
+    /// is the result, even if other operands are errors.
+    fn short_circuit(
         &mut self,
         deciding: bool,
         count: usize,
-        answer: impl Fn(&mut Self, usize) -> Option<bool>,
+        operand: impl Fn(&mut Self, usize) -> Option<bool>,
     ) -> Option<bool> {
         let mut otherwise = Some(!deciding);
-        for place in 0..count {
-            self.steps.take(1)?;
-            match answer(self, place) {
-                Some(answer) if answer == deciding => return Some(deciding),
+        for index in 0..count {
+            self.fuel.take(1)?;
+            match operand(self, index) {
+                Some(operand) if operand == deciding => return Some(deciding),
                 Some(_) => {}
                 None => otherwise = None,
             }
@@ -126,25 +131,26 @@ impl<'a> Run<'a> {
         otherwise
     }
 
-    /// Where the key is there in another case, nobody knows what the tool reads.
-    fn field(&mut self, of: &Operand<'a>, key: &str) -> Option<Option<Operand<'a>>> {
-        if let Operand::Object(fields) = of {
-            self.steps.take(fields.len() * (1 + key.len() / 8))?;
+    /// Looks up a key. It is an error if the object has the key in a different case, because some
+    /// tools match keys case-insensitively and would read a different value.
+    fn field(&mut self, object: &Operand<'a>, key: &str) -> Option<Option<Operand<'a>>> {
+        if let Operand::Object(fields) = object {
+            self.fuel.take(fields.len() * (1 + key.len() / 8))?;
             fields
                 .iter()
                 .all(|(name, _)| name == key || !is_key(name, key))
                 .then_some(())?;
         }
-        of.field(key)
+        object.field(key)
     }
 
-    fn item_of(&mut self, list: &Operand<'a>, place: usize) -> Option<Operand<'a>> {
-        let item = list.item(place)?;
-        self.steps.take(item.steps()).map(|()| item)
+    fn list_item(&mut self, list: &Operand<'a>, index: usize) -> Option<Operand<'a>> {
+        let item = list.item(index)?;
+        self.fuel.take(item.steps()).map(|()| item)
     }
 
     fn binary(&mut self, op: Op, left: &Operand<'a>, right: &Operand<'a>) -> Option<Operand<'a>> {
-        let holds = match (op, left, right) {
+        let result = match (op, left, right) {
             (Op::Select, _, Operand::Text(key)) => return self.field(left, key)?,
             (Op::Select, ..) => return left.item(right.number()?.parse().ok()?),
             (Op::Plus | Op::Minus | Op::Times, ..) if let Some(left) = left.number() => {
@@ -154,20 +160,20 @@ impl<'a> Run<'a> {
                 return Some(Operand::Text(format!("{left}{right}").into()));
             }
             (Op::Plus, ..) => {
-                let places = (0..left.length()?)
-                    .map(|at| (left, at))
-                    .chain((0..right.length()?).map(|at| (right, at)));
-                return places
-                    .map(|(list, at)| self.item_of(list, at))
+                let items = (0..left.length()?)
+                    .map(|cursor| (left, cursor))
+                    .chain((0..right.length()?).map(|cursor| (right, cursor)));
+                return items
+                    .map(|(list, cursor)| self.list_item(list, cursor))
                     .collect::<Option<_>>()
                     .map(Operand::List);
             }
             (Op::Has, object, key) | (Op::In, key, object @ (Operand::Object(_) | Operand::Tags(_))) => {
                 self.field(object, key.text()?)?.is_some()
             }
-            (Op::In, ..) => self.decided_by(true, right.length()?, |run, place| {
-                let item = run.item_of(right, place)?;
-                run.equal(left, &item)
+            (Op::In, ..) => self.short_circuit(true, right.length()?, |evaluator, index| {
+                let item = evaluator.list_item(right, index)?;
+                evaluator.equal(left, &item)
             })?,
             (Op::Equal, ..) => self.equal(left, right)?,
             (Op::Unequal, ..) => !self.equal(left, right)?,
@@ -180,24 +186,24 @@ impl<'a> Run<'a> {
             (Op::Contains, ..) => left.text()?.contains(right.text()?),
             (Op::Glob, ..) => {
                 let pattern = Pattern::parse(right.text()?).ok()?;
-                self.steps
+                self.fuel
                     .take(pattern.steps(left.text()?) + pattern.as_str().len())?;
                 pattern.matches(left.text()?)
             }
             _ => return None,
         };
-        Some(Operand::Bool(holds))
+        Some(Operand::Bool(result))
     }
 
     fn equal(&mut self, left: &Operand<'a>, right: &Operand<'a>) -> Option<bool> {
         match (left.length(), right.length()) {
             (Some(one), Some(other)) if one != other => Some(false),
-            (Some(length), Some(_)) => self.decided_by(false, length, |run, place| {
-                let (one, other) = (run.item_of(left, place)?, run.item_of(right, place)?);
-                run.equal(&one, &other)
+            (Some(length), Some(_)) => self.short_circuit(false, length, |evaluator, index| {
+                let (one, other) = (evaluator.list_item(left, index)?, evaluator.list_item(right, index)?);
+                evaluator.equal(&one, &other)
             }),
             _ => {
-                self.steps.take(left.steps())?;
+                self.fuel.take(left.steps())?;
                 left.equals(right).or_else(|| right.equals(left))
             }
         }
@@ -207,7 +213,7 @@ impl<'a> Run<'a> {
 fn unary<'a>(op: Op, operand: &Operand<'a>) -> Option<Operand<'a>> {
     let count = |count: usize| Some(Operand::Number(count.to_string().into()));
     match (op, operand) {
-        (Op::Not, Operand::Bool(truth)) => Some(Operand::Bool(!truth)),
+        (Op::Not, Operand::Bool(boolean)) => Some(Operand::Bool(!boolean)),
         (Op::Minus, _) => arithmetic(op, "0", &operand.number()?),
         (Op::Lower, Operand::Text(text)) => Some(Operand::Text(text.to_ascii_lowercase().into())),
         (Op::Size, Operand::Object(fields)) => count(fields.len()),

@@ -1,22 +1,27 @@
-//! From an expression's text to its tree, by recursive descent within the bounds.
+//! A recursive descent parser and type checker for expressions.
+//!
+//! The parser enforces limits on length, depth and node count as it runs, so untrusted input cannot
+//! overflow the stack.
 
 use super::tree::{EXPR_BYTES_MAX, EXPR_DEPTH_MAX, EXPR_NODES_MAX, Node, Op, Variable};
 use crate::policy::decimal::Decimal;
 use crate::policy::value::Scalar;
 use crate::signal::Signal;
 
-/// Says where an expression is wrong; the caller fixes the request.
+/// An expression is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("at byte {at}: {why}")]
+#[error("at byte {at}: {message}")]
 pub struct InvalidExpr {
+    /// The byte offset at which the error was detected.
     pub at: usize,
-    pub why: String,
+    /// A description of the error.
+    pub message: String,
 }
 
-/// The place of a node.
+/// The index of a parsed node, or an error.
 type Parsed = Result<u8, InvalidExpr>;
 
-/// Operators between two operands, those that bind least first.
+/// The binary operators, from lowest to highest precedence.
 const LEVELS: [&[Op]; 5] = [
     &[Op::Or],
     &[Op::And],
@@ -37,27 +42,27 @@ pub(super) fn parse(text: &str) -> Result<Vec<Node>, InvalidExpr> {
     if text.len() > EXPR_BYTES_MAX {
         return Err(InvalidExpr {
             at: EXPR_BYTES_MAX,
-            why: format!("an expression has at most {EXPR_BYTES_MAX} bytes"),
+            message: format!("the expression is longer than {EXPR_BYTES_MAX} bytes"),
         });
     }
     let mut parser = Parser {
         length: text.len(),
         rest: text.trim_start(),
         nodes: Vec::new(),
-        open: 0,
+        depth: 0,
         item: None,
     };
     let root = parser.binary(&LEVELS)?;
     if !parser.rest.is_empty() {
-        return Err(parser.wrong("an operator or the end is expected"));
+        return Err(parser.error("expected an operator or the end of the expression"));
     }
     if !parser.may_be(root, Type::Bool) {
-        return Err(parser.wrong("what stands before this is neither true nor false"));
+        return Err(parser.error("the expression must evaluate to true or false"));
     }
     Ok(parser.nodes.into_iter().map(|(node, _)| node).collect())
 }
 
-/// What a node's value is, where the text says so.
+/// The static type of a node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Type {
     Bool,
@@ -69,13 +74,13 @@ enum Type {
 
 struct Parser<'t> {
     length: usize,
-    /// Without blanks before it.
+    /// The remaining input, without leading whitespace.
     rest: &'t str,
-    /// With their depths.
+    /// The parsed nodes, each with the depth of its subtree.
     nodes: Vec<(Node, usize)>,
-    /// Operands that have begun and not ended.
-    open: usize,
-    /// What the item of the `all` or `exists` around here is called.
+    /// The current recursion depth, which is the number of unfinished operands.
+    depth: usize,
+    /// The name of the loop variable, while the parser is inside `all` or `exists`.
     item: Option<&'t str>,
 }
 
@@ -87,7 +92,7 @@ impl<'t> Parser<'t> {
         let mut left = self.binary(tighter)?;
         while let Some(op) = ops.iter().copied().find(|op| self.take(op.as_str())) {
             let mut operands = vec![left, self.binary(tighter)?];
-            // A long row of alternatives is not deep.
+            // A chain of `||` or `&&` becomes one node, so that it does not exceed the depth limit.
             while matches!(op, Op::Or | Op::And) && self.take(op.as_str()) {
                 operands.push(self.binary(tighter)?);
             }
@@ -97,13 +102,13 @@ impl<'t> Parser<'t> {
     }
 
     fn unary(&mut self) -> Parsed {
-        self.open += 1;
-        self.within_depth(self.open)?;
+        self.depth += 1;
+        self.check_depth(self.depth)?;
         let node = match [Op::Not, Op::Minus].into_iter().find(|op| self.take(op.as_str())) {
             Some(op) => self.unary().and_then(|operand| self.apply(op, vec![operand])),
             None => self.member(),
         };
-        self.open -= 1;
+        self.depth -= 1;
         node
     }
 
@@ -111,7 +116,7 @@ impl<'t> Parser<'t> {
         let mut node = self.primary()?;
         loop {
             let key = if self.take("[") {
-                self.closed("]")?
+                self.delimited("]")?
             } else if self.take(".") {
                 let name = self.name()?;
                 if self.take("(") {
@@ -128,7 +133,7 @@ impl<'t> Parser<'t> {
 
     fn primary(&mut self) -> Parsed {
         if self.take("(") {
-            return self.closed(")");
+            return self.delimited(")");
         }
         if self.take("[") {
             let items = self.list("]")?;
@@ -146,10 +151,10 @@ impl<'t> Parser<'t> {
                 name if self.item == Some(name) => Node::Item,
                 name => Node::Variable(Variable::from_word(name).ok_or_else(|| {
                     self.rest = from;
-                    let known: Vec<_> = Variable::ALL.iter().map(|known| known.as_str()).collect();
-                    self.wrong(format!(
-                        "unknown variable `{name}`; there are {}",
-                        known.join(", ")
+                    let variables: Vec<_> = Variable::ALL.iter().map(|variable| variable.as_str()).collect();
+                    self.error(format!(
+                        "unknown variable `{name}`; the available variables are {}",
+                        variables.join(", ")
                     ))
                 })?),
             },
@@ -157,41 +162,42 @@ impl<'t> Parser<'t> {
         self.push(node, 1)
     }
 
-    /// Reads what follows the bracket of a function; that of a method has its first operand already.
+    /// Parses a function call after its opening parenthesis. For a method call, `operands` already
+    /// contains the receiver.
     fn call(&mut self, name: &str, mut operands: Vec<u8>) -> Parsed {
-        let (op, wanted) = match Op::from_word(name) {
+        let (op, expected) = match Op::from_word(name) {
             Some(op @ (Op::All | Op::Exists)) if !operands.is_empty() => {
                 if self.item.is_some() {
-                    return Err(self.wrong("`all` and `exists` do not stand inside one another"));
+                    return Err(self.error("`all` and `exists` cannot be nested"));
                 }
                 self.item = Some(self.name()?);
                 self.expect(",")?;
-                operands.push(self.closed(")")?);
+                operands.push(self.delimited(")")?);
                 self.item = None;
                 return self.apply(op, operands);
             }
             Some(Op::Has) if operands.is_empty() => {
-                let field = self.closed(")")?;
+                let field = self.delimited(")")?;
                 let Some((Node::Apply(op @ Op::Select, _), _)) = self.nodes.last_mut() else {
-                    return Err(self.wrong("`has` takes a field, as in has(args.amount)"));
+                    return Err(self.error("`has` requires a field, as in has(args.amount)"));
                 };
                 *op = Op::Has;
                 return Ok(field);
             }
             Some(op @ (Op::Size | Op::Lower)) => (op, 1),
             Some(op @ (Op::StartsWith | Op::EndsWith | Op::Contains | Op::Glob)) => (op, 2),
-            _ => return Err(self.wrong(format!("unknown function `{name}`"))),
+            _ => return Err(self.error(format!("unknown function `{name}`"))),
         };
         operands.extend(self.list(")")?);
-        if operands.len() != wanted {
-            return Err(self.wrong(format!(
-                "`{name}` has {wanted} operands, the one before its dot included"
+        if operands.len() != expected {
+            return Err(self.error(format!(
+                "`{name}` takes {expected} operand(s), including the value before the dot"
             )));
         }
         self.apply(op, operands)
     }
 
-    fn closed(&mut self, end: &str) -> Parsed {
+    fn delimited(&mut self, end: &str) -> Parsed {
         let inner = self.binary(&LEVELS)?;
         self.expect(end).map(|()| inner)
     }
@@ -209,47 +215,47 @@ impl<'t> Parser<'t> {
 
     fn text(&mut self, quote: char) -> Result<String, InvalidExpr> {
         let mut text = String::new();
-        let mut letters = self.rest.chars();
-        letters.next();
+        let mut chars = self.rest.chars();
+        chars.next();
         loop {
-            text.push(match letters.next() {
-                None => return Err(self.wrong("this text has no end")),
+            text.push(match chars.next() {
+                None => return Err(self.error("unterminated string")),
                 Some(end) if end == quote => break,
-                Some('\\') => match letters.next() {
+                Some('\\') => match chars.next() {
                     Some('n') => '\n',
                     Some('r') => '\r',
                     Some('t') => '\t',
                     Some(same @ ('\\' | '"' | '\'')) => same,
-                    _ => return Err(self.wrong(r#"the escapes of a text are \n \r \t \\ \" \'"#)),
+                    _ => return Err(self.error(r#"invalid escape sequence; use \n \r \t \\ \" or \'"#)),
                 },
-                Some(letter) => letter,
+                Some(character) => character,
             });
         }
-        self.rest = letters.as_str().trim_start();
+        self.rest = chars.as_str().trim_start();
         Ok(text)
     }
 
     fn number(&mut self) -> Result<Decimal, InvalidExpr> {
         let mut before = ' ';
-        let written = self.span(|c| {
+        let written = self.take_while(|c| {
             let is_sign = matches!((std::mem::replace(&mut before, c), c), ('e' | 'E', '+' | '-'));
-            is_of_name(c) || c == '.' || is_sign
+            is_name_char(c) || c == '.' || is_sign
         });
-        Decimal::parse(written).ok_or_else(|| self.wrong("numbers are written as in JSON"))
+        Decimal::parse(written).ok_or_else(|| self.error("invalid number; use JSON notation"))
     }
 
     fn name(&mut self) -> Result<&'t str, InvalidExpr> {
         if !self
             .rest
-            .starts_with(|c: char| is_of_name(c) && !c.is_ascii_digit())
+            .starts_with(|c: char| is_name_char(c) && !c.is_ascii_digit())
         {
-            return Err(self.wrong("a name or a value is expected"));
+            return Err(self.error("expected a name or a value"));
         }
-        Ok(self.span(is_of_name))
+        Ok(self.take_while(is_name_char))
     }
 
-    fn span(&mut self, goes_on: impl FnMut(char) -> bool) -> &'t str {
-        let after = self.rest.trim_start_matches(goes_on);
+    fn take_while(&mut self, accept: impl FnMut(char) -> bool) -> &'t str {
+        let after = self.rest.trim_start_matches(accept);
         let taken = self.rest.strip_suffix(after).unwrap_or_default();
         self.rest = after.trim_start();
         taken
@@ -257,7 +263,7 @@ impl<'t> Parser<'t> {
 
     fn take(&mut self, token: &str) -> bool {
         let after = self.rest.strip_prefix(token);
-        let after = after.filter(|after| !(token.ends_with(is_of_name) && after.starts_with(is_of_name)));
+        let after = after.filter(|after| !(token.ends_with(is_name_char) && after.starts_with(is_name_char)));
         self.rest = after.map_or(self.rest, str::trim_start);
         after.is_some()
     }
@@ -265,44 +271,44 @@ impl<'t> Parser<'t> {
     fn expect(&mut self, token: &str) -> Result<(), InvalidExpr> {
         self.take(token)
             .then_some(())
-            .ok_or_else(|| self.wrong(format!("`{token}` is expected")))
+            .ok_or_else(|| self.error(format!("expected `{token}`")))
     }
 
     fn apply(&mut self, op: Op, operands: Vec<u8>) -> Parsed {
-        if !self.takes(op, &operands) {
+        if !self.accepts(op, &operands) {
             let hint = if op == Op::Contains {
-                "; of a list write `item in list`"
+                "; to test whether a list contains an item, write `item in list`"
             } else {
                 ""
             };
-            return Err(self.wrong(format!("`{op}` does not take values of these types{hint}")));
+            return Err(self.error(format!("`{op}` cannot be applied to operands of these types{hint}")));
         }
         let nodes: Vec<_> = operands
             .iter()
-            .filter_map(|place| self.nodes.get(usize::from(*place)))
+            .filter_map(|index| self.nodes.get(usize::from(*index)))
             .collect();
         if let (
             Op::In,
             [
-                (Node::Literal(Scalar::Text(word)), _),
+                (Node::Literal(Scalar::Text(name)), _),
                 (Node::Variable(Variable::Signals), _),
             ],
         ) = (op, nodes.as_slice())
-            && Signal::from_word(word).is_none()
+            && Signal::from_word(name).is_none()
         {
-            return Err(self.wrong("there is no such signal"));
+            return Err(self.error("unknown signal; see docs/reference/signals.md for the signal names"));
         }
         let depth = nodes.iter().map(|(_, depth)| *depth).max().unwrap_or(0);
         self.push(Node::Apply(op, operands), depth + 1)
     }
 
-    /// Says whether an operator can have a value with these operands.
-    fn takes(&self, op: Op, operands: &[u8]) -> bool {
+    /// Returns whether the operands can have types that `op` accepts.
+    fn accepts(&self, op: Op, operands: &[u8]) -> bool {
         use Type::{Bool, List, Number, Object, Text};
         let all_of = |types: &[Type]| {
             types
                 .iter()
-                .any(|one| operands.iter().all(|place| self.may_be(*place, *one)))
+                .any(|one| operands.iter().all(|index| self.may_be(*index, *one)))
         };
         let are = |one, other| matches!(operands, [left, right] if self.may_be(*left, one) && self.may_be(*right, other));
         match op {
@@ -320,8 +326,8 @@ impl<'t> Parser<'t> {
         }
     }
 
-    fn may_be(&self, place: u8, wanted: Type) -> bool {
-        let Some((node, _)) = self.nodes.get(usize::from(place)) else {
+    fn may_be(&self, index: u8, expected: Type) -> bool {
+        let Some((node, _)) = self.nodes.get(usize::from(index)) else {
             return false;
         };
         match node {
@@ -330,43 +336,43 @@ impl<'t> Parser<'t> {
             | Node::Variable(Variable::Target)
             | Node::Apply(Op::Select, _) => true,
             Node::Apply(Op::Plus, terms) => {
-                wanted != Type::Bool && terms.iter().all(|term| self.may_be(*term, wanted))
+                expected != Type::Bool && terms.iter().all(|term| self.may_be(*term, expected))
             }
-            Node::Variable(Variable::Args | Variable::Tags) => wanted == Type::Object,
-            Node::Variable(Variable::Signals) | Node::Apply(Op::List, _) => wanted == Type::List,
+            Node::Variable(Variable::Args | Variable::Tags) => expected == Type::Object,
+            Node::Variable(Variable::Signals) | Node::Apply(Op::List, _) => expected == Type::List,
             Node::Literal(Scalar::Number(_))
             | Node::Variable(Variable::Estimate)
-            | Node::Apply(Op::Minus | Op::Times | Op::Size, _) => wanted == Type::Number,
+            | Node::Apply(Op::Minus | Op::Times | Op::Size, _) => expected == Type::Number,
             Node::Literal(Scalar::Text(_)) | Node::Variable(_) | Node::Apply(Op::Lower, _) => {
-                wanted == Type::Text
+                expected == Type::Text
             }
-            Node::Literal(Scalar::Bool(_)) | Node::Apply(..) => wanted == Type::Bool,
+            Node::Literal(Scalar::Bool(_)) | Node::Apply(..) => expected == Type::Bool,
         }
     }
 
     fn push(&mut self, node: Node, depth: usize) -> Parsed {
-        self.within_depth(depth)?;
-        let place = u8::try_from(self.nodes.len())
+        self.check_depth(depth)?;
+        let index = u8::try_from(self.nodes.len())
             .ok()
-            .filter(|place| usize::from(*place) < EXPR_NODES_MAX);
+            .filter(|index| usize::from(*index) < EXPR_NODES_MAX);
         self.nodes.push((node, depth));
-        place.ok_or_else(|| self.wrong(format!("an expression has at most {EXPR_NODES_MAX} nodes")))
+        index.ok_or_else(|| self.error(format!("the expression has more than {EXPR_NODES_MAX} nodes")))
     }
 
-    fn within_depth(&self, depth: usize) -> Result<(), InvalidExpr> {
+    fn check_depth(&self, depth: usize) -> Result<(), InvalidExpr> {
         (depth <= EXPR_DEPTH_MAX)
             .then_some(())
-            .ok_or_else(|| self.wrong(format!("an expression is at most {EXPR_DEPTH_MAX} deep")))
+            .ok_or_else(|| self.error(format!("the expression is nested more than {EXPR_DEPTH_MAX} levels deep")))
     }
 
-    fn wrong(&self, why: impl Into<String>) -> InvalidExpr {
+    fn error(&self, message: impl Into<String>) -> InvalidExpr {
         InvalidExpr {
             at: self.length - self.rest.len(),
-            why: why.into(),
+            message: message.into(),
         }
     }
 }
 
-fn is_of_name(c: char) -> bool {
+fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }

@@ -1,24 +1,28 @@
-//! An expression as it is stored.
+//! The stored syntax tree of an expression.
 
 use crate::policy::value::Scalar;
 
-/// Bytes of an expression's text.
+/// The maximum length of an expression's text, in bytes.
 pub const EXPR_BYTES_MAX: usize = 1_024;
+/// The maximum number of nodes in an expression.
 pub const EXPR_NODES_MAX: usize = 128;
+/// The maximum nesting depth of an expression.
 pub const EXPR_DEPTH_MAX: usize = 16;
 
 crate::stored! {
+    /// A node of the syntax tree.
     pub enum Node {
         0 Literal(Scalar),
         1 Variable(Variable),
-        /// The item that `all` or `exists` is at.
+        /// The loop variable of the enclosing `all` or `exists`.
         2 Item,
-        /// Of the nodes at these places.
+        /// An operator and the indexes of its operands.
         3 Apply(Op, Vec<u8>),
     }
 }
 
 crate::string_enum! {
+    /// A variable that expressions can read.
     pub enum Variable {
         0 Tool "tool",
         1 Args "args",
@@ -32,6 +36,7 @@ crate::string_enum! {
         9 Guard "guard",
     }
 
+    /// An operator or a built-in function.
     pub enum Op {
         0 Or "||",
         1 And "&&",
@@ -46,7 +51,7 @@ crate::string_enum! {
         10 Plus "+",
         11 Minus "-",
         12 Times "*",
-        /// A field of an object, or an item of a list.
+        /// Selects a field of an object or an item of a list.
         13 Select ".",
         14 List "[",
         15 Has "has",
