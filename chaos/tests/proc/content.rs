@@ -139,7 +139,7 @@ async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
     assert_eq!(held.reason, "policy:untrusted-to-sink");
     assert!(
         held.human_readable_reason
-            .ends_with("The session is labelled untrusted."),
+            .ends_with("The session is labeled untrusted."),
         "{held:?}"
     );
     // The command line makes the digest again from what it is shown.

@@ -208,7 +208,7 @@ async fn a_model_reads_what_a_person_said_and_changed() {
         told[0].ends_with("with exactly these arguments: {\"n\":7}"),
         "{told:?}"
     );
-    assert!(told[1].contains("A person rejected the call."), "{told:?}");
+    assert!(told[1].contains("An approver rejected the call."), "{told:?}");
     let seven = event("PreToolUse", "mail", "toolu_3").replace("\"n\":1", "\"n\":7");
     let (_, answer) = ask(&site, by, "POST", HOOK, &seven).await;
     let passed = json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } });
