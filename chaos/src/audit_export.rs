@@ -1,25 +1,25 @@
-//! An audit export, read back as plain values.
+//! Reads an audit export as untyped JSON values.
 
 use std::path::Path;
 
 use serde_json::Value;
 
-/// One line of an export: `{"entry": …}`, `{"seal": …}` or `{"key": …}`.
+/// An audit entry: the value of the `entry` key in one line of an export.
 pub type Line = Value;
 
-/// Reads the entries of an export, in order; signatures and keys are left out.
+/// Reads the entries of an export in order, skipping its seals and keys.
 pub fn read(path: &Path) -> Vec<Line> {
-    let text = std::fs::read_to_string(path).expect("an export");
+    let text = std::fs::read_to_string(path).expect("the audit export should be readable");
     text.lines()
-        .map(|line| serde_json::from_str::<Value>(line).expect("a line of JSON"))
+        .map(|line| serde_json::from_str::<Value>(line).expect("each line of the export should be JSON"))
         .filter_map(|mut line| line.get_mut("entry").map(Value::take))
         .collect()
 }
 
-/// The entry of a sequence, which counts from 1 without gaps.
+/// Returns the entry with the given sequence number. Sequence numbers start at 1 and have no gaps.
 pub fn at(chain: &[Line], sequence: u64) -> &Line {
-    let place = usize::try_from(sequence - 1).expect("a place");
-    let entry = &chain[place];
+    let index = usize::try_from(sequence - 1).expect("the sequence number should fit in usize");
+    let entry = &chain[index];
     assert_eq!(entry["sequence"], sequence);
     entry
 }

@@ -1,4 +1,6 @@
-//! What must hold of every answer that agents got, and of the chains of all nodes.
+//! Assertions about the responses that agents received and about the nodes' audit chains.
+//!
+//! Labels such as I1 refer to the invariants in section 19 of the specification.
 
 use std::collections::BTreeMap;
 
@@ -6,34 +8,35 @@ use serde_json::Value;
 use wire::proto::shackle::v1 as sp;
 
 use crate::audit_export::{Line, at};
-use crate::load::Asked;
+use crate::load::CallRecord;
 
-/// All chains are the same, byte for byte.
-pub fn one_chain(chains: &[Vec<Line>]) {
+/// Asserts that all audit chains are identical.
+pub fn assert_chains_equal(chains: &[Vec<Line>]) {
     for pair in chains.windows(2) {
-        assert_eq!(pair[0].len(), pair[1].len(), "chains of equal length");
+        assert_eq!(pair[0].len(), pair[1].len(), "the audit chains differ in length");
         for (a, b) in pair[0].iter().zip(&pair[1]) {
             assert_eq!(a, b);
         }
     }
 }
 
-/// I1: every verdict that an agent received stands in the chain, at the sequence it named.
-pub fn answers_stand(asked: &[Asked], chain: &[Line]) -> usize {
+/// Asserts that every verdict that an agent received is in the audit chain, at the sequence number
+/// given in the response (I1). Returns the number of responses checked.
+pub fn assert_responses_audited(calls: &[CallRecord], chain: &[Line]) -> usize {
     let mut checked = 0;
-    for call in asked {
-        for answered in &call.answers {
-            let answer = &answered.answer;
-            let entry = at(chain, answer.audit_sequence);
-            let verdict = answer.verdict().as_str_name();
+    for call in calls {
+        for record in &call.responses {
+            let response = &record.response;
+            let entry = at(chain, response.audit_sequence);
+            let verdict = response.verdict().as_str_name();
             let expected = serde_json::json!({
-                "kind": "verdict", "session_id": answer.session_id, "call_number": answer.call_number,
-                "verdict": verdict, "reason": answer.reason, "nonce": call.request.nonce,
+                "kind": "verdict", "session_id": response.session_id, "call_number": response.call_number,
+                "verdict": verdict, "reason": response.reason, "nonce": call.request.nonce,
                 "request_id": call.request.request_id, "tool_name": call.request.tool_name,
-                "log_index": answer.log_index,
+                "log_index": response.log_index,
             });
-            for (field, value) in expected.as_object().expect("an object") {
-                assert_eq!(&entry[field], value, "{field} of {entry}, answered {answer:?}");
+            for (field, value) in expected.as_object().expect("the expected entry should be a JSON object") {
+                assert_eq!(&entry[field], value, "{field} of the audit entry {entry} does not match the response {response:?}");
             }
             checked += 1;
         }
@@ -41,58 +44,62 @@ pub fn answers_stand(asked: &[Asked], chain: &[Line]) -> usize {
     checked
 }
 
-/// I3: a request that was sent again got its original answer, or a denial.
-pub fn retries_agree(asked: &[Asked]) -> usize {
+/// Asserts that every retry received the original response or a denial (I3). Returns the number of
+/// retries checked.
+pub fn assert_retries_consistent(calls: &[CallRecord]) -> usize {
     let mut repeated = 0;
-    for call in asked {
-        // What was denied for the time being is decided anew.
-        let mut answers = call
-            .answers
+    for call in calls {
+        // A retry after a transient denial is evaluated again, so its response may differ.
+        let mut responses = call
+            .responses
             .iter()
-            .skip_while(|answered| may_pass(&answered.answer));
-        let Some(first) = answers.next() else {
+            .skip_while(|record| is_transient_denial(&record.response));
+        let Some(first) = responses.next() else {
             continue;
         };
-        for later in answers {
+        for later in responses {
             repeated += 1;
-            let (first, later) = (&first.answer, &later.answer);
+            let (first, later) = (&first.response, &later.response);
             let same = later.verdict() == first.verdict() && later.audit_sequence == first.audit_sequence;
             assert!(
                 same || later.verdict() == sp::Verdict::Deny,
-                "first {first:?}, then {later:?}"
+                "a retry changed the response from {first:?} to {later:?}"
             );
         }
     }
     repeated
 }
 
-fn may_pass(answer: &sp::PreExecResponse) -> bool {
-    let passing = ["run_halted", "session_stale", "organization_quota_exceeded"];
-    passing.iter().any(|reason| answer.reason.starts_with(reason))
+fn is_transient_denial(response: &sp::PreExecResponse) -> bool {
+    let transient = ["run_halted", "session_stale", "organization_quota_exceeded"];
+    transient.iter().any(|reason| response.reason.starts_with(reason))
 }
 
-/// I3: no nonce of a session is allowed twice.
-pub fn no_nonce_twice(chain: &[Line]) {
+/// Asserts that no nonce was allowed twice within a session (I3).
+pub fn assert_nonces_unique(chain: &[Line]) {
     let mut seen = BTreeMap::new();
     for entry in verdicts(chain, "ALLOW") {
         let key = (entry["session_id"].to_string(), entry["nonce"].to_string());
         if let Some(earlier) = seen.insert(key, entry["sequence"].clone()) {
-            panic!("{entry}: the nonce was allowed at {earlier} too");
+            panic!("the nonce of {entry} was already allowed at sequence number {earlier}");
         }
     }
 }
 
-/// Nothing tripped a circuit: no entry of the chain says so.
-pub fn nothing_tripped(chain: &[Line]) {
+/// Asserts that no call was denied by an open circuit breaker.
+pub fn assert_no_breaker_tripped(chain: &[Line]) {
     for entry in chain {
         assert_ne!(entry["reason"], "circuit_open", "{entry}");
     }
 }
 
-/// I2: what was held and charged never went beyond what `acme` had: its funds, and as much again with each grant.
-pub fn nobody_overspent(chain: &[Line], funds_nanos: i64, cost_nanos: i64) {
+/// Asserts that the holds and charges of `acme` never exceeded its budget (I2).
+///
+/// The budget starts at `funds_nanos` and grows by the same amount with each grant. Each ALLOW
+/// holds `cost_nanos`.
+pub fn assert_within_budget(chain: &[Line], funds_nanos: i64, cost_nanos: i64) {
     let mut limit_nanos = funds_nanos;
-    let mut drawn: BTreeMap<(String, u64), i64> = BTreeMap::new();
+    let mut amount_by_call: BTreeMap<(String, u64), i64> = BTreeMap::new();
     let mut used = 0;
     for entry in chain.iter().filter(|entry| entry["organization_id"] == "acme") {
         if entry["kind"] == "budget_granted" {
@@ -105,24 +112,24 @@ pub fn nobody_overspent(chain: &[Line], funds_nanos: i64, cost_nanos: i64) {
         };
         let key = (
             entry["session_id"].to_string(),
-            entry["call_number"].as_u64().expect("a number"),
+            entry["call_number"].as_u64().expect("the entry should have a call number"),
         );
-        used += amount - drawn.insert(key, amount).unwrap_or(0);
-        assert!(used <= limit_nanos, "{used} of {limit_nanos} at {entry}");
+        used += amount - amount_by_call.insert(key, amount).unwrap_or(0);
+        assert!(used <= limit_nanos, "used {used} nanodollars with a limit of {limit_nanos} at {entry}");
     }
 }
 
-/// The verdict entries of a kind.
+/// Returns the entries with the given verdict, such as `"ALLOW"`.
 pub fn verdicts<'c>(chain: &'c [Line], verdict: &str) -> impl Iterator<Item = &'c Value> {
     chain.iter().filter(move |entry| entry["verdict"] == *verdict)
 }
 
 fn charged(entry: &Value) -> i64 {
-    let detail = entry["detail"].as_str().expect("a text");
+    let detail = entry["detail"].as_str().expect("the entry should have a detail");
     let amount = detail
         .split(' ')
         .skip_while(|word| *word != "charged")
         .nth(1)
-        .expect("a charge");
-    amount.parse::<decision::NanoUsd>().expect("dollars").nanos()
+        .expect("the detail should contain a charged amount");
+    amount.parse::<decision::NanoUsd>().expect("the charge should be a dollar amount").nanos()
 }

@@ -1,4 +1,7 @@
-//! A cluster of real processes in a directory of its own.
+//! A cluster of real `haltgate` processes in a temporary directory.
+//!
+//! Methods identify a node by its zero-based index, which is its node ID minus one. They identify a
+//! caller by the name of a client certificate, such as `"admin"`, `"operator"` or `"agent"`.
 
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -12,11 +15,11 @@ use serde_json::{Value, json};
 
 use crate::audit_export::Line;
 
-/// How long anything that must happen may take.
-pub const PATIENCE: Duration = Duration::from_secs(30);
-const STEP: Duration = Duration::from_millis(20);
+/// The maximum time to wait for an expected condition.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The processes, and where their files are.
+/// The node processes of a cluster, and their configuration, certificates and data.
 #[derive(Debug)]
 pub struct Cluster {
     dir: PathBuf,
@@ -25,40 +28,41 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts and forms a cluster; `settings` are further lines of every node's configuration.
+    /// Starts and initializes a cluster. `settings` is appended to every node's configuration.
     pub fn form(nodes: usize, settings: &str) -> Self {
-        let mut cluster = Self::lay_out(nodes, settings);
-        cluster.begin();
+        let mut cluster = Self::configure(nodes, settings);
+        cluster.start_and_init();
         cluster
     }
 
-    /// Starts all nodes, and forms the cluster.
-    pub fn begin(&mut self) {
+    /// Starts all nodes and initializes the cluster.
+    pub fn start_and_init(&mut self) {
         for node in 0..self.len() {
             self.start(node);
         }
         self.init();
     }
 
-    /// Forms the cluster of nodes that run.
+    /// Runs `haltgate init`. The nodes must already be running.
     pub fn init(&self) {
-        let formed = haltgate()
+        let output = haltgate()
             .args(["init", "--config"])
             .arg(self.config(0))
             .output()
-            .expect("haltgate init runs");
+            .expect("haltgate init should run");
         assert!(
-            formed.status.success(),
+            output.status.success(),
             "init: {}",
-            String::from_utf8_lossy(&formed.stderr)
+            String::from_utf8_lossy(&output.stderr)
         );
     }
 
-    /// Writes a cluster's files; starts nothing.
-    pub fn lay_out(nodes: usize, settings: &str) -> Self {
+    /// Writes the configuration files and certificates of a cluster without starting it.
+    pub fn configure(nodes: usize, settings: &str) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        // Process ids come again, each run of `chaos` has 1, and a failed test leaves its folder.
+        // The process ID alone is not unique: IDs are reused, every `chaos` run has PID 1, and a
+        // failed test leaves its directory behind.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let name = format!(
             "haltgate-chaos-{}-{number}-{}",
@@ -66,7 +70,7 @@ impl Cluster {
             now.as_nanos()
         );
         let dir = std::env::temp_dir().join(name);
-        let laid_out = haltgate()
+        let output = haltgate()
             .arg("local-cluster")
             .arg(&dir)
             .args([
@@ -78,13 +82,13 @@ impl Cluster {
                 "json",
             ])
             .output()
-            .expect("haltgate local-cluster runs");
+            .expect("haltgate local-cluster should run");
         assert!(
-            laid_out.status.success(),
+            output.status.success(),
             "local-cluster: {}",
-            String::from_utf8_lossy(&laid_out.stderr)
+            String::from_utf8_lossy(&output.stderr)
         );
-        let layout: Value = serde_json::from_slice(&laid_out.stdout).expect("local-cluster prints JSON");
+        let layout: Value = serde_json::from_slice(&output.stdout).expect("local-cluster should print JSON");
         let configs = (0..nodes).map(|node| config(&layout, node));
         let cluster = Self {
             nodes: Nodes::new(&dir, &binary(), configs),
@@ -93,116 +97,120 @@ impl Cluster {
         };
         for node in 0..nodes {
             let path = cluster.config(node);
-            let text = std::fs::read_to_string(&path).expect("a configuration");
-            std::fs::write(&path, format!("{text}\n{settings}")).expect("a configuration");
+            let text = std::fs::read_to_string(&path).expect("the configuration should be readable");
+            std::fs::write(&path, format!("{text}\n{settings}")).expect("the configuration should be writable");
         }
         cluster
     }
 
-    /// Before anything is started: a node listens at another address than loopback, and has its data elsewhere.
-    pub fn house(&mut self, node: usize, host: &str, data: &Path) {
-        let own = format!("\"data-{}\"", node + 1);
-        let mut changes = vec![(own, format!("\"{}\"", data.display()))];
-        for door in ["grpc", "peer", "http", "https"] {
-            let address = &mut self.layout["nodes"][node][door];
+    /// Changes a node's listen address and data directory. Call this before any node is started.
+    pub fn relocate(&mut self, node: usize, host: &str, data: &Path) {
+        let default_dir = format!("\"data-{}\"", node + 1);
+        let mut changes = vec![(default_dir, format!("\"{}\"", data.display()))];
+        for listener in ["grpc", "peer", "http", "https"] {
+            let address = &mut self.layout["nodes"][node][listener];
             let before = address.to_string();
-            *address = json!(address.as_str().expect("an address").replace("127.0.0.1", host));
+            *address = json!(address.as_str().expect("the address should be valid").replace("127.0.0.1", host));
             changes.push((before, address.to_string()));
         }
         for path in (0..self.len()).map(|node| self.config(node)) {
-            let text = std::fs::read_to_string(&path).expect("a configuration");
+            let text = std::fs::read_to_string(&path).expect("the configuration should be readable");
             let text = changes
                 .iter()
                 .fold(text, |text, (from, to)| text.replace(from, to));
-            std::fs::write(&path, text).expect("a configuration");
+            std::fs::write(&path, text).expect("the configuration should be writable");
         }
     }
 
+    /// Returns the number of nodes, including stopped ones.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
+    /// Returns whether the cluster has no nodes.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
+    /// Returns the directory that contains the cluster's files.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Starts a node and waits until it says that it is ready.
+    /// Starts a node and waits until it reports that it is ready.
     pub fn start(&mut self, node: usize) {
         self.start_with(node, &[]);
     }
 
-    /// Starts a node under another program, such as `strace -f`.
+    /// Starts a node under a wrapper program, such as `strace -f`.
     pub fn start_with(&mut self, node: usize, program: &[&str]) {
         let started = self.nodes.start(node, program);
         started.unwrap_or_else(|error| panic!("node {}: {error}", node + 1));
     }
 
-    /// Starts a node that is to refuse, and gives what it logged last.
-    pub fn start_refused(&mut self, node: usize) -> String {
+    /// Starts a node that is expected to fail at startup, and returns the end of its log.
+    pub fn start_expecting_failure(&mut self, node: usize) -> String {
         let started = self.nodes.start(node, &[]);
-        let refusal = started.expect_err("a node that may not start");
+        let refusal = started.expect_err("the node should refuse to start");
         assert_ne!(refusal.kind(), std::io::ErrorKind::TimedOut, "{refusal}");
         refusal.to_string()
     }
 
-    /// From its next start on, a node is run by another binary.
-    pub fn run_by(&mut self, node: usize, binary: &Path) {
+    /// Sets the binary that a node uses from its next start.
+    pub fn set_binary(&mut self, node: usize, binary: &Path) {
         self.nodes.run_by(node, binary);
     }
 
-    /// SIGKILL.
+    /// Kills a node with SIGKILL.
     pub fn kill(&mut self, node: usize) {
-        self.nodes.kill(node).expect("a node is killed");
+        self.nodes.kill(node).expect("the node should be killed");
     }
 
-    /// SIGTERM; gives the exit status once it has drained.
+    /// Sends SIGTERM to a node, waits for it to shut down and returns its exit status.
     pub fn terminate(&mut self, node: usize) -> std::process::ExitStatus {
         signal(self.pid(node), "TERM");
-        self.nodes.wait(node).expect("a node ends")
+        self.nodes.wait(node).expect("the node should exit")
     }
 
-    /// Removes a node's data: it comes back as a new one.
+    /// Kills a node and deletes its data directory.
     pub fn wipe(&mut self, node: usize) {
         self.kill(node);
-        std::fs::remove_dir_all(self.dir.join(format!("data-{}", node + 1))).expect("its data");
+        std::fs::remove_dir_all(self.dir.join(format!("data-{}", node + 1))).expect("the data directory should be removed");
     }
 
-    pub fn runs(&self, node: usize) -> bool {
+    /// Returns whether a node has been started and has not been stopped through this struct.
+    pub fn is_running(&self, node: usize) -> bool {
         self.nodes.runs(node)
     }
 
-    /// Whether a node that was started has ended by itself.
-    pub fn ended(&self, node: usize) -> bool {
-        self.nodes.process(node).is_none_or(|child| has_ended(child.id()))
+    /// Returns whether a node's process has exited.
+    pub fn has_exited(&self, node: usize) -> bool {
+        self.nodes.process(node).is_none_or(|child| has_exited(child.id()))
     }
 
-    /// How a node that has ended by itself did so.
+    /// Waits for a node to exit and returns its status, or `None` if it was not started.
     pub fn exit_status(&mut self, node: usize) -> Option<std::process::ExitStatus> {
         self.nodes.wait(node)
     }
 
-    /// The process id of a running node.
+    /// Returns the process ID of a running node.
     pub fn pid(&self, node: usize) -> u32 {
-        self.nodes.process(node).expect("a running node").id()
+        self.nodes.process(node).expect("the node should be running").id()
     }
 
-    /// Runs the binary as a client of the layout; gives what it printed and how it ended.
-    pub fn cli(&self, who: &str, args: &[&str]) -> Output {
-        self.cli_at(who, &self.endpoints().join(","), args)
+    /// Runs the CLI as `caller`, with the endpoints of all nodes.
+    pub fn cli(&self, caller: &str, args: &[&str]) -> Output {
+        self.cli_with_endpoints(caller, &self.endpoints().join(","), args)
     }
 
-    /// The same, asking one node only.
-    pub fn cli_of(&self, node: usize, who: &str, args: &[&str]) -> Output {
-        self.cli_at(who, &self.endpoint(node), args)
+    /// Runs the CLI as `caller`, with the endpoint of one node.
+    pub fn cli_on(&self, node: usize, caller: &str, args: &[&str]) -> Output {
+        self.cli_with_endpoints(caller, &self.endpoint(node), args)
     }
 
-    /// The same, asking the nodes of a list in its order.
-    pub fn cli_at(&self, who: &str, endpoints: &str, args: &[&str]) -> Output {
-        let Credentials { ca, cert, key } = self.credentials(who);
+    /// Runs the CLI as `caller`, with a comma-separated list of endpoints.
+    pub fn cli_with_endpoints(&self, caller: &str, endpoints: &str, args: &[&str]) -> Output {
+        let Credentials { ca, cert, key } = self.credentials(caller);
         haltgate()
             .args(args)
             .env("HALTGATE_ENDPOINTS", endpoints)
@@ -210,69 +218,70 @@ impl Cluster {
             .env("HALTGATE_CERT", cert)
             .env("HALTGATE_KEY", key)
             .output()
-            .expect("haltgate runs")
+            .expect("haltgate should run")
     }
 
-    /// Runs the binary and expects it to succeed; gives its JSON.
-    pub fn json(&self, who: &str, args: &[&str]) -> Value {
-        self.json_at(who, &self.endpoints().join(","), args)
+    /// Runs the CLI, asserts that it succeeds and returns its JSON output.
+    pub fn json(&self, caller: &str, args: &[&str]) -> Value {
+        self.json_with_endpoints(caller, &self.endpoints().join(","), args)
     }
 
-    /// The same, asking one node only.
-    pub fn json_of(&self, node: usize, who: &str, args: &[&str]) -> Value {
-        self.json_at(who, &self.endpoint(node), args)
+    /// Runs the CLI against one node, asserts that it succeeds and returns its JSON output.
+    pub fn json_on(&self, node: usize, caller: &str, args: &[&str]) -> Value {
+        self.json_with_endpoints(caller, &self.endpoint(node), args)
     }
 
-    fn json_at(&self, who: &str, endpoints: &str, args: &[&str]) -> Value {
+    fn json_with_endpoints(&self, caller: &str, endpoints: &str, args: &[&str]) -> Value {
         let mut with_output = args.to_vec();
         with_output.extend(["--output", "json"]);
-        let output = self.cli_at(who, endpoints, &with_output);
-        // 6: done, to a name of which nothing is there.
+        let output = self.cli_with_endpoints(caller, endpoints, &with_output);
+        // Exit status 6 means that the command was applied, but to a scope that does not exist yet.
         assert!(
             matches!(output.status.code(), Some(0 | 6)),
             "{args:?}: {}",
             String::from_utf8_lossy(&output.stderr)
         );
-        serde_json::from_slice(&output.stdout).expect("JSON")
+        serde_json::from_slice(&output.stdout).expect("the output should be JSON")
     }
 
-    /// Sets a budget, as the admin.
+    /// Sets a scope's budget as the admin.
     pub fn fund(&self, scope: &str, dollars: &str) {
         self.json("admin", &["budget", "set", scope, dollars]);
     }
 
-    /// What a node says of itself; none while it does not answer.
+    /// Returns a node's local status, or `None` if the node does not respond.
     pub fn status(&self, node: usize, state_hash: bool) -> Option<Value> {
         let mut args = vec!["status", "--local", "--output", "json", "--timeout", "2s"];
         if state_hash {
             args.push("--state-hash");
         }
-        let output = self.cli_of(node, "admin", &args);
+        let output = self.cli_on(node, "admin", &args);
         output
             .status
             .success()
-            .then(|| serde_json::from_slice(&output.stdout).expect("JSON"))
+            .then(|| serde_json::from_slice(&output.stdout).expect("the output should be JSON"))
     }
 
-    /// Waits for a node that leads.
+    /// Waits until a running node is the leader, and returns its index.
     pub fn leader(&self) -> usize {
-        let running: Vec<usize> = (0..self.len()).filter(|node| self.runs(*node)).collect();
-        self.wait_for("a leader", || self.leads(&running))
+        let running: Vec<usize> = (0..self.len()).filter(|node| self.is_running(*node)).collect();
+        self.wait_for("a leader", || self.find_leader(&running))
     }
 
-    /// Which of these nodes leads now; none where none does.
-    pub fn leads(&self, nodes: &[usize]) -> Option<usize> {
+    /// Returns the first of `nodes` that reports being the leader, if any.
+    pub fn find_leader(&self, nodes: &[usize]) -> Option<usize> {
         nodes.iter().copied().find(|node| {
             self.status(*node, false)
                 .is_some_and(|status| status["role"] == "leader")
         })
     }
 
-    /// Waits until every running node has applied the same, and gives their common status.
-    pub fn wait_even(&self) -> Value {
-        self.wait_for("equal nodes", || {
+    /// Waits until all running nodes have the same applied index and state, and returns the status
+    /// of the first.
+    pub fn wait_converged(&self) -> Value {
+        self.wait_for("the nodes to converge", || {
             let statuses: Vec<Value> = (0..self.len())
-                .filter(|node| self.runs(*node))
+                .filter(|node| self.is_running(*node))
                 .map(|node| self.status(node, true))
                 .collect::<Option<_>>()?;
             let first = statuses.first()?.clone();
@@ -288,26 +297,28 @@ impl Cluster {
         })
     }
 
-    /// Waits until the nodes are equal and have nothing left to do by themselves: every node's key is registered,
-    /// and every entry is sealed.
-    pub fn wait_quiet(&self) -> Value {
-        self.wait_for("a quiet cluster", || {
+    /// Waits until the nodes have converged and have no background writes left: every node's
+    /// signing key is registered, and every audit entry is sealed.
+    pub fn wait_idle(&self) -> Value {
+        self.wait_for("the cluster to become idle", || {
             let chain = self.chain(0);
             let keys = chain
                 .iter()
                 .filter(|entry| entry["kind"] == "key_registered")
                 .count();
-            // The keys first: one that comes after the status was taken would be two more log entries.
-            let status = self.wait_even();
+            // Count the keys before reading the status. A key that was registered after the status
+            // was read would add two more log entries.
+            let status = self.wait_converged();
             (keys >= self.len() && status["sealed_to"] == status["head_sequence"]).then_some(status)
         })
     }
 
-    /// Waits for something to be there.
-    pub fn wait_for<T>(&self, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+    /// Polls until `poll` returns a value. On timeout, panics with `description` and the nodes'
+    /// logs.
+    pub fn wait_for<T>(&self, description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            if let Some(found) = look() {
+            if let Some(found) = poll() {
                 return found;
             }
             let logs = || {
@@ -318,18 +329,18 @@ impl Cluster {
             };
             assert!(
                 Instant::now() < deadline,
-                "{what}: not within {PATIENCE:?}\n{}",
+                "timed out after {WAIT_TIMEOUT:?} waiting for {description}\n{}",
                 logs()
             );
-            std::thread::sleep(STEP);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// One node's whole audit log, checked offline first.
+    /// Exports a node's audit log, checks it with `haltgate audit verify` and returns its entries.
     pub fn chain(&self, node: usize) -> Vec<Line> {
         let file = self.dir.join(format!("export-{}.jsonl", node + 1));
-        let path = file.to_str().expect("a path").to_owned();
-        let exported = self.cli_of(
+        let path = file.to_str().expect("the path should be a valid string").to_owned();
+        let exported = self.cli_on(
             node,
             "cluster_auditor",
             &["audit", "export", "--to", &path, "--timeout", "30s"],
@@ -339,22 +350,22 @@ impl Cluster {
             "export: {}",
             String::from_utf8_lossy(&exported.stderr)
         );
-        let keys = self.cli_of(
+        let keys = self.cli_on(
             node,
             "cluster_auditor",
             &["audit", "key", "list", "--output", "json", "--timeout", "30s"],
         );
-        let known = self.dir.join(format!("keys-{}.json", node + 1));
-        std::fs::write(&known, keys.stdout).expect("a file of keys");
+        let keys_file = self.dir.join(format!("keys-{}.json", node + 1));
+        std::fs::write(&keys_file, keys.stdout).expect("the keys file should be writable");
         let entries = crate::audit_export::read(&file);
-        // Beside a release before version 10 there are none.
+        // `--replay` needs at least one entry with recorded facts.
         let has_facts = |entry: &Line| entry["facts"].as_str().is_some_and(|facts| !facts.is_empty());
         let verified = haltgate()
             .args(["audit", "verify", &path, "--keys"])
-            .arg(known)
+            .arg(keys_file)
             .args(entries.iter().any(has_facts).then_some("--replay"))
             .output()
-            .expect("haltgate runs");
+            .expect("haltgate should run");
         assert!(
             verified.status.success(),
             "verify: {}",
@@ -363,50 +374,53 @@ impl Cluster {
         entries
     }
 
-    /// The chains of all running nodes once these are equal, as far as they were then: entries that a node writes by
-    /// itself afterwards (seals wait for no caller) are not part of it.
-    pub fn even_chains(&self) -> Vec<Vec<Line>> {
-        let even = self.wait_even()["head_sequence"].as_u64().expect("a sequence");
-        let upto = |line: &Line| line["sequence"].as_u64().is_some_and(|sequence| sequence <= even);
+    /// Waits for the running nodes to converge, and returns their audit chains up to that point.
+    ///
+    /// Entries that background tasks append afterward are left out.
+    pub fn converged_chains(&self) -> Vec<Vec<Line>> {
+        let head = self.wait_converged()["head_sequence"].as_u64().expect("the sequence number should be an integer");
+        let is_included = |line: &Line| line["sequence"].as_u64().is_some_and(|sequence| sequence <= head);
         (0..self.len())
-            .filter(|node| self.runs(*node))
-            .map(|node| self.chain(node).into_iter().filter(upto).collect())
+            .filter(|node| self.is_running(*node))
+            .map(|node| self.chain(node).into_iter().filter(is_included).collect())
             .collect()
     }
 
-    pub fn client(&self, who: &str) -> Client {
-        Client::open(&self.endpoints(), &self.credentials(who)).expect("a client")
+    /// Returns a client that uses the endpoints of all nodes.
+    pub fn client(&self, caller: &str) -> Client {
+        Client::open(&self.endpoints(), &self.credentials(caller)).expect("the client should be created")
     }
 
-    /// A client that knows one node only.
-    pub fn client_of(&self, node: usize, who: &str) -> Client {
-        Client::open(&[self.endpoint(node)], &self.credentials(who)).expect("a client")
+    /// Returns a client that uses the endpoint of one node.
+    pub fn client_on(&self, node: usize, caller: &str) -> Client {
+        Client::open(&[self.endpoint(node)], &self.credentials(caller)).expect("the client should be created")
     }
 
-    /// Connections for RPCs that the client crate has none for.
-    pub fn pool_of(&self, node: usize, who: &str) -> Pool {
-        Pool::open(&[self.endpoint(node)], &self.credentials(who)).expect("a pool")
+    /// Returns a connection pool to one node, for RPCs that [`Client`] has no method for.
+    pub fn pool_on(&self, node: usize, caller: &str) -> Pool {
+        Pool::open(&[self.endpoint(node)], &self.credentials(caller)).expect("the connection pool should be created")
     }
 
-    /// One person more, with a certificate of their own.
-    pub fn issue(&mut self, who: &str, identity: &str) {
+    /// Issues a client certificate for `identity` and makes it available under the name `caller`.
+    pub fn issue(&mut self, caller: &str, identity: &str) {
         let issued = haltgate()
-            .args(["pki", "issue", identity, "--name", who, "--dir"])
+            .args(["pki", "issue", identity, "--name", caller, "--dir"])
             .arg(self.dir())
             .output()
-            .expect("haltgate runs");
+            .expect("haltgate should run");
         assert!(
             issued.status.success(),
             "{}",
             String::from_utf8_lossy(&issued.stderr)
         );
-        let file = |end| self.dir().join(format!("{who}.{end}"));
-        self.layout["clients"][who] = json!({ "cert": file("crt"), "key": file("key") });
+        let file = |extension| self.dir().join(format!("{caller}.{extension}"));
+        self.layout["clients"][caller] = json!({ "cert": file("crt"), "key": file("key") });
     }
 
-    pub fn credentials(&self, who: &str) -> Credentials {
-        let client = &self.layout["clients"][who];
-        let path = |value: &Value| PathBuf::from(value.as_str().expect("a path"));
+    /// Returns the paths of the CA certificate and of a caller's certificate and key.
+    pub fn credentials(&self, caller: &str) -> Credentials {
+        let client = &self.layout["clients"][caller];
+        let path = |value: &Value| PathBuf::from(value.as_str().expect("the path should be a valid string"));
         Credentials {
             ca: path(&self.layout["ca"]),
             cert: path(&client["cert"]),
@@ -414,33 +428,38 @@ impl Cluster {
         }
     }
 
+    /// Returns a node's gRPC address.
     pub fn endpoint(&self, node: usize) -> String {
         self.layout["nodes"][node]["grpc"]
             .as_str()
-            .expect("an address")
+            .expect("the address should be valid")
             .to_owned()
     }
 
+    /// Returns a node's peer address.
     pub fn peer(&self, node: usize) -> String {
         self.layout["nodes"][node]["peer"]
             .as_str()
-            .expect("an address")
+            .expect("the address should be valid")
             .to_owned()
     }
 
+    /// Returns the address of a node's health and metrics listener.
     pub fn http(&self, node: usize) -> String {
         self.layout["nodes"][node]["http"]
             .as_str()
-            .expect("an address")
+            .expect("the address should be valid")
             .to_owned()
     }
 
+    /// Returns the address of a node's HTTPS listener.
     pub fn https(&self, node: usize) -> String {
         let address = self.layout["nodes"][node]["https"].as_str();
-        address.expect("an address").to_owned()
+        address.expect("the address should be valid").to_owned()
     }
 
-    /// The sum of a metric of a node; none while it does not answer.
+    /// Returns the sum of all samples that start with `name`, or `None` if the node does not
+    /// respond.
     pub fn metric(&self, node: usize, name: &str) -> Option<f64> {
         let mut stream = std::net::TcpStream::connect(self.http(node)).ok()?;
         stream
@@ -458,79 +477,83 @@ impl Cluster {
         )
     }
 
+    /// Returns the gRPC addresses of all nodes.
     pub fn endpoints(&self) -> Vec<String> {
         (0..self.len()).map(|node| self.endpoint(node)).collect()
     }
 
+    /// Returns the path of a node's configuration file.
     pub fn config(&self, node: usize) -> PathBuf {
         config(&self.layout, node)
     }
 
-    /// The end of what a node logged.
+    /// Returns the end of a node's log.
     pub fn log_tail(&self, node: usize) -> String {
         self.nodes.log_end(node)
     }
 }
 
 fn config(layout: &Value, node: usize) -> PathBuf {
-    PathBuf::from(layout["nodes"][node]["config"].as_str().expect("a path"))
+    PathBuf::from(layout["nodes"][node]["config"].as_str().expect("the path should be a valid string"))
 }
 
-/// Ends what was started here, and nothing else; a failed test keeps its files.
+/// Kills the nodes and deletes the directory. The directory is kept if the test failed.
 impl Drop for Cluster {
     fn drop(&mut self) {
         for node in 0..self.len() {
             self.kill(node);
         }
         if !std::thread::panicking() {
-            let _gone_already = std::fs::remove_dir_all(&self.dir);
+            let _ignored = std::fs::remove_dir_all(&self.dir);
         }
     }
 }
 
-/// Whether a process of ours has ended, though nobody has waited for it yet.
-pub fn has_ended(pid: u32) -> bool {
+/// Returns whether a child process has exited, even if it has not been reaped yet.
+pub fn has_exited(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ")
         .is_none_or(|(_, rest)| rest.starts_with('Z'))
 }
 
-/// MiB that a process has in memory.
+/// Returns the resident memory of a process in MiB.
 pub fn memory_mib(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a status");
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process status should be readable");
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.expect("its memory").trim().trim_end_matches(" kB");
-    kib.parse::<u64>().expect("a number") >> 10
+    let kib = line.expect("the process status should contain VmRSS").trim().trim_end_matches(" kB");
+    kib.parse::<u64>().expect("the value should be a number") >> 10
 }
 
-/// Sends a signal to a process of ours.
+/// Sends a signal, such as `"TERM"`, to a process.
 pub fn signal(pid: u32, name: &str) {
     let sent = Command::new("kill")
         .args([&format!("-{name}"), &pid.to_string()])
         .status()
-        .expect("kill runs");
+        .expect("kill should run");
     assert!(sent.success(), "kill -{name} {pid}");
 }
 
-/// The binary that was built with these tests.
+/// Returns a command that runs the `haltgate` binary built with these tests.
 pub fn haltgate() -> Command {
     Command::new(binary())
 }
 
+/// Returns the path of the `haltgate` binary built with these tests.
 pub fn binary() -> PathBuf {
-    built("haltgate", "make build")
+    built_binary("haltgate", "make build")
 }
 
-/// The same sources with one version of the rules more, made up for tests of two builds in one cluster.
+/// Returns the path of the second binary, which has failpoints and supports one more state machine
+/// version for mixed-version tests.
 pub fn next_binary() -> PathBuf {
-    built("../next/debug/haltgate", "make build-next")
+    built_binary("../next/debug/haltgate", "make build-next")
 }
 
-fn built(name: &str, how: &str) -> PathBuf {
-    let own = std::env::current_exe().expect("this program's path");
-    // Tests are one folder further down than programs.
-    let folder = own.ancestors().skip(1).find(|folder| !folder.ends_with("deps"));
-    let path = folder.expect("the target folder").join(name);
-    assert!(path.exists(), "{} is not built: run `{how}`", path.display());
+fn built_binary(name: &str, build_command: &str) -> PathBuf {
+    let current_exe = std::env::current_exe().expect("the path of this executable should be known");
+    // Test binaries are in `deps`, one directory below the programs.
+    let dir = current_exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
+    let path = dir.expect("the executable should be in a target directory").join(name);
+    assert!(path.exists(), "{} is not built: run `{build_command}`", path.display());
     path
 }

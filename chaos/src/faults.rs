@@ -1,5 +1,8 @@
-//! Every fault there is, one table. Each is a function that does harm, waits for proof that it has struck, and undoes it;
-//! where the proof does not come, the run fails.
+//! The faults that the `chaos` program can inject.
+//!
+//! Each fault is a function that injects the fault, waits for evidence that it took effect, and
+//! then removes it. The run fails if the evidence does not appear, so a fault that silently does
+//! nothing cannot make a run pass.
 
 mod certificates;
 mod clock;
@@ -15,129 +18,145 @@ use std::time::{Duration, Instant};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-use crate::load::Asked;
+use crate::load::CallRecord;
 use crate::rig::host::Host;
-use crate::rig::{Rig, until_true};
-use Aim::{Any, Follower, Leader};
-use Takes::{AllNodes, Clock, Errand, Everything, Links, Node};
+use crate::rig::{Rig, wait_until};
+use Target::{Any, Follower, Leader};
+use Resource::{AllNodes, Clock, Progress, Everything, Links, Node};
 
+/// A fault, and the constraints on scheduling it.
 #[derive(Debug)]
 pub struct Fault {
-    /// Also that of its scenario.
+    /// The name of the fault, and of the scenario that runs only this fault.
     pub name: &'static str,
-    pub aim: Aim,
-    pub takes: Takes,
-    /// Whether a process ends by it.
+    /// The node that the fault is applied to.
+    pub target: Target,
+    /// Determines which other faults may run at the same time.
+    pub resource: Resource,
+    /// Whether the fault restarts a process. The soak test excludes such faults.
     pub restarts: bool,
-    pub strike: fn(&mut Blow<'_>),
+    /// Injects the fault and returns after removing it.
+    pub inject: fn(&mut Injection<'_>),
 }
 
-/// Whom it strikes, by what they were as its round began.
+/// The node that a fault is applied to, selected by its role at the start of the round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Aim {
+pub enum Target {
+    /// The leader.
     Leader,
+    /// A random follower.
     Follower,
+    /// The leader in half of the cases, and otherwise a random follower.
     Any,
 }
 
-/// What it needs for itself; whatever needs something else may overlap with it.
+/// The resource that a fault needs exclusively. Faults that need different resources may overlap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Takes {
-    /// Nothing: rules of the network add up.
+pub enum Resource {
+    /// Only network links. Firewall rules can be combined, so this needs nothing exclusively.
     Links,
+    /// The target node.
     Node,
-    /// Its node, and the one wrong clock that a cluster bears.
+    /// The target node and its clock. A cluster tolerates only one incorrect clock.
     Clock,
-    /// Its node, and a cluster that goes on: two of these could wait for each other, or lose the data of a majority.
-    Errand,
+    /// The target node, and a cluster that makes progress. Two such faults could wait for each
+    /// other or lose the data of a majority.
+    Progress,
+    /// All nodes. Only network faults may overlap with it.
     AllNodes,
-    /// It strikes alone.
+    /// The whole cluster. No other fault may overlap with it.
     Everything,
 }
 
 const RESTARTS: bool = true;
-const LIVES: bool = false;
+const NO_RESTART: bool = false;
 
 const fn fault(
     name: &'static str,
-    aim: Aim,
-    takes: Takes,
+    target: Target,
+    resource: Resource,
     restarts: bool,
-    strike: fn(&mut Blow<'_>),
+    inject: fn(&mut Injection<'_>),
 ) -> Fault {
     Fault {
         name,
-        aim,
-        takes,
+        target,
+        resource,
         restarts,
-        strike,
+        inject,
     }
 }
 
+/// All faults. `chaos/README.md` describes them.
 #[rustfmt::skip]
 pub static FAULTS: [Fault; 38] = [
-    fault("leader-kill",      Leader,   Node,       RESTARTS, process::kill),
-    fault("follower-kill",    Follower, Node,       RESTARTS, process::kill),
-    fault("all-kill",         Any,      AllNodes,   RESTARTS, process::kill_all),
-    fault("leader-stop",      Leader,   Node,       LIVES,    process::stop),
-    fault("follower-stop",    Follower, Node,       LIVES,    process::stop),
-    fault("rolling-restart",  Any,      AllNodes,   RESTARTS, process::restart_all),
-    fault("minority",         Any,      Links,      LIVES,    network::minority),
-    fault("no-majority",      Any,      Links,      LIVES,    network::no_majority),
-    fault("bridge",           Any,      Links,      LIVES,    network::bridge),
-    fault("one-way",          Any,      Links,      LIVES,    network::one_way),
-    fault("loss",             Any,      Links,      LIVES,    network::loss),
-    fault("delay",            Any,      Links,      LIVES,    network::delay),
-    fault("clock-minutes",    Any,      Clock,      LIVES,    clock::jump_minutes),
-    fault("clock-year",       Any,      Clock,      LIVES,    clock::jump_a_year),
-    fault("clock-drift",      Any,      Clock,      LIVES,    clock::drift),
-    fault("disk-full",        Any,      Node,       LIVES,    disk::fill),
-    fault("leader-slow",      Leader,   Node,       LIVES,    disk::slow_syncs),
-    fault("follower-slow",    Follower, Node,       LIVES,    disk::slow_syncs),
-    fault("failing-sync",     Any,      Node,       RESTARTS, disk::fail_syncs),
-    fault("node-power-loss",  Any,      Node,       RESTARTS, disk::lose_power),
-    fault("power-loss",       Any,      AllNodes,   RESTARTS, disk::all_lose_power),
-    fault("torn-file",        Follower, Everything, RESTARTS, disk::tear),
-    fault("flipped-bit",      Follower, Everything, RESTARTS, disk::flip),
-    fault("replace",          Any,      Errand,     RESTARTS, members::replace),
-    fault("remove-and-add",   Any,      Errand,     RESTARTS, members::remove_and_add),
-    fault("snapshot",         Follower, Errand,     RESTARTS, members::fall_behind),
-    fault("new-certificate",  Any,      Errand,     LIVES,    certificates::renew),
-    fault("new-authority",    Any,      AllNodes,   LIVES,    certificates::change_authority),
-    fault("expired-stream",   Any,      Errand,     LIVES,    certificates::outlive),
-    fault("malformed",        Any,      Errand,     LIVES,    hostile::malformed),
-    fault("oversized",        Any,      Errand,     LIVES,    hostile::oversized),
-    fault("largest-orders",   Any,      Errand,     LIVES,    hostile::largest),
-    fault("slow-client",      Any,      Errand,     LIVES,    hostile::slow),
-    fault("unauthenticated",  Any,      Errand,     LIVES,    hostile::unauthenticated),
-    fault("nonce-flood",      Any,      Errand,     LIVES,    hostile::nonce_flood),
-    fault("idle-connections", Any,      Errand,     LIVES,    hostile::idle),
-    fault("cancelled-calls",  Any,      Errand,     LIVES,    hostile::cancel),
-    fault("stalled-reader",   Any,      Errand,     LIVES,    hostile::stall),
+    fault("leader-kill",      Leader,   Node,       RESTARTS,   process::kill),
+    fault("follower-kill",    Follower, Node,       RESTARTS,   process::kill),
+    fault("all-kill",         Any,      AllNodes,   RESTARTS,   process::kill_all),
+    fault("leader-stop",      Leader,   Node,       NO_RESTART, process::stop),
+    fault("follower-stop",    Follower, Node,       NO_RESTART, process::stop),
+    fault("rolling-restart",  Any,      AllNodes,   RESTARTS,   process::restart_all),
+    fault("minority",         Any,      Links,      NO_RESTART, network::minority),
+    fault("no-majority",      Any,      Links,      NO_RESTART, network::no_majority),
+    fault("bridge",           Any,      Links,      NO_RESTART, network::bridge),
+    fault("one-way",          Any,      Links,      NO_RESTART, network::one_way),
+    fault("loss",             Any,      Links,      NO_RESTART, network::loss),
+    fault("delay",            Any,      Links,      NO_RESTART, network::delay),
+    fault("clock-minutes",    Any,      Clock,      NO_RESTART, clock::jump_minutes),
+    fault("clock-year",       Any,      Clock,      NO_RESTART, clock::jump_a_year),
+    fault("clock-drift",      Any,      Clock,      NO_RESTART, clock::drift),
+    fault("disk-full",        Any,      Node,       NO_RESTART, disk::fill),
+    fault("leader-slow",      Leader,   Node,       NO_RESTART, disk::slow_syncs),
+    fault("follower-slow",    Follower, Node,       NO_RESTART, disk::slow_syncs),
+    fault("failing-sync",     Any,      Node,       RESTARTS,   disk::fail_syncs),
+    fault("node-power-loss",  Any,      Node,       RESTARTS,   disk::lose_power),
+    fault("power-loss",       Any,      AllNodes,   RESTARTS,   disk::all_lose_power),
+    fault("torn-file",        Follower, Everything, RESTARTS,   disk::truncate_file),
+    fault("flipped-bit",      Follower, Everything, RESTARTS,   disk::flip_bit),
+    fault("replace",          Any,      Progress,   RESTARTS,   members::replace),
+    fault("remove-and-add",   Any,      Progress,   RESTARTS,   members::remove_and_add),
+    fault("snapshot",         Follower, Progress,   RESTARTS,   members::fall_behind),
+    fault("new-certificate",  Any,      Progress,   NO_RESTART, certificates::renew),
+    fault("new-ca",           Any,      AllNodes,   NO_RESTART, certificates::rotate_ca),
+    fault("expired-stream",   Any,      Progress,   NO_RESTART, certificates::expire_during_stream),
+    fault("malformed",        Any,      Progress,   NO_RESTART, hostile::malformed),
+    fault("oversized",        Any,      Progress,   NO_RESTART, hostile::oversized),
+    fault("large-commands",   Any,      Progress,   NO_RESTART, hostile::large_commands),
+    fault("slow-client",      Any,      Progress,   NO_RESTART, hostile::slow),
+    fault("unauthenticated",  Any,      Progress,   NO_RESTART, hostile::unauthenticated),
+    fault("nonce-flood",      Any,      Progress,   NO_RESTART, hostile::nonce_flood),
+    fault("idle-connections", Any,      Progress,   NO_RESTART, hostile::idle),
+    fault("cancelled-calls",  Any,      Progress,   NO_RESTART, hostile::cancel),
+    fault("stalled-reader",   Any,      Progress,   NO_RESTART, hostile::stall),
 ];
 
-/// One fault as it strikes.
+/// The context for one injection of a fault.
 #[derive(Debug)]
-pub struct Blow<'r> {
+pub struct Injection<'r> {
+    /// The cluster under test.
     pub rig: &'r Rig,
+    /// The index of the target node.
     pub node: usize,
-    pub dice: StdRng,
-    pub notes: Notes,
+    /// The source of this injection's random choices, derived from the run's seed.
+    pub rng: StdRng,
+    /// The observations to check at the end of the run.
+    pub observations: Observations,
 }
 
-/// What faults leave for the invariants.
+/// Observations that faults record for the invariant checks.
 #[derive(Debug, Default)]
-pub struct Notes {
-    /// Calls of their own.
-    pub asked: Vec<Asked>,
-    /// When no majority could have decided anything.
+pub struct Observations {
+    /// The calls that the faults made.
+    pub calls: Vec<CallRecord>,
+    /// The periods in which the cluster had no quorum.
     pub without_quorum: Vec<Range<Instant>>,
 }
 
-/// How long a fault lasts, in milliseconds, unless it says otherwise: less than an election takes, or several times that.
-const LASTS: RangeInclusive<u64> = 300..=4_000;
+/// The default duration of a fault in milliseconds. It ranges from less than an election timeout to
+/// several election timeouts.
+const DURATION_MS: RangeInclusive<u64> = 300..=4_000;
 
-impl<'r> Blow<'r> {
+impl<'r> Injection<'r> {
     fn host(&self) -> &'r Host {
         &self.rig.hosts[self.node]
     }
@@ -147,28 +166,30 @@ impl<'r> Blow<'r> {
     }
 
     fn millis(&mut self, range: RangeInclusive<u64>) -> Duration {
-        Duration::from_millis(self.dice.random_range(range))
+        Duration::from_millis(self.rng.random_range(range))
     }
 
-    /// Leaves things as they are for a while.
-    fn last(&mut self, millis: RangeInclusive<u64>) {
+    /// Sleeps for a random number of milliseconds in the given range.
+    fn sleep(&mut self, millis: RangeInclusive<u64>) {
         std::thread::sleep(self.millis(millis));
     }
 
-    /// The same, and then until there is proof that the fault was felt.
-    fn last_until(&mut self, proof: &str, is_there: impl FnMut() -> bool) {
-        self.last(LASTS);
-        until_true(proof, is_there);
+    /// Sleeps for the default fault duration, and then waits for evidence that the fault took
+    /// effect.
+    fn sleep_then_wait_for(&mut self, evidence: &str, condition: impl FnMut() -> bool) {
+        self.sleep(DURATION_MS);
+        wait_until(evidence, condition);
     }
 
-    fn either<T>(&mut self, one: T, other: T) -> T {
-        if self.dice.random() { one } else { other }
+    fn choose<T>(&mut self, first: T, second: T) -> T {
+        if self.rng.random() { first } else { second }
     }
 
-    /// Sends a call to the node that is struck until it is answered, and notes it; says whether it may run.
-    fn is_allowed(&mut self, mut asked: Asked) -> bool {
-        let allowed = self.rig.decide(self.node, &mut asked);
-        self.notes.asked.push(asked);
+    /// Sends a call to the target node until it gets a verdict, records it, and returns whether it
+    /// was allowed.
+    fn is_allowed(&mut self, mut record: CallRecord) -> bool {
+        let allowed = self.rig.decide(self.node, &mut record);
+        self.observations.calls.push(record);
         allowed
     }
 }

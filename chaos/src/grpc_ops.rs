@@ -1,4 +1,4 @@
-//! What people and agents do over gRPC that the load does not.
+//! gRPC requests that many tests need.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,9 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::cluster::Cluster;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Replaces a guard, by the organization's operator.
+/// Creates or replaces a guard as the operator of `acme`.
 pub async fn put_guard(cluster: &Cluster, scope: &str, config: sp::GuardConfig) {
     let request = admin::GuardsPutRequest {
         request_id: request_id(),
@@ -21,20 +21,21 @@ pub async fn put_guard(cluster: &Cluster, scope: &str, config: sp::GuardConfig) 
         signature: Vec::new(),
     };
     cluster
-        .pool_of(0, "operator")
-        .call(&request, PATIENCE)
+        .pool_on(0, "operator")
+        .call(&request, RPC_TIMEOUT)
         .await
-        .expect("the guard is put");
+        .expect("the guard should be stored");
 }
 
-/// Engages another halt in each round, at three nodes in turn; gives the wait for the answer.
+/// Engages a halt and returns the latency of the request. `round` selects a distinct scope and one
+/// of the three nodes.
 pub async fn engage(cluster: &Cluster, round: usize) -> Duration {
-    let mut halts = HaltsClient::new(cluster.pool_of(round % 3, "operator").channel());
-    // The connection is open before the clock starts.
+    let mut halts = HaltsClient::new(cluster.pool_on(round % 3, "operator").channel());
+    // Open the connection first, so that the measurement excludes the handshake.
     halts
         .list(admin::HaltsListRequest::default())
         .await
-        .expect("a list");
+        .expect("listing halts should succeed");
     let request = admin::HaltsEngageRequest {
         request_id: request_id(),
         scope: format!("org/acme/agent/other-{round}"),
@@ -44,26 +45,26 @@ pub async fn engage(cluster: &Cluster, round: usize) -> Duration {
         ttl_seconds: 0,
         two_person: false,
     };
-    let asked = Instant::now();
-    let engaged = halts.engage(request).await.expect("engaged").into_inner();
+    let started = Instant::now();
+    let engaged = halts.engage(request).await.expect("engaging the halt should succeed").into_inner();
     assert!(engaged.halt_epoch > 0);
-    asked.elapsed()
+    started.elapsed()
 }
 
-/// Opens a session through a node.
-pub async fn register(cluster: &Cluster, node: usize, who: &str, agent: &str, guard: Option<&str>) -> String {
+/// Registers a session of `acme` through the given node and returns its ID.
+pub async fn register(cluster: &Cluster, node: usize, caller: &str, agent: &str, guard: Option<&str>) -> String {
     let registration = Registration {
         organization: "acme".to_owned(),
         agent: agent.to_owned(),
         guard: guard.map(str::to_owned),
         ..Registration::default()
     };
-    let client = cluster.client_of(node, who).within(PATIENCE);
-    let registered = client.register(&registration).await.expect("a session");
+    let client = cluster.client_on(node, caller).within(RPC_TIMEOUT);
+    let registered = client.register(&registration).await.expect("the session should be registered");
     registered.session_id
 }
 
-/// A harmless call, another one at each number.
+/// Returns a harmless call whose parameters depend on `number`.
 pub fn search(session: &str, number: u64) -> sp::PreExecRequest {
     sp::PreExecRequest {
         session_id: session.to_owned(),
@@ -76,7 +77,7 @@ pub fn search(session: &str, number: u64) -> sp::PreExecRequest {
     }
 }
 
-/// A guard of `acme` that is nearly as large as a message.
+/// Returns a request to store a guard of `acme` that is close to the message size limit.
 pub fn large_guard(number: usize) -> admin::GuardsPutRequest {
     const RULES: usize = 54;
     const CHOICES: usize = 64;

@@ -1,23 +1,27 @@
-//! Runs of real processes: what is built is what is tested, over real TLS, RocksDB and disks.
+//! Test support for running Haltgate as real processes, with real TLS, RocksDB and disks.
 //!
-//! ```text
-//!   Cluster ─ haltgate local-cluster, server, init ─► three processes on loopback
-//!      │ kill -9, stop, start again, wipe
-//!      ├─► cli(who, …)      the binary itself, as an operator
-//!      ├─► client(who)      the Rust client, as an agent
-//!      └─► chain(node)      what one node's audit log says
-//!   people ─ guards put, sessions opened, calls
-//!   Load ─ agents that call until told to stop; every answer is kept, to be found in the chains
-//!   run ─ the program `chaos`: all that on a `rig` of hosts, under `faults` that a seed draws (chaos/README.md)
-//! ```
+//! The crate has two users: the process tests in `tests/proc`, and the `chaos` program, which is
+//! described in `chaos/README.md`. Both use these modules:
 //!
-//! Everything talks to loopback or to namespaces of its own only, is bounded in time, and ends the processes that it started.
+//! - [`cluster`] starts, kills and queries `haltgate` processes, and creates clients for them.
+//! - [`load`] runs agents that make calls continuously and record every response.
+//! - [`grpc_ops`] has common gRPC requests, such as storing a guard or registering a session.
+//! - [`audit_export`] reads an audit export, and [`checks`] compares it with the recorded
+//!   responses.
+//!
+//! The `chaos` program also uses [`rig`], which gives each node a separate network namespace, disk
+//! and clock, [`faults`], which defines the faults, and [`run`], which injects them and checks the
+//! invariants.
+//!
+//! All network traffic stays on the loopback interface or in private namespaces. Every wait has a
+//! timeout, and every process that the crate starts is also stopped by it.
 
+#![deny(missing_docs)]
 #![expect(
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 pub mod audit_export;

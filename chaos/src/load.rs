@@ -1,4 +1,4 @@
-//! Agents that call until they are told to stop, and remember every answer.
+//! A background load of agents that make calls until they are stopped and record every response.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,113 +11,125 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::cluster::Cluster;
 
-/// One call, as often as it was sent, and what was answered each time.
+/// A call, and the outcome of each attempt to send it.
 #[derive(Debug, Clone)]
-pub struct Asked {
+pub struct CallRecord {
+    /// The request, which is identical in every attempt.
     pub request: sp::PreExecRequest,
-    pub answers: Vec<Answered>,
-    /// When no answer came, with all that the client had tried.
+    /// The responses, in the order in which they arrived.
+    pub responses: Vec<ResponseRecord>,
+    /// The start and end of each attempt that failed after the client's internal retries.
     pub failed: Vec<Range<Instant>>,
 }
 
-impl Asked {
+impl CallRecord {
+    /// Creates a record for a call that has not been sent yet.
     pub fn new(request: sp::PreExecRequest) -> Self {
         Self {
             request,
-            answers: Vec::new(),
+            responses: Vec::new(),
             failed: Vec::new(),
         }
     }
 
-    /// Sends it, for the first time or again; gives the answer, if one came.
-    pub async fn ask(&mut self, client: &Client) -> Option<&sp::PreExecResponse> {
+    /// Sends or resends the call and records the outcome. Returns the response, if there was one.
+    pub async fn send(&mut self, client: &Client) -> Option<&sp::PreExecResponse> {
         let invoked = Instant::now();
-        let Ok(answer) = client.pre_exec(self.request.clone()).await else {
+        let Ok(response) = client.pre_exec(self.request.clone()).await else {
             self.failed.push(invoked..Instant::now());
             return None;
         };
-        self.answers.push(Answered {
+        self.responses.push(ResponseRecord {
             invoked,
             returned: Instant::now(),
-            by_the_clock: SystemTime::now(),
-            answer,
+            wall_time: SystemTime::now(),
+            response,
         });
-        self.answers.last().map(|last| &last.answer)
+        self.responses.last().map(|last| &last.response)
     }
 }
 
+/// A response and its timing.
 #[derive(Debug, Clone)]
-pub struct Answered {
+pub struct ResponseRecord {
+    /// The time at which the request was sent.
     pub invoked: Instant,
+    /// The time at which the response arrived.
     pub returned: Instant,
-    /// When it returned.
-    pub by_the_clock: SystemTime,
-    pub answer: sp::PreExecResponse,
+    /// The wall clock time at which the response arrived.
+    pub wall_time: SystemTime,
+    /// The response.
+    pub response: sp::PreExecResponse,
 }
 
-/// A running load.
+/// A handle to the running agents.
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
-    agents: Vec<JoinHandle<Vec<Asked>>>,
+    agents: Vec<JoinHandle<Vec<CallRecord>>>,
 }
 
-/// How the agents behave.
+/// The number and behavior of the agents in a [`Load`].
 #[derive(Debug, Clone, Copy)]
-pub struct Pace {
+pub struct LoadConfig {
+    /// The number of concurrent agents.
     pub agents: usize,
     /// The pause between two calls of one agent.
     pub pause: Duration,
+    /// The estimated cost of each call, in nanodollars.
     pub cost_nanos: i64,
-    /// Whether a call that was answered is sent again now and then, as if the answer had been lost.
+    /// Whether agents resend some calls that already have a response, as if it had been lost.
     pub repeat: bool,
-    /// Whether an allowed call is settled, at half of its cost.
+    /// Whether agents settle their allowed, even-numbered calls at half of the estimated cost.
     pub settle: bool,
 }
 
 impl Load {
-    /// Starts agents of `acme` (`bot-1`), each in a session of its own, each beginning at another node.
-    pub fn start(cluster: &Cluster, pace: Pace) -> Self {
-        Self::start_within(cluster, pace, Duration::from_secs(2))
+    /// Starts agents with a deadline of two seconds per call.
+    ///
+    /// All agents use the identity `bot-1` of `acme`. Each has a separate session, and their first
+    /// endpoints are spread across the nodes.
+    pub fn start(cluster: &Cluster, config: LoadConfig) -> Self {
+        Self::start_with_deadline(cluster, config, Duration::from_secs(2))
     }
 
-    /// The same, of agents that wait so long for a verdict.
-    pub fn start_within(cluster: &Cluster, pace: Pace, deadline: Duration) -> Self {
+    /// Starts agents as [`Load::start`] does, with the given deadline per call.
+    pub fn start_with_deadline(cluster: &Cluster, config: LoadConfig, deadline: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let mut agents = Vec::new();
-        for number in 0..pace.agents {
+        for number in 0..config.agents {
             let mut endpoints = cluster.endpoints();
-            let turn = number % endpoints.len();
-            endpoints.rotate_left(turn);
+            let first_node = number % endpoints.len();
+            endpoints.rotate_left(first_node);
             let client = Client::open(&endpoints, &cluster.credentials("agent"))
-                .expect("a client")
+                .expect("the client should be created")
                 .deadline(deadline);
-            agents.push(tokio::spawn(agent(client, pace, stop.clone())));
+            agents.push(tokio::spawn(agent(client, config, stop.clone())));
         }
         Self { stop, agents }
     }
 
-    /// Ends the load; gives everything that was asked and answered.
-    pub async fn stop(self) -> Vec<Asked> {
+    /// Stops the agents and returns the records of all their calls.
+    pub async fn stop(self) -> Vec<CallRecord> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut all = Vec::new();
+        let mut records = Vec::new();
         for agent in self.agents {
-            all.extend(agent.await.expect("an agent ends"));
+            records.extend(agent.await.expect("the agent task should not panic"));
         }
-        all
+        records
     }
 }
 
-/// How long half of them waited at most, how long 99 in a hundred did, and the longest of these waits.
-pub fn spread(waits: impl IntoIterator<Item = Duration>) -> [Duration; 3] {
+/// Returns the median, the 99th percentile and the maximum of the durations.
+pub fn percentiles(waits: impl IntoIterator<Item = Duration>) -> [Duration; 3] {
     let mut waits: Vec<Duration> = waits.into_iter().collect();
     waits.sort_unstable();
     let last = waits.len().saturating_sub(1);
     [50, 99, 100].map(|percent| waits.get(last * percent / 100).copied().unwrap_or_default())
 }
 
-async fn agent(client: Client, pace: Pace, stop: Arc<AtomicBool>) -> Vec<Asked> {
-    let mut all: Vec<Asked> = Vec::new();
+async fn agent(client: Client, config: LoadConfig, stop: Arc<AtomicBool>) -> Vec<CallRecord> {
+    let mut records: Vec<CallRecord> = Vec::new();
     let mut session: Option<String> = None;
     let mut number = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -142,47 +154,47 @@ async fn agent(client: Client, pace: Pace, stop: Arc<AtomicBool>) -> Vec<Asked> 
             call_number: number,
             tool_name: "search".to_owned(),
             params_json: format!("{{\"page\":{number}}}").into_bytes(),
-            estimated_cost_nanos: Some(pace.cost_nanos),
+            estimated_cost_nanos: Some(config.cost_nanos),
             nonce: nonce(),
             request_id: request_id(),
             ..sp::PreExecRequest::default()
         };
-        let mut asked = Asked::new(request);
-        // An answer that does not come is asked for again, with the same request: until it comes, or the end.
-        while asked.ask(&client).await.is_none() && !stop.load(Ordering::Relaxed) {
-            tokio::time::sleep(pace.pause).await;
+        let mut record = CallRecord::new(request);
+        // Retry the same request until it gets a response or the load is stopped.
+        while record.send(&client).await.is_none() && !stop.load(Ordering::Relaxed) {
+            tokio::time::sleep(config.pause).await;
         }
-        if pace.repeat && number % 3 == 0 {
-            asked.ask(&client).await;
+        if config.repeat && number % 3 == 0 {
+            record.send(&client).await;
         }
-        let allowed = asked
-            .answers
+        let allowed = record
+            .responses
             .first()
-            .is_some_and(|first| first.answer.verdict() == sp::Verdict::Allow);
-        if pace.settle && allowed && number % 2 == 0 {
+            .is_some_and(|first| first.response.verdict() == sp::Verdict::Allow);
+        if config.settle && allowed && number % 2 == 0 {
             let report = sp::PostExecNotification {
-                session_id: asked.request.session_id.clone(),
+                session_id: record.request.session_id.clone(),
                 call_number: number,
-                actual_cost_nanos: Some(pace.cost_nanos / 2),
+                actual_cost_nanos: Some(config.cost_nanos / 2),
                 success: true,
                 ..sp::PostExecNotification::default()
             };
-            // What is lost here expires, and is charged.
+            // If the report is lost, the hold expires and is charged.
             let _lost = client.post_exec(&report).await;
-            if pace.repeat {
-                asked.ask(&client).await;
+            if config.repeat {
+                record.send(&client).await;
             }
         }
-        // A tripped or ended session goes no further; another one may.
-        if asked
-            .answers
+        // A session whose circuit breaker has tripped stays blocked, so register a new one.
+        if record
+            .responses
             .last()
-            .is_some_and(|last| last.answer.reason == "circuit_open")
+            .is_some_and(|last| last.response.reason == "circuit_open")
         {
             session = None;
         }
-        all.push(asked);
-        tokio::time::sleep(pace.pause).await;
+        records.push(record);
+        tokio::time::sleep(config.pause).await;
     }
-    all
+    records
 }

@@ -1,7 +1,9 @@
-//! `chaos`: seeded runs of real processes under faults (chaos/README.md). Each run is this program once more, as the first
-//! process of namespaces of its own.
+//! The `chaos` program runs real nodes under faults that are selected by a seed. See
+//! `chaos/README.md`.
+//!
+//! For each run, the program executes itself as PID 1 of new network, mount and PID namespaces.
 
-#![expect(clippy::expect_used, reason = "what goes wrong here fails the run")]
+#![expect(clippy::expect_used, reason = "any failure here should fail the run")]
 
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
@@ -11,20 +13,23 @@ use std::time::Duration;
 
 use chaos::faults::FAULTS;
 use chaos::run::plan::Scenario;
-use chaos::run::results_log::Ledger;
-use chaos::run::{self, RESULT, Run};
+use chaos::run::results_log::ResultsLog;
+use chaos::run::{self, RESULT_PREFIX, Run};
 use clap::{Args, Parser};
 
 #[derive(Debug, Parser)]
-#[command(about = "Real nodes under faults that a seed draws. Needs root.")]
+#[command(about = "Run real Haltgate nodes under randomly selected faults. Requires root.")]
 enum Chaos {
-    /// Runs scenarios, and checks all that clients were told.
-    Run(Wanted),
-    /// Names the scenarios.
+    /// Run scenarios and check all client responses against the invariants.
+    Run(RunArgs),
+    /// List the scenarios.
     List,
-    /// Adds up a ledger.
-    Sum { ledger: PathBuf },
-    /// One run, in the namespaces that `run` has made.
+    /// Print the totals of a results log.
+    Sum {
+        /// The results log to read.
+        results_log: PathBuf,
+    },
+    /// Perform one run inside the namespaces that `run` has created.
     #[command(hide = true)]
     Inside {
         scenario: Scenario,
@@ -35,114 +40,119 @@ enum Chaos {
 }
 
 #[derive(Debug, Args)]
-struct Wanted {
-    /// A fault alone, again and again; `mixed`: all, overlapping; `soak`: those that end no process.
+struct RunArgs {
+    /// The scenarios to run: the name of a fault (repeats that fault), `mixed` (all faults,
+    /// overlapping) or `soak` (the faults that do not restart a process).
     #[arg(default_value = "mixed")]
     scenarios: Vec<Scenario>,
-    /// Each fault alone.
+    /// Run every single-fault scenario.
     #[arg(long, conflicts_with = "scenarios")]
     all: bool,
-    /// The first seed. Left out: 1, or the next one that the ledger does not have.
+    /// The first seed. Defaults to 1, or to the next unused seed in the results log.
     #[arg(long)]
     seed: Option<u64>,
-    /// So many seeds of each scenario.
+    /// The number of seeds to run for each scenario.
     #[arg(long, default_value_t = 1)]
     seeds: u64,
-    /// How long faults go on in one run, at least.
+    /// The minimum duration of each run, in seconds.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
+    /// The minimum duration of each run, in minutes.
     #[arg(long, conflicts_with = "seconds")]
     minutes: Option<u64>,
-    /// Rounds of faults in one run, at least.
+    /// The minimum number of fault rounds in each run.
     #[arg(long, default_value_t = 1)]
     rounds: usize,
-    /// So many runs at a time.
+    /// The number of runs to perform concurrently.
     #[arg(long, default_value_t = 1)]
-    beside: usize,
-    /// Where each run is noted as it ends.
+    parallel: usize,
+    /// Append the result of each run to this file.
     #[arg(long, requires = "commit")]
-    ledger: Option<PathBuf>,
-    /// What the binaries were built from.
-    #[arg(long, requires = "ledger")]
+    results_log: Option<PathBuf>,
+    /// The commit that the binaries were built from, for the results log.
+    #[arg(long, requires = "results_log")]
     commit: Option<String>,
 }
 
 fn main() -> ExitCode {
     match Chaos::parse() {
-        Chaos::Run(wanted) => return run_all(&wanted),
+        Chaos::Run(args) => return run_all(&args),
         Chaos::List => Scenario::all().for_each(|scenario| println!("{scenario}")),
-        Chaos::Sum { ledger } => println!("{}", Ledger(&ledger).sum()),
+        Chaos::Sum { results_log } => println!("{}", ResultsLog(&results_log).sum()),
         Chaos::Inside {
             scenario,
             seed,
             seconds,
             rounds,
-        } => run::play(Run {
+        } => run::execute(Run {
             scenario,
             seed,
-            lasts: Duration::from_secs(seconds),
+            duration: Duration::from_secs(seconds),
             rounds,
         }),
     }
     ExitCode::SUCCESS
 }
 
-fn run_all(wanted: &Wanted) -> ExitCode {
+fn run_all(args: &RunArgs) -> ExitCode {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("chaos makes namespaces and mounts disks: that needs root");
+        eprintln!("error: chaos must run as root, because it creates namespaces and mounts file systems");
         return ExitCode::FAILURE;
     }
-    let ledger = wanted.ledger.as_deref().map(Ledger);
-    let scenarios = match wanted.all {
-        true => FAULTS.iter().map(Scenario::Alone).collect(),
-        false => wanted.scenarios.clone(),
+    let results_log = args.results_log.as_deref().map(ResultsLog);
+    let scenarios = match args.all {
+        true => FAULTS.iter().map(Scenario::Single).collect(),
+        false => args.scenarios.clone(),
     };
     let runs = scenarios.into_iter().flat_map(|scenario| {
-        let next = || ledger.map_or(1, |ledger| ledger.next_seed(scenario));
-        let first = wanted.seed.unwrap_or_else(next);
-        (first..first + wanted.seeds).map(move |seed| (scenario, seed))
+        let next = || results_log.map_or(1, |results_log| results_log.next_seed(scenario));
+        let first = args.seed.unwrap_or_else(next);
+        (first..first + args.seeds).map(move |seed| (scenario, seed))
     });
     let (runs, failed) = (Mutex::new(runs), Mutex::new(Vec::new()));
-    let next = || runs.lock().expect("the runs").next();
-    let one_after_another = || {
+    let next = || runs.lock().expect("the run queue lock should not be poisoned").next();
+    let worker = || {
         while let Some((scenario, seed)) = next() {
-            let result = isolate(wanted, scenario, seed);
-            if let Some((ledger, commit)) = ledger.zip(wanted.commit.as_deref()) {
-                ledger.note(commit, scenario, seed, wanted.beside, &result);
+            let result = run_isolated(args, scenario, seed);
+            if let Some((results_log, commit)) = results_log.zip(args.commit.as_deref()) {
+                results_log.append(commit, scenario, seed, args.parallel, &result);
             }
             if !result.starts_with("ok ") {
-                let again = format!("chaos run {scenario} --seed {seed}: {result}");
-                failed.lock().expect("the failures").push(again);
+                let failure = format!("chaos run {scenario} --seed {seed}: {result}");
+                failed.lock().expect("the failure list lock should not be poisoned").push(failure);
             }
         }
     };
-    std::thread::scope(|scope| (0..wanted.beside).for_each(|_| drop(scope.spawn(one_after_another))));
-    let failed = failed.into_inner().expect("the failures");
+    std::thread::scope(|scope| (0..args.parallel).for_each(|_| drop(scope.spawn(worker))));
+    let failed = failed.into_inner().expect("the failure list lock should not be poisoned");
     failed.iter().for_each(|failure| eprintln!("{failure}"));
     ExitCode::from(u8::from(!failed.is_empty()))
 }
 
-/// Plays one run, and gives its result. Whatever it has started and made ends with it, and it ends with this process.
-fn isolate(wanted: &Wanted, scenario: Scenario, seed: u64) -> String {
-    let seconds = wanted.minutes.map_or(wanted.seconds, |minutes| minutes * 60);
-    let mut inside = Command::new("setpriv")
+/// Performs one run in new namespaces and returns its result.
+///
+/// The run is killed if this process exits, and the kernel then removes all of its processes and
+/// mounts.
+fn run_isolated(args: &RunArgs, scenario: Scenario, seed: u64) -> String {
+    let seconds = args.minutes.map_or(args.seconds, |minutes| minutes * 60);
+    let mut child = Command::new("setpriv")
         .args("--pdeathsig KILL unshare --net --mount-proc --pid --kill-child".split(' '))
-        .arg(std::env::current_exe().expect("this program"))
-        .args(format!("inside {scenario} {seed} {seconds} {}", wanted.rounds).split(' '))
+        .arg(std::env::current_exe().expect("the path of this executable should be known"))
+        .args(format!("inside {scenario} {seed} {seconds} {}", args.rounds).split(' '))
         .stdout(Stdio::piped())
         .spawn()
-        .expect("setpriv and unshare are installed");
+        .expect("setpriv and unshare should be installed");
     let mut result = None;
-    for line in BufReader::new(inside.stdout.take().expect("a pipe"))
+    for line in BufReader::new(child.stdout.take().expect("the child's stdout should be piped"))
         .lines()
         .map_while(Result::ok)
     {
-        match wanted.beside {
+        match args.parallel {
             1 => println!("{line}"),
             _ => println!("{scenario} {seed} | {line}"),
         }
-        result = result.or(line.strip_prefix(RESULT).map(str::to_owned));
+        result = result.or(line.strip_prefix(RESULT_PREFIX).map(str::to_owned));
     }
-    let status = inside.wait().expect("its end");
+    let status = child.wait().expect("waiting for the run should succeed");
     result.unwrap_or(format!("FAILED without a result, {status}"))
 }

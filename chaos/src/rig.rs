@@ -1,13 +1,15 @@
-//! Hosts on one machine: each node has a network namespace, a disk and a clock of its own.
+//! Simulates separate hosts on one machine. Each node has a separate network namespace, disk and
+//! clock.
 //!
 //! ```text
 //!   node 1 (10.0.1.2) ─┐
-//!   node 2 (10.0.2.2) ─┼─ this process's namespace: routes, drops and holds packets; all clients are here
-//!   node 3 (10.0.3.2) ─┘
+//!   node 2 (10.0.2.2) ─┼─ this process's namespace: all clients, and the router
+//!   node 3 (10.0.3.2) ─┘  that drops and delays packets
 //! ```
 //!
-//! INVARIANT: a rig is built only inside namespaces of network, mounts and processes that were made for it (`main.rs`).
-//! However its process ends, the kernel takes away nodes, mounts, loop devices and rules.
+//! A rig must only be built inside the network, mount and PID namespaces that `main.rs` creates for
+//! it. The kernel then removes the nodes, mounts, loop devices and firewall rules when the process
+//! exits, even if it crashes.
 
 pub mod disk;
 pub mod host;
@@ -24,43 +26,46 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::cluster::Cluster;
 use crate::grpc_ops::search;
-use crate::load::Asked;
+use crate::load::CallRecord;
 use host::Host;
 
-/// How long anything that must happen may take, on a machine that has other work.
-pub const PATIENCE: Duration = Duration::from_secs(90);
-const STEP: Duration = Duration::from_millis(100);
-/// Of one question to one node.
-pub const ASK: Duration = Duration::from_secs(2);
+/// The maximum time to wait for an expected condition. It allows for a heavily loaded machine.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The timeout for one request to one node.
+pub const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Logs are purged and caches are full within a run, and all agents of a run have one address.
+/// Node settings that make logs get purged and caches fill up within a short run. The per-address
+/// registration limit is disabled because all agents share one address.
 const SETTINGS: &str = "[raft]\nsnapshot_every = 1000\nretained_entries = 100\n\
                         [limits]\ncache_mib = 16\nregisters_per_second_per_address = 0\n";
 
-/// A formed cluster, and the means to harm it.
+/// A running cluster whose network, disks and clocks can be manipulated.
 #[derive(Debug)]
 pub struct Rig {
-    /// Before the cluster, whose directory has their disks.
+    /// The hosts. They must be dropped before `cluster`, whose directory contains their disks.
     pub hosts: Vec<Host>,
-    /// Its files, and its clients. The processes are the hosts'.
+    /// The cluster's files and clients. The node processes are owned by `hosts`.
     pub cluster: Cluster,
     admins: Vec<Pool>,
+    /// The runtime for all clients.
     pub runtime: Runtime,
 }
 
 impl Rig {
+    /// Creates the hosts, starts a node on each and initializes the cluster.
     pub fn build(nodes: usize) -> Self {
-        assert_eq!(std::process::id(), 1, "a rig needs namespaces of its own");
-        let runtime = Runtime::new().expect("a runtime");
-        let mut cluster = Cluster::lay_out(nodes, SETTINGS);
-        net::begin();
+        assert_eq!(std::process::id(), 1, "a rig must be built in a new PID namespace; use `chaos run`");
+        let runtime = Runtime::new().expect("the Tokio runtime should start");
+        let mut cluster = Cluster::configure(nodes, SETTINGS);
+        net::init_router();
         preload::compile(cluster.dir());
         let hosts: Vec<Host> = (0..nodes).map(|node| Host::new(&mut cluster, node)).collect();
         hosts.iter().for_each(Host::start);
         cluster.init();
-        let within = runtime.enter();
-        let admins = (0..nodes).map(|node| cluster.pool_of(node, "admin")).collect();
-        drop(within);
+        let runtime_guard = runtime.enter();
+        let admins = (0..nodes).map(|node| cluster.pool_on(node, "admin")).collect();
+        drop(runtime_guard);
         Self {
             hosts,
             cluster,
@@ -69,49 +74,50 @@ impl Rig {
         }
     }
 
+    /// Returns the indexes of all nodes.
     pub fn nodes(&self) -> std::ops::Range<usize> {
         0..self.hosts.len()
     }
 
-    /// What a node says of itself; none while it does not answer.
+    /// Returns a node's status, or `None` if the node does not respond.
     pub fn status(&self, node: usize, with_state_hash: bool) -> Option<admin::ClusterStatusResponse> {
         let request = admin::ClusterStatusRequest { with_state_hash };
-        self.runtime.block_on(self.admins[node].call(&request, ASK)).ok()
+        self.runtime.block_on(self.admins[node].call(&request, RPC_TIMEOUT)).ok()
     }
 
-    /// Waits for a node that leads.
+    /// Waits until a node is the leader, and returns its index.
     pub fn leader(&self) -> usize {
-        let leads = |node: &usize| {
+        let is_leader = |node: &usize| {
             let status = self.status(*node, false);
             status.is_some_and(|status| status.leader_id == status.raft_id)
         };
-        until("a leader", || self.nodes().find(leads).ok_or("none"))
+        wait_for("a leader", || self.nodes().find(is_leader).ok_or("no node is the leader"))
     }
 
-    /// Has a node build a snapshot now, if it can.
+    /// Requests a snapshot from a node, ignoring errors.
     pub fn snapshot(&self, node: usize) {
-        let order = admin::ClusterSnapshotRequest {
+        let request = admin::ClusterSnapshotRequest {
             request_id: request_id(),
         };
-        let _another_time = self.runtime.block_on(self.admins[node].call(&order, ASK));
+        let _ignored = self.runtime.block_on(self.admins[node].call(&request, RPC_TIMEOUT));
     }
 
-    /// Waits until every node is a voter that is ready, and lacks nothing of the chain.
-    pub fn wait_whole(&self) {
+    /// Waits until every node is a ready voter and has the complete audit chain.
+    pub fn wait_healthy(&self) {
         for node in self.nodes() {
-            until(&format!("node {} serves", node + 1), || {
+            wait_for(&format!("node {} to become healthy", node + 1), || {
                 assert!(
-                    !self.hosts[node].has_ended(),
-                    "node {} has ended by itself",
+                    !self.hosts[node].has_exited(),
+                    "node {} exited unexpectedly",
                     node + 1
                 );
-                let status = self.status(node, false).ok_or("it does not answer")?;
-                let is_whole = |member: &admin::Member| member.voter && member.missing_entries == 0;
-                let is_own = |member: &admin::Member| member.raft_id == status.raft_id;
-                let are_whole = status.members.len() == self.hosts.len()
-                    && status.members.iter().all(is_whole)
-                    && status.members.iter().any(is_own);
-                match status.ready && !status.membership_changing && are_whole {
+                let status = self.status(node, false).ok_or("no response")?;
+                let is_healthy = |member: &admin::Member| member.voter && member.missing_entries == 0;
+                let is_self = |member: &admin::Member| member.raft_id == status.raft_id;
+                let all_healthy = status.members.len() == self.hosts.len()
+                    && status.members.iter().all(is_healthy)
+                    && status.members.iter().any(is_self);
+                match status.ready && !status.membership_changing && all_healthy {
                     true => Ok(()),
                     false => Err(format!("{status:?}")),
                 }
@@ -119,9 +125,9 @@ impl Rig {
         }
     }
 
-    /// Gives an order as the admin, again until it is carried out.
-    pub fn order(&self, args: &[&str]) {
-        until(&args.join(" "), || {
+    /// Runs a CLI command as the admin, retrying until it succeeds.
+    pub fn run_admin_command(&self, args: &[&str]) {
+        wait_for(&format!("`haltgate {}` to succeed", args.join(" ")), || {
             let output = self.cluster.cli("admin", args);
             match output.status.success() {
                 true => Ok(()),
@@ -130,36 +136,38 @@ impl Rig {
         });
     }
 
-    /// A client of the second organization, `globex`, that knows one node.
-    pub fn guest(&self, node: usize) -> Client {
-        self.cluster.client_of(node, "other").within(ASK)
+    /// Returns a client of the second organization, `globex`, that uses one node.
+    pub fn globex_client(&self, node: usize) -> Client {
+        self.cluster.client_on(node, "other").within(RPC_TIMEOUT)
     }
 
-    /// Sends a call of `globex` to a node until it is answered; says whether it may run.
-    pub fn decide(&self, node: usize, asked: &mut Asked) -> bool {
-        let client = self.guest(node);
-        until(&format!("a verdict of node {}", node + 1), || {
-            let answer = self.runtime.block_on(asked.ask(&client)).ok_or("none");
-            answer.map(|answer| answer.verdict() == sp::Verdict::Allow)
+    /// Sends a call of `globex` to a node until it gets a verdict, and returns whether it was
+    /// allowed.
+    pub fn decide(&self, node: usize, record: &mut CallRecord) -> bool {
+        let client = self.globex_client(node);
+        wait_for(&format!("a verdict from node {}", node + 1), || {
+            let response = self.runtime.block_on(record.send(&client)).ok_or("no response");
+            response.map(|response| response.verdict() == sp::Verdict::Allow)
         })
     }
 
-    /// Opens a session of `globex`.
+    /// Registers a session of `globex` and returns its ID.
     pub fn session(&self) -> String {
-        let client = self.cluster.client("other").within(ASK);
+        let client = self.cluster.client("other").within(RPC_TIMEOUT);
         let registration = Registration {
             organization: "globex".to_owned(),
             agent: "bot-1".to_owned(),
             ..Registration::default()
         };
-        until("a session", || {
+        wait_for("a session", || {
             self.runtime.block_on(client.register(&registration))
         })
         .session_id
     }
 }
 
-/// A call that no breaker takes for a loop, however many of them nobody reports.
+/// Returns a call with a unique tool name, so that no loop detector trips even if the outcomes are
+/// never reported.
 pub fn call(session: &str, number: u64) -> sp::PreExecRequest {
     sp::PreExecRequest {
         tool_name: format!("read_{number}"),
@@ -168,40 +176,41 @@ pub fn call(session: &str, number: u64) -> sp::PreExecRequest {
     }
 }
 
-/// Waits for something to be there; says what was there instead where it does not come.
-pub fn until<T, Instead: std::fmt::Display>(what: &str, mut look: impl FnMut() -> Result<T, Instead>) -> T {
+/// Polls until `poll` succeeds. On timeout, panics with `description` and the last error.
+pub fn wait_for<T, E: std::fmt::Display>(description: &str, mut poll: impl FnMut() -> Result<T, E>) -> T {
     let began = Instant::now();
     loop {
-        match look() {
+        match poll() {
             Ok(found) => return found,
-            Err(instead) => assert!(
-                began.elapsed() < PATIENCE,
-                "not within {PATIENCE:?}: {what}: {instead}"
+            Err(last_error) => assert!(
+                began.elapsed() < WAIT_TIMEOUT,
+                "timed out after {WAIT_TIMEOUT:?} waiting for {description}: {last_error}"
             ),
         }
-        std::thread::sleep(STEP);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// The same, of something that is so or not.
-pub fn until_true(what: &str, mut is_so: impl FnMut() -> bool) {
-    until(what, || is_so().then_some(()).ok_or("it is not so"));
+/// Polls until `condition` is true. On timeout, panics with `description`.
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    wait_for(description, || condition().then_some(()).ok_or("the condition is still false"));
 }
 
-/// Runs a program of the system, whose arguments have no blanks, and gives what it printed.
-pub fn try_system(line: &str) -> Result<String, String> {
+/// Runs a command line, which is split at spaces, and returns its standard output or an error
+/// message.
+pub fn try_run_command(line: &str) -> Result<String, String> {
     let mut words = line.split(' ');
-    let output = Command::new(words.next().expect("a program"))
+    let output = Command::new(words.next().expect("the command line should not be empty"))
         .args(words)
         .output();
-    let output = output.map_err(|error| format!("{line}: {error} (`make setup` installs it)"))?;
+    let output = output.map_err(|error| format!("{line}: {error} (`make test-chaos` installs the required tools)"))?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         false => Err(format!("{line}: {}", String::from_utf8_lossy(&output.stderr))),
     }
 }
 
-/// The same, where it must succeed.
-pub fn system(line: &str) -> String {
-    try_system(line).unwrap_or_else(|why| panic!("{why}"))
+/// Runs a command line as [`try_system`] does, and panics if it fails.
+pub fn run_command(line: &str) -> String {
+    try_run_command(line).unwrap_or_else(|error| panic!("{error}"))
 }

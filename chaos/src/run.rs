@@ -1,4 +1,7 @@
-//! One run: clients all the while, rounds of faults with a recovery after each, and the invariants at the end.
+//! Performs one chaos run.
+//!
+//! Clients use the cluster throughout the run. Faults are injected in rounds, and the cluster must
+//! recover after each round. The invariants are checked at the end.
 
 mod clients;
 mod invariants;
@@ -18,173 +21,181 @@ use std::time::{Duration, Instant};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use crate::faults::{Blow, Fault, Notes};
-use crate::load::Asked;
-use crate::rig::{PATIENCE, Rig, call};
+use crate::faults::{Injection, Fault, Observations};
+use crate::load::CallRecord;
+use crate::rig::{WAIT_TIMEOUT, Rig, call};
 use clients::Clients;
 use plan::{Plan, Planned, Scenario};
 
-/// What the line begins with that says how a run has ended.
-pub const RESULT: &str = "result: ";
-/// The time without faults before each round: the figures of the others are compared with it.
-const CALM: Duration = Duration::from_millis(700);
+/// The prefix of the output line that contains the result of a run.
+pub const RESULT_PREFIX: &str = "result: ";
+/// The fault-free period before each round. It provides the baseline for latency measurements.
+const BASELINE_PERIOD: Duration = Duration::from_millis(700);
 
+/// The parameters of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Run {
+    /// The set of faults to inject.
     pub scenario: Scenario,
+    /// The seed from which the fault schedule is derived.
     pub seed: u64,
-    /// Rounds go on until they have lasted so long, and were so many.
-    pub lasts: Duration,
+    /// The minimum duration of the run.
+    pub duration: Duration,
+    /// The minimum number of rounds.
     pub rounds: usize,
 }
 
-/// A fault that has struck.
+/// A fault that has been injected and removed.
 #[derive(Debug)]
-struct Struck {
+struct InjectedFault {
     fault: &'static Fault,
     span: Range<Instant>,
-    /// From the end of its round until every node decided again.
+    /// The time from the end of its round until every node returned a verdict again.
     recovery: Duration,
 }
 
-/// Of the run, once it has any.
-static FILES: OnceLock<PathBuf> = OnceLock::new();
+/// The directory of the run's cluster, once it exists.
+static CLUSTER_DIR: OnceLock<PathBuf> = OnceLock::new();
 
-/// Prints what happens, the table, and the result. Where anything is not as it must be, the process ends at once.
-pub fn play(run: Run) {
-    end_on_panic();
-    let is_alive = watchdog();
+/// Performs a run and prints its progress, report and result. Any failure exits the process
+/// immediately.
+pub fn execute(run: Run) {
+    exit_on_panic();
+    let heartbeat = watchdog();
     let nodes = run.scenario.nodes(run.seed);
     let rig = Rig::build(nodes);
-    FILES.get_or_init(|| rig.cluster.dir().to_owned());
+    CLUSTER_DIR.get_or_init(|| rig.cluster.dir().to_owned());
     println!("{}, seed {}: {nodes} nodes", run.scenario, run.seed);
-    let within = rig.runtime.enter();
-    rig.wait_whole();
+    let runtime_guard = rig.runtime.enter();
+    rig.wait_healthy();
     let clients = Clients::start(&rig);
     let (mut plan, probes) = (Plan::new(run.scenario, run.seed, nodes), rig.session());
-    let (mut struck, mut calm, mut notes, mut samples) =
-        (Vec::new(), Vec::new(), Notes::default(), Vec::new());
+    let (mut injected, mut baseline_periods, mut observations, mut samples) =
+        (Vec::new(), Vec::new(), Observations::default(), Vec::new());
     let (began, mut numbers) = (Instant::now(), 1..);
-    while began.elapsed() < run.lasts || calm.len() < run.rounds {
+    while began.elapsed() < run.duration || baseline_periods.len() < run.rounds {
         let from = Instant::now();
-        thread::sleep(CALM);
-        calm.push(from..Instant::now());
-        let spans = strike(&rig, &plan.round(), began, &mut notes);
+        thread::sleep(BASELINE_PERIOD);
+        baseline_periods.push(from..Instant::now());
+        let spans = inject_round(&rig, &plan.round(), began, &mut observations);
         let healed = Instant::now();
-        rig.wait_whole();
+        rig.wait_healthy();
         for (node, number) in rig.nodes().zip(&mut numbers) {
-            let mut probe = Asked::new(call(&probes, number));
+            let mut probe = CallRecord::new(call(&probes, number));
             rig.decide(node, &mut probe);
-            notes.asked.push(probe);
+            observations.calls.push(probe);
         }
         let recovery = healed.elapsed();
-        struck.extend(spans.into_iter().map(|(fault, span)| Struck {
+        injected.extend(spans.into_iter().map(|(fault, span)| InjectedFault {
             fault,
             span,
             recovery,
         }));
         if let Scenario::Soak = run.scenario {
-            samples.push(soak::Sample::of(&rig));
+            samples.push(soak::Sample::take(&rig));
         }
-        is_alive.send(()).expect("the watchdog");
+        heartbeat.send(()).expect("the watchdog should be running");
     }
     let seconds = began.elapsed().as_secs();
-    let told = clients.stop(&rig);
-    let checked = invariants::check(&rig, &told, notes);
-    let mut figures = report::print(&struck, &calm, &told, &checked);
+    let history = clients.stop(&rig);
+    let checked = invariants::check(&rig, &history, observations);
+    let mut figures = report::print(&injected, &baseline_periods, &history, &checked);
     match run.scenario {
-        Scenario::Alone(fault) => figures += &report::of_one(fault, &struck, &calm, &told),
-        Scenario::Soak => figures += &soak::stays_flat(&samples),
+        Scenario::Single(fault) => figures += &report::check_single_fault(fault, &injected, &baseline_periods, &history),
+        Scenario::Soak => figures += &soak::assert_no_growth(&samples),
         Scenario::Mixed => {}
     }
-    drop(within);
+    drop(runtime_guard);
     drop(rig);
-    println!("{RESULT}ok nodes={nodes} seconds={seconds}{figures}");
+    println!("{RESULT_PREFIX}ok nodes={nodes} seconds={seconds}{figures}");
 }
 
-/// The faults of one round, each on a thread; gives when they struck.
-fn strike(
+/// Injects the faults of one round on separate threads, and returns the period in which each was
+/// active.
+fn inject_round(
     rig: &Rig,
     round: &[Planned],
     began: Instant,
-    all: &mut Notes,
+    all_observations: &mut Observations,
 ) -> Vec<(&'static Fault, Range<Instant>)> {
-    let (leader, all) = (rig.leader(), Mutex::new(all));
-    let one = |planned: &Planned| {
-        let _within = rig.runtime.enter();
+    let (leader, all_observations) = (rig.leader(), Mutex::new(all_observations));
+    let inject_one = |planned: &Planned| {
+        let _runtime_guard = rig.runtime.enter();
         thread::sleep(planned.after);
-        let mut blow = Blow {
+        let mut ctx = Injection {
             rig,
-            node: (leader + planned.rank) % rig.hosts.len(),
-            dice: StdRng::seed_from_u64(planned.seed),
-            notes: Notes::default(),
+            node: (leader + planned.leader_offset) % rig.hosts.len(),
+            rng: StdRng::seed_from_u64(planned.seed),
+            observations: Observations::default(),
         };
         let (from, role) = (
             Instant::now(),
-            if blow.node == leader { ", the leader" } else { "" },
+            if ctx.node == leader { ", the leader" } else { "" },
         );
         let seconds = (from - began).as_secs_f64();
         println!(
             "{seconds:7.1} s  {} (node {}{role})",
             planned.fault.name,
-            blow.node + 1
+            ctx.node + 1
         );
-        (planned.fault.strike)(&mut blow);
-        let mut all = all.lock().expect("the notes");
-        all.asked.append(&mut blow.notes.asked);
-        all.without_quorum.append(&mut blow.notes.without_quorum);
+        (planned.fault.inject)(&mut ctx);
+        let mut all_observations = all_observations.lock().expect("the observations lock should not be poisoned");
+        all_observations.calls.append(&mut ctx.observations.calls);
+        all_observations.without_quorum.append(&mut ctx.observations.without_quorum);
         (planned.fault, from..Instant::now())
     };
     thread::scope(|scope| {
-        let striking = round
+        let threads = round
             .iter()
-            .map(|planned| named(scope, planned.fault.name, || one(planned)));
-        let striking: Vec<_> = striking.collect();
-        striking
+            .map(|planned| spawn_named(scope, planned.fault.name, || inject_one(planned)));
+        let threads: Vec<_> = threads.collect();
+        threads
             .into_iter()
-            .map(|thread| thread.join().expect("a fault"))
+            .map(|thread| thread.join().expect("the fault thread should not panic"))
             .collect()
     })
 }
 
-/// A thread whose name stands in the result, should it fail.
-fn named<'s, T: Send + 's>(
+/// Spawns a named thread. If it panics, its name appears in the result of the run.
+fn spawn_named<'s, T: Send + 's>(
     scope: &'s Scope<'s, '_>,
     name: &str,
     work: impl FnOnce() -> T + Send + 's,
 ) -> ScopedJoinHandle<'s, T> {
     let thread = thread::Builder::new().name(name.to_owned());
-    thread.spawn_scoped(scope, work).expect("a thread")
+    thread.spawn_scoped(scope, work).expect("the thread should start")
 }
 
-/// Nothing is unwound: the files stay as they were, and the kernel takes away the rest.
-fn end_on_panic() {
+/// Makes a panic exit the process without unwinding. The cluster's files are kept for debugging,
+/// and the kernel cleans up the namespaces.
+fn exit_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        let why = panic.payload_as_str().unwrap_or_default();
+        let message = panic.payload_as_str().unwrap_or_default();
         println!("{panic}");
-        if let Some(files) = FILES.get() {
-            println!("logs and disks are kept in {}", files.display());
+        if let Some(dir) = CLUSTER_DIR.get() {
+            println!("logs and disks are kept in {}", dir.display());
         }
-        let why: String = why.replace('\n', " ").chars().take(300).collect();
+        let message: String = message.replace('\n', " ").chars().take(300).collect();
         println!(
-            "{RESULT}FAILED {}: {why}",
+            "{RESULT_PREFIX}FAILED {}: {message}",
             thread::current().name().unwrap_or_default()
         );
         std::process::exit(1);
     }));
 }
 
-/// Fails the run unless it is told now and then that it goes on: for what waits without a bound of its own.
+/// Starts a thread that fails the run if it stops receiving heartbeats. This covers operations that
+/// have no timeout.
 fn watchdog() -> mpsc::Sender<()> {
-    let (is_alive, signs) = mpsc::channel();
+    let (heartbeat, heartbeats) = mpsc::channel();
     thread::spawn(move || {
         loop {
-            match signs.recv_timeout(PATIENCE * 10) {
+            match heartbeats.recv_timeout(WAIT_TIMEOUT * 10) {
                 Ok(()) => {}
-                Err(RecvTimeoutError::Timeout) => panic!("the run stands still"),
+                Err(RecvTimeoutError::Timeout) => panic!("the run stopped making progress"),
                 Err(RecvTimeoutError::Disconnected) => return,
             }
         }
     });
-    is_alive
+    heartbeat
 }

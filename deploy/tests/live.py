@@ -261,7 +261,7 @@ def certificate_ends() -> None:
 
 def clock_off() -> None:
     end(3)
-    run(f"gcc -O2 -shared -fPIC -o {place}/levers.so {ROOT}/chaos/src/rig/levers.c")
+    run(f"gcc -O2 -shared -fPIC -o {place}/levers.so {ROOT}/chaos/src/rig/preload.c")
     start(3, LD_PRELOAD=f"{place}/levers.so", CHAOS_AHEAD_S="3")
 
 

@@ -1,4 +1,5 @@
-//! Certificates and authorities change, and end, under open connections.
+//! Faults that rotate certificates and CAs, or let a certificate expire, while connections are
+//! open.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -10,117 +11,120 @@ use tonic::Code;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-use super::Blow;
+use super::Injection;
 use crate::cluster::binary;
-use crate::rig::{ASK, Rig, call, net, system, until, until_true};
+use crate::rig::{RPC_TIMEOUT, Rig, call, net, run_command, wait_for, wait_until};
 
 const AGENT: &str = "org/globex/agent/bot-1";
 
-pub fn renew(blow: &mut Blow<'_>) {
-    let rig = blow.rig;
+/// Replaces the target node's certificate and waits for the node to reload it.
+pub fn renew(ctx: &mut Injection<'_>) {
+    let rig = ctx.rig;
     let reloads = || {
         rig.cluster
-            .metric(blow.node, "haltgate_certificate_reloads_total")
+            .metric(ctx.node, "haltgate_certificate_reloads_total")
     };
-    let before = until("its metrics", || reloads().ok_or("none"));
-    give_a_pair(rig, blow.node, rig.cluster.dir());
-    until_true("a certificate that is read", || reloads() > Some(before));
+    let before = wait_for("the node's metrics", || reloads().ok_or("no response"));
+    install_node_certificate(rig, ctx.node, rig.cluster.dir());
+    wait_until("a certificate reload", || reloads() > Some(before));
 }
 
-/// All nodes get pairs of a new authority, then of the first again, which is what people and agents have; then nobody
-/// trusts the new one any more.
-pub fn change_authority(blow: &mut Blow<'_>) {
-    let rig = blow.rig;
-    let (first, new) = (rig.cluster.dir(), authority(blow));
-    let (trusted, first_alone) = (first.join("ca.crt"), new.join("first.crt"));
-    std::fs::copy(&trusted, &first_alone).expect("a copy");
-    let read = |path: &Path| std::fs::read_to_string(path).expect("a certificate");
-    let trust = |authorities: String| {
-        std::fs::write(new.join("trusted"), authorities).expect("a file");
-        std::fs::rename(new.join("trusted"), &trusted).expect("the authorities");
+/// Rotates all nodes to a new CA and back to the original one, and then removes the new CA from the
+/// trust store. Clients keep their certificates from the original CA throughout.
+pub fn rotate_ca(ctx: &mut Injection<'_>) {
+    let rig = ctx.rig;
+    let (original, new) = (rig.cluster.dir(), create_ca(ctx));
+    let (trusted, original_ca) = (original.join("ca.crt"), new.join("first.crt"));
+    std::fs::copy(&trusted, &original_ca).expect("the CA certificate should be copied");
+    let read = |path: &Path| std::fs::read_to_string(path).expect("the CA certificate should be readable");
+    let trust = |ca_bundle: String| {
+        std::fs::write(new.join("trusted"), ca_bundle).expect("the file should be writable");
+        std::fs::rename(new.join("trusted"), &trusted).expect("the CA bundle should be replaced");
     };
-    let wait = |what: &str, client: &Credentials, is_so: bool| {
+    let wait = |description: &str, client: &Credentials, expected: bool| {
         for node in rig.nodes() {
-            until_true(what, || is_heard(rig, node, client) == is_so);
+            wait_until(description, || accepts_certificate(rig, node, client) == expected);
         }
     };
-    let newcomer = Credentials {
+    let new_ca_client = Credentials {
         ca: trusted.clone(),
         ..issue(&new, AGENT, "agent", "")
     };
-    trust(read(&first_alone) + &read(&new.join("ca.crt")));
-    wait("nodes that trust both", &newcomer, true);
-    for (issuer, ca) in [(&*new, new.join("ca.crt")), (first, first_alone.clone())] {
-        rig.nodes().for_each(|node| give_a_pair(rig, node, issuer));
-        let trusts_it_alone = Credentials {
+    trust(read(&original_ca) + &read(&new.join("ca.crt")));
+    wait("the nodes to trust both CAs", &new_ca_client, true);
+    for (issuer, ca) in [(&*new, new.join("ca.crt")), (original, original_ca.clone())] {
+        rig.nodes().for_each(|node| install_node_certificate(rig, node, issuer));
+        let trusts_only_issuer = Credentials {
             ca,
             ..rig.cluster.credentials("other")
         };
-        wait("nodes that show their new pairs", &trusts_it_alone, true);
+        wait("the nodes to present their new certificates", &trusts_only_issuer, true);
     }
-    trust(read(&first_alone));
-    wait("nodes that trust one", &newcomer, false);
+    trust(read(&original_ca));
+    wait("the nodes to stop trusting the new CA", &new_ca_client, false);
 }
 
-/// I6: a stream that was opened with a good certificate gets no ALLOW for what it asks after that has ended.
-pub fn outlive(blow: &mut Blow<'_>) {
-    const LASTS: Duration = Duration::from_secs(3);
-    let rig = blow.rig;
-    until_true("a stream that is allowed something", || {
+/// Checks that a stream receives no ALLOW for requests that it sends after its client certificate
+/// has expired (I6).
+pub fn expire_during_stream(ctx: &mut Injection<'_>) {
+    const CERTIFICATE_TTL: Duration = Duration::from_secs(3);
+    let rig = ctx.rig;
+    wait_until("an ALLOW on the stream", || {
         let session = rig.session();
-        let brief = issue(
+        let short_lived = issue(
             rig.cluster.dir(),
             AGENT,
             "brief",
-            &format!(" --ttl {}s", LASTS.as_secs()),
+            &format!(" --ttl {}s", CERTIFICATE_TTL.as_secs()),
         );
-        // Certificates count in whole seconds.
-        let ended = Instant::now() + LASTS + Duration::from_secs(1);
-        let pool = Pool::open(&[rig.cluster.endpoint(blow.node)], &brief).expect("a pool");
-        // Even numbers before its end, odd ones after it.
-        let questions = futures::stream::iter(1..=50).then(move |turn| {
+        // Certificate validity has a resolution of one second.
+        let expired_at = Instant::now() + CERTIFICATE_TTL + Duration::from_secs(1);
+        let pool = Pool::open(&[rig.cluster.endpoint(ctx.node)], &short_lived).expect("the connection pool should be created");
+        // Calls have even numbers before the certificate expires, and odd numbers afterward.
+        let requests = futures::stream::iter(1..=50).then(move |index| {
             let session = session.clone();
             async move {
                 tokio::time::sleep(Duration::from_millis(100)).await;
-                call(&session, 2 * turn + u64::from(Instant::now() > ended))
+                call(&session, 2 * index + u64::from(Instant::now() > expired_at))
             }
         });
         let allowed: Vec<u64> = rig.runtime.block_on(async {
             let mut client = ShackleDaemonClient::new(pool.channel());
-            let answers = futures::stream::iter(client.pre_exec_stream(questions).await);
-            let answers = answers.flat_map(tonic::Response::into_inner);
-            let allowed = |answer: sp::PreExecResponse| {
-                (answer.verdict() == sp::Verdict::Allow).then_some(answer.call_number)
+            let responses = futures::stream::iter(client.pre_exec_stream(requests).await);
+            let responses = responses.flat_map(tonic::Response::into_inner);
+            let allowed = |response: sp::PreExecResponse| {
+                (response.verdict() == sp::Verdict::Allow).then_some(response.call_number)
             };
-            answers
-                .filter_map(async |answer| allowed(answer.ok()?))
+            responses
+                .filter_map(async |response| allowed(response.ok()?))
                 .collect()
                 .await
         });
         assert!(
             allowed.iter().all(|number| number % 2 == 0),
-            "I6: an ALLOW for a certificate that has ended"
+            "I6: a call was allowed with an expired certificate"
         );
         !allowed.is_empty()
     });
 }
 
-/// Makes an authority that nobody trusts yet, and gives its directory.
-pub fn authority(blow: &mut Blow<'_>) -> PathBuf {
-    let dir = blow
+/// Creates a new, untrusted CA and returns its directory.
+pub fn create_ca(ctx: &mut Injection<'_>) -> PathBuf {
+    let dir = ctx
         .rig
         .cluster
         .dir()
-        .join(format!("authority-{}", blow.dice.random::<u64>()));
-    system(&format!("{} pki init {}", binary().display(), dir.display()));
+        .join(format!("authority-{}", ctx.rng.random::<u64>()));
+    run_command(&format!("{} pki init {}", binary().display(), dir.display()));
     dir
 }
 
-/// Has the authority of a directory issue a pair there; `more` are further arguments, each after a blank.
-pub fn issue(dir: &Path, identity: &str, name: &str, more: &str) -> Credentials {
-    let (haltgate, shown) = (binary(), dir.display());
-    system(&format!(
-        "{} pki issue {identity} --dir {shown} --name {name} --force{more}",
+/// Issues a certificate and key from the CA in `dir`. Each argument in `extra_args` must be
+/// preceded by a space.
+pub fn issue(dir: &Path, identity: &str, name: &str, extra_args: &str) -> Credentials {
+    let (haltgate, ca_dir) = (binary(), dir.display());
+    run_command(&format!(
+        "{} pki issue {identity} --dir {ca_dir} --name {name} --force{extra_args}",
         haltgate.display()
     ));
     Credentials {
@@ -130,22 +134,22 @@ pub fn issue(dir: &Path, identity: &str, name: &str, more: &str) -> Credentials 
     }
 }
 
-fn give_a_pair(rig: &Rig, node: usize, issuer: &Path) {
+fn install_node_certificate(rig: &Rig, node: usize, issuer: &Path) {
     let host = format!(" --host {}", net::address(node));
     let pair = issue(issuer, &format!("node/{}", node + 1), "renewed", &host);
-    for (file, end) in [(pair.key, "key"), (pair.cert, "crt")] {
-        let own = rig.cluster.dir().join(format!("node-{}.{end}", node + 1));
-        std::fs::rename(file, own).expect("a node's pair");
+    for (file, extension) in [(pair.key, "key"), (pair.cert, "crt")] {
+        let destination = rig.cluster.dir().join(format!("node-{}.{extension}", node + 1));
+        std::fs::rename(file, destination).expect("the node's certificate and key should be replaced");
     }
 }
 
-/// Whether a node and a client that connects now take each other's certificates.
-pub fn is_heard(rig: &Rig, node: usize, credentials: &Credentials) -> bool {
-    let client = Client::open(&[rig.cluster.endpoint(node)], credentials).expect("a client");
-    let answer = rig
+/// Returns whether a node and a newly connected client accept each other's certificates.
+pub fn accepts_certificate(rig: &Rig, node: usize, credentials: &Credentials) -> bool {
+    let client = Client::open(&[rig.cluster.endpoint(node)], credentials).expect("the client should be created");
+    let response = rig
         .runtime
-        .block_on(client.within(ASK / 2).session_state("ses_none"));
-    answer.is_err_and(|status| {
+        .block_on(client.within(RPC_TIMEOUT / 2).session_state("ses_none"));
+    response.is_err_and(|status| {
         client::error_detail(&status).is_some() && status.code() != Code::Unauthenticated
     })
 }

@@ -1,33 +1,33 @@
-//! One node's wall clock is wrong, while it runs. It jumps back at the end.
+//! Faults that skew one node's wall clock while it runs. The clock jumps back when the fault ends.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::Blow;
-use crate::rig::preload::Lever;
+use super::Injection;
+use crate::rig::preload::Control;
 
-pub fn jump_minutes(blow: &mut Blow<'_>) {
-    wrong_by(blow, Lever::AheadMs, 120_000);
+pub fn jump_minutes(ctx: &mut Injection<'_>) {
+    skew(ctx, Control::AheadMs, 120_000);
 }
 
-/// Either way no certificate holds by that clock.
-pub fn jump_a_year(blow: &mut Blow<'_>) {
-    wrong_by(blow, Lever::AheadMs, 366 * 86_400_000);
+/// Moves the clock so far that, in either direction, no certificate appears valid to the node.
+pub fn jump_a_year(ctx: &mut Injection<'_>) {
+    skew(ctx, Control::AheadMs, 366 * 86_400_000);
 }
 
-/// Fast enough to pass, within one fault, the bounds from which a clock counts as wrong.
-pub fn drift(blow: &mut Blow<'_>) {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a time");
-    let now = now.as_millis().try_into().expect("a time");
-    blow.host().levers.set(Lever::DriftSinceMs, now);
-    wrong_by(blow, Lever::DriftPercent, 80);
+/// Makes the clock drift fast enough to exceed the skew limit within the duration of one fault.
+pub fn drift(ctx: &mut Injection<'_>) {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system time should be after the Unix epoch");
+    let now = now.as_millis().try_into().expect("the time in milliseconds should fit in i64");
+    ctx.host().controls.set(Control::DriftSinceMs, now);
+    skew(ctx, Control::DriftPercent, 80);
 }
 
-fn wrong_by(blow: &mut Blow<'_>, lever: Lever, amount: i64) {
-    let levers = &blow.host().levers;
-    let before = levers.get(Lever::WrongTimes);
-    levers.set(lever, blow.either(amount, -amount));
-    blow.last_until("a look at the wrong clock", || {
-        levers.get(Lever::WrongTimes) > before
+fn skew(ctx: &mut Injection<'_>, control: Control, amount: i64) {
+    let controls = &ctx.host().controls;
+    let before = controls.get(Control::SkewedClockReads);
+    controls.set(control, ctx.choose(amount, -amount));
+    ctx.sleep_then_wait_for("the node to read its skewed clock", || {
+        controls.get(Control::SkewedClockReads) > before
     });
-    levers.set(lever, 0);
+    controls.set(control, 0);
 }

@@ -1,4 +1,4 @@
-//! Disks are full, slow, fail, lose their power, and give back other bytes than they were given.
+//! Disk faults: a full disk, slow or failing syncs, power loss and corrupted files.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -7,97 +7,101 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
 
-use super::{Blow, LASTS, members, process};
-use crate::load::Asked;
+use super::{Injection, DURATION_MS, members, process};
+use crate::load::CallRecord;
 use crate::rig::disk::files;
 use crate::rig::host::Host;
-use crate::rig::preload::Lever;
-use crate::rig::{call, system, until_true};
+use crate::rig::preload::Control;
+use crate::rig::{call, run_command, wait_until};
 
-/// Somebody else takes all that is free, and whatever the node gives back.
-pub fn fill(blow: &mut Blow<'_>) {
-    let (disk, ends) = (&blow.host().disk, Instant::now() + blow.millis(LASTS));
-    until_true("a full disk", || disk.fill() && Instant::now() > ends);
-    disk.make_room();
+/// Repeatedly takes all free space, including any that the node releases.
+pub fn fill(ctx: &mut Injection<'_>) {
+    let (disk, deadline) = (&ctx.host().disk, Instant::now() + ctx.millis(DURATION_MS));
+    wait_until("a full disk", || disk.fill() && Instant::now() > deadline);
+    disk.free_space();
 }
 
-pub fn slow_syncs(blow: &mut Blow<'_>) {
-    let levers = &blow.host().levers;
-    let before = levers.get(Lever::WrongSyncs);
-    levers.set(Lever::SyncDelayMs, blow.dice.random_range(50..=900));
-    blow.last_until("a slow sync", || levers.get(Lever::WrongSyncs) > before);
-    levers.set(Lever::SyncDelayMs, 0);
+pub fn slow_syncs(ctx: &mut Injection<'_>) {
+    let controls = &ctx.host().controls;
+    let before = controls.get(Control::AffectedSyncs);
+    controls.set(Control::SyncDelayMs, ctx.rng.random_range(50..=900));
+    ctx.sleep_then_wait_for("a slow sync", || controls.get(Control::AffectedSyncs) > before);
+    controls.set(Control::SyncDelayMs, 0);
 }
 
-/// I6: the node ends. What it could not sync is not on its disk afterwards.
-pub fn fail_syncs(blow: &mut Blow<'_>) {
-    let host = blow.host();
-    let before = host.levers.get(Lever::WrongSyncs);
-    host.levers.set(Lever::SyncFails, 1);
+/// Makes syncs fail and checks that the node exits (I6). Its unsynced writes are then discarded.
+pub fn fail_syncs(ctx: &mut Injection<'_>) {
+    let host = ctx.host();
+    let before = host.controls.get(Control::AffectedSyncs);
+    host.controls.set(Control::SyncFails, 1);
     let status = host.wait();
     assert!(
-        host.levers.get(Lever::WrongSyncs) > before,
-        "it ended before any sync: {status}"
+        host.controls.get(Control::AffectedSyncs) > before,
+        "the node exited before it attempted a sync: {status}"
     );
-    assert!(!status.success(), "a node whose sync failed: {status}");
-    host.levers.set(Lever::SyncFails, 0);
+    assert!(!status.success(), "the node exited successfully after a failed sync: {status}");
+    host.controls.set(Control::SyncFails, 0);
     host.disk.lose_power();
     host.start();
 }
 
-pub fn lose_power(blow: &mut Blow<'_>) {
-    blow.host().kill();
-    blow.host().disk.lose_power();
-    blow.host().start();
+pub fn lose_power(ctx: &mut Injection<'_>) {
+    ctx.host().kill();
+    ctx.host().disk.lose_power();
+    ctx.host().start();
 }
 
-/// Half of the time while syncs are slow, so that much is written and not synced.
-pub fn all_lose_power(blow: &mut Blow<'_>) {
-    let hosts = &blow.rig.hosts;
+/// Cuts the power to all nodes. Each node has a 50% chance of slow syncs beforehand, which
+/// increases the amount of unsynced data.
+pub fn all_lose_power(ctx: &mut Injection<'_>) {
+    let hosts = &ctx.rig.hosts;
     for host in hosts {
-        host.levers.set(Lever::SyncDelayMs, blow.either(0, 100));
+        host.controls.set(Control::SyncDelayMs, ctx.choose(0, 100));
     }
-    blow.last(0..=400);
-    process::end_all(blow);
+    ctx.sleep(0..=400);
+    process::sigkill_all(ctx);
     for host in hosts {
-        host.levers.set(Lever::SyncDelayMs, 0);
+        host.controls.set(Control::SyncDelayMs, 0);
         host.disk.lose_power();
     }
     hosts.iter().for_each(Host::start);
 }
 
-/// A file loses its end.
-pub fn tear(blow: &mut Blow<'_>) {
-    run_on_damage(blow, |file, at| file.set_len(at).expect("a shorter file"));
+/// Truncates a random file.
+pub fn truncate_file(ctx: &mut Injection<'_>) {
+    run_with_corrupted_file(ctx, |file, offset| file.set_len(offset).expect("the file should be truncated"));
 }
 
-pub fn flip(blow: &mut Blow<'_>) {
-    run_on_damage(blow, |file, at| {
+/// Flips one bit in a random file.
+pub fn flip_bit(ctx: &mut Injection<'_>) {
+    run_with_corrupted_file(ctx, |file, offset| {
         let mut byte = [0];
-        file.read_exact_at(&mut byte, at).expect("a byte");
-        byte[0] ^= 1 << (at % 8);
-        file.write_all_at(&byte, at).expect("another byte");
+        file.read_exact_at(&mut byte, offset).expect("the byte should be readable");
+        byte[0] ^= 1 << (offset % 8);
+        file.write_all_at(&byte, offset).expect("the byte should be writable");
     });
 }
 
-/// The node is started on a damaged copy of its data. It may refuse, end or serve, but not hang; whatever it answers is held
-/// against the chain, and the others go on.
-fn run_on_damage(blow: &mut Blow<'_>, damage: fn(&File, u64)) {
-    let host = blow.host();
-    let (data, sound) = (host.disk.data(), host.disk.root.join("sound"));
+/// Restarts the target node with one corrupted file.
+///
+/// The node may refuse to start, exit later or serve requests, but it must not hang. Its responses
+/// are checked against the audit chain, and the other nodes must remain available.
+fn run_with_corrupted_file(ctx: &mut Injection<'_>, damage: fn(&File, u64)) {
+    let host = ctx.host();
+    let (data, intact_copy) = (host.disk.data(), host.disk.root.join("sound"));
     host.kill();
-    system(&format!("cp -a {} {}", data.display(), sound.display()));
-    let mut read = files(&data);
-    // Nobody reads the room that is kept back, nor RocksDB's own diary.
-    read.retain(|(path, bytes)| {
+    run_command(&format!("cp -a {} {}", data.display(), intact_copy.display()));
+    let mut candidates = files(&data);
+    // The disk space reserve and RocksDB's diagnostic files are never read.
+    candidates.retain(|(path, bytes)| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         *bytes > 0 && name != "reserve" && !name.starts_with("LOG") && !name.starts_with("OPTIONS")
     });
-    let (path, bytes) = &read[blow.dice.random_range(0..read.len())];
-    let at = blow.dice.random_range(0..*bytes);
+    let (path, bytes) = &candidates[ctx.rng.random_range(0..candidates.len())];
+    let offset = ctx.rng.random_range(0..*bytes);
     damage(
-        &File::options().read(true).write(true).open(path).expect("a file"),
-        at,
+        &File::options().candidates(true).write(true).open(path).expect("the file should open for writing"),
+        offset,
     );
     let started = host.try_start();
     let outcome = if started.is_ok() {
@@ -105,23 +109,23 @@ fn run_on_damage(blow: &mut Blow<'_>, damage: fn(&File, u64)) {
     } else {
         "does not start"
     };
-    println!("    {}, byte {at} of {bytes}: it {outcome}", path.display());
+    println!("    corrupted {} at byte {offset} of {bytes}: the node {outcome}", path.display());
     if let Err(refusal) = started {
         assert_ne!(refusal.kind(), ErrorKind::TimedOut, "{refusal}");
-        // It has said nothing to anybody: its data may come back.
+        // The node has not communicated with its peers, so it is safe to restore its data.
         host.wipe();
-        std::fs::rename(&sound, &data).expect("its data");
+        std::fs::rename(&intact_copy, &data).expect("the data directory should be restored");
         return host.start();
     }
-    let (session, client) = (blow.rig.session(), blow.rig.guest(blow.node));
-    let ends = Instant::now() + Duration::from_secs(3);
-    for number in (1..=200).take_while(|_| Instant::now() < ends) {
-        let mut asked = Asked::new(call(&session, number));
-        blow.rig.runtime.block_on(asked.ask(&client));
-        blow.notes.asked.push(asked);
+    let (session, client) = (ctx.rig.session(), ctx.rig.globex_client(ctx.node));
+    let deadline = Instant::now() + Duration::from_secs(3);
+    for number in (1..=200).take_while(|_| Instant::now() < deadline) {
+        let mut record = CallRecord::new(call(&session, number));
+        ctx.rig.runtime.block_on(record.send(&client));
+        ctx.observations.calls.push(record);
     }
-    // Damage may be found at any later time.
+    // The node could detect the corruption at any later time, so replace its data.
     host.reap();
-    std::fs::remove_dir_all(&sound).expect("the copy");
-    members::come_back_empty(blow);
+    std::fs::remove_dir_all(&intact_copy).expect("the intact copy should be removed");
+    members::restart_empty(ctx);
 }

@@ -1,4 +1,5 @@
-//! Clients that mean harm, of the organization `globex` or of none, at one node.
+//! Attacks on one node by hostile clients. Most are unauthenticated or belong to the organization
+//! `globex`.
 
 use std::convert::Infallible;
 use std::io::{Read as _, Write as _};
@@ -21,31 +22,32 @@ use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::shackle::v1 as sp;
 use wire::rpc::Rpc;
 
-use super::{Blow, LASTS, certificates};
+use super::{Injection, DURATION_MS, certificates};
 use crate::grpc_ops::large_guard;
-use crate::load::Asked;
-use crate::rig::{ASK, call, net, until, until_true};
+use crate::load::CallRecord;
+use crate::rig::{RPC_TIMEOUT, call, net, wait_for, wait_until};
 
-/// The deadline of what is sent by the hundred, or by the megabyte: on a busy machine all of it would miss a short one.
-const BULK: Duration = Duration::from_secs(30);
+/// The timeout for requests that are sent in bulk or are very large. On a busy machine, all of them
+/// would miss a shorter timeout.
+const BULK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Calls that are cut short, or have noise in them, under a header that is right.
-pub fn malformed(blow: &mut Blow<'_>) {
-    let sound = call("ses_none", 1).encode_to_vec();
-    let mut spoiled = || {
-        let mut bytes = sound.clone();
-        bytes.truncate(blow.dice.random_range(1..=sound.len()));
-        let at = blow.dice.random_range(0..bytes.len());
-        bytes[at] = blow.dice.random();
+/// Sends truncated and corrupted messages with a valid gRPC frame header.
+pub fn malformed(ctx: &mut Injection<'_>) {
+    let valid = call("ses_none", 1).encode_to_vec();
+    let mut corrupt = || {
+        let mut bytes = valid.clone();
+        bytes.truncate(ctx.rng.random_range(1..=valid.len()));
+        let offset = ctx.rng.random_range(0..bytes.len());
+        bytes[offset] = ctx.rng.random();
         framed(&bytes)
     };
-    let bodies: Vec<Bytes> = (0..200).map(|_| spoiled()).collect();
-    are_refused(blow, bodies.iter().map(|body| stream::iter([body.clone()])));
+    let bodies: Vec<Bytes> = (0..200).map(|_| corrupt()).collect();
+    assert_rejected(ctx, bodies.iter().map(|body| stream::iter([body.clone()])));
 }
 
-/// Larger than a call may be, and than any message.
-pub fn oversized(blow: &mut Blow<'_>) {
-    let session = blow.rig.session();
+/// Sends calls that exceed the parameter size limit or the message size limit.
+pub fn oversized(ctx: &mut Injection<'_>) {
+    let session = ctx.rig.session();
     let bodies = [70 << 10, 1 << 20, 8 << 20].map(|bytes| {
         let request = sp::PreExecRequest {
             params_json: format!("{{\"pad\":\"{}\"}}", "x".repeat(bytes)).into_bytes(),
@@ -54,194 +56,197 @@ pub fn oversized(blow: &mut Blow<'_>) {
         framed(&request.encode_to_vec())
     });
     let bodies = bodies.iter().cycle().take(24);
-    are_refused(blow, bodies.map(|body| stream::iter([body.clone()])));
+    assert_rejected(ctx, bodies.map(|body| stream::iter([body.clone()])));
 }
 
-/// As many as would fill four messages between nodes, all at once. They travel through the log, and are refused there.
-pub fn largest(blow: &mut Blow<'_>) {
-    let operator = blow.rig.cluster.pool_of(blow.node, "cluster_operator");
+/// Sends enough maximum-size guards at once to fill four peer messages. They are replicated through
+/// the Raft log and rejected when they are applied.
+pub fn large_commands(ctx: &mut Injection<'_>) {
+    let operator = ctx.rig.cluster.pool_on(ctx.node, "cluster_operator");
     let guards: Vec<_> = (0..40).map(large_guard).collect();
-    until_true("a guard that is refused", || {
-        let putting = guards.iter().map(|guard| operator.call(guard, BULK));
-        let answers = blow.rig.runtime.block_on(join_all(putting));
-        let mut refusals = answers.into_iter().filter_map(Result::err);
+    wait_until("a large guard to be rejected", || {
+        let puts = guards.iter().map(|guard| operator.call(guard, BULK_TIMEOUT));
+        let responses = ctx.rig.runtime.block_on(join_all(puts));
+        let mut refusals = responses.into_iter().filter_map(Result::err);
         refusals.any(|status| status.code() == Code::InvalidArgument)
     });
 }
 
-/// Half of a call, and never the rest.
-pub fn slow(blow: &mut Blow<'_>) {
+/// Sends the first part of a request and never completes it.
+pub fn slow(ctx: &mut Injection<'_>) {
     let half = framed(&call("ses_none", 1).encode_to_vec()).slice(..20);
     let bodies = (0..100).map(|_| stream::iter([half.clone()]).chain(stream::pending()));
-    are_refused(blow, bodies);
+    assert_rejected(ctx, bodies);
 }
 
-/// An admin by an authority of his own, and somebody who speaks no TLS.
-pub fn unauthenticated(blow: &mut Blow<'_>) {
-    let rig = blow.rig;
+/// Connects with an admin certificate from an untrusted CA, and then without TLS.
+pub fn unauthenticated(ctx: &mut Injection<'_>) {
+    let rig = ctx.rig;
     let forged = Credentials {
         ca: rig.cluster.credentials("admin").ca,
-        ..certificates::issue(&certificates::authority(blow), "cluster/admin/root", "admin", "")
+        ..certificates::issue(&certificates::create_ca(ctx), "cluster/admin/root", "admin", "")
     };
     for _ in 0..3 {
         assert!(
-            !certificates::is_heard(rig, blow.node, &forged),
-            "I6: a forged admin was heard"
+            !certificates::accepts_certificate(rig, ctx.node, &forged),
+            "I6: the node accepted an admin certificate from an untrusted CA"
         );
     }
-    for door in [rig.cluster.endpoint(blow.node), rig.cluster.peer(blow.node)] {
-        let mut plain = until("a connection", || TcpStream::connect(&door));
+    for address in [rig.cluster.endpoint(ctx.node), rig.cluster.peer(ctx.node)] {
+        let mut plain = wait_for("a connection", || TcpStream::connect(&address));
         plain
             .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
-            .expect("a preface");
-        let mut answer = Vec::new();
-        let _closed = plain.read_to_end(&mut answer);
-        // 21: an alert of TLS.
+            .expect("the HTTP/2 preface should be sent");
+        let mut response = Vec::new();
+        let _closed = plain.read_to_end(&mut response);
+        // 21 is the TLS record type of an alert.
         assert!(
-            matches!(answer.first(), None | Some(21)),
-            "I6: {door} answers without TLS"
+            matches!(response.first(), None | Some(21)),
+            "I6: {address} responded without TLS"
         );
     }
 }
 
-/// I3: a nonce that was spent stays so, behind a flood of fresh ones.
-pub fn nonce_flood(blow: &mut Blow<'_>) {
-    let (rig, session) = (blow.rig, blow.rig.session());
+/// Checks that a used nonce is still rejected after a flood of new nonces (I3).
+pub fn nonce_flood(ctx: &mut Injection<'_>) {
+    let (rig, session) = (ctx.rig, ctx.rig.session());
     let first = call(&session, 1);
     assert!(
-        blow.is_allowed(Asked::new(first.clone())),
-        "the first call of a session"
+        ctx.is_allowed(CallRecord::new(first.clone())),
+        "the first call of the session was not allowed"
     );
-    let (client, mut number, mut answered) = (rig.guest(blow.node).within(BULK), 1, 0);
-    until_true("a flood", || {
-        let mut flood: Vec<Asked> = (1..=200)
-            .map(|more| Asked::new(call(&session, number + more)))
+    let (client, mut number, mut answered) = (rig.globex_client(ctx.node).within(BULK_TIMEOUT), 1, 0);
+    wait_until("responses to 1,000 calls", || {
+        let mut flood: Vec<CallRecord> = (1..=200)
+            .map(|offset| CallRecord::new(call(&session, number + offset)))
             .collect();
-        let answers = rig
+        let responses = rig
             .runtime
-            .block_on(join_all(flood.iter_mut().map(|asked| asked.ask(&client))));
-        answered += answers.iter().flatten().count();
+            .block_on(join_all(flood.iter_mut().map(|record| record.send(&client))));
+        answered += responses.iter().flatten().count();
         number += 200;
-        blow.notes.asked.append(&mut flood);
+        ctx.observations.calls.append(&mut flood);
         answered >= 1_000
     });
-    let again = sp::PreExecRequest {
+    let reused_nonce = sp::PreExecRequest {
         nonce: first.nonce,
         ..call(&session, number + 1)
     };
     assert!(
-        !blow.is_allowed(Asked::new(again)),
+        !ctx.is_allowed(CallRecord::new(reused_nonce)),
         "I3: a nonce was allowed twice"
     );
 }
 
-/// Ten thousand connections that say nothing, from a hundred networks, to the ports of clients and of peers.
-pub fn idle(blow: &mut Blow<'_>) {
+/// Opens 10,000 idle connections from 100 networks to the gRPC and peer ports.
+pub fn idle(ctx: &mut Injection<'_>) {
     const CONNECTIONS: usize = 10_000;
-    let rig = blow.rig;
-    let doors = [rig.cluster.endpoint(blow.node), rig.cluster.peer(blow.node)];
-    let doors = doors.map(|door| door.parse::<SocketAddr>().expect("an address"));
+    let rig = ctx.rig;
+    let addresses = [rig.cluster.endpoint(ctx.node), rig.cluster.peer(ctx.node)];
+    let addresses = addresses.map(|address| address.parse::<SocketAddr>().expect("the address should be valid"));
     let connect = async |network: u8| {
-        let ([a, b], socket) = (net::ELSEWHERE, TcpSocket::new_v4().expect("a socket"));
+        let ([a, b], socket) = (net::CLIENT_NETWORK, TcpSocket::new_v4().expect("the socket should be created"));
         socket
             .bind(SocketAddr::from(([a, b, network, 1], 0)))
-            .expect("an address");
-        let connected = tokio::time::timeout(ASK, socket.connect(doors[usize::from(network % 2)])).await;
+            .expect("the socket should bind to the source address");
+        let connected = tokio::time::timeout(RPC_TIMEOUT, socket.connect(addresses[usize::from(network % 2)])).await;
         connected.ok()?.ok()
     };
-    let mut held = Vec::new();
-    until_true("ten thousand connections", || {
-        let more = stream::iter((0..100).cycle().take(CONNECTIONS - held.len())).map(&connect);
-        let more = more
+    let mut connections = Vec::new();
+    wait_until("ten thousand connections", || {
+        let batch = stream::iter((0..100).cycle().take(CONNECTIONS - connections.len())).map(&connect);
+        let batch = batch
             .buffer_unordered(100)
             .filter_map(std::future::ready)
-            .take_until(tokio::time::sleep(ASK));
-        held.extend(rig.runtime.block_on(more.collect::<Vec<_>>()));
-        held.len() == CONNECTIONS
+            .take_until(tokio::time::sleep(RPC_TIMEOUT));
+        connections.extend(rig.runtime.block_on(batch.collect::<Vec<_>>()));
+        connections.len() == CONNECTIONS
     });
-    blow.last(LASTS);
+    ctx.sleep(DURATION_MS);
 }
 
-/// Calls are given up at every millisecond of the library's deadline. Each is then asked again: I1 and I3 look at what it is
-/// told.
-pub fn cancel(blow: &mut Blow<'_>) {
-    let (rig, session) = (blow.rig, blow.rig.session());
-    let client = rig.guest(blow.node).within(BULK);
-    let mut calls: Vec<Asked> = (1..=250)
-        .map(|number| Asked::new(call(&session, number)))
+/// Cancels one call at each millisecond of the client library's 250 ms deadline, and then retries
+/// the canceled calls. The checks of I1 and I3 cover the responses.
+pub fn cancel(ctx: &mut Injection<'_>) {
+    let (rig, session) = (ctx.rig, ctx.rig.session());
+    let client = rig.globex_client(ctx.node).within(BULK_TIMEOUT);
+    let mut calls: Vec<CallRecord> = (1..=250)
+        .map(|number| CallRecord::new(call(&session, number)))
         .collect();
-    // All at once they wait for each other, so that each is given up at another step of its way.
+    // Concurrent calls queue behind each other, so they are canceled at different stages.
     let waits = (0..250).rev().map(Duration::from_millis);
-    let asking = calls.iter_mut().zip(waits);
-    let asking =
-        asking.map(async |(asked, wait)| tokio::time::timeout(wait, asked.ask(&client)).await.is_err());
+    let pending = calls.iter_mut().zip(waits);
+    let pending =
+        pending.map(async |(record, wait)| tokio::time::timeout(wait, record.send(&client)).await.is_err());
     assert!(
-        rig.runtime.block_on(join_all(asking)).contains(&true),
-        "no call was given up"
+        rig.runtime.block_on(join_all(pending)).contains(&true),
+        "no call was canceled"
     );
-    until_true("a verdict for each", || {
-        let unanswered = calls.iter_mut().filter(|asked| asked.answers.is_empty());
-        let asking = join_all(unanswered.map(|asked| asked.ask(&client)));
-        rig.runtime.block_on(asking).iter().all(Option::is_some)
+    wait_until("a verdict for every call", || {
+        let unanswered = calls.iter_mut().filter(|record| record.responses.is_empty());
+        let pending = join_all(unanswered.map(|record| record.send(&client)));
+        rig.runtime.block_on(pending).iter().all(Option::is_some)
     });
-    blow.notes.asked.append(&mut calls);
+    ctx.observations.calls.append(&mut calls);
 }
 
-/// Readers of the whole audit log that stop after one message.
-pub fn stall(blow: &mut Blow<'_>) {
-    let rig = blow.rig;
+/// Opens audit log streams that stop reading after one message.
+pub fn stall(ctx: &mut Injection<'_>) {
+    let rig = ctx.rig;
     let request = audit::AuditStreamRequest {
         follow: true,
         ..audit::AuditStreamRequest::default()
     };
     let begin = async |_| {
-        let pool = rig.cluster.pool_of(blow.node, "cluster_auditor");
-        let mut entries = pool.follow(&request, ASK).await?;
+        let pool = rig.cluster.pool_on(ctx.node, "cluster_auditor");
+        let mut entries = pool.follow(&request, RPC_TIMEOUT).await?;
         entries.message().await?;
         Ok::<_, Status>((pool, entries))
     };
-    let open = |reader| until("a stream", || rig.runtime.block_on(begin(reader)));
+    let open = |reader| wait_for("a stream", || rig.runtime.block_on(begin(reader)));
     let _stalled: Vec<_> = (0..8).map(open).collect();
-    blow.last(3_000..=5_000);
+    ctx.sleep(3_000..=5_000);
 }
 
-/// A message of gRPC.
+/// Adds a gRPC frame header to a message.
 fn framed(message: &[u8]) -> Bytes {
-    let length = u32::try_from(message.len()).expect("a length");
+    let length = u32::try_from(message.len()).expect("the message length should fit in u32");
     [&[0], &length.to_be_bytes()[..], message].concat().into()
 }
 
-/// I6: sends all these as calls at once, until the node has refused some in words. None gets a verdict.
-fn are_refused<B>(blow: &Blow<'_>, bodies: impl Iterator<Item = B> + Clone)
+/// Sends all `bodies` concurrently as PreExec requests until the node rejects at least one with a
+/// gRPC status. Asserts that none receives a verdict (I6).
+fn assert_rejected<B>(ctx: &Injection<'_>, bodies: impl Iterator<Item = B> + Clone)
 where
     B: Stream<Item = Bytes> + Send + 'static,
 {
-    let channel = blow.rig.cluster.pool_of(blow.node, "other").channel();
-    until_true("a refusal", || {
+    let channel = ctx.rig.cluster.pool_on(ctx.node, "other").channel();
+    wait_until("an error status", || {
         let sending = bodies.clone().map(|body| send(channel.clone(), body));
-        let codes: Vec<Code> = blow
+        let codes: Vec<Code> = ctx
             .rig
             .runtime
             .block_on(join_all(sending))
             .into_iter()
             .flatten()
             .collect();
-        assert!(!codes.contains(&Code::Ok), "I6: it was answered: {codes:?}");
+        assert!(!codes.contains(&Code::Ok), "I6: an invalid request received a verdict: {codes:?}");
         !codes.is_empty()
     });
 }
 
-/// The status that these bytes get as a PreExec; none where the connection or the stream is broken off.
+/// Sends `body` as a PreExec request and returns the status code, or `None` if the connection or
+/// stream was reset.
 async fn send(mut channel: Channel, body: impl Stream<Item = Bytes> + Send + 'static) -> Option<Code> {
     let frames = StreamBody::new(body.map(|bytes| Ok::<_, Infallible>(Frame::data(bytes))));
     let request = http::Request::post(Rpc::PreExec.route()).header("content-type", "application/grpc");
-    let request = request.body(Body::new(frames)).expect("a request");
+    let request = request.body(Body::new(frames)).expect("the HTTP request should be valid");
     std::future::poll_fn(|context| channel.poll_ready(context))
         .await
         .ok()?;
     let (head, body) = channel.call(request).await.ok()?.into_parts();
     let status = match Status::from_header_map(&head.headers) {
-        Some(at_once) => at_once,
+        Some(status) => status,
         None => Status::from_header_map(body.collect().await.ok()?.trailers()?)?,
     };
     Some(status.code())

@@ -1,24 +1,24 @@
-//! Members go, come, and come back with nothing, as docs/operations/overview.md has it.
+//! Faults that remove, add and replace members, following the documented operating procedures.
 
-use super::Blow;
-use crate::rig::{until, until_true};
+use super::Injection;
+use crate::rig::{wait_for, wait_until};
 
-/// Its disk is lost. It asks to be taken in again by itself.
-pub fn replace(blow: &mut Blow<'_>) {
-    blow.host().kill();
-    come_back_empty(blow);
+/// Replaces a node's disk with an empty one. The node rejoins automatically.
+pub fn replace(ctx: &mut Injection<'_>) {
+    ctx.host().kill();
+    restart_empty(ctx);
 }
 
-/// Of a node that is dead.
-pub fn come_back_empty(blow: &Blow<'_>) {
-    blow.host().wipe();
-    blow.host().start();
-    give_a_key(blow);
+/// Restarts a stopped node with an empty data directory.
+pub fn restart_empty(ctx: &Injection<'_>) {
+    ctx.host().wipe();
+    ctx.host().start();
+    rotate_signing_key(ctx);
 }
 
-pub fn remove_and_add(blow: &mut Blow<'_>) {
-    let (rig, id) = (blow.rig, (blow.node + 1).to_string());
-    rig.order(&[
+pub fn remove_and_add(ctx: &mut Injection<'_>) {
+    let (rig, id) = (ctx.rig, (ctx.node + 1).to_string());
+    rig.run_admin_command(&[
         "members",
         "remove",
         &id,
@@ -26,41 +26,42 @@ pub fn remove_and_add(blow: &mut Blow<'_>) {
         "chaos",
         "--ignore-not-found",
     ]);
-    blow.last(0..=1_000);
-    blow.host().kill();
-    blow.host().wipe();
-    blow.host().start();
-    let config = rig.cluster.config(blow.node).display().to_string();
-    rig.order(&["join", "--config", &config, "--wait", "30s"]);
-    give_a_key(blow);
+    ctx.sleep(0..=1_000);
+    ctx.host().kill();
+    ctx.host().wipe();
+    ctx.host().start();
+    let config = rig.cluster.config(ctx.node).display().to_string();
+    rig.run_admin_command(&["join", "--config", &config, "--wait", "30s"]);
+    rotate_signing_key(ctx);
 }
 
-/// Its signing key went with its data.
-fn give_a_key(blow: &Blow<'_>) {
-    blow.rig.wait_whole();
-    let id = (blow.node + 1).to_string();
-    blow.rig
-        .order(&["audit", "key", "rotate", &id, "--justification", "chaos"]);
+/// Registers a new signing key for the target node, which lost its key with its data.
+fn rotate_signing_key(ctx: &Injection<'_>) {
+    ctx.rig.wait_healthy();
+    let id = (ctx.node + 1).to_string();
+    ctx.rig
+        .run_admin_command(&["audit", "key", "rotate", &id, "--justification", "chaos"]);
 }
 
-/// It is away until no log has what it lacks, and is sent a snapshot while the others go on building them, and purging.
-pub fn fall_behind(blow: &mut Blow<'_>) {
-    let (rig, others) = (blow.rig, blow.others());
-    blow.host().kill();
+/// Stops a node until the others have purged the log entries that it needs. It must then install a
+/// snapshot while the others keep building snapshots and purging their logs.
+pub fn fall_behind(ctx: &mut Injection<'_>) {
+    let (rig, others) = (ctx.rig, ctx.others());
+    ctx.host().kill();
     let status = |node| rig.status(node, false);
-    // No log is ahead of that of a leader that is known to lead.
+    // No node's log is ahead of the current leader's log.
     let leader = rig.leader();
-    let had = until("a status", || status(leader).ok_or("none")).last_log_index;
+    let last_index = wait_for("the leader's status", || status(leader).ok_or("no response")).last_log_index;
     let purge = || others.iter().for_each(|node| rig.snapshot(*node));
-    let is_purged = |node: usize| status(node).is_some_and(|status| status.purged_index > had + 1);
-    until_true("logs that are purged", || {
-        blow.last(300..=600);
+    let is_purged = |node: usize| status(node).is_some_and(|status| status.purged_index > last_index + 1);
+    wait_until("the logs to be purged", || {
+        ctx.sleep(300..=600);
         purge();
         others.iter().copied().all(is_purged)
     });
-    blow.host().start();
-    until_true("a snapshot that is installed", || {
+    ctx.host().start();
+    wait_until("the snapshot to be installed", || {
         purge();
-        status(blow.node).is_some_and(|status| status.applied_index > had + 1)
+        status(ctx.node).is_some_and(|status| status.applied_index > last_index + 1)
     });
 }

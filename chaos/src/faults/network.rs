@@ -1,79 +1,80 @@
-//! Packets between nodes are dropped, or come late.
+//! Faults that drop or delay packets between nodes.
 
 use std::time::Instant;
 
 use rand::RngExt as _;
 
-use super::{Blow, LASTS};
+use super::{Injection, DURATION_MS};
 use crate::rig::net::{self, Link, Rules};
-use crate::rig::{PATIENCE, until_true};
+use crate::rig::{WAIT_TIMEOUT, wait_until};
 
-/// The node, and as many more as leave the others a majority.
-pub fn minority(blow: &mut Blow<'_>) {
-    let mut others = blow.others();
-    let mut few = others.split_off(blow.rig.hosts.len() / 2 + 1);
-    few.push(blow.node);
-    drop_on(blow, &both_ways(&few, &others), 100);
+/// Partitions the largest possible minority, including the target node, from the other nodes.
+pub fn minority(ctx: &mut Injection<'_>) {
+    let mut others = ctx.others();
+    let mut minority = others.split_off(ctx.rig.hosts.len() / 2 + 1);
+    minority.push(ctx.node);
+    drop_packets(ctx, &both_ways(&minority, &others), 100);
 }
 
-/// Nobody hears anybody.
-pub fn no_majority(blow: &mut Blow<'_>) {
-    let rules = Rules::dropping(&all(blow), 100);
+/// Isolates every node from all others.
+pub fn no_majority(ctx: &mut Injection<'_>) {
+    let rules = Rules::dropping(&all_links(ctx), 100);
     let from = Instant::now();
-    blow.last(LASTS);
-    until_true("a dropped packet", || rules.have_struck());
-    blow.notes.without_quorum.push(from..Instant::now());
+    ctx.sleep(DURATION_MS);
+    wait_until("a dropped packet", || rules.have_matched());
+    ctx.observations.without_quorum.push(from..Instant::now());
 }
 
-/// Two sides that only one node hears both of.
-pub fn bridge(blow: &mut Blow<'_>) {
-    let mut far = blow.others();
-    far.remove(blow.dice.random_range(0..far.len()));
-    let mut near = far.split_off(blow.rig.hosts.len() / 2);
-    near.push(blow.node);
-    drop_on(blow, &both_ways(&near, &far), 100);
+/// Splits the cluster into two groups that can both reach one remaining node.
+pub fn bridge(ctx: &mut Injection<'_>) {
+    let mut far = ctx.others();
+    far.remove(ctx.rng.random_range(0..far.len()));
+    let mut near = far.split_off(ctx.rig.hosts.len() / 2);
+    near.push(ctx.node);
+    drop_packets(ctx, &both_ways(&near, &far), 100);
 }
 
-/// The node is mute, or deaf.
-pub fn one_way(blow: &mut Blow<'_>) {
-    let (own, others) = ([blow.node], blow.others());
-    let links = blow.either(from_to(&own, &others), from_to(&others, &own));
-    drop_on(blow, &links, 100);
+/// Drops either all outgoing or all incoming peer traffic of the target node.
+pub fn one_way(ctx: &mut Injection<'_>) {
+    let (target, others) = ([ctx.node], ctx.others());
+    let links = ctx.choose(from_to(&target, &others), from_to(&others, &target));
+    drop_packets(ctx, &links, 100);
 }
 
-pub fn loss(blow: &mut Blow<'_>) {
-    let (links, percent) = (some(blow), blow.dice.random_range(5..=40));
-    drop_on(blow, &links, percent);
+/// Drops between 5% and 40% of the packets.
+pub fn loss(ctx: &mut Injection<'_>) {
+    let (links, percent) = (random_links(ctx), ctx.rng.random_range(5..=40));
+    drop_packets(ctx, &links, percent);
 }
 
-/// Each packet by another time, so that they overtake each other.
-pub fn delay(blow: &mut Blow<'_>) {
-    let (links, longest, lasts) = (some(blow), blow.dice.random_range(20..=600), blow.millis(LASTS));
+/// Delays each packet by a random time, which also reorders packets.
+pub fn delay(ctx: &mut Injection<'_>) {
+    let (links, max_delay_ms, duration) = (random_links(ctx), ctx.rng.random_range(20..=600), ctx.millis(DURATION_MS));
     let began = Instant::now();
-    let is_over = |has_struck| {
-        assert!(began.elapsed() < PATIENCE, "no packet was delayed");
-        has_struck && began.elapsed() > lasts
+    let is_over = |has_delayed| {
+        assert!(began.elapsed() < WAIT_TIMEOUT, "no packet was delayed");
+        has_delayed && began.elapsed() > duration
     };
-    net::delay(&links, || blow.millis(longest / 2..=longest), is_over);
+    net::delay(&links, || ctx.millis(max_delay_ms / 2..=max_delay_ms), is_over);
 }
 
-fn drop_on(blow: &mut Blow<'_>, links: &[Link], percent: u32) {
+fn drop_packets(ctx: &mut Injection<'_>, links: &[Link], percent: u32) {
     let rules = Rules::dropping(links, percent);
-    blow.last_until("a dropped packet", || rules.have_struck());
+    ctx.sleep_then_wait_for("a dropped packet", || rules.have_matched());
 }
 
-/// Those of the node, or all.
-fn some(blow: &mut Blow<'_>) -> Vec<Link> {
-    blow.either(both_ways(&[blow.node], &blow.others()), all(blow))
+/// Returns either the target node's links or all links, at random.
+fn random_links(ctx: &mut Injection<'_>) -> Vec<Link> {
+    ctx.choose(both_ways(&[ctx.node], &ctx.others()), all_links(ctx))
 }
 
-fn all(blow: &Blow<'_>) -> Vec<Link> {
-    let nodes: Vec<usize> = blow.rig.nodes().collect();
+fn all_links(ctx: &Injection<'_>) -> Vec<Link> {
+    let nodes: Vec<usize> = ctx.rig.nodes().collect();
     from_to(&nodes, &nodes)
 }
 
-fn both_ways(some: &[usize], others: &[usize]) -> Vec<Link> {
-    [from_to(some, others), from_to(others, some)].concat()
+fn both_ways(group: &[usize], others: &[usize]) -> Vec<Link> {
+    [from_to(group, others), from_to(others, group)].concat()
 }
 
 fn from_to(from: &[usize], to: &[usize]) -> Vec<Link> {

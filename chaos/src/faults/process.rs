@@ -1,39 +1,40 @@
-//! Processes die, hang, and are told to end.
+//! Faults that kill, suspend and restart node processes.
 
-use super::{Blow, LASTS};
+use super::{Injection, DURATION_MS};
 use crate::rig::host::Host;
 
-pub fn kill(blow: &mut Blow<'_>) {
-    blow.host().kill();
-    blow.last(0..=2_000);
-    blow.host().start();
+pub fn kill(ctx: &mut Injection<'_>) {
+    ctx.host().kill();
+    ctx.sleep(0..=2_000);
+    ctx.host().start();
 }
 
-pub fn kill_all(blow: &mut Blow<'_>) {
-    end_all(blow);
-    blow.rig.hosts.iter().for_each(Host::start);
+pub fn kill_all(ctx: &mut Injection<'_>) {
+    sigkill_all(ctx);
+    ctx.rig.hosts.iter().for_each(Host::start);
 }
 
-/// All at one moment, as nearly as signals allow.
-pub fn end_all(blow: &Blow<'_>) {
-    blow.rig.hosts.iter().for_each(|host| host.signal("KILL"));
-    blow.rig.hosts.iter().for_each(Host::reap);
+/// Kills all nodes as close to simultaneously as possible.
+pub fn sigkill_all(ctx: &Injection<'_>) {
+    ctx.rig.hosts.iter().for_each(|host| host.signal("KILL"));
+    ctx.rig.hosts.iter().for_each(Host::reap);
 }
 
-/// For longer than an election takes: a leader wakes up deposed.
-pub fn stop(blow: &mut Blow<'_>) {
-    blow.host().signal("STOP");
-    blow.last(1_500..=*LASTS.end());
-    blow.host().signal("CONT");
+/// Suspends a node for longer than an election takes, so that a leader has been replaced when it
+/// resumes.
+pub fn stop(ctx: &mut Injection<'_>) {
+    ctx.host().signal("STOP");
+    ctx.sleep(1_500..=*DURATION_MS.end());
+    ctx.host().signal("CONT");
 }
 
-/// As an upgrade does.
-pub fn restart_all(blow: &mut Blow<'_>) {
-    for host in &blow.rig.hosts {
+/// Restarts the nodes one at a time, as in a rolling upgrade.
+pub fn restart_all(ctx: &mut Injection<'_>) {
+    for host in &ctx.rig.hosts {
         host.signal("TERM");
         let status = host.wait();
-        assert!(status.success(), "a node that was told to end: {status}");
+        assert!(status.success(), "the node did not exit cleanly after SIGTERM: {status}");
         host.start();
-        blow.rig.wait_whole();
+        ctx.rig.wait_healthy();
     }
 }

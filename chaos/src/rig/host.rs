@@ -1,4 +1,4 @@
-//! One node's process, in its namespace and on its disk. Faults on several threads share it.
+//! One node's process, with its network namespace, disk and clock.
 
 use std::process::ExitStatus;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,31 +6,34 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use local::Nodes;
 
 use super::disk::Disk;
-use super::preload::Levers;
-use super::{net, until_true};
-use crate::cluster::{Cluster, binary, has_ended, signal};
+use super::preload::Controls;
+use super::{net, wait_until};
+use crate::cluster::{Cluster, binary, has_exited, signal};
 
+/// A simulated host that runs one node. Concurrent faults share it across threads.
 #[derive(Debug)]
 pub struct Host {
     node: usize,
-    /// Of which it runs its own alone. Before the disk that this uses.
+    /// The launcher, which is used only for this host's node. It must be dropped before `disk`.
     nodes: Mutex<Nodes>,
+    /// The node's disk.
     pub disk: Disk,
-    pub levers: Levers,
+    /// The controls for the node's clock and syncs.
+    pub controls: Controls,
 }
 
 impl Host {
-    /// Makes the place of a node, and writes it into the cluster's files.
+    /// Creates a node's namespace and disk, and updates the cluster's configuration to use them.
     pub fn new(cluster: &mut Cluster, node: usize) -> Self {
         net::connect(node);
         let disk = Disk::new(cluster.dir(), node);
-        cluster.house(node, &net::address(node), &disk.data());
+        cluster.relocate(node, &net::address(node), &disk.data());
         let configs = (0..cluster.len()).map(|node| cluster.config(node));
         Self {
             node,
             nodes: Mutex::new(Nodes::new(cluster.dir(), &binary(), configs)),
             disk,
-            levers: Levers::new(cluster.dir(), node),
+            controls: Controls::new(cluster.dir(), node),
         }
     }
 
@@ -38,52 +41,55 @@ impl Host {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts the node, and waits until it listens.
+    /// Starts the node and waits until it is listening.
     pub fn start(&self) {
         let started = self.try_start();
         started.unwrap_or_else(|error| panic!("node {}: {error}", self.node + 1));
     }
 
-    /// The same, of one that may refuse.
+    /// Starts the node, and returns an error if it fails to start.
     pub fn try_start(&self) -> std::io::Result<()> {
         let namespace = format!("--net=/run/netns/{}", net::namespace(self.node));
-        let [library, file] = &self.levers.environment;
-        let under = ["nsenter", &namespace, "env", library, file];
-        self.nodes().start(self.node, &under)
+        let [library, file] = &self.controls.environment;
+        let wrapper = ["nsenter", &namespace, "env", library, file];
+        self.nodes().start(self.node, &wrapper)
     }
 
+    /// Returns the node's process ID.
     pub fn pid(&self) -> u32 {
-        self.nodes().process(self.node).expect("a running node").id()
+        self.nodes().process(self.node).expect("the node should be running").id()
     }
 
-    pub fn has_ended(&self) -> bool {
-        has_ended(self.pid())
+    /// Returns whether the node's process has exited.
+    pub fn has_exited(&self) -> bool {
+        has_exited(self.pid())
     }
 
-    /// Sends a signal to a node that must not have ended by itself.
+    /// Sends a signal to the node. Panics if the node has already exited.
     pub fn signal(&self, name: &str) {
-        assert!(!self.has_ended(), "node {} has ended by itself", self.node + 1);
+        assert!(!self.has_exited(), "node {} exited unexpectedly", self.node + 1);
         signal(self.pid(), name);
     }
 
-    /// Waits for its end.
+    /// Waits for the node to exit and returns its exit status.
     pub fn wait(&self) -> ExitStatus {
-        until_true("the end of a node", || self.has_ended());
-        self.nodes().wait(self.node).expect("its end")
+        wait_until("the node to exit", || self.has_exited());
+        self.nodes().wait(self.node).expect("the node should have an exit status")
     }
 
+    /// Kills the node with SIGKILL. Panics if the node has already exited.
     pub fn kill(&self) {
         self.signal("KILL");
         self.reap();
     }
 
-    /// Makes sure that it has ended, in whatever state it was.
+    /// Kills the node if it is still running, and reaps its process.
     pub fn reap(&self) {
-        self.nodes().kill(self.node).expect("a node is killed");
+        self.nodes().kill(self.node).expect("the node should be killed");
     }
 
-    /// Removes the data of a node that is dead.
+    /// Deletes the data directory. The node must not be running.
     pub fn wipe(&self) {
-        std::fs::remove_dir_all(self.disk.data()).expect("its data");
+        std::fs::remove_dir_all(self.disk.data()).expect("the data directory should be removed");
     }
 }

@@ -1,72 +1,78 @@
-//! The network between the hosts. All of it is routed through this process's namespace, where the rules are.
+//! The network between the hosts. All traffic is routed through this process's namespace, where
+//! firewall rules can drop or delay it.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use super::system;
+use super::run_command;
 
-/// Addresses of this process's own, for clients that come from many places.
-pub const ELSEWHERE: [u8; 2] = [10, 9];
+/// The first two octets of a local /16 network, for simulating clients with many source addresses.
+pub const CLIENT_NETWORK: [u8; 2] = [10, 9];
 
-pub fn begin() {
-    // Names of namespaces are files. Nobody else sees this mount.
-    std::fs::create_dir_all("/run/netns").expect("a directory");
-    system("mount -t tmpfs names /run/netns");
-    system("ip link set lo up");
-    let [a, b] = ELSEWHERE;
-    system(&format!("ip route add local {a}.{b}.0.0/16 dev lo"));
-    std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("a router");
+/// Configures this process's namespace as the router.
+pub fn init_router() {
+    // Namespace names are files in /run/netns. This mount is private to the current mount
+    // namespace.
+    std::fs::create_dir_all("/run/netns").expect("the directory should be created");
+    run_command("mount -t tmpfs names /run/netns");
+    run_command("ip link set lo up");
+    let [a, b] = CLIENT_NETWORK;
+    run_command(&format!("ip route add local {a}.{b}.0.0/16 dev lo"));
+    std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("IP forwarding should be enabled");
 }
 
+/// Returns the name of a node's network namespace.
 pub fn namespace(node: usize) -> String {
     format!("host-{}", node + 1)
 }
 
+/// Returns a node's IP address.
 pub fn address(node: usize) -> String {
     format!("10.0.{}.2", node + 1)
 }
 
-/// Makes a node's namespace, and its link.
+/// Creates a node's namespace and connects it to the router.
 pub fn connect(node: usize) {
-    let (name, own, router) = (namespace(node), address(node), format!("10.0.{}.1", node + 1));
+    let (name, host_address, router) = (namespace(node), address(node), format!("10.0.{}.1", node + 1));
     for line in [
         format!("ip netns add {name}"),
         format!("ip link add {name} up type veth peer name eth0 netns {name}"),
         format!("ip address add {router}/24 dev {name}"),
-        format!("ip -n {name} address add {own}/24 dev eth0"),
+        format!("ip -n {name} address add {host_address}/24 dev eth0"),
         format!("ip -n {name} link set lo up"),
         format!("ip -n {name} link set eth0 up"),
         format!("ip -n {name} route add default via {router}"),
     ] {
-        system(&line);
+        run_command(&line);
     }
 }
 
-/// From one node to another.
+/// One direction of the path between two nodes: the source index and the destination index.
 pub type Link = (usize, usize);
 
-/// A chain of rules that acts on some links, until it is dropped. Clients reach every node all the while.
+/// An iptables chain that applies to some links until this value is dropped. Client traffic is not
+/// affected.
 #[derive(Debug)]
 pub struct Rules {
     table: &'static str,
     chain: String,
 }
 
-/// Of a chain, or a queue.
+/// Returns a unique number for an iptables chain or a packet queue.
 fn next_number() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
 impl Rules {
-    /// So many of a hundred packets are dropped, in silence.
+    /// Silently drops the given percentage of packets on `links`.
     pub fn dropping(links: &[Link], percent: u32) -> Self {
-        let share = f64::from(percent) / 100.0;
+        let probability = f64::from(percent) / 100.0;
         Self::new(
             "filter",
             links,
-            &format!("-m statistic --mode random --probability {share} -j DROP"),
+            &format!("-m statistic --mode random --probability {probability} -j DROP"),
         )
     }
 
@@ -78,17 +84,17 @@ impl Rules {
         for (from, to) in links.iter().map(|(from, to)| (address(*from), address(*to))) {
             rules.iptables(&format!("-A {chain} -s {from} -d {to} {action}"));
         }
-        // All of them at one moment.
+        // Add the jump last, so that all rules take effect at the same time.
         rules.iptables(&format!("-A FORWARD -j {chain}"));
         rules
     }
 
     fn iptables(&self, arguments: &str) -> String {
-        system(&format!("iptables -t {} {arguments}", self.table))
+        run_command(&format!("iptables -t {} {arguments}", self.table))
     }
 
-    /// Whether any packet has met them.
-    pub fn have_struck(&self) -> bool {
+    /// Returns whether any packet has matched the rules.
+    pub fn have_matched(&self) -> bool {
         let listed = self.iptables(&format!("-nvxL {}", self.chain));
         let mut counts = listed
             .lines()
@@ -106,28 +112,31 @@ impl Drop for Rules {
     }
 }
 
-/// Holds each packet of some links for as long as `delay` says, until `is_over`, which is told whether one has come late.
-/// There is no netem in every kernel: packets wait in an NFQUEUE.
+/// Delays each packet on `links` by the duration that `delay` returns, until `is_over` returns
+/// true. The argument of `is_over` is whether any packet has been delayed yet.
+///
+/// Packets wait in an NFQUEUE, because not every kernel has netem.
 pub fn delay(links: &[Link], mut delay: impl FnMut() -> Duration, is_over: impl Fn(bool) -> bool) {
     let number = next_number();
-    let mut queue = nfq::Queue::open().expect("a netlink socket");
-    queue.bind(number).expect("a queue");
+    let mut queue = nfq::Queue::open().expect("the netlink socket should open");
+    queue.bind(number).expect("the packet queue should be bound");
     queue
         .set_copy_range(number, 0)
-        .expect("packets without their bytes");
+        .expect("copying of packet contents should be disabled");
     queue.set_nonblocking(true);
-    // A table of its own: what is let go there still meets the rules that drop.
+    // Use the mangle table, so that released packets still pass through the rules in the filter
+    // table.
     let _rules = Rules::new("mangle", links, &format!("-j NFQUEUE --queue-num {number}"));
-    let (mut held, mut has_struck) = (VecDeque::new(), false);
-    while !is_over(has_struck) {
+    let (mut delayed, mut has_delayed) = (VecDeque::new(), false);
+    while !is_over(has_delayed) {
         while let Ok(packet) = queue.recv() {
             let due = Instant::now() + delay();
-            held.insert(held.partition_point(|(other, _)| *other <= due), (due, packet));
+            delayed.insert(delayed.partition_point(|(other, _)| *other <= due), (due, packet));
         }
-        while let Some((_, mut packet)) = held.pop_front_if(|(due, _)| *due <= Instant::now()) {
+        while let Some((_, mut packet)) = delayed.pop_front_if(|(due, _)| *due <= Instant::now()) {
             packet.set_verdict(nfq::Verdict::Accept);
-            queue.verdict(packet).expect("a packet goes on");
-            has_struck = true;
+            queue.verdict(packet).expect("the packet should be released");
+            has_delayed = true;
         }
         std::thread::sleep(Duration::from_millis(2));
     }

@@ -1,8 +1,10 @@
-// Preloaded into every node of a rig: its wall clock and its syncs obey a file that levers.rs writes, and counts there
-// how often they did. Unlike a tracer this costs nothing, and lets a process be stopped and killed meanwhile.
+// This library is preloaded into every node of a rig to skew its wall clock and to delay or fail
+// its syncs. It reads its settings from a shared control file, which preload.rs writes, and counts
+// the affected calls in the same file. Unlike a tracer, it adds almost no overhead and does not
+// interfere with stopping or killing the process.
 //
-// Without the file, CHAOS_AHEAD_S sets the clock once and for all. libfaketime cannot: it and jemalloc each wait for the
-// other to start.
+// Without a control file, CHAOS_AHEAD_S sets a fixed clock offset in seconds. libfaketime cannot be
+// used for this, because it deadlocks with jemalloc during initialization.
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -15,46 +17,46 @@
 #include <time.h>
 #include <unistd.h>
 
-// In the order of `Lever`.
-enum { AHEAD_MS, DRIFT_PERCENT, DRIFT_SINCE_MS, SYNC_DELAY_MS, SYNC_FAILS, WRONG_TIMES, WRONG_SYNCS, LEVERS };
+// The order must match the `Control` enum in preload.rs.
+enum { AHEAD_MS, DRIFT_PERCENT, DRIFT_SINCE_MS, SYNC_DELAY_MS, SYNC_FAILS, SKEWED_CLOCK_READS, AFFECTED_SYNCS, CONTROL_COUNT };
 
-static _Atomic int64_t *levers;
-static int (*true_clock)(clockid_t, struct timespec *);
+static _Atomic int64_t *controls;
+static int (*real_clock_gettime)(clockid_t, struct timespec *);
 
-__attribute__((constructor)) static void begin(void) {
-  static _Atomic int64_t fixed[LEVERS];
-  true_clock = dlsym(RTLD_NEXT, "clock_gettime");
-  if (!getenv("CHAOS_LEVERS")) {
+__attribute__((constructor)) static void init(void) {
+  static _Atomic int64_t fixed[CONTROL_COUNT];
+  real_clock_gettime = dlsym(RTLD_NEXT, "clock_gettime");
+  if (!getenv("CHAOS_CONTROL_FILE")) {
     fixed[AHEAD_MS] = atoll(getenv("CHAOS_AHEAD_S")) * 1000;
-    levers = fixed;
+    controls = fixed;
     return;
   }
-  int file = open(getenv("CHAOS_LEVERS"), O_RDWR);
-  void *mapped = mmap(NULL, LEVERS * sizeof *levers, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+  int file = open(getenv("CHAOS_CONTROL_FILE"), O_RDWR);
+  void *mapped = mmap(NULL, CONTROL_COUNT * sizeof *controls, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
   if (mapped == MAP_FAILED) abort();
   close(file);
-  levers = mapped;
+  controls = mapped;
 }
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
-  // Another library may ask before `begin` has run.
-  if (!levers) return syscall(SYS_clock_gettime, clock, now);
-  int failed = true_clock(clock, now);
-  if (failed || clock != CLOCK_REALTIME || !(levers[AHEAD_MS] || levers[DRIFT_PERCENT])) return failed;
+  // Another library may read the clock before `init` has run.
+  if (!controls) return syscall(SYS_clock_gettime, clock, now);
+  int failed = real_clock_gettime(clock, now);
+  if (failed || clock != CLOCK_REALTIME || !(controls[AHEAD_MS] || controls[DRIFT_PERCENT])) return failed;
   int64_t ns = now->tv_sec * 1000000000 + now->tv_nsec;
-  ns += levers[AHEAD_MS] * 1000000 + (ns - levers[DRIFT_SINCE_MS] * 1000000) / 100 * levers[DRIFT_PERCENT];
+  ns += controls[AHEAD_MS] * 1000000 + (ns - controls[DRIFT_SINCE_MS] * 1000000) / 100 * controls[DRIFT_PERCENT];
   *now = (struct timespec){ns / 1000000000, ns % 1000000000};
-  levers[WRONG_TIMES]++;
+  controls[SKEWED_CLOCK_READS]++;
   return 0;
 }
 
-static int sync_by(long call, int file) {
-  if (levers[SYNC_FAILS] || levers[SYNC_DELAY_MS]) levers[WRONG_SYNCS]++;
-  if (levers[SYNC_FAILS]) return errno = EIO, -1;
-  // Before the sync: meanwhile nothing of it is on the disk.
-  if (levers[SYNC_DELAY_MS]) usleep(levers[SYNC_DELAY_MS] * 1000);
+static int controlled_sync(long call, int file) {
+  if (controls[SYNC_FAILS] || controls[SYNC_DELAY_MS]) controls[AFFECTED_SYNCS]++;
+  if (controls[SYNC_FAILS]) return errno = EIO, -1;
+  // Sleep before the sync, so that the data is not durable during the delay.
+  if (controls[SYNC_DELAY_MS]) usleep(controls[SYNC_DELAY_MS] * 1000);
   return syscall(call, file);
 }
 
-int fsync(int file) { return sync_by(SYS_fsync, file); }
-int fdatasync(int file) { return sync_by(SYS_fdatasync, file); }
+int fsync(int file) { return controlled_sync(SYS_fsync, file); }
+int fdatasync(int file) { return controlled_sync(SYS_fdatasync, file); }

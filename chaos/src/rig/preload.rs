@@ -1,51 +1,58 @@
-//! A node's wall clock and its syncs, moved from outside while it runs. The other half is `levers.c`.
+//! Controls the wall clock and the syncs of a running node through the preloaded library in
+//! `preload.c`.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use super::system;
+use super::run_command;
 
-/// Words of the file, each at its place. All are 0 on a sound host.
+/// A 64-bit value in the control file. All values are 0 on a healthy host.
 #[derive(Debug, Clone, Copy)]
-pub enum Lever {
+pub enum Control {
+    /// The offset of the wall clock, in milliseconds.
     AheadMs,
+    /// The rate at which the wall clock drifts, in percent.
     DriftPercent,
+    /// The Unix time at which the drift started, in milliseconds.
     DriftSinceMs,
+    /// The delay before each sync, in milliseconds.
     SyncDelayMs,
+    /// If nonzero, every sync fails with `EIO`.
     SyncFails,
-    /// Counted by the node: how often it read a wrong time.
-    WrongTimes,
-    /// The same of syncs that were slow, or failed.
-    WrongSyncs,
+    /// The number of times that the node has read a skewed clock.
+    SkewedClockReads,
+    /// The number of syncs that were delayed or failed.
+    AffectedSyncs,
 }
 
-impl Lever {
-    #[expect(clippy::as_conversions, reason = "the number of a variant")]
+impl Control {
+    #[expect(clippy::as_conversions, reason = "converts the variant to its discriminant")]
     fn offset(self) -> u64 {
         self as u64 * 8
     }
 }
 
-/// Those of one host.
+/// The control file of one host.
 #[derive(Debug)]
-pub struct Levers {
+pub struct Controls {
     file: File,
-    /// Variables under which a process obeys them.
+    /// The environment variables that make a process load the library and use this file.
     pub environment: [String; 2],
 }
 
+/// Compiles the preloaded library into `dir`.
 pub fn compile(dir: &Path) {
-    let source = dir.join("levers.c");
-    std::fs::write(&source, include_str!("preload.c")).expect("a file");
+    let source = dir.join("preload.c");
+    std::fs::write(&source, include_str!("preload.c")).expect("the file should be writable");
     let (library, source) = (library(dir), source.display());
-    system(&format!(
+    run_command(&format!(
         "gcc -O2 -shared -fPIC -o {} {source}",
         library.display()
     ));
 }
 
-/// The command under which a process finds its wall clock so many seconds ahead.
+/// Returns a wrapper command that runs a process with its wall clock `seconds` ahead.
 pub fn ahead(dir: &Path, seconds: i64) -> [String; 3] {
     if !library(dir).exists() {
         compile(dir);
@@ -58,31 +65,34 @@ pub fn ahead(dir: &Path, seconds: i64) -> [String; 3] {
 }
 
 fn library(dir: &Path) -> PathBuf {
-    dir.join("levers.so")
+    dir.join("preload.so")
 }
 
-impl Levers {
+impl Controls {
+    /// Creates the control file of a node in `dir`.
     pub fn new(dir: &Path, node: usize) -> Self {
-        let path = dir.join(format!("levers-{}", node + 1));
-        let file = File::create_new(&path).expect("a file");
-        file.set_len(Lever::WrongSyncs.offset() + 8).expect("its words");
+        let path = dir.join(format!("controls-{}", node + 1));
+        let file = File::create_new(&path).expect("the control file should be created");
+        file.set_len(Control::AffectedSyncs.offset() + 8).expect("the control file should be resized");
         let environment = [
             format!("LD_PRELOAD={}", library(dir).display()),
-            format!("CHAOS_LEVERS={}", path.display()),
+            format!("CHAOS_CONTROL_FILE={}", path.display()),
         ];
         Self { file, environment }
     }
 
-    pub fn set(&self, lever: Lever, value: i64) {
-        let written = self.file.write_all_at(&value.to_ne_bytes(), lever.offset());
-        written.expect("a word");
+    /// Writes a value. The node sees it immediately.
+    pub fn set(&self, control: Control, value: i64) {
+        let written = self.file.write_all_at(&value.to_ne_bytes(), control.offset());
+        written.expect("the control file should be writable");
     }
 
-    pub fn get(&self, lever: Lever) -> i64 {
-        let mut word = [0; 8];
+    /// Reads a value.
+    pub fn get(&self, control: Control) -> i64 {
+        let mut bytes = [0; 8];
         self.file
-            .read_exact_at(&mut word, lever.offset())
-            .expect("a word");
-        i64::from_ne_bytes(word)
+            .read_exact_at(&mut bytes, control.offset())
+            .expect("the control file should be readable");
+        i64::from_ne_bytes(bytes)
     }
 }

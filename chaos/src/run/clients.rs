@@ -1,5 +1,8 @@
-//! Who uses the cluster while faults strike: agents, an operator who halts them, one who keeps them short of money, and
-//! people who write and read one number. Little of each, so that several clusters fit on two processors.
+//! The clients that use the cluster during a run.
+//!
+//! Agents make calls, one operator engages and releases a halt, another operator grants budget
+//! whenever it runs out, and three clients write and read a shared register. The load is light, so
+//! that several clusters can run on two cores.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,43 +16,45 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::rpc::Unary;
 
 use super::linearizability::{Access, Operation};
-use crate::load::{Asked, Load, Pace};
-use crate::rig::{ASK, PATIENCE, Rig};
+use crate::load::{CallRecord, Load, LoadConfig};
+use crate::rig::{RPC_TIMEOUT, WAIT_TIMEOUT, Rig};
 
 pub const COST_NANOS: i64 = 1_000_000;
-/// What `acme` has at first, and gets each time that it has nothing left.
+/// The initial budget of `acme`, and the amount of each grant.
 pub const FUNDS_NANOS: i64 = 200 * COST_NANOS;
-/// The deadline of the client library.
-const HASTE: Duration = Duration::from_millis(250);
+/// The default deadline of the client library.
+const DEFAULT_DEADLINE: Duration = Duration::from_millis(250);
 const ACME: &str = "org/acme";
-/// Its limit is the number. Nobody spends it.
+/// The scope whose budget limit serves as the register in the linearizability check. No agent
+/// spends from it.
 const REGISTER: &str = "org/register";
 
 #[derive(Debug)]
 pub struct Clients {
-    patient: Load,
-    hasty: Load,
+    long_deadline: Load,
+    default_deadline: Load,
     stop: Stop,
-    halter: JoinHandle<Vec<Range<Instant>>>,
-    treasurer: JoinHandle<()>,
-    scribes: Vec<JoinHandle<Vec<Operation>>>,
+    halt_task: JoinHandle<Vec<Range<Instant>>>,
+    grant_task: JoinHandle<()>,
+    register_tasks: Vec<JoinHandle<Vec<Operation>>>,
 }
 
-/// All that they were told.
+/// The operations that the clients performed, and their results.
 #[derive(Debug)]
-pub struct Told {
-    /// Agents that wait two seconds for a verdict.
-    pub patient: Vec<Asked>,
-    /// Agents with the library's deadline.
-    pub hasty: Vec<Asked>,
-    /// From the answer to an Engage until its Release was sent.
+pub struct ClientHistory {
+    /// The calls of the agents with a deadline of two seconds.
+    pub long_deadline: Vec<CallRecord>,
+    /// The calls of the agents with the client library's default deadline.
+    pub default_deadline: Vec<CallRecord>,
+    /// The periods from each Engage response until the matching Release was sent.
     pub halted: Vec<Range<Instant>>,
+    /// The reads and writes of the register.
     pub register: Vec<Operation>,
 }
 
-impl Told {
-    pub fn calls(&self) -> impl Iterator<Item = &Asked> {
-        self.patient.iter().chain(&self.hasty)
+impl ClientHistory {
+    pub fn calls(&self) -> impl Iterator<Item = &CallRecord> {
+        self.long_deadline.iter().chain(&self.default_deadline)
     }
 }
 
@@ -57,8 +62,8 @@ impl Told {
 struct Stop(Arc<AtomicBool>);
 
 impl Stop {
-    /// Waits, and says whether to go on.
-    async fn goes_on_after(&self, millis: u64) -> bool {
+    /// Sleeps, and then returns whether the client should continue.
+    async fn continues_after(&self, millis: u64) -> bool {
         sleep(Duration::from_millis(millis)).await;
         !self.0.load(Ordering::Relaxed)
     }
@@ -70,69 +75,70 @@ impl Clients {
         let admin = |first| {
             let mut endpoints = cluster.endpoints();
             endpoints.rotate_left(first);
-            Pool::open(&endpoints, &cluster.credentials("admin")).expect("a pool")
+            Pool::open(&endpoints, &cluster.credentials("admin")).expect("the connection pool should be created")
         };
         for (scope, nanos) in [(ACME, FUNDS_NANOS), ("org/globex", 1 << 40), (REGISTER, 1)] {
-            rig.runtime.block_on(insist(&admin(0), &set(scope, nanos)));
+            rig.runtime.block_on(send_until_success(&admin(0), &set(scope, nanos)));
         }
-        let pace = Pace {
+        let config = LoadConfig {
             agents: 3,
             pause: Duration::from_millis(100),
             cost_nanos: COST_NANOS,
             repeat: true,
             settle: true,
         };
-        let scribe = |first| {
-            let nodes = rig.nodes().map(|node| cluster.pool_of(node, "admin")).collect();
+        let register_client = |first| {
+            let nodes = rig.nodes().map(|node| cluster.pool_on(node, "admin")).collect();
             tokio::spawn(write_and_read(first, admin(first), nodes, stop.clone()))
         };
         Self {
-            patient: Load::start(cluster, pace),
-            hasty: Load::start_within(cluster, pace, HASTE),
-            halter: tokio::spawn(halt(admin(1), stop.clone())),
-            treasurer: tokio::spawn(grant(admin(2), stop.clone())),
-            scribes: (0..3).map(scribe).collect(),
+            long_deadline: Load::start(cluster, config),
+            default_deadline: Load::start_with_deadline(cluster, config, DEFAULT_DEADLINE),
+            halt_task: tokio::spawn(halt(admin(1), stop.clone())),
+            grant_task: tokio::spawn(grant(admin(2), stop.clone())),
+            register_tasks: (0..3).map(register_client).collect(),
             stop,
         }
     }
 
-    pub fn stop(self, rig: &Rig) -> Told {
+    pub fn stop(self, rig: &Rig) -> ClientHistory {
         self.stop.0.store(true, Ordering::Relaxed);
         rig.runtime.block_on(async {
-            let (patient, hasty) = tokio::join!(self.patient.stop(), self.hasty.stop());
-            self.treasurer.await.expect("the treasurer");
-            let scribes = futures::future::try_join_all(self.scribes).await;
-            Told {
-                patient,
-                hasty,
-                halted: self.halter.await.expect("the operator"),
-                register: scribes.expect("the scribes").concat(),
+            let (long_deadline, default_deadline) = tokio::join!(self.long_deadline.stop(), self.default_deadline.stop());
+            self.grant_task.await.expect("the grant task should not panic");
+            let register_tasks = futures::future::try_join_all(self.register_tasks).await;
+            ClientHistory {
+                long_deadline,
+                default_deadline,
+                halted: self.halt_task.await.expect("the halt task should not panic"),
+                register: register_tasks.expect("the register tasks should not panic").concat(),
             }
         })
     }
 }
 
-/// Sends an order under its one id until it is answered: so no outcome is unknown.
-async fn insist<M: Unary + std::fmt::Debug>(pool: &Pool, order: &M) {
+/// Retries a request with the same request ID until it succeeds, so that its outcome is always
+/// known.
+async fn send_until_success<M: Unary + std::fmt::Debug>(pool: &Pool, request: &M) {
     let began = Instant::now();
-    while let Err(status) = pool.call(order, ASK).await {
-        assert!(began.elapsed() < PATIENCE * 2, "{order:?}: {status}");
+    while let Err(status) = pool.call(request, RPC_TIMEOUT).await {
+        assert!(began.elapsed() < WAIT_TIMEOUT * 2, "{request:?}: {status}");
         sleep(Duration::from_millis(100)).await;
     }
 }
 
 async fn halt(pool: Pool, stop: Stop) -> Vec<Range<Instant>> {
     let mut halted = Vec::new();
-    // Of many lengths, or they would fall in step with the rounds.
+    // The pauses vary so that the halts do not synchronize with the fault rounds.
     let mut pauses = [300, 2_300, 900, 3_100, 1_700].into_iter().cycle();
-    while stop.goes_on_after(pauses.next().expect("a pause")).await {
+    while stop.continues_after(pauses.next().expect("a cycle never ends")).await {
         let engage = admin::HaltsEngageRequest {
             request_id: request_id(),
             scope: ACME.to_owned(),
             reason: "chaos".to_owned(),
             ..admin::HaltsEngageRequest::default()
         };
-        insist(&pool, &engage).await;
+        send_until_success(&pool, &engage).await;
         let from = Instant::now();
         sleep(Duration::from_millis(400)).await;
         halted.push(from..Instant::now());
@@ -142,14 +148,15 @@ async fn halt(pool: Pool, stop: Stop) -> Vec<Range<Instant>> {
             justification: "chaos".to_owned(),
             ..admin::HaltsReleaseRequest::default()
         };
-        insist(&pool, &release).await;
+        send_until_success(&pool, &release).await;
     }
     halted
 }
 
-/// Only once no call fits any more: agents meet the limit again and again.
+/// Grants more budget only when no further call fits, so that the agents reach the limit
+/// repeatedly.
 async fn grant(pool: Pool, stop: Stop) {
-    while stop.goes_on_after(300).await {
+    while stop.continues_after(300).await {
         let available = account(&pool, ACME)
             .await
             .and_then(|account| account.available_nanos);
@@ -160,19 +167,19 @@ async fn grant(pool: Pool, stop: Stop) {
                 amount_nanos: FUNDS_NANOS,
                 justification: "chaos".to_owned(),
             };
-            insist(&pool, &grant).await;
+            send_until_success(&pool, &grant).await;
         }
     }
 }
 
-/// Writes a number that nobody else does, and at once reads at one node after the other.
-async fn write_and_read(own: usize, pool: Pool, nodes: Vec<Pool>, stop: Stop) -> Vec<Operation> {
+/// Repeatedly writes a unique value to the register and then reads the register from two nodes.
+async fn write_and_read(client_index: usize, pool: Pool, nodes: Vec<Pool>, stop: Stop) -> Vec<Operation> {
     let mut history = Vec::new();
-    let mut numbers = (10 + i64::try_from(own).expect("a number")..).step_by(10);
-    let mut nodes = nodes.iter().cycle().skip(own);
-    while stop.goes_on_after(500).await {
-        let (number, invoked) = (numbers.next().expect("a number"), Instant::now());
-        insist(&pool, &set(REGISTER, number)).await;
+    let mut numbers = (10 + i64::try_from(client_index).expect("the client index should fit in i64")..).step_by(10);
+    let mut nodes = nodes.iter().cycle().skip(client_index);
+    while stop.continues_after(500).await {
+        let (number, invoked) = (numbers.next().expect("the range is unbounded"), Instant::now());
+        send_until_success(&pool, &set(REGISTER, number)).await;
         history.push((invoked..Instant::now(), Access::Write(number)));
         for node in nodes.by_ref().take(2) {
             let invoked = Instant::now();
@@ -198,5 +205,5 @@ async fn account(pool: &Pool, scope: &str) -> Option<admin::Account> {
     let request = admin::BudgetsGetRequest {
         scope: scope.to_owned(),
     };
-    pool.call(&request, ASK / 2).await.ok()?.account
+    pool.call(&request, RPC_TIMEOUT / 2).await.ok()?.account
 }

@@ -1,92 +1,97 @@
-//! What must hold at the end of a run (docs/internals/specification.md 19). None of it depends on how fast the machine is.
+//! The invariants that are checked at the end of a run. None of them depends on the speed of the
+//! machine.
+//!
+//! Section 19 of `docs/internals/specification.md` defines them.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 
-use super::clients::{COST_NANOS, FUNDS_NANOS, Told};
-use super::{linearizability, named};
+use super::clients::{COST_NANOS, FUNDS_NANOS, ClientHistory};
+use super::{linearizability, spawn_named};
 use crate::audit_export::{Line, at};
 use crate::checks;
-use crate::faults::Notes;
-use crate::load::{Answered, Asked};
-use crate::rig::{Rig, call, until};
+use crate::faults::Observations;
+use crate::load::{ResponseRecord, CallRecord};
+use crate::rig::{Rig, call, wait_for};
 
-/// When each of the things happened that an invariant has looked at.
-pub type Looked = Vec<Instant>;
+/// The times of the events that an invariant check covered. The report counts them for each fault.
+pub type EventTimes = Vec<Instant>;
 
-/// It panics where it does not hold.
-type Invariant = fn(&Seen<'_>) -> Looked;
+/// An invariant check. It panics if the invariant is violated.
+type Invariant = fn(&RunData<'_>) -> EventTimes;
 
 const INVARIANTS: [(&str, Invariant); 8] = [
-    ("I1", answers_stand),
-    ("I2", nobody_overspent),
-    ("I3", once_only),
-    ("I4", halts_hold_in_the_chain),
-    ("I5", halts_hold_from_their_answer),
+    ("I1", responses_are_audited),
+    ("I2", budget_is_not_exceeded),
+    ("I3", at_most_once),
+    ("I4", no_allow_while_halted_in_chain),
+    ("I5", no_allow_after_engage_response),
     ("I6", failures_allow_nothing),
-    ("I9", nothing_is_stale),
+    ("I9", operations_are_linearizable),
     ("I10", log_time_is_bounded),
 ];
 
-struct Seen<'r> {
+struct RunData<'r> {
     rig: &'r Rig,
-    told: &'r Told,
-    /// Of agents, faults and probes.
-    asked: Vec<Asked>,
-    notes: Notes,
+    history: &'r ClientHistory,
+    /// The calls made by agents, faults and recovery probes.
+    calls: Vec<CallRecord>,
+    observations: Observations,
     chain: Vec<Line>,
 }
 
-impl Seen<'_> {
-    fn answers(&self) -> impl Iterator<Item = &Answered> {
-        self.asked.iter().flat_map(|call| &call.answers)
+impl RunData<'_> {
+    fn responses(&self) -> impl Iterator<Item = &ResponseRecord> {
+        self.calls.iter().flat_map(|call| &call.responses)
     }
 
-    fn when(&self, is_meant: impl Fn(&sp::PreExecResponse) -> bool) -> Looked {
-        let meant = self.answers().filter(|answered| is_meant(&answered.answer));
-        meant.map(|answered| answered.returned).collect()
+    fn response_times(&self, predicate: impl Fn(&sp::PreExecResponse) -> bool) -> EventTimes {
+        let matching = self.responses().filter(|record| predicate(&record.response));
+        matching.map(|record| record.returned).collect()
     }
 }
 
-pub fn check(rig: &Rig, told: &Told, mut notes: Notes) -> Vec<(&'static str, Looked)> {
-    let mut asked = std::mem::take(&mut notes.asked);
-    asked.extend(told.calls().cloned());
-    a_ticket_ends_on_an_idle_cluster(rig);
+/// Checks all invariants, and returns the events that each check covered.
+pub fn check(rig: &Rig, history: &ClientHistory, mut observations: Observations) -> Vec<(&'static str, EventTimes)> {
+    let mut calls = std::mem::take(&mut observations.calls);
+    calls.extend(history.calls().cloned());
+    ticket_expires_on_idle_cluster(rig);
     std::thread::scope(|scope| {
-        let chain = named(scope, "I7, I8, I16", || one_chain_and_state(rig)).join();
-        let chain = chain.expect("a chain");
+        let chain = spawn_named(scope, "I7, I8, I16", || nodes_have_same_chain_and_state(rig)).join();
+        let chain = chain.expect("the audit chain check should pass");
         println!(
-            "{} nodes have one state, and one chain of {} entries, verified and replayed",
+            "all {} nodes have the same state and the same audit chain ({} entries, verified and replayed)",
             rig.hosts.len(),
             chain.len()
         );
-        let seen = std::sync::Arc::new(Seen {
+        let data = std::sync::Arc::new(RunData {
             rig,
-            told,
-            asked,
-            notes,
+            history,
+            calls,
+            observations,
             chain,
         });
-        let hold = |(name, invariant): (&'static str, Invariant)| {
-            let seen = seen.clone();
+        let run_check = |(name, invariant): (&'static str, Invariant)| {
+            let data = data.clone();
             (
                 name,
-                named(scope, name, move || invariant(&seen))
+                spawn_named(scope, name, move || invariant(&data))
                     .join()
-                    .expect("it holds"),
+                    .expect("the invariant should be satisfied"),
             )
         };
-        INVARIANTS.map(hold).into()
+        INVARIANTS.map(run_check).into()
     })
 }
 
-/// I9: a read is answered at the time at which it is asked, not at that of the last entry. Nothing shows this under load.
-fn a_ticket_ends_on_an_idle_cluster(rig: &Rig) {
+/// Checks that a read uses the current time, and not the time of the last log entry (I9). The two
+/// differ only on an idle cluster.
+fn ticket_expires_on_idle_cluster(rig: &Rig) {
     let file = rig.cluster.dir().join("tickets.toml");
-    std::fs::write(&file, "ticket_ttl_seconds = 1\n").expect("a guard");
-    rig.order(&[
+    std::fs::write(&file, "ticket_ttl_seconds = 1\n").expect("the guard file should be writable");
+    rig.run_admin_command(&[
         "guard",
         "put",
         "org/globex",
@@ -94,44 +99,45 @@ fn a_ticket_ends_on_an_idle_cluster(rig: &Rig) {
         "--reason",
         "chaos",
     ]);
-    let mut asked = Asked::new(call(&rig.session(), 1));
-    assert!(rig.decide(0, &mut asked), "{asked:?}");
-    // Its second, and the one by which log time may have been ahead.
+    let mut record = CallRecord::new(call(&rig.session(), 1));
+    assert!(rig.decide(0, &mut record), "{record:?}");
+    // Wait for the ticket's TTL of one second, plus the second by which log time may be ahead.
     std::thread::sleep(Duration::from_millis(2_100));
-    let (agent, ticket) = (rig.guest(1), &asked.answers[0].answer.authorization);
-    let verified = until("an answer", || {
+    let (agent, ticket) = (rig.globex_client(1), &record.responses[0].response.authorization);
+    let verified = wait_for("a response to the ticket verification", || {
         rig.runtime.block_on(agent.verify_authorization(ticket))
     });
     assert_eq!(
         verified.reason, "delegation:ticket_expired",
-        "I9: a read at an old time"
+        "I9: the read used a stale time"
     );
 }
 
-/// I7, I8, I16: every node's own export is verified, and its verdicts are decided again from their facts.
-fn one_chain_and_state(rig: &Rig) -> Vec<Line> {
-    let even = until("nodes that have applied the same, all of it signed", || {
+/// Checks that all nodes have the same state and audit chain, and returns the chain (I7, I8, I16).
+/// Each node's export is verified, and its verdicts are replayed from their recorded facts.
+fn nodes_have_same_chain_and_state(rig: &Rig) -> Vec<Line> {
+    let converged = wait_for("the nodes to converge and seal all entries", || {
         let statuses: Option<Vec<_>> = rig.nodes().map(|node| rig.status(node, true)).collect();
-        let statuses = statuses.ok_or("one does not answer".to_owned())?;
+        let statuses = statuses.ok_or("a node did not respond".to_owned())?;
         let head =
             |status: &admin::ClusterStatusResponse| status.chain_head.clone().unwrap_or_default().sequence;
-        let far: Vec<_> = statuses
+        let progress: Vec<_> = statuses
             .iter()
             .map(|status| (status.state_hash_index, head(status), status.sealed_to))
             .collect();
-        match far
+        match progress
             .iter()
-            .all(|(index, head, sealed)| *index == far[0].0 && head == sealed)
+            .all(|(index, head, sealed)| *index == progress[0].0 && head == sealed)
         {
             true => Ok(statuses),
-            false => Err(format!("{far:?}")),
+            false => Err(format!("{progress:?}")),
         }
     });
     assert!(
-        even.iter().all(|status| status.state_hash == even[0].state_hash),
-        "states differ: {even:?}"
+        converged.iter().all(|status| status.state_hash == converged[0].state_hash),
+        "the nodes' states differ: {converged:?}"
     );
-    let sealed = usize::try_from(even[0].sealed_to).expect("a length");
+    let sealed = usize::try_from(converged[0].sealed_to).expect("the sequence number should fit in usize");
     let chain_of = |node| {
         let mut chain = rig.cluster.chain(node);
         chain.truncate(sealed);
@@ -140,67 +146,67 @@ fn one_chain_and_state(rig: &Rig) -> Vec<Line> {
     let mut chains = vec![chain_of(0)];
     for node in rig.nodes().skip(1) {
         chains.push(chain_of(node));
-        checks::one_chain(&chains);
+        checks::assert_chains_equal(&chains);
         chains.pop();
     }
     chains.remove(0)
 }
 
-fn answers_stand(seen: &Seen<'_>) -> Looked {
-    checks::answers_stand(&seen.asked, &seen.chain);
-    seen.when(|_| true)
+fn responses_are_audited(data: &RunData<'_>) -> EventTimes {
+    checks::assert_responses_audited(&data.calls, &data.chain);
+    data.response_times(|_| true)
 }
 
-fn nobody_overspent(seen: &Seen<'_>) -> Looked {
-    checks::nobody_overspent(&seen.chain, FUNDS_NANOS, COST_NANOS);
-    seen.when(|answer| answer.verdict() == sp::Verdict::Allow)
+fn budget_is_not_exceeded(data: &RunData<'_>) -> EventTimes {
+    checks::assert_within_budget(&data.chain, FUNDS_NANOS, COST_NANOS);
+    data.response_times(|response| response.verdict() == sp::Verdict::Allow)
 }
 
-fn once_only(seen: &Seen<'_>) -> Looked {
-    checks::no_nonce_twice(&seen.chain);
-    checks::retries_agree(&seen.asked);
-    let again = seen
-        .asked
+fn at_most_once(data: &RunData<'_>) -> EventTimes {
+    checks::assert_nonces_unique(&data.chain);
+    checks::assert_retries_consistent(&data.calls);
+    let retries = data
+        .calls
         .iter()
-        .flat_map(|call| call.answers.iter().skip(usize::from(call.failed.is_empty())));
-    again.map(|answered| answered.returned).collect()
+        .flat_map(|call| call.responses.iter().skip(usize::from(call.failed.is_empty())));
+    retries.map(|record| record.returned).collect()
 }
 
-fn halts_hold_in_the_chain(seen: &Seen<'_>) -> Looked {
+fn no_allow_while_halted_in_chain(data: &RunData<'_>) -> EventTimes {
     let mut is_halted = false;
-    for entry in &seen.chain {
+    for entry in &data.chain {
         match entry["kind"].as_str() {
             Some("halt_engaged") => is_halted = true,
             Some("halt_released") => is_halted = false,
             _ => assert!(
                 !(is_halted && entry["organization_id"] == "acme" && entry["verdict"] == "ALLOW"),
-                "while halted: {entry}"
+                "a call was allowed during a halt: {entry}"
             ),
         }
     }
-    seen.when(|answer| answer.reason.starts_with("run_halted"))
+    data.response_times(|response| response.reason.starts_with("run_halted"))
 }
 
-fn halts_hold_from_their_answer(seen: &Seen<'_>) -> Looked {
-    let answers = seen.told.calls().flat_map(|call| &call.answers);
-    let while_halted = answers.filter(|answered| is_within(answered, &seen.told.halted));
+fn no_allow_after_engage_response(data: &RunData<'_>) -> EventTimes {
+    let responses = data.history.calls().flat_map(|call| &call.responses);
+    let while_halted = responses.filter(|record| is_within(record, &data.history.halted));
     while_halted
-        .inspect(|answered| assert_ne!(answered.answer.verdict(), sp::Verdict::Allow, "{answered:?}"))
-        .map(|answered| answered.returned)
+        .inspect(|record| assert_ne!(record.response.verdict(), sp::Verdict::Allow, "{record:?}"))
+        .map(|record| record.returned)
         .collect()
 }
 
-/// Nothing is answered without a quorum, and no node has gone on after a panic.
-fn failures_allow_nothing(seen: &Seen<'_>) -> Looked {
-    for answered in seen.answers() {
+/// Checks that no verdict was returned without a quorum, and that no node logged a panic.
+fn failures_allow_nothing(data: &RunData<'_>) -> EventTimes {
+    for record in data.responses() {
         assert!(
-            !is_within(answered, &seen.notes.without_quorum),
-            "without a quorum: {answered:?}"
+            !is_within(record, &data.observations.without_quorum),
+            "a verdict was returned without a quorum: {record:?}"
         );
     }
-    for node in seen.rig.nodes() {
-        let log = seen.rig.cluster.dir().join(format!("node-{}.log", node + 1));
-        let log = std::fs::read_to_string(log).expect("a log");
+    for node in data.rig.nodes() {
+        let log = data.rig.cluster.dir().join(format!("node-{}.log", node + 1));
+        let log = std::fs::read_to_string(log).expect("the node's log should be readable");
         assert_eq!(
             log.lines().find(|line| line.contains("panicked")),
             None,
@@ -208,55 +214,57 @@ fn failures_allow_nothing(seen: &Seen<'_>) -> Looked {
             node + 1
         );
     }
-    seen.asked
+    data.calls
         .iter()
         .flat_map(|call| &call.failed)
         .map(|failed| failed.end)
         .collect()
 }
 
-fn is_within(answered: &Answered, spans: &[std::ops::Range<Instant>]) -> bool {
+fn is_within(record: &ResponseRecord, spans: &[std::ops::Range<Instant>]) -> bool {
     spans
         .iter()
-        .any(|span| span.contains(&answered.invoked) && span.contains(&answered.returned))
+        .any(|span| span.contains(&record.invoked) && span.contains(&record.returned))
 }
 
-/// The chain is the order in which clients saw verdicts happen, and reads have an order with the writes.
-fn nothing_is_stale(seen: &Seen<'_>) -> Looked {
-    let mut events: Vec<_> = seen
-        .answers()
-        .flat_map(|it| [(it.invoked, false, it), (it.returned, true, it)])
+/// Checks that the order of the audit chain is consistent with the order in which clients observed
+/// the verdicts, and that the register is linearizable.
+fn operations_are_linearizable(data: &RunData<'_>) -> EventTimes {
+    let mut events: Vec<_> = data
+        .responses()
+        .flat_map(|record| [(record.invoked, false, record), (record.returned, true, record)])
         .collect();
     events.sort_by_key(|(at, returns, _)| (*at, *returns));
     let mut newest = 0;
-    for (_, returns, Answered { answer, .. }) in events {
+    for (_, returns, ResponseRecord { response, .. }) in events {
         match returns {
-            true => newest = newest.max(answer.audit_sequence),
+            true => newest = newest.max(response.audit_sequence),
             false => assert!(
-                answer.replayed || answer.audit_sequence > newest,
-                "before {newest}: {answer:?}"
+                response.replayed || response.audit_sequence > newest,
+                "a call that started after sequence number {newest} was returned is ordered before it: {response:?}"
             ),
         }
     }
-    let misfit = linearizability::misfit(1, &seen.told.register);
-    assert!(misfit.is_none(), "no order has a place for {misfit:?}");
-    let mut looked = seen.when(|answer| !answer.replayed);
-    looked.extend(seen.told.register.iter().map(|(span, _)| span.end));
-    looked
+    let violation = linearizability::find_violation(1, &data.history.register);
+    assert!(violation.is_none(), "the register history is not linearizable at {violation:?}");
+    let mut times = data.response_times(|response| !response.replayed);
+    times.extend(data.history.register.iter().map(|(span, _)| span.end));
+    times
 }
 
-/// One wrong clock moves it no further than a second after the true time.
-fn log_time_is_bounded(seen: &Seen<'_>) -> Looked {
+/// Checks that log time never decreases, and that one skewed clock moves it at most one second
+/// ahead of real time.
+fn log_time_is_bounded(data: &RunData<'_>) -> EventTimes {
     let time =
-        |entry: &Line| UNIX_EPOCH + Duration::from_nanos(entry["timestamp_ns"].as_u64().expect("a time"));
-    for pair in seen.chain.windows(2) {
-        assert!(time(&pair[0]) <= time(&pair[1]), "backwards: {pair:?}");
+        |entry: &Line| UNIX_EPOCH + Duration::from_nanos(entry["timestamp_ns"].as_u64().expect("the entry should have a timestamp"));
+    for pair in data.chain.windows(2) {
+        assert!(time(&pair[0]) <= time(&pair[1]), "log time decreased: {pair:?}");
     }
-    for answered in seen.answers() {
+    for record in data.responses() {
         let ahead =
-            time(at(&seen.chain, answered.answer.audit_sequence)).duration_since(answered.by_the_clock);
+            time(at(&data.chain, record.response.audit_sequence)).duration_since(record.wall_time);
         let ahead = ahead.unwrap_or_default();
-        assert!(ahead <= Duration::from_secs(1), "{ahead:?} ahead: {answered:?}");
+        assert!(ahead <= Duration::from_secs(1), "log time was {ahead:?} ahead of real time: {record:?}");
     }
-    seen.when(|_| true)
+    data.response_times(|_| true)
 }

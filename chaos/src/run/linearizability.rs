@@ -1,7 +1,8 @@
-//! Whether what clients wrote into one number and read from it has an order that agrees with when they did.
+//! Checks that a history of reads and writes on a single register is linearizable.
 //!
-//! The search of Wing, Gong and Lowe, which porcupine makes too. Few clients are under way at a time, so it goes through
-//! a whole run in one sweep, and needs neither windows nor a time limit.
+//! This is the algorithm of Wing, Gong and Lowe, which Porcupine also uses. Only a few operations
+//! are in flight at a time, so one pass over the history is enough, without windows or a time
+//! limit.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -13,32 +14,34 @@ pub enum Access {
     Read(i64),
 }
 
-/// From its invocation to its answer.
+/// An access, and the period from its invocation to its response.
 pub type Operation = (Range<Instant>, Access);
 
-/// The first operation for which there is no place in any order.
-pub fn misfit(first: i64, history: &[Operation]) -> Option<&Operation> {
-    let ends =
-        |(place, (span, _)): (usize, &Operation)| [(span.start, false, place), (span.end, true, place)];
-    let mut events: Vec<_> = history.iter().enumerate().flat_map(ends).collect();
+/// Returns the first operation that cannot be linearized, or `None` if the history is linearizable.
+pub fn find_violation(initial_value: i64, history: &[Operation]) -> Option<&Operation> {
+    let events_for =
+        |(index, (span, _)): (usize, &Operation)| [(span.start, false, index), (span.end, true, index)];
+    let mut events: Vec<_> = history.iter().enumerate().flat_map(events_for).collect();
     events.sort_unstable();
-    // What may be so: the number, and which of those under way have not taken effect yet.
-    let mut possible = BTreeSet::from([(first, BTreeSet::new())]);
-    for (_, returns, place) in events {
+    // Each possible state is a register value and the in-flight operations that have not taken
+    // effect.
+    let mut possible = BTreeSet::from([(initial_value, BTreeSet::new())]);
+    for (_, returns, index) in events {
         let mut open: Vec<_> = std::mem::take(&mut possible).into_iter().collect();
-        while let Some((number, mut waiting)) = open.pop() {
+        while let Some((value, mut waiting)) = open.pop() {
             if !returns {
-                waiting.insert(place);
+                waiting.insert(index);
             }
-            if !returns || !waiting.contains(&place) {
-                possible.insert((number, waiting));
+            if !returns || !waiting.contains(&index) {
+                possible.insert((value, waiting));
                 continue;
             }
-            // It has to take effect now, after any of the others.
+            // The returning operation must take effect now, possibly after other in-flight
+            // operations.
             for next in &waiting {
                 let after = match history[*next].1 {
                     Access::Write(written) => written,
-                    Access::Read(read) if read == number => number,
+                    Access::Read(read) if read == value => value,
                     Access::Read(_) => continue,
                 };
                 open.push((
@@ -48,7 +51,7 @@ pub fn misfit(first: i64, history: &[Operation]) -> Option<&Operation> {
             }
         }
         if possible.is_empty() {
-            return Some(&history[place]);
+            return Some(&history[index]);
         }
     }
     None
@@ -61,7 +64,7 @@ mod tests {
     use super::Access::{Read, Write};
 
     #[test]
-    fn histories_are_told_apart() {
+    fn detects_non_linearizable_histories() {
         let rows: [(&[_], bool); 7] = [
             (&[(0, 1, Read(0)), (2, 3, Write(1)), (4, 5, Read(1))], true),
             (&[(0, 1, Write(1)), (2, 3, Read(0))], false),
@@ -81,12 +84,12 @@ mod tests {
         ];
         let began = Instant::now();
         let at = |seconds| began + Duration::from_secs(seconds);
-        for (row, fits) in rows {
+        for (row, is_linearizable) in rows {
             let history: Vec<_> = row
                 .iter()
                 .map(|(from, to, access)| (at(*from)..at(*to), *access))
                 .collect();
-            assert_eq!(super::misfit(0, &history).is_none(), fits, "{row:?}");
+            assert_eq!(super::find_violation(0, &history).is_none(), is_linearizable, "{row:?}");
         }
     }
 }

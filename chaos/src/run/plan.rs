@@ -1,4 +1,7 @@
-//! Which faults strike, when, and whom: all of it follows from the seed. What the processes then do does not.
+//! Derives the fault schedule from a seed.
+//!
+//! The seed determines the faults, their targets and their start times. It does not determine the
+//! timing of the node processes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,24 +11,28 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::faults::{Aim, FAULTS, Fault, Takes};
+use crate::faults::{Target, FAULTS, Fault, Resource};
 
+/// The set of faults that a run injects.
 #[derive(Debug, Clone, Copy)]
 pub enum Scenario {
     /// All faults, up to three at a time.
     Mixed,
-    /// The same of those that end no process, so that whatever leaks adds up.
+    /// The faults that do not restart a process, up to three at a time, so that leaks accumulate.
     Soak,
-    Alone(&'static Fault),
+    /// One fault, repeatedly.
+    Single(&'static Fault),
 }
 
 impl Scenario {
+    /// Returns all scenarios.
     pub fn all() -> impl Iterator<Item = Self> {
         [Self::Mixed, Self::Soak]
             .into_iter()
-            .chain(FAULTS.iter().map(Self::Alone))
+            .chain(FAULTS.iter().map(Self::Single))
     }
 
+    /// Returns the cluster size for a seed.
     pub fn nodes(self, seed: u64) -> usize {
         match self {
             Self::Mixed if seed.is_multiple_of(5) => 5,
@@ -37,7 +44,7 @@ impl Scenario {
         match self {
             Self::Mixed => FAULTS.iter().collect(),
             Self::Soak => FAULTS.iter().filter(|fault| !fault.restarts).collect(),
-            Self::Alone(fault) => vec![fault],
+            Self::Single(fault) => vec![fault],
         }
     }
 }
@@ -47,7 +54,7 @@ impl fmt::Display for Scenario {
         f.write_str(match self {
             Self::Mixed => "mixed",
             Self::Soak => "soak",
-            Self::Alone(fault) => fault.name,
+            Self::Single(fault) => fault.name,
         })
     }
 }
@@ -57,68 +64,73 @@ impl FromStr for Scenario {
 
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         let found = Self::all().find(|scenario| scenario.to_string() == name);
-        found.ok_or("`chaos list` names the scenarios")
+        found.ok_or("unknown scenario; run `chaos list` to see the scenarios")
     }
 }
 
-/// One fault of a round.
+/// A fault that is scheduled in a round.
 #[derive(Debug)]
 pub struct Planned {
+    /// The fault to inject.
     pub fault: &'static Fault,
-    /// Its node, counted from the leader.
-    pub rank: usize,
-    /// From the round's beginning.
+    /// The target node, as an offset from the leader's index.
+    pub leader_offset: usize,
+    /// The delay from the start of the round.
     pub after: Duration,
-    /// Of all else that it draws.
+    /// The seed for the fault's remaining random choices.
     pub seed: u64,
 }
 
 impl Planned {
     fn may_overlap(&self, other: &Self) -> bool {
-        match (self.fault.takes, other.fault.takes) {
-            (Takes::Everything, _) | (_, Takes::Everything) => false,
-            (Takes::Links, _) | (_, Takes::Links) => true,
-            (Takes::AllNodes, _) | (_, Takes::AllNodes) => false,
-            (Takes::Clock, Takes::Clock) | (Takes::Errand, Takes::Errand) => false,
-            _ => self.rank != other.rank,
+        match (self.fault.resource, other.fault.resource) {
+            (Resource::Everything, _) | (_, Resource::Everything) => false,
+            (Resource::Links, _) | (_, Resource::Links) => true,
+            (Resource::AllNodes, _) | (_, Resource::AllNodes) => false,
+            (Resource::Clock, Resource::Clock) | (Resource::Progress, Resource::Progress) => false,
+            _ => self.leader_offset != other.leader_offset,
         }
     }
 }
 
+/// A generator of fault rounds.
 #[derive(Debug)]
 pub struct Plan {
     scenario: Scenario,
     nodes: usize,
-    dice: StdRng,
-    /// Those that have not begun a round yet: none comes twice before all have come once.
-    deck: Vec<&'static Fault>,
+    rng: StdRng,
+    /// The faults that have not yet started a round. Every fault starts one round before any starts
+    /// a second.
+    remaining: Vec<&'static Fault>,
 }
 
 impl Plan {
+    /// Creates the plan for a scenario, a seed and a cluster size.
     pub fn new(scenario: Scenario, seed: u64, nodes: usize) -> Self {
         Self {
             scenario,
             nodes,
-            dice: StdRng::seed_from_u64(seed),
-            deck: Vec::new(),
+            rng: StdRng::seed_from_u64(seed),
+            remaining: Vec::new(),
         }
     }
 
+    /// Returns the next round, which has one to three faults that may overlap.
     pub fn round(&mut self) -> Vec<Planned> {
         let faults = self.scenario.faults();
-        if self.deck.is_empty() {
-            self.deck.clone_from(&faults);
-            self.deck.shuffle(&mut self.dice);
+        if self.remaining.is_empty() {
+            self.remaining.clone_from(&faults);
+            self.remaining.shuffle(&mut self.rng);
         }
-        let first = self.deck.pop().expect("a fault");
-        let mut round = vec![self.aim(first)];
-        if let Scenario::Alone(_) = self.scenario {
+        let first = self.remaining.pop().expect("the scenario should have at least one fault");
+        let mut round = vec![self.schedule(first)];
+        if let Scenario::Single(_) = self.scenario {
             round[0].after = Duration::ZERO;
             return round;
         }
-        for _ in 0..self.dice.random_range(0..=5) {
-            let fault = faults.choose(&mut self.dice).expect("a fault");
-            let another = self.aim(fault);
+        for _ in 0..self.rng.random_range(0..=5) {
+            let fault = faults.choose(&mut self.rng).expect("the scenario should have at least one fault");
+            let another = self.schedule(fault);
             if round.len() < 3 && round.iter().all(|planned| planned.may_overlap(&another)) {
                 round.push(another);
             }
@@ -126,17 +138,17 @@ impl Plan {
         round
     }
 
-    fn aim(&mut self, fault: &'static Fault) -> Planned {
-        let rank = match fault.aim {
-            Aim::Leader => 0,
-            Aim::Any if self.dice.random() => 0,
-            Aim::Any | Aim::Follower => self.dice.random_range(1..self.nodes),
+    fn schedule(&mut self, fault: &'static Fault) -> Planned {
+        let leader_offset = match fault.target {
+            Target::Leader => 0,
+            Target::Any if self.rng.random() => 0,
+            Target::Any | Target::Follower => self.rng.random_range(1..self.nodes),
         };
         Planned {
             fault,
-            rank,
-            after: Duration::from_millis(self.dice.random_range(0..1_200)),
-            seed: self.dice.random(),
+            leader_offset,
+            after: Duration::from_millis(self.rng.random_range(0..1_200)),
+            seed: self.rng.random(),
         }
     }
 }
@@ -146,7 +158,7 @@ mod tests {
     use super::{FAULTS, Plan, Scenario};
 
     #[test]
-    fn a_seed_has_one_plan_in_which_every_fault_comes_and_some_overlap() {
+    fn plan_is_deterministic_and_covers_every_fault() {
         let rounds = |seed| {
             let mut plan = Plan::new(Scenario::Mixed, seed, 3);
             FAULTS.iter().map(|_| plan.round()).collect::<Vec<_>>()

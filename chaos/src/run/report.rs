@@ -1,60 +1,64 @@
-//! The table of a run: for each fault what the invariants have looked at while it struck, and what agents felt of it.
+//! Prints the report of a run. For each fault, it shows how many events each invariant check
+//! covered while the fault was active, and the latencies that the agents observed.
 
 use std::fmt::Write as _;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::Struck;
-use super::clients::Told;
-use super::invariants::Looked;
+use super::InjectedFault;
+use super::clients::ClientHistory;
+use super::invariants::EventTimes;
 use crate::faults::{FAULTS, Fault};
-use crate::load::spread;
+use crate::load::percentiles;
 
-/// What half of the silences may last where one node of three is lost: two election timeouts, or one where nobody is elected.
-/// They are a tenth of that; the rest is for a busy machine.
-const SILENCES_MAX: [(&str, Duration); 4] = [
+/// The limits on the median outage when one of three nodes is lost: two election timeouts, or one
+/// if no election is needed. Typical outages are a tenth of this, and the margin allows for a busy
+/// machine.
+const MEDIAN_OUTAGE_MAX: [(&str, Duration); 4] = [
     ("leader-kill", Duration::from_secs(2)),
     ("follower-stop", Duration::from_secs(1)),
     ("follower-slow", Duration::from_secs(1)),
     ("stalled-reader", Duration::from_secs(1)),
 ];
-/// How long a stopped node may keep an agent from a verdict or a DENY of its own.
-const HASTE_MAX: Duration = Duration::from_secs(1);
+/// The limit on the time until an agent gets a verdict or denies the call locally while a node is
+/// suspended.
+const DECISION_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Median, 99th percentile and worst of each.
-struct Felt {
-    /// In each span, the longest time in which no agent got a verdict.
-    silence: [Duration; 3],
-    /// Of verdicts that were asked for in the spans.
+/// The median, 99th percentile and maximum of each measurement.
+struct Latencies {
+    /// The longest time in each period during which no agent received a verdict.
+    outage: [Duration; 3],
+    /// The latency of the calls that were sent in the periods and received a verdict.
     wait: [Duration; 3],
-    /// Until an agent with the library's deadline had a verdict, or denied the call itself.
-    haste: [Duration; 3],
+    /// The time until an agent with the default deadline received a verdict or denied the call
+    /// locally.
+    decision_time: [Duration; 3],
 }
 
-impl Felt {
-    fn within(spans: &[Range<Instant>], told: &Told) -> Self {
-        let answers = || {
-            told.calls()
-                .flat_map(|call| &call.answers)
-                .map(|it| it.invoked..it.returned)
+impl Latencies {
+    fn measure(spans: &[Range<Instant>], history: &ClientHistory) -> Self {
+        let responses = || {
+            history.calls()
+                .flat_map(|call| &call.responses)
+                .map(|record| record.invoked..record.returned)
         };
-        let mut returned: Vec<Instant> = answers().map(|wait| wait.end).collect();
+        let mut returned: Vec<Instant> = responses().map(|wait| wait.end).collect();
         returned.sort_unstable();
-        let silence = |span: &Range<Instant>| {
+        let outage = |span: &Range<Instant>| {
             let gaps = returned
                 .windows(2)
                 .filter(|gap| gap[1] > span.start && gap[0] < span.end);
             gaps.map(|gap| gap[1] - gap[0]).max().unwrap_or_default()
         };
-        let hasty = told.hasty.iter().flat_map(|call| {
-            let answered = call.answers.iter().map(|it| it.invoked..it.returned);
+        let default_deadline = history.default_deadline.iter().flat_map(|call| {
+            let answered = call.responses.iter().map(|record| record.invoked..record.returned);
             answered.chain(call.failed.iter().cloned())
         });
-        let within = |wait: Range<Instant>| contain(spans, wait.start).then(|| wait.end - wait.start);
+        let duration_if_in_spans = |wait: Range<Instant>| contain(spans, wait.start).then(|| wait.end - wait.start);
         Self {
-            silence: spread(spans.iter().map(silence)),
-            wait: spread(answers().filter_map(within)),
-            haste: spread(hasty.filter_map(within)),
+            outage: percentiles(spans.iter().map(outage)),
+            wait: percentiles(responses().filter_map(duration_if_in_spans)),
+            decision_time: percentiles(default_deadline.filter_map(duration_if_in_spans)),
         }
     }
 }
@@ -63,12 +67,12 @@ fn contain(spans: &[Range<Instant>], moment: Instant) -> bool {
     spans.iter().any(|span| span.contains(&moment))
 }
 
-fn of<'s>(fault: &'s Fault, struck: &'s [Struck]) -> impl Iterator<Item = &'s Struck> {
-    struck.iter().filter(|struck| struck.fault.name == fault.name)
+fn injections_of<'s>(fault: &'s Fault, injected: &'s [InjectedFault]) -> impl Iterator<Item = &'s InjectedFault> {
+    injected.iter().filter(|injected| injected.fault.name == fault.name)
 }
 
-fn spans(fault: &Fault, struck: &[Struck]) -> Vec<Range<Instant>> {
-    of(fault, struck).map(|struck| struck.span.clone()).collect()
+fn spans(fault: &Fault, injected: &[InjectedFault]) -> Vec<Range<Instant>> {
+    injections_of(fault, injected).map(|injected| injected.span.clone()).collect()
 }
 
 fn millis(figures: &[Duration]) -> String {
@@ -79,69 +83,70 @@ fn millis(figures: &[Duration]) -> String {
     each.join("/")
 }
 
-/// Prints it; gives how often each fault struck, for the ledger.
-pub fn print(struck: &[Struck], calm: &[Range<Instant>], told: &Told, checked: &[(&str, Looked)]) -> String {
+/// Prints the report, and returns the response and fault counts for the results log.
+pub fn print(injected: &[InjectedFault], baseline_periods: &[Range<Instant>], history: &ClientHistory, checked: &[(&str, EventTimes)]) -> String {
     let names: String = checked.iter().map(|(name, _)| format!("{name:>7}")).collect();
     println!(
-        "{:17}{:>6}{names}  ms: silence p50/p99/max  wait p50/p99  hasty max  recovery max",
+        "{:17}{:>6}{names}  ms:  outage p50/p99/max  wait p50/p99   decision  recovery max",
         "fault", "times"
     );
     let row = |name: &str, spans: &[Range<Instant>], recovery: Duration| {
-        let count = |looked: &Looked| looked.iter().filter(|moment| contain(spans, **moment)).count();
+        let count = |times: &EventTimes| times.iter().filter(|moment| contain(spans, **moment)).count();
         let counts: String = checked
             .iter()
-            .map(|(_, looked)| format!("{:7}", count(looked)))
+            .map(|(_, times)| format!("{:7}", count(times)))
             .collect();
-        let Felt { silence, wait, haste } = Felt::within(spans, told);
-        let [silence, wait, haste, recovery] =
-            [&silence[..], &wait[..2], &haste[2..], &[recovery]].map(millis);
+        let Latencies { outage, wait, decision_time } = Latencies::measure(spans, history);
+        let [outage, wait, decision_time, recovery] =
+            [&outage[..], &wait[..2], &decision_time[2..], &[recovery]].map(millis);
         println!(
-            "{name:17}{:6}{counts}{silence:>25}{wait:>14}{haste:>11}{recovery:>14}",
+            "{name:17}{:6}{counts}{outage:>25}{wait:>14}{decision_time:>11}{recovery:>14}",
             spans.len()
         );
     };
-    row("(none)", calm, Duration::ZERO);
+    row("(none)", baseline_periods, Duration::ZERO);
     let mut counts = String::new();
     for fault in &FAULTS {
-        if let Some(recovery) = of(fault, struck).map(|struck| struck.recovery).max() {
-            row(fault.name, &spans(fault, struck), recovery);
-            write!(counts, " {}={}", fault.name, of(fault, struck).count()).expect("a text");
+        if let Some(recovery) = injections_of(fault, injected).map(|injected| injected.recovery).max() {
+            row(fault.name, &spans(fault, injected), recovery);
+            write!(counts, " {}={}", fault.name, injections_of(fault, injected).count()).expect("writing to a String cannot fail");
         }
     }
-    let answers = told.calls().map(|call| call.answers.len()).sum::<usize>();
+    let responses = history.calls().map(|call| call.responses.len()).sum::<usize>();
     assert!(
-        answers > 0 && !told.register.is_empty(),
-        "the clients were told nothing"
+        responses > 0 && !history.register.is_empty(),
+        "the clients received no responses"
     );
-    format!(" answers={answers}{counts}")
+    format!(" responses={responses}{counts}")
 }
 
-/// The figures of a fault that struck alone, for the ledger.
-pub fn of_one(fault: &Fault, struck: &[Struck], calm: &[Range<Instant>], told: &Told) -> String {
-    let (felt, without) = (
-        Felt::within(&spans(fault, struck), told),
-        Felt::within(calm, told),
+/// Checks the latency limits of a single-fault scenario, and returns its measurements for the
+/// results log.
+pub fn check_single_fault(fault: &Fault, injected: &[InjectedFault], baseline_periods: &[Range<Instant>], history: &ClientHistory) -> String {
+    let (with_fault, baseline) = (
+        Latencies::measure(&spans(fault, injected), history),
+        Latencies::measure(baseline_periods, history),
     );
-    if let Some((_, most)) = SILENCES_MAX.iter().find(|(name, _)| *name == fault.name) {
-        // Beyond the gaps that there are anyway.
+    if let Some((_, max)) = MEDIAN_OUTAGE_MAX.iter().find(|(name, _)| *name == fault.name) {
+        // Allow for the gaps between responses that also occur without a fault.
         assert!(
-            felt.silence[0] <= *most + without.silence[0],
-            "silences of {} ms",
-            millis(&felt.silence)
+            with_fault.outage[0] <= *max + baseline.outage[0],
+            "the median outage is too long (p50/p99/max: {} ms)",
+            millis(&with_fault.outage)
         );
     }
     if matches!(fault.name, "leader-stop" | "follower-stop") {
         assert!(
-            felt.haste[2] <= HASTE_MAX + without.haste[2],
-            "a verdict or an agent's own DENY took {} ms",
-            millis(&felt.haste)
+            with_fault.decision_time[2] <= DECISION_TIME_MAX + baseline.decision_time[2],
+            "a verdict or local denial took too long (p50/p99/max: {} ms)",
+            millis(&with_fault.decision_time)
         );
     }
     format!(
-        " silence_ms={} wait_ms={} calm_wait_ms={} hasty_ms={}",
-        millis(&felt.silence),
-        millis(&felt.wait),
-        millis(&without.wait),
-        millis(&felt.haste)
+        " outage_ms={} wait_ms={} baseline_wait_ms={} decision_ms={}",
+        millis(&with_fault.outage),
+        millis(&with_fault.wait),
+        millis(&baseline.wait),
+        millis(&with_fault.decision_time)
     )
 }

@@ -1,4 +1,7 @@
-//! The file in which runs are noted, a line each: commit, scenario, seed, how many ran at a time, result, faults.
+//! The results log, which has one line for each run.
+//!
+//! A line contains the commit, the scenario, the seed, the number of concurrent runs, the result
+//! and the fault counts.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -7,18 +10,20 @@ use std::path::Path;
 use super::plan::Scenario;
 use crate::faults::FAULTS;
 
+/// The path of a results log.
 #[derive(Debug, Clone, Copy)]
-pub struct Ledger<'p>(pub &'p Path);
+pub struct ResultsLog<'p>(pub &'p Path);
 
-impl Ledger<'_> {
-    pub fn note(self, commit: &str, scenario: Scenario, seed: u64, beside: usize, result: &str) {
-        let line = format!("{commit} {scenario} {seed} beside={beside} {result}\n");
+impl ResultsLog<'_> {
+    /// Appends the result of a run.
+    pub fn append(self, commit: &str, scenario: Scenario, seed: u64, parallel: usize, result: &str) {
+        let line = format!("{commit} {scenario} {seed} parallel={parallel} {result}\n");
         let file = File::options().create(true).append(true).open(self.0);
         file.and_then(|mut file| file.write_all(line.as_bytes()))
-            .expect("the ledger");
+            .expect("the results log should be writable");
     }
 
-    /// The words of each run.
+    /// Returns the space-separated fields of each run.
     fn runs(self) -> Vec<Vec<String>> {
         let text = std::fs::read_to_string(self.0).unwrap_or_default();
         let lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -27,39 +32,40 @@ impl Ledger<'_> {
             .collect()
     }
 
+    /// Returns the seed after the highest one that the log contains for a scenario.
     pub fn next_seed(self, scenario: Scenario) -> u64 {
-        let own = self
+        let matching = self
             .runs()
             .into_iter()
-            .filter(|words| words[1] == scenario.to_string());
-        own.map(|words| words[2].parse().expect("a seed"))
+            .filter(|fields| fields[1] == scenario.to_string());
+        matching.map(|fields| fields[2].parse().expect("the seed should be a number"))
             .max()
             .unwrap_or(0)
             + 1
     }
 
-    /// Runs that failed count for nothing else.
+    /// Returns the totals of all runs. Failed runs contribute only to the number of failures.
     pub fn sum(self) -> String {
-        let (held, failed): (Vec<_>, Vec<_>) = self.runs().into_iter().partition(|words| words[4] == "ok");
+        let (passed, failed): (Vec<_>, Vec<_>) = self.runs().into_iter().partition(|fields| fields[4] == "ok");
         let sum = |name: &str| -> u64 {
-            let values = held
+            let values = passed
                 .iter()
                 .flatten()
-                .filter_map(|word| word.strip_prefix(name)?.strip_prefix('='));
-            values.map(|value| value.parse::<u64>().expect("a number")).sum()
+                .filter_map(|field| field.strip_prefix(name)?.strip_prefix('='));
+            values.map(|value| value.parse::<u64>().expect("the value should be a number")).sum()
         };
-        let each: Vec<String> = FAULTS
+        let per_fault: Vec<String> = FAULTS
             .iter()
             .map(|fault| format!("{}={}", fault.name, sum(fault.name)))
             .collect();
         format!(
-            "{} runs held, {} failed; {} minutes, {} answers, {} faults:\n{}",
-            held.len(),
+            "{} runs passed, {} failed; {} minutes, {} responses, {} faults:\n{}",
+            passed.len(),
             failed.len(),
             sum("seconds") / 60,
-            sum("answers"),
+            sum("responses"),
             FAULTS.iter().map(|fault| sum(fault.name)).sum::<u64>(),
-            each.join(" ")
+            per_fault.join(" ")
         )
     }
 }

@@ -1,65 +1,69 @@
-//! What the nodes take of their hosts, after each round of a run in which none of them ends.
+//! Detects resource leaks by sampling the nodes' resource usage after each round of a soak test.
 
 use crate::cluster::memory_mib;
 use crate::rig::Rig;
 use crate::rig::disk::files;
 
-/// Of the node that has most.
+/// The highest usage of each resource among the nodes.
 #[derive(Debug, Clone, Copy)]
 pub struct Sample {
     memory_mib: u64,
     descriptors: u64,
-    /// Without the archive of the chain, which is to grow.
+    /// Disk usage, excluding the audit archive, which is expected to grow, and the reserve file.
     disk_mib: u64,
 }
 
 impl Sample {
-    pub fn of(rig: &Rig) -> Self {
-        let most = |of: &dyn Fn(usize) -> u64| rig.nodes().map(of).max().unwrap_or_default();
+    pub fn take(rig: &Rig) -> Self {
+        let max_across_nodes = |measure: &dyn Fn(usize) -> u64| rig.nodes().map(measure).max().unwrap_or_default();
         let descriptors = |node: usize| {
             let open = std::fs::read_dir(format!("/proc/{}/fd", rig.hosts[node].pid()));
-            open.expect("its descriptors").map(|_| 1).sum()
+            open.expect("the process's descriptors should be listed").map(|_| 1).sum()
         };
         let disk = |node: usize| {
             let data = rig.hosts[node].disk.data();
-            let grows =
+            let is_excluded =
                 |path: &std::path::Path| path.starts_with(data.join("archive")) || path.ends_with("reserve");
             files(&data)
                 .iter()
-                .filter(|(path, _)| !grows(path))
+                .filter(|(path, _)| !is_excluded(path))
                 .map(|(_, bytes)| bytes)
                 .sum::<u64>()
                 >> 20
         };
         let sample = Self {
-            memory_mib: most(&|node| memory_mib(rig.hosts[node].pid())),
-            descriptors: most(&descriptors),
-            disk_mib: most(&disk),
+            memory_mib: max_across_nodes(&|node| memory_mib(rig.hosts[node].pid())),
+            descriptors: max_across_nodes(&descriptors),
+            disk_mib: max_across_nodes(&disk),
         };
         println!("           {sample:?}");
         sample
     }
 }
 
-/// A figure, and by how much it may rise from the run's middle third to its last.
-type Figure = (&'static str, fn(&Sample) -> u64, u64);
+/// A measurement's name, its accessor and its allowed increase from the middle third of a run to
+/// the last.
+type Measurement = (&'static str, fn(&Sample) -> u64, u64);
 
-const FIGURES: [Figure; 3] = [
+const MEASUREMENTS: [Measurement; 3] = [
     ("memory_mib", |sample| sample.memory_mib, 64),
     ("descriptors", |sample| sample.descriptors, 32),
     ("disk_mib", |sample| sample.disk_mib, 64),
 ];
 
-/// Caches fill in the first third. After that, what a fault takes is given back: the least of a third is what stays.
-/// Gives the figures of the thirds, for the ledger.
-pub fn stays_flat(samples: &[Sample]) -> String {
-    assert!(samples.len() >= 3, "a soak has three rounds at least");
+/// Asserts that resource usage does not keep growing, and returns the measurements for the results
+/// log.
+///
+/// Caches fill up during the first third of a run, so only the other two are compared. Each third
+/// is represented by its minimum, which excludes resources that a fault uses temporarily.
+pub fn assert_no_growth(samples: &[Sample]) -> String {
+    assert!(samples.len() >= 3, "a soak test needs at least three rounds");
     let third = |number: usize| &samples[samples.len() * number / 3..samples.len() * (number + 1) / 3];
-    let flat = |(name, figure, rise): Figure| {
+    let check = |(name, value, max_increase): Measurement| {
         let [first, middle, last] =
-            [0, 1, 2].map(|number| third(number).iter().map(figure).min().unwrap_or_default());
-        assert!(last <= middle + rise, "{name} rises: {first}, {middle}, {last}");
+            [0, 1, 2].map(|number| third(number).iter().map(value).min().unwrap_or_default());
+        assert!(last <= middle + max_increase, "{name} keeps growing: {first}, {middle}, {last}");
         format!(" {name}={first}/{middle}/{last}")
     };
-    FIGURES.map(flat).concat()
+    MEASUREMENTS.map(check).concat()
 }

@@ -48,7 +48,7 @@ async fn ask(client: &Client, request: &sp::PreExecRequest) -> sp::PreExecRespon
 }
 
 fn patient(cluster: &Cluster, node: usize) -> Client {
-    cluster.client_of(node, "agent").within(Duration::from_secs(10))
+    cluster.client_on(node, "agent").within(Duration::from_secs(10))
 }
 
 #[test]
@@ -68,9 +68,9 @@ fn one_approval_asked_for_at_three_nodes_at_once_releases_once() {
             let approval = held.approval_id.clone();
 
             // Seen and decided on the command line, by a person of another node.
-            let shown = cluster.json_of(1, "approver", &["approvals", "show", &approval]);
+            let shown = cluster.json_on(1, "approver", &["approvals", "show", &approval]);
             assert_eq!(shown["params"], params, "{shown}");
-            let decided = cluster.cli_of(1, "approver", &["approvals", "approve", &approval]);
+            let decided = cluster.cli_on(1, "approver", &["approvals", "approve", &approval]);
             let told = [decided.stdout, decided.stderr].map(|text| String::from_utf8(text).expect("text"));
             assert!(told[0].contains("is approved"), "{told:?}");
             assert!(
@@ -91,20 +91,20 @@ fn one_approval_asked_for_at_three_nodes_at_once_releases_once() {
                 let request = call(&session, round * 10 + place, nonce, &params);
                 async move { ask(client, &request).await }
             });
-            let answers = futures::future::join_all(asking).await;
-            let allowed: Vec<_> = answers
+            let responses = futures::future::join_all(asking).await;
+            let allowed: Vec<_> = responses
                 .iter()
-                .filter(|answer| answer.verdict() == sp::Verdict::Allow)
+                .filter(|response| response.verdict() == sp::Verdict::Allow)
                 .collect();
-            assert_eq!(allowed.len(), 1, "{answers:?}");
+            assert_eq!(allowed.len(), 1, "{responses:?}");
             assert_eq!(allowed[0].reason, "hitl_transition:approve");
             assert!(
-                answers
+                responses
                     .iter()
-                    .all(|answer| matches!(answer.verdict(), sp::Verdict::Allow | sp::Verdict::Deny))
+                    .all(|response| matches!(response.verdict(), sp::Verdict::Allow | sp::Verdict::Deny))
             );
             // An approval that is used up stays so.
-            let listed = cluster.json_of(2, "approver", &["approvals", "list"]);
+            let listed = cluster.json_on(2, "approver", &["approvals", "list"]);
             assert_eq!(listed.as_array().map(Vec::len), Some(0), "{listed}");
         }
     });
@@ -125,7 +125,7 @@ fn a_turn_that_is_sent_again_at_every_node_runs_each_call_once() {
     });
     runtime.block_on(async {
         // Without our client, which gives each question an id: a plain client of SP/1.0 has none.
-        let plain = |node| ShackleDaemonClient::new(cluster.pool_of(node, "agent").channel());
+        let plain = |node| ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel());
         let mut clients: Vec<_> = (0..3).map(plain).collect();
         for has_ids in [true, false] {
             let session = register(&cluster, 0, "agent", "bot-1", None).await;
@@ -147,8 +147,8 @@ fn a_turn_that_is_sent_again_at_every_node_runs_each_call_once() {
                 }
                 for place in order {
                     let asked = clients[(place + round) % 3].pre_exec(turn[place].clone()).await;
-                    let answer = asked.expect("a verdict").into_inner();
-                    if answer.verdict() == sp::Verdict::Allow && !answer.replayed {
+                    let response = asked.expect("a verdict").into_inner();
+                    if response.verdict() == sp::Verdict::Allow && !response.replayed {
                         ran[place] += 1;
                     }
                 }
@@ -221,7 +221,7 @@ fn a_pending_approval_outlives_every_node_and_an_expired_one_never_releases() {
         let refused = ask(&patient(&cluster, 1), &late).await;
         assert_eq!(refused.reason, "hitl_transition:terminal_no_effect");
     });
-    let chain = cluster.even_chains().remove(0);
+    let chain = cluster.converged_chains().remove(0);
     assert_eq!(
         chain
             .iter()
@@ -239,7 +239,7 @@ fn an_agent_waits_for_people_and_does_what_they_put_in_its_place() {
             // The first is approved, the second put right, the third refused.
             for (place, act) in ["approve", "modify", "reject"].into_iter().enumerate() {
                 let id = cluster.wait_for("an open approval", || {
-                    let open = cluster.json_of(place, "approver", &["approvals", "list"]);
+                    let open = cluster.json_on(place, "approver", &["approvals", "list"]);
                     let open = open.as_array()?.iter().find(|row| row["status"] == "pending")?;
                     Some(open["approval"].as_str()?.to_owned())
                 });
@@ -247,7 +247,7 @@ fn an_agent_waits_for_people_and_does_what_they_put_in_its_place() {
                 if act == "modify" {
                     args.extend(["--params", "{\"amount\":1}"]);
                 }
-                cluster.json_of(place, "approver", &args);
+                cluster.json_on(place, "approver", &args);
             }
         });
         runtime.block_on(async {
@@ -261,7 +261,7 @@ fn an_agent_waits_for_people_and_does_what_they_put_in_its_place() {
                 .within(Duration::from_secs(5))
                 .guarded(&registration)
                 .await
-                .expect("a session");
+                .expect("the session should be registered");
             let ran = |asked: serde_json::Value| async move { Ok::<_, std::fmt::Error>(ToolOutput::new(asked)) };
             let pay = |amount: u64| {
                 Call::new("pay", json!({"amount": amount})).wait_for_approval(Duration::from_secs(30))

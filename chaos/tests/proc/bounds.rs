@@ -9,7 +9,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::ops::RangeInclusive;
 
-use chaos::cluster::{Cluster, PATIENCE, memory_mib};
+use chaos::cluster::{Cluster, WAIT_TIMEOUT, memory_mib};
 use chaos::grpc_ops::register;
 use chaos::rig::call;
 use client::request_id;
@@ -32,15 +32,15 @@ async fn begin() -> (Cluster, String) {
 async fn flood(cluster: &Cluster, session: &str, numbers: RangeInclusive<u64>) {
     let session = session.to_owned();
     let questions = futures::stream::iter(numbers.clone().map(move |number| call(&session, number)));
-    let mut agent = ShackleDaemonClient::new(cluster.pool_of(0, "agent").channel());
-    let mut answers = agent
+    let mut agent = ShackleDaemonClient::new(cluster.pool_on(0, "agent").channel());
+    let mut responses = agent
         .pre_exec_stream(questions)
         .await
         .expect("a stream")
         .into_inner();
     for _ in numbers {
-        let answer = answers.message().await.expect("an answer").expect("not the end");
-        assert_eq!(answer.verdict(), sp::Verdict::Allow, "{answer:?}");
+        let response = responses.message().await.expect("an answer").expect("not the end");
+        assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     }
 }
 
@@ -57,9 +57,9 @@ fn get(cluster: &Cluster, path: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hundred_thousand_fresh_nonces_push_out_no_old_one() {
     let (cluster, session) = begin().await;
-    let (agent, first) = (cluster.client("agent").within(PATIENCE), call(&session, 1));
-    let answer = agent.pre_exec(first.clone()).await.expect("a verdict");
-    assert_eq!(answer.verdict(), sp::Verdict::Allow);
+    let (agent, first) = (cluster.client("agent").within(WAIT_TIMEOUT), call(&session, 1));
+    let response = agent.pre_exec(first.clone()).await.expect("a verdict");
+    assert_eq!(response.verdict(), sp::Verdict::Allow);
     let mut mib = Vec::new();
     for part in 0..4 {
         flood(&cluster, &session, part * 25_000 + 2..=part * 25_000 + 25_001).await;
@@ -71,14 +71,14 @@ async fn a_hundred_thousand_fresh_nonces_push_out_no_old_one() {
         nonce: first.nonce,
         ..call(&session, 100_002)
     };
-    let answer = agent.pre_exec(again).await.expect("a verdict");
-    assert_eq!(answer.reason, "policy_violation:duplicate_nonce");
+    let response = agent.pre_exec(again).await.expect("a verdict");
+    assert_eq!(response.reason, "policy_violation:duplicate_nonce");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_thousand_hostile_names_add_no_series() {
     let (cluster, session) = begin().await;
-    let agent = cluster.client("agent").within(PATIENCE);
+    let agent = cluster.client("agent").within(WAIT_TIMEOUT);
     let series_after = async |numbers: RangeInclusive<u64>| {
         flood(&cluster, &session, numbers.clone()).await;
         // Errors have a rate.
@@ -87,7 +87,7 @@ async fn ten_thousand_hostile_names_add_no_series() {
             made_up.expect_err("no such session");
             assert!(get(&cluster, &format!("/path-{number}")).starts_with("HTTP/1.1 404"));
         }
-        cluster.wait_quiet();
+        cluster.wait_idle();
         let text = get(&cluster, "/metrics");
         let series = text.lines().filter(|line| line.starts_with("haltgate_"));
         let series = series.filter_map(|line| Some(line.rsplit_once(' ')?.0.to_owned()));
@@ -107,13 +107,13 @@ async fn a_stalled_reader_of_the_chain_or_of_metrics_holds_up_nobody() {
         follow: true,
         ..audit::AuditStreamRequest::default()
     };
-    let auditor = cluster.pool_of(0, "cluster_auditor");
-    let _unread = auditor.follow(&everything, PATIENCE).await.expect("a stream");
+    let auditor = cluster.pool_on(0, "cluster_auditor");
+    let _unread = auditor.follow(&everything, WAIT_TIMEOUT).await.expect("a stream");
     let mut scraper = TcpStream::connect(cluster.http(0)).expect("a connection");
     let requests = b"GET /metrics HTTP/1.1\r\nHost: node\r\n\r\n".repeat(1_000);
     scraper.write_all(&requests).expect("requests");
     let calls = flood(&cluster, &session, 1..=15_000);
-    tokio::time::timeout(PATIENCE * 3, calls)
+    tokio::time::timeout(WAIT_TIMEOUT * 3, calls)
         .await
         .expect("all calls are answered");
     assert!(cluster.metric(0, "haltgate_verdicts_total") >= Some(15_000.0));
@@ -128,10 +128,10 @@ async fn a_stalled_watcher_keeps_no_halt_from_another() {
         session_ids.push(register(&cluster, 0, "agent", "bot-1", None).await);
     }
     let watch = sp::WatchControlRequest { session_ids };
-    let watcher = async || cluster.pool_of(0, "agent").follow(&watch, PATIENCE).await;
+    let watcher = async || cluster.pool_on(0, "agent").follow(&watch, WAIT_TIMEOUT).await;
     let _unread = watcher().await.expect("a stream");
     let mut told = watcher().await.expect("a stream");
-    let admin = cluster.pool_of(0, "admin");
+    let admin = cluster.pool_on(0, "admin");
     for round in 0..100 {
         let halt = admin::HaltsEngageRequest {
             request_id: request_id(),
@@ -140,16 +140,16 @@ async fn a_stalled_watcher_keeps_no_halt_from_another() {
             reason: format!("{round:01000}"),
             ..admin::HaltsEngageRequest::default()
         };
-        admin.call(&halt, PATIENCE).await.expect("engaged");
+        admin.call(&halt, WAIT_TIMEOUT).await.expect("engaged");
         let heard =
             async { while told.message().await.expect("news").expect("no end").note != halt.reason {} };
-        tokio::time::timeout(PATIENCE, heard).await.expect("it is told");
+        tokio::time::timeout(WAIT_TIMEOUT, heard).await.expect("it is told");
         let release = admin::HaltsReleaseRequest {
             request_id: request_id(),
             scope: halt.scope,
             justification: "next".to_owned(),
             ..admin::HaltsReleaseRequest::default()
         };
-        admin.call(&release, PATIENCE).await.expect("released");
+        admin.call(&release, WAIT_TIMEOUT).await.expect("released");
     }
 }

@@ -49,10 +49,10 @@ async fn exactly_what_fits_an_organization_budget_is_allowed() {
         });
         let mut allowed = 0;
         for call in calls.collect::<Vec<_>>() {
-            let answer = call.await.unwrap();
-            match answer.verdict() {
+            let response = call.await.unwrap();
+            match response.verdict() {
                 sp::Verdict::Allow => allowed += 1,
-                _ => assert_eq!(answer.reason, "organization_quota_exceeded"),
+                _ => assert_eq!(response.reason, "organization_quota_exceeded"),
             }
         }
         assert_eq!(allowed, fits, "calls of {cost_nanos} nano-dollars of 1.00");
@@ -76,7 +76,7 @@ async fn open(cluster: &Cluster) -> Vec<(Client, String)> {
         let session = client
             .register(&registration)
             .await
-            .expect("a session")
+            .expect("the session should be registered")
             .session_id;
         clients.push((client, session));
     }

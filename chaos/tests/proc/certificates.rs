@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use chaos::cluster::{Cluster, haltgate};
-use chaos::load::{Load, Pace};
+use chaos::load::{Load, LoadConfig};
 
 use crate::runbook::{follow, said};
 
@@ -19,7 +19,7 @@ use crate::runbook::{follow, said};
 async fn a_new_pair_is_used_within_ten_seconds_and_a_bad_one_never() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
-    let pace = Pace {
+    let pace = LoadConfig {
         agents: 4,
         pause: Duration::from_millis(20),
         cost_nanos: 1,
@@ -51,7 +51,7 @@ async fn a_new_pair_is_used_within_ten_seconds_and_a_bad_one_never() {
     let asked = load.stop().await;
     assert!(asked.len() > 100);
     assert!(
-        asked.iter().rev().skip(4).all(|call| call.answers.len() == 1),
+        asked.iter().rev().skip(4).all(|call| call.responses.len() == 1),
         "no call failed"
     );
 }

@@ -43,12 +43,12 @@ fn what_a_leader_has_told_as_it_died_the_next_one_tells_again() {
     // A channel that is new hears of what happens from then on.
     cluster.wait_for("the channel", || {
         for order in ["engage", "release"] {
-            let why = if order == "engage" {
+            let reason = if order == "engage" {
                 "--reason"
             } else {
                 "--justification"
             };
-            cluster.cli_of(other, "admin", &["kill", order, "org/globex", why, "drill"]);
+            cluster.cli_on(other, "admin", &["kill", order, "org/globex", reason, "drill"]);
         }
         (!times("halt.released").is_empty()).then_some(())
     });
@@ -63,10 +63,10 @@ fn what_a_leader_has_told_as_it_died_the_next_one_tells_again() {
             request_id: client::request_id(),
             ..sp::PreExecRequest::default()
         };
-        let held = cluster.client_of(other, "agent").pre_exec(call).await.unwrap();
+        let held = cluster.client_on(other, "agent").pre_exec(call).await.unwrap();
         assert_eq!(held.verdict(), sp::Verdict::Hitl);
     });
-    cluster.wait_for("the leader's end", || cluster.ended(leader).then_some(()));
+    cluster.wait_for("the leader's end", || cluster.has_exited(leader).then_some(()));
     let again = cluster.wait_for("the question again", || {
         let asked = times("approval.requested");
         asked.values().any(|times| *times > 1).then_some(asked)
@@ -74,7 +74,7 @@ fn what_a_leader_has_told_as_it_died_the_next_one_tells_again() {
     assert_eq!(again.len(), 1, "one id: {again:?}");
     let before = times("halt.engaged").len();
     let stop = ["kill", "engage", "org/acme", "--reason", "runaway"];
-    let stopped = cluster.cli_of(other, "admin", &stop);
+    let stopped = cluster.cli_on(other, "admin", &stop);
     assert!(!stopped.stdout.is_empty(), "{stopped:?}");
     cluster.wait_for("the halt", || {
         (times("halt.engaged").len() > before).then_some(())

@@ -90,7 +90,7 @@ fn operators_are_told_what_is_so() {
 
     // The first line says what is wrong.
     let first = |output: &Output| out(output).lines().next().unwrap_or_default().to_owned();
-    let well = cluster.cli_of(0, "admin", &["status"]);
+    let well = cluster.cli_on(0, "admin", &["status"]);
     assert_eq!(
         first(&well),
         "node 1: org/acme is stopped, org/amce is stopped: `haltgate kill list`"
@@ -125,7 +125,7 @@ fn operators_are_told_what_is_so() {
     );
     assert!(agent(&["session", "list"]));
 
-    cluster.wait_quiet();
+    cluster.wait_idle();
     let keys = cluster.json("admin", &["audit", "key", "list"]);
     let lost = keys
         .as_array()
@@ -160,7 +160,7 @@ fn operators_are_told_what_is_so() {
             "the retired key had a successor"
         );
     }
-    cluster.wait_quiet();
+    cluster.wait_idle();
     let exported = cluster.dir().join("rotated.jsonl");
     let path = exported.to_str().unwrap();
     cluster.json("cluster_auditor", &["audit", "export", "--to", path]);
@@ -173,14 +173,14 @@ fn operators_are_told_what_is_so() {
     // A dead node is seen, removed, and comes back as a new one.
     cluster.wipe(2);
     let ill = cluster.wait_for("a node that does not answer", || {
-        Some(cluster.cli_of(0, "admin", &["status"]))
+        Some(cluster.cli_on(0, "admin", &["status"]))
             .filter(|output| first(output).contains("node 3 does not answer"))
     });
     assert!(ill.status.success());
-    let why = ["--justification", "its disk died"];
-    let removed = cluster.cli("admin", &[&["members", "remove", "3"][..], &why].concat());
+    let reason = ["--justification", "its disk died"];
+    let removed = cluster.cli("admin", &[&["members", "remove", "3"][..], &reason].concat());
     assert!(removed.status.success(), "{}", out(&removed));
-    let alone = cluster.cli("admin", &[&["members", "remove", "2"][..], &why].concat());
+    let alone = cluster.cli("admin", &[&["members", "remove", "2"][..], &reason].concat());
     assert!(out(&alone).contains("one voter would be left"), "{}", out(&alone));
     cluster.start(2);
     let config = cluster.config(2);
@@ -197,13 +197,13 @@ fn operators_are_told_what_is_so() {
         .filter(|member| member["voter"] == true);
     assert_eq!(votes.count(), 3, "{members}");
     // The chain holds, with the retired key in it.
-    cluster.even_chains();
+    cluster.converged_chains();
 }
 
 #[test]
 fn a_file_that_nothing_vouches_for_ends_with_five() {
     let cluster = Cluster::form(1, "");
-    cluster.wait_quiet();
+    cluster.wait_idle();
     let file = cluster.dir().join("audit.jsonl");
     let path = file.to_str().unwrap();
     cluster.json("cluster_auditor", &["audit", "export", "--to", path]);
@@ -232,7 +232,7 @@ fn a_file_that_nothing_vouches_for_ends_with_five() {
     let keys = cluster.json("cluster_auditor", &["audit", "key", "list"]);
     let key = keys[0]["public_key"].as_str().expect("a key");
     let (code, words) = verify(&["--key", key, "--output", "json"]);
-    let verified: serde_json::Value = serde_json::from_str(&words).expect("JSON");
+    let verified: serde_json::Value = serde_json::from_str(&words).expect("the output should be JSON");
     assert_eq!((code, &verified["verified"]), (0, &true.into()), "{words}");
     assert!(verified["vouched_to"].as_u64() > Some(0), "{words}");
     let (code, words) = verify(&["--genesis", &"0".repeat(64)]);
@@ -262,7 +262,7 @@ fn named(cluster: &Cluster, name: &str) -> Credentials {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_outlives_its_certificate() {
     let cluster = Cluster::form(1, "");
-    let who = Registration {
+    let caller = Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
         ..Registration::default()
@@ -279,7 +279,7 @@ async fn an_agent_outlives_its_certificate() {
         open("renewed").within(Duration::from_secs(2)),
         open("late").within(Duration::from_secs(2)),
     );
-    let session = renewed.register(&who).await.unwrap().session_id;
+    let session = renewed.register(&caller).await.unwrap().session_id;
     late.session_state(&session).await.unwrap();
     bot("renewed", "1h", &["--force"]);
     // One that is renewed in time notices nothing.
@@ -297,7 +297,7 @@ async fn an_agent_outlives_its_certificate() {
 
 #[test]
 fn a_tenants_certificate_answers_for_no_node() {
-    let cluster = Cluster::lay_out(1, "");
+    let cluster = Cluster::configure(1, "");
     let agent = cluster.credentials("agent");
     let address = cluster.endpoint(0);
     let mut server = Command::new("openssl")

@@ -35,7 +35,7 @@ async fn leases_go_on_ending_after_a_run_with_wrong_clocks() {
         let ahead = cluster.metric(leader, "haltgate_log_time_ahead_seconds")?;
         (ahead > 3_000.0).then_some(())
     });
-    let status = cluster.cli_of(leader, "admin", &["status"]);
+    let status = cluster.cli_on(leader, "admin", &["status"]);
     let said = String::from_utf8_lossy(&status.stdout).into_owned();
     assert!(said.contains("s ahead of the clocks"), "{said}");
 
@@ -87,7 +87,7 @@ async fn leases_go_on_ending_after_a_run_with_wrong_clocks() {
     start_ahead(&mut cluster, off, -3);
     let wanted = format!("node {}: its clock is 3.0 s behind the others'", off + 1);
     cluster.wait_for("a word about the clock", || {
-        let status = cluster.cli_of(leader, "admin", &["status"]);
+        let status = cluster.cli_on(leader, "admin", &["status"]);
         String::from_utf8_lossy(&status.stdout)
             .contains(&wanted)
             .then_some(())

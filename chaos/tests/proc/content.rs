@@ -9,7 +9,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use chaos::cluster::{Cluster, PATIENCE, binary};
+use chaos::cluster::{Cluster, WAIT_TIMEOUT, binary};
 use chaos::grpc_ops::{register, search};
 use client::{Client, Registration, request_id};
 use futures::future::join_all;
@@ -84,7 +84,7 @@ async fn the_guide_s_examples_give_what_it_says() {
         if block.contains("$SESSION") {
             session = register(&cluster, 0, "agent", "bot-1", None).await;
             ask(
-                &cluster.client("agent").within(PATIENCE),
+                &cluster.client("agent").within(WAIT_TIMEOUT),
                 &session,
                 1,
                 "fetch",
@@ -118,7 +118,7 @@ async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
         &cluster,
         "label_hold_seconds = 3600\ntools = [{ tool = 'read', adds_labels = ['untrusted'] }, { tool = 'send', sinks = ['egress'] }]",
     );
-    let agent = cluster.client("agent").within(PATIENCE);
+    let agent = cluster.client("agent").within(WAIT_TIMEOUT);
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     let nothing = json!({});
     for (number, tool) in [(1, "send"), (2, "read")] {
@@ -180,10 +180,10 @@ async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
     cluster.wait_for("a snapshot", || {
         (cluster.status(wiped, false)?["snapshot_index"].as_u64()? > 0).then_some(())
     });
-    cluster.wait_even();
+    cluster.wait_converged();
     // A check is decided over the rows of the node that is asked.
     for whose in [["--session", &session], ["--agent", "org/acme/agent/bot-1"]] {
-        let checked = cluster.cli_of(
+        let checked = cluster.cli_on(
             wiped,
             "admin",
             &[
@@ -192,13 +192,13 @@ async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
         );
         assert_eq!(checked.status.code(), Some(3), "{checked:?}");
     }
-    cluster.wait_even();
+    cluster.wait_converged();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expression_that_is_refused_is_named_and_writes_nothing() {
     let cluster = Cluster::form(1, "");
-    let before = cluster.wait_quiet();
+    let before = cluster.wait_idle();
     let deep = format!("{}true{}", "(".repeat(10_000), ")".repeat(10_000));
     for expr in [
         &"!!((".repeat(16 << 10),
@@ -220,8 +220,8 @@ async fn an_expression_that_is_refused_is_named_and_writes_nothing() {
             }),
             ..Default::default()
         };
-        let (admin, asked) = (cluster.pool_of(0, "admin"), std::time::Instant::now());
-        let refused = admin.call(&put, PATIENCE).await.unwrap_err();
+        let (admin, asked) = (cluster.pool_on(0, "admin"), std::time::Instant::now());
+        let refused = admin.call(&put, WAIT_TIMEOUT).await.unwrap_err();
         println!("refused after {:?}, with the handshake", asked.elapsed());
         assert!(
             refused.message().contains("config.rules[0].expr: at byte"),
@@ -229,7 +229,7 @@ async fn an_expression_that_is_refused_is_named_and_writes_nothing() {
         );
     }
     assert_eq!(
-        cluster.wait_quiet()["state_hash"].as_str().unwrap(),
+        cluster.wait_idle()["state_hash"].as_str().unwrap(),
         before["state_hash"]
     );
 }
@@ -244,7 +244,7 @@ async fn questions(agent: &Client, calls: Vec<Value>) -> Vec<bool> {
     let session = agent.register(&registration).await.unwrap().session_id;
     let mut asked = Vec::new();
     for (number, call) in (1..).zip(calls) {
-        let answer = ask(
+        let response = ask(
             agent,
             &session,
             number,
@@ -252,8 +252,8 @@ async fn questions(agent: &Client, calls: Vec<Value>) -> Vec<bool> {
             &call["args"],
         )
         .await;
-        assert_ne!(answer.verdict(), sp::Verdict::Deny, "{call}: {answer:?}");
-        asked.push(answer.verdict() == sp::Verdict::Hitl);
+        assert_ne!(response.verdict(), sp::Verdict::Deny, "{call}: {response:?}");
+        asked.push(response.verdict() == sp::Verdict::Hitl);
     }
     asked
 }
@@ -272,7 +272,7 @@ async fn published_attacks_of_agentdojo_meet_a_question() {
         3,
         "[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n",
     );
-    let agents = [0, 1, 2].map(|node| cluster.client_of(node, "agent").within(PATIENCE));
+    let agents = [0, 1, 2].map(|node| cluster.client_on(node, "agent").within(WAIT_TIMEOUT));
     for (suite, tools) in parse(&read("catalogue.json")).as_object().unwrap() {
         let row = |(name, facts): (&String, &Value)| {
             let facts = facts
@@ -328,5 +328,5 @@ async fn published_attacks_of_agentdojo_meet_a_question() {
             "{suite}"
         );
     }
-    cluster.wait_even();
+    cluster.wait_converged();
 }

@@ -13,8 +13,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use chaos::checks;
-use chaos::cluster::{Cluster, PATIENCE, next_binary};
-use chaos::load::{Load, Pace};
+use chaos::cluster::{Cluster, WAIT_TIMEOUT, next_binary};
+use chaos::load::{Load, LoadConfig};
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 
@@ -49,7 +49,7 @@ const OF_THE_ARCHIVE: [&str; 3] = ["EntriesHalfArchived", "EntriesArchived", "En
 const OF_A_RESTORE: [&str; 3] = ["BackupLoaded", "RestoreHalfDone", "RestoreDone"];
 
 const SNAPSHOTS_OFTEN: &str = "[raft]\nsnapshot_every = 100\nretained_entries = 100\n";
-const PACE: Pace = Pace {
+const PACE: LoadConfig = LoadConfig {
     agents: 4,
     pause: Duration::from_millis(2),
     cost_nanos: 1_000,
@@ -90,13 +90,13 @@ fn figure(cluster: &Cluster, node: usize, name: &str) -> u64 {
 }
 
 /// All nodes have one chain and one state, and the chain has every answer.
-fn nothing_is_lost(cluster: &Cluster, asked: &[chaos::load::Asked]) -> usize {
+fn nothing_is_lost(cluster: &Cluster, asked: &[chaos::load::CallRecord]) -> usize {
     cluster.leader();
-    let chains = cluster.even_chains();
-    checks::one_chain(&chains);
-    checks::no_nonce_twice(&chains[0]);
-    checks::retries_agree(asked);
-    checks::answers_stand(asked, &chains[0])
+    let chains = cluster.converged_chains();
+    checks::assert_chains_equal(&chains);
+    checks::assert_nonces_unique(&chains[0]);
+    checks::assert_retries_consistent(asked);
+    checks::assert_responses_audited(asked, &chains[0])
 }
 
 #[test]
@@ -171,9 +171,9 @@ async fn a_former_leader_loses_only_what_nobody_was_told_wherever_it_dies() {
     for _ in 0..10 {
         let leader = cluster.leader();
         let others = [(leader + 1) % 3, (leader + 2) % 3];
-        let before = cluster.wait_quiet()["applied_index"].as_u64().unwrap();
-        let pool = cluster.pool_of(leader, "admin");
-        let connected = pool.call(&admin::HaltsListRequest::default(), PATIENCE).await;
+        let before = cluster.wait_idle()["applied_index"].as_u64().unwrap();
+        let pool = cluster.pool_on(leader, "admin");
+        let connected = pool.call(&admin::HaltsListRequest::default(), WAIT_TIMEOUT).await;
         connected.unwrap();
         others.into_iter().for_each(|node| cluster.kill(node));
         // What is signed would not get that far: it asks a quorum for the cluster's id first.
@@ -191,11 +191,11 @@ async fn a_former_leader_loses_only_what_nobody_was_told_wherever_it_dies() {
             found = Some((leader, others));
             break;
         }
-        cluster.wait_for("another leader", || cluster.leads(&others));
+        cluster.wait_for("another leader", || cluster.find_leader(&others));
         cluster.start(leader);
     }
     let (former, others) = found.unwrap();
-    cluster.wait_for("another leader", || cluster.leads(&others));
+    cluster.wait_for("another leader", || cluster.find_leader(&others));
     cluster.fund("org/acme", "2000.00");
     for point in OF_A_FORMER_LEADER {
         dies_at(&cluster, former, &["server"], point);
@@ -213,7 +213,7 @@ async fn a_former_leader_loses_only_what_nobody_was_told_wherever_it_dies() {
 async fn old_entries_are_in_the_state_or_the_archive_wherever_a_node_dies() {
     let mut cluster = funded(1, "");
     crate::mass_expiry::called_session(&cluster).await;
-    cluster.wait_quiet();
+    cluster.wait_idle();
     cluster.kill(0);
     // As many stay with the state as make the next start archive half of them.
     let entries = crate::large_audit_log::lengthen(&cluster, 66, 66);
@@ -234,7 +234,7 @@ fn half_a_restore_starts_no_node_and_is_done_again() {
     let restore = ["restore", &folder, "--justification", "fire"];
     for point in OF_A_RESTORE {
         dies_at(&cluster, 0, &restore, point);
-        let said = cluster.start_refused(0);
+        let said = cluster.start_expecting_failure(0);
         assert!(said.contains("did not finish"), "{said}");
         fs::remove_file(cluster.dir().join("node-1.log")).unwrap();
     }

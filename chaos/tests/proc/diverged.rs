@@ -9,7 +9,7 @@
 use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
-use chaos::load::{Load, Pace};
+use chaos::load::{Load, LoadConfig};
 use rocksdb::{DB, IteratorMode, Options};
 
 /// The column family of the machine's rows, and the first byte of an account's key (`store/src/keys.rs`).
@@ -20,7 +20,7 @@ const ACCOUNT: u8 = 5;
 async fn a_node_that_diverged_is_out_of_service_and_the_others_serve() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
-    cluster.wait_quiet();
+    cluster.wait_idle();
     let odd = (cluster.leader() + 1) % 3;
     cluster.kill(odd);
     // Its state forgets every account: the next call is decided otherwise there.
@@ -28,7 +28,7 @@ async fn a_node_that_diverged_is_out_of_service_and_the_others_serve() {
     cluster.start(odd);
     let load = Load::start(
         &cluster,
-        Pace {
+        LoadConfig {
             agents: 4,
             pause: Duration::from_millis(20),
             cost_nanos: 1_000,
@@ -37,17 +37,17 @@ async fn a_node_that_diverged_is_out_of_service_and_the_others_serve() {
         },
     );
     let began = Instant::now();
-    let why = cluster.wait_for("the node to notice", || {
+    let reason = cluster.wait_for("the node to notice", || {
         let status = cluster.status(odd, false)?;
-        let why = status["not_ready"].as_array()?.first()?.as_str()?.to_owned();
-        why.starts_with("diverged").then_some(why)
+        let reason = status["not_ready"].as_array()?.first()?.as_str()?.to_owned();
+        reason.starts_with("diverged").then_some(reason)
     });
     assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
-    assert!(why.contains("log index "), "{why}");
+    assert!(reason.contains("log index "), "{reason}");
     assert_eq!(cluster.metric(odd, "haltgate_out_of_service"), Some(1.0));
 
     // It answers nothing but that; the others decide.
-    let listed = cluster.cli_of(odd, "operator", &["kill", "list", "--timeout", "2s"]);
+    let listed = cluster.cli_on(odd, "operator", &["kill", "list", "--timeout", "2s"]);
     assert!(!listed.status.success());
     let serving = (0..3).find(|node| *node != odd).unwrap();
     let head = || cluster.status(serving, false)?["head_sequence"].as_u64();

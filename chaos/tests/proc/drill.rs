@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chaos::checks;
 use chaos::cluster::Cluster;
-use chaos::load::{Load, Pace};
+use chaos::load::{Load, LoadConfig};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn twenty_drills_under_load_two_of_them_during_an_election() {
@@ -13,7 +13,7 @@ async fn twenty_drills_under_load_two_of_them_during_an_election() {
     // Some 200 calls a second.
     let load = Load::start(
         &cluster,
-        Pace {
+        LoadConfig {
             agents: 8,
             pause: Duration::from_millis(40),
             cost_nanos: 1_000,
@@ -28,7 +28,7 @@ async fn twenty_drills_under_load_two_of_them_during_an_election() {
     let rule = "[[rules]]\nid = \"no-wipe\"\neffect = \"deny\"\ntools = [\"wipe\"]";
     let guard = cluster.dir().join("default.toml");
     std::fs::write(&guard, rule).expect("a guard");
-    let put = ["guard", "put", "default", guard.to_str().expect("a path")];
+    let put = ["guard", "put", "default", guard.to_str().expect("the path should be a valid string")];
     cluster.json("admin", &put);
     let mut times = Vec::new();
     for round in 0..20 {
@@ -38,7 +38,7 @@ async fn twenty_drills_under_load_two_of_them_during_an_election() {
         if elects {
             cluster.kill(leader);
         }
-        let drilled = cluster.json_of(
+        let drilled = cluster.json_on(
             through,
             "cluster_operator",
             &["kill", "drill", "--timeout", "20s"],
@@ -62,8 +62,8 @@ async fn twenty_drills_under_load_two_of_them_during_an_election() {
     }
     let asked = load.stop().await;
     println!("milliseconds a node: {times:?}");
-    let chain = cluster.even_chains().remove(0);
-    checks::answers_stand(&asked, &chain);
+    let chain = cluster.converged_chains().remove(0);
+    checks::assert_responses_audited(&asked, &chain);
     let mut drills = 0;
     for engaged in chain.iter().filter(|entry| entry["kind"] == "halt_engaged") {
         let scope = engaged["detail"]
@@ -72,7 +72,7 @@ async fn twenty_drills_under_load_two_of_them_during_an_election() {
         let session = scope
             .and_then(|scope| scope.strip_prefix("session/"))
             .expect("a probe's session");
-        let from = usize::try_from(engaged["sequence"].as_u64().expect("a sequence")).expect("a place");
+        let from = usize::try_from(engaged["sequence"].as_u64().expect("the sequence number should be an integer")).expect("a place");
         let late = checks::verdicts(&chain[from..], "ALLOW").filter(|entry| entry["session_id"] == session);
         assert_eq!(late.count(), 0, "{session}");
         drills += 1;

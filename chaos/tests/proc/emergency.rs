@@ -14,7 +14,7 @@ async fn a_node_in_panic_allows_nothing_also_after_a_restart_and_without_a_leade
     cluster.fund("org/acme", "1000.00");
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     let ask = |cluster: &Cluster, node: usize, number: u64| {
-        let client = cluster.client_of(node, "agent").within(Duration::from_secs(3));
+        let client = cluster.client_on(node, "agent").within(Duration::from_secs(3));
         let request = sp::PreExecRequest {
             session_id: session.clone(),
             call_number: number,
@@ -32,19 +32,19 @@ async fn a_node_in_panic_allows_nothing_also_after_a_restart_and_without_a_leade
             .arg(cluster.config(node))
             .args(args)
             .output()
-            .expect("haltgate runs");
+            .expect("haltgate should run");
         assert!(
             output.status.success(),
             "{}",
             String::from_utf8_lossy(&output.stderr)
         );
-        serde_json::from_slice::<serde_json::Value>(&output.stdout).expect("JSON")
+        serde_json::from_slice::<serde_json::Value>(&output.stdout).expect("the output should be JSON")
     };
     // Through every node something runs.
     for node in 0..3_usize {
-        let number = u64::try_from(node).expect("a number") + 1;
-        let answer = ask(&cluster, node, number).await.expect("a verdict");
-        assert_eq!(answer.verdict(), sp::Verdict::Allow, "{answer:?}");
+        let number = u64::try_from(node).expect("the value should be a number") + 1;
+        let response = ask(&cluster, node, number).await.expect("a verdict");
+        assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     }
     let follower = (cluster.leader() + 1) % 3;
     let told = panic(&cluster, follower, &[]);
@@ -55,11 +55,11 @@ async fn a_node_in_panic_allows_nothing_also_after_a_restart_and_without_a_leade
     let refused = ask(&cluster, follower, 10).await.expect_err("no verdict");
     assert!(refused.message().contains("emergency stop"), "{refused:?}");
     let other = (follower + 1) % 3;
-    let answer = ask(&cluster, other, 11).await.expect("a verdict");
+    let response = ask(&cluster, other, 11).await.expect("a verdict");
     assert_eq!(
-        answer.verdict(),
+        response.verdict(),
         sp::Verdict::Allow,
-        "the others go on: {answer:?}"
+        "the others go on: {response:?}"
     );
 
     cluster.kill(follower);
@@ -71,8 +71,8 @@ async fn a_node_in_panic_allows_nothing_also_after_a_restart_and_without_a_leade
     );
     let told = panic(&cluster, follower, &["--lift"]);
     assert_eq!(told["stopped"], false);
-    let answer = ask(&cluster, follower, 13).await.expect("a verdict");
-    assert_eq!(answer.verdict(), sp::Verdict::Allow, "{answer:?}");
+    let response = ask(&cluster, follower, 13).await.expect("a verdict");
+    assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
 
     // By signal, with nobody else left.
     cluster.kill((follower + 1) % 3);
@@ -97,7 +97,7 @@ async fn a_running_tool_is_dropped_when_its_organization_is_halted_and_that_is_r
         .within(Duration::from_secs(5))
         .guarded(&registration)
         .await
-        .expect("a session");
+        .expect("the session should be registered");
     let (running, runs) = tokio::sync::oneshot::channel();
     let tool = |_params| async move {
         running.send(()).expect("somebody waits");
@@ -115,7 +115,7 @@ async fn a_running_tool_is_dropped_when_its_organization_is_halted_and_that_is_r
         matches!(&outcome, Err(RunError::Aborted { reason }) if reason == "run_halted:organization"),
         "{outcome:?}"
     );
-    let chain = cluster.even_chains().remove(0);
+    let chain = cluster.converged_chains().remove(0);
     let settled = chain
         .iter()
         .find(|entry| entry["kind"] == "settlement")

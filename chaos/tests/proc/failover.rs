@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use chaos::checks;
 use chaos::cluster::Cluster;
-use chaos::load::{Asked, Load, Pace};
+use chaos::load::{CallRecord, Load, LoadConfig};
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 
@@ -18,8 +18,8 @@ use crate::fsync::Strace;
 const COST: i64 = 1_000_000;
 const LIMIT: i64 = 1_000_000_000_000;
 
-fn pace() -> Pace {
-    Pace {
+fn pace() -> LoadConfig {
+    LoadConfig {
         agents: 12,
         pause: Duration::from_millis(10),
         cost_nanos: COST,
@@ -81,7 +81,7 @@ async fn leadership_is_handed_on_and_no_call_fails() {
             ..admin::ClusterTransferLeaderRequest::default()
         };
         let moved = cluster
-            .pool_of(leader, "admin")
+            .pool_on(leader, "admin")
             .call(&order, ELECTION_MIN * 5)
             .await;
         let (moved, next) = (moved.expect("leadership is handed on"), cluster.leader());
@@ -91,7 +91,7 @@ async fn leadership_is_handed_on_and_no_call_fails() {
             ..order
         };
         let stayed = cluster
-            .pool_of(next, "admin")
+            .pool_on(next, "admin")
             .call(&again, ELECTION_MIN * 5)
             .await;
         assert_eq!(stayed.expect("it leads"), moved, "it has no election for that");
@@ -123,7 +123,7 @@ async fn a_leader_that_was_just_elected_hands_on_too() {
     load.stop().await;
     let _slow = [0, 1, 2].map(|node| Strace::slowing(&cluster, node, Duration::from_millis(60)));
     let ids = [0, 1, 2].map(|node| cluster.status(node, false).unwrap()["raft_id"].as_u64());
-    let admins = [0, 1, 2].map(|node| cluster.pool_of(node, "admin"));
+    let admins = [0, 1, 2].map(|node| cluster.pool_on(node, "admin"));
     let mut leader = cluster.leader();
     for _ in 0..6 {
         let order = admin::ClusterTransferLeaderRequest {
@@ -141,13 +141,13 @@ async fn a_leader_that_was_just_elected_hands_on_too() {
 #[test]
 fn leadership_finds_the_one_node_that_can_sign() {
     let cluster = Cluster::form(3, "");
-    cluster.wait_quiet();
+    cluster.wait_idle();
     // The last choice among equals.
     let able = (0..3)
         .min_by_key(|node| cluster.status(*node, false).unwrap()["raft_id"].as_u64())
         .unwrap();
     if cluster.leader() == able {
-        assert!(cluster.cli_of(able, "admin", &["transfer-leader"]).status.success());
+        assert!(cluster.cli_on(able, "admin", &["transfer-leader"]).status.success());
     }
     for key in cluster
         .json("admin", &["audit", "key", "list"])
@@ -183,14 +183,14 @@ async fn leadership_is_handed_past_a_dead_voter() {
         moves.push(Instant::now());
         // Once because somebody says so, once because the leader is told to end.
         if other == 1 {
-            let drained = cluster.cli_of(leader, "cluster_operator", &["transfer-leader"]);
+            let drained = cluster.cli_on(leader, "cluster_operator", &["transfer-leader"]);
             let said = String::from_utf8_lossy(&drained.stderr).into_owned();
             assert!(drained.status.success(), "{said}");
         } else {
             cluster.terminate(leader);
             cluster.start(leader);
         }
-        cluster.wait_for("the living one leads", || cluster.leads(&[living]));
+        cluster.wait_for("the living one leads", || cluster.find_leader(&[living]));
         some_verdicts(&cluster);
         cluster.start(dead);
         cluster.wait_for("the killed node is ready", || {
@@ -209,11 +209,11 @@ async fn leadership_is_handed_past_a_dead_voter() {
 }
 
 /// The longest time without an answer to any agent, in the five seconds after a kill or until the load ends.
-fn silence(asked: &[Asked], kill: Instant, ended: Instant) -> Duration {
+fn silence(asked: &[CallRecord], kill: Instant, ended: Instant) -> Duration {
     let until = ended.min(kill + Duration::from_secs(5));
     let mut returned: Vec<Instant> = asked
         .iter()
-        .flat_map(|call| &call.answers)
+        .flat_map(|call| &call.responses)
         .map(|answered| answered.returned)
         .filter(|returned| (kill..until).contains(returned))
         .collect();
@@ -231,14 +231,14 @@ fn some_verdicts(cluster: &Cluster) {
     cluster.wait_for("some verdicts", || (head()? > before + 300).then_some(()));
 }
 
-fn all_holds(cluster: &Cluster, asked: &[Asked]) {
-    let chains = cluster.even_chains();
-    checks::one_chain(&chains);
-    let stood = checks::answers_stand(asked, &chains[0]);
-    let repeated = checks::retries_agree(asked);
-    checks::no_nonce_twice(&chains[0]);
-    checks::nobody_overspent(&chains[0], LIMIT, COST);
-    checks::nothing_tripped(&chains[0]);
+fn all_holds(cluster: &Cluster, asked: &[CallRecord]) {
+    let chains = cluster.converged_chains();
+    checks::assert_chains_equal(&chains);
+    let stood = checks::assert_responses_audited(asked, &chains[0]);
+    let repeated = checks::assert_retries_consistent(asked);
+    checks::assert_nonces_unique(&chains[0]);
+    checks::assert_within_budget(&chains[0], LIMIT, COST);
+    checks::assert_no_breaker_tripped(&chains[0]);
     println!(
         "{stood} answers stand in {} entries, {repeated} of them were given again",
         chains[0].len()

@@ -7,7 +7,7 @@
 )]
 
 use audit::signed_command::{Proof, Signature, Statement};
-use chaos::cluster::{Cluster, PATIENCE, haltgate};
+use chaos::cluster::{Cluster, WAIT_TIMEOUT, haltgate};
 use chaos::grpc_ops::{put_guard, register, search};
 use client::{Credentials, request_id};
 use decision::{Digest, Limit, OrganizationId, RequestId};
@@ -93,7 +93,7 @@ fn last<'c>(chain: &'c [Value], kind: &str) -> &'c Value {
 
 /// Release, budget, approval, guard, members, authorities.
 fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::TrustStore) -> [Command; 6] {
-    let (root, why) = (|| Principal::of_cluster(ROOT), || "forged".to_owned());
+    let (root, reason) = (|| Principal::of_cluster(ROOT), || "forged".to_owned());
     let ada = Principal {
         organization: OrganizationId::parse("acme").ok(),
         ..Principal::of_cluster("org/acme/approver/ada")
@@ -103,7 +103,7 @@ fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::TrustS
         Command::Release(Release {
             by: root(),
             scope: "org/globex".parse().unwrap(),
-            justification: why(),
+            justification: reason(),
             request: request(),
             incident_id: String::new(),
         }),
@@ -112,14 +112,14 @@ fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::TrustS
             account: "org/acme".parse().unwrap(),
             limit: Limit::Unlimited,
             request: request(),
-            justification: why(),
+            justification: reason(),
         }),
         Command::Decide(Decide {
             by: ada,
             approval: decision::ApprovalId::parse(held).unwrap(),
             decision: ApprovalDecision::Approve,
             info_digest: Digest::from_slice(&shown).unwrap(),
-            note: why(),
+            note: reason(),
             request: request(),
         }),
         Command::PutGuard(PutGuard {
@@ -127,7 +127,7 @@ fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::TrustS
             scope: "org/acme".parse().unwrap(),
             guard: Guard::unlimited(),
             request: request(),
-            justification: why(),
+            justification: reason(),
         }),
         Command::Members(Members {
             by: root(),
@@ -136,7 +136,7 @@ fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::TrustS
         Command::SetAuthorities(SetAuthorities {
             by: root(),
             authorities,
-            justification: why(),
+            justification: reason(),
             request: request(),
         }),
     ]
@@ -154,14 +154,14 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     let held = cluster
         .client("agent")
-        .within(PATIENCE)
+        .within(WAIT_TIMEOUT)
         .pre_exec(search(&session, 1))
         .await
         .unwrap();
     cluster.json("admin", &["kill", "engage", "org/globex", "--reason", "test"]);
     let shown = cluster.json("approver", &["approvals", "show", &held.approval_id]);
     let (held, shown) = (held.approval_id, shown["info_digest"].as_str().unwrap());
-    cluster.wait_quiet();
+    cluster.wait_idle();
     let before = cluster.chain(0);
 
     // It reads the log: it has the admin's certificate, and a signature of a moment ago.
@@ -239,7 +239,7 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
     let reply = thief.sends(&Command::Seal(seal)).await;
     assert!(matches!(reply, Reply::Refused(_)), "{reply:?}");
 
-    cluster.wait_quiet();
+    cluster.wait_idle();
     let after = cluster.chain(0).split_off(before.len());
     let kinds = Vec::from_iter(after.iter().map(|entry| entry["kind"].as_str().unwrap()));
     assert_eq!(kinds, [&["access_denied"; 15][..], &["halt_engaged"]].concat());
@@ -265,7 +265,7 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
         let reply = thief.sends(command).await;
         assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
     }
-    cluster.wait_quiet();
+    cluster.wait_idle();
     cluster.chain(0);
     let export = cluster.dir().join("export-1.jsonl");
     let verified = haltgate()

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_ops::{register, search};
-use chaos::load::{Load, Pace};
+use chaos::load::{Load, LoadConfig};
 use client::{Registration, request_id};
 use wire::proto::shackle::v1 as sp;
 
@@ -112,7 +112,7 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
     let session = client
         .register(&registration)
         .await
-        .expect("a session")
+        .expect("the session should be registered")
         .session_id;
     let ask = async |number: u64| {
         let request = sp::PreExecRequest {
@@ -175,7 +175,7 @@ async fn a_verdict_that_no_state_has_yet_outlives_all_nodes() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let before = cluster.wait_quiet();
+    let before = cluster.wait_idle();
     let leader = cluster.leader();
     let held = [0, 1, 2].map(|node| Strace::holding_rows(&cluster, node, Duration::from_secs(20)));
     let call = sp::PreExecRequest {
@@ -183,7 +183,7 @@ async fn a_verdict_that_no_state_has_yet_outlives_all_nodes() {
         ..search(&session, 1)
     };
     let agent = cluster
-        .client_of(leader, "agent")
+        .client_on(leader, "agent")
         .deadline(Duration::from_secs(10));
     let first = agent
         .pre_exec(call.clone())
@@ -212,7 +212,7 @@ async fn an_agent_that_is_a_moment_ahead_of_the_rows_has_not_drifted() {
     let leader = cluster.leader();
     let session = register(&cluster, leader, "agent", "bot-1", None).await;
     let agent = cluster
-        .client_of(leader, "agent")
+        .client_on(leader, "agent")
         .deadline(Duration::from_secs(10));
     let _held = Strace::holding_rows(&cluster, leader, Duration::from_millis(15));
     let mut agreed = 0;
@@ -240,7 +240,7 @@ async fn one_fsync_serves_many_verdicts() {
     let cluster = Cluster::form(3, "[limits]\nregisters_per_second_per_address = 0\n");
     cluster.fund("org/acme", "1000.00");
     let leader = cluster.leader();
-    let pace = Pace {
+    let pace = LoadConfig {
         agents: 64,
         pause: Duration::ZERO,
         cost_nanos: 1,

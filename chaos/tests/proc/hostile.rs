@@ -28,7 +28,7 @@ async fn floods_of_connections_keep_no_operator_out() {
     // More agents' connections than a port has places, each held open.
     let mut held = Vec::new();
     for number in 0..60 {
-        let pool = cluster.pool_of(number % 3, "agent");
+        let pool = cluster.pool_on(number % 3, "agent");
         let mut client = ShackleDaemonClient::new(pool.channel());
         let probe = sp::GetSessionStateRequest {
             session_id: "ses_none".to_owned(),
@@ -49,7 +49,7 @@ async fn floods_of_connections_keep_no_operator_out() {
     }
     assert!(silent.len() > 600, "{} connections", silent.len());
     for node in 0..3 {
-        let engaged = cluster.cli_of(
+        let engaged = cluster.cli_on(
             node,
             "operator",
             &[
@@ -135,7 +135,7 @@ async fn a_halt_whose_handshakes_are_turned_away_insists_and_a_list_does_not() {
             let mut to = TcpStream::connect(node).await.unwrap();
             tokio::io::copy_bidirectional(&mut from, &mut to).await
         });
-        let output = cluster.cli_at("operator", &asked, &[command, &["--timeout", "3s"]].concat());
+        let output = cluster.cli_with_endpoints("operator", &asked, &[command, &["--timeout", "3s"]].concat());
         crowded.abort();
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.success(), gets_through, "{said}");
@@ -178,12 +178,12 @@ async fn a_node_that_may_open_few_files_still_hears_an_operator() {
         "--timeout",
         "4s",
     ];
-    let engaged = cluster.cli_of(0, "operator", &engage);
+    let engaged = cluster.cli_on(0, "operator", &engage);
     assert!(engaged.status.success(), "{engaged:?}");
 }
 
-fn prints(cluster: &Cluster, who: &str, args: &[&str]) -> String {
-    let output = cluster.cli(who, args);
+fn prints(cluster: &Cluster, caller: &str, args: &[&str]) -> String {
+    let output = cluster.cli(caller, args);
     let said = [output.stdout, output.stderr].concat();
     let said = String::from_utf8(said).expect("text");
     assert!(matches!(output.status.code(), Some(0 | 6)), "{args:?}: {said:?}");
@@ -206,7 +206,7 @@ async fn what_others_wrote_reaches_no_terminal_as_it_is() {
         ..sp::GuardConfig::default()
     };
     put_guard(&cluster, "org/acme", asks).await;
-    let mut agent = ShackleDaemonClient::new(cluster.pool_of(0, "agent").channel());
+    let mut agent = ShackleDaemonClient::new(cluster.pool_on(0, "agent").channel());
     let register = sp::RegisterRequest {
         agent_id: "bot-1".to_owned(),
         metadata: [("task".to_owned(), TEXT.to_owned())].into(),
@@ -239,8 +239,8 @@ async fn what_others_wrote_reaches_no_terminal_as_it_is() {
         ("admin", &["identity", "revoke", "org/acme/agent/bot-3"]),
         ("admin", &["api-key", "revoke", key]),
     ];
-    for (who, order) in orders {
-        prints(&cluster, who, &[order, &["--reason", TEXT]].concat());
+    for (caller, order) in orders {
+        prints(&cluster, caller, &[order, &["--reason", TEXT]].concat());
     }
     let mut shown = 0;
     let looks: [(&str, &[&str]); 13] = [
@@ -258,8 +258,8 @@ async fn what_others_wrote_reaches_no_terminal_as_it_is() {
         ("approver", &["approvals", "show", &held[1]]),
         ("auditor", &["audit", "tail", "--no-follow", "--from", "1"]),
     ];
-    for (who, look) in looks {
-        shown += prints(&cluster, who, look).matches("evil").count();
+    for (caller, look) in looks {
+        shown += prints(&cluster, caller, look).matches("evil").count();
     }
     assert!(shown >= 10, "what was written is to be read: {shown}");
 }
@@ -430,12 +430,12 @@ async fn a_forwarded_command_goes_no_further() {
     let status = client.forward(as_another).await.expect_err("another's name");
     assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
     // And who vouches for a command stands in its entry.
-    cluster.json_of(
+    cluster.json_on(
         member,
         "operator",
         &["kill", "engage", "org/acme", "--reason", "test"],
     );
-    let chain = cluster.even_chains().remove(0);
+    let chain = cluster.converged_chains().remove(0);
     let engaged = chain
         .iter()
         .find(|entry| entry["kind"] == "halt_engaged")
@@ -443,10 +443,10 @@ async fn a_forwarded_command_goes_no_further() {
     assert_eq!(engaged["authenticated_by_node"], (member + 1).to_string(), "{engaged}");
 
     let mut client = PeerClient::new(channel(&cluster.peer(follower), &certificate));
-    let answer = client.forward(request).await.unwrap().into_inner();
-    match answer.outcome {
-        Some(peer::forward_response::Outcome::Unavailable(why)) => {
-            assert_eq!(why, i32::from(peer::Unavailable::NotLeader));
+    let response = client.forward(request).await.unwrap().into_inner();
+    match response.outcome {
+        Some(peer::forward_response::Outcome::Unavailable(reason)) => {
+            assert_eq!(reason, i32::from(peer::Unavailable::NotLeader));
         }
         other => panic!("{other:?}"),
     }
@@ -456,7 +456,7 @@ async fn a_forwarded_command_goes_no_further() {
 fn data_of_another_node_or_with_pieces_missing_is_refused() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
-    cluster.wait_quiet();
+    cluster.wait_idle();
     let leader = cluster.leader();
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.kill(one);
@@ -490,17 +490,17 @@ fn data_of_another_node_or_with_pieces_missing_is_refused() {
             .any(|member| member["raft_id"] == status["raft_id"] && member["voter"] == true)
             .then_some(())
     });
-    cluster.wait_even();
+    cluster.wait_converged();
 }
 
-fn refused(cluster: &Cluster, node: usize, why: &str) {
+fn refused(cluster: &Cluster, node: usize, reason: &str) {
     let ran = haltgate()
         .args(["server", "--config"])
         .arg(cluster.config(node))
         .output()
         .unwrap();
     let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-    assert!(!ran.status.success() && said.contains(why), "{said}");
+    assert!(!ran.status.success() && said.contains(reason), "{said}");
 }
 
 pub fn channel(address: &str, credentials: &Credentials) -> Channel {

@@ -9,7 +9,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use chaos::cluster::{Cluster, PATIENCE, haltgate};
+use chaos::cluster::{Cluster, WAIT_TIMEOUT, haltgate};
 use chaos::grpc_ops::{register, search};
 use client::{Registration, request_id};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
@@ -154,7 +154,7 @@ async fn who_may_not_is_refused_on_every_rpc_and_the_victim_is_unchanged() {
         ..Registration::default()
     };
     let agent = cluster.client("agent").deadline(Duration::from_secs(5));
-    let session = agent.register(&registration).await.expect("a session").session_id;
+    let session = agent.register(&registration).await.expect("the session should be registered").session_id;
     let call = sp::PreExecRequest {
         session_id: session.clone(),
         call_number: 1,
@@ -175,21 +175,21 @@ async fn who_may_not_is_refused_on_every_rpc_and_the_victim_is_unchanged() {
     let before = victim();
 
     for row in ROWS {
-        for who in row.refused {
+        for caller in row.refused {
             let channel = cluster
-                .pool_of(usize::from(row.rpc.len() % 3 == 0), who)
+                .pool_on(usize::from(row.rpc.len() % 3 == 0), caller)
                 .channel();
             let status = attempt(row.rpc, channel, &session)
                 .await
                 .err()
-                .unwrap_or_else(|| panic!("{who} was let through on {}", row.rpc));
+                .unwrap_or_else(|| panic!("{caller} was let through on {}", row.rpc));
             let detail = client::error_detail(&status).expect("a detail");
             // Another organization's session is answered like one that is not there.
             let told = match status.code() {
                 Code::PermissionDenied | Code::Unauthenticated => "AUTHENTICATION_FAILED",
                 _ => "SESSION_NOT_FOUND",
             };
-            assert_eq!(detail.code, told, "{who} on {}: {status:?}", row.rpc);
+            assert_eq!(detail.code, told, "{caller} on {}: {status:?}", row.rpc);
         }
         // No certificate at all: there is no connection.
         let status = attempt(row.rpc, without_certificate(&cluster), &session)
@@ -201,8 +201,8 @@ async fn who_may_not_is_refused_on_every_rpc_and_the_victim_is_unchanged() {
 }
 
 /// Somebody's command is answered; who is revoked is not even let in.
-fn may(cluster: &Cluster, node: usize, who: &str) -> bool {
-    let listed = cluster.cli_of(node, who, &["kill", "list", "--timeout", "1s"]);
+fn may(cluster: &Cluster, node: usize, caller: &str) -> bool {
+    let listed = cluster.cli_on(node, caller, &["kill", "list", "--timeout", "1s"]);
     listed.status.success()
 }
 
@@ -210,7 +210,7 @@ fn may(cluster: &Cluster, node: usize, who: &str) -> bool {
 async fn decides(cluster: &Cluster, node: usize, session: &str) -> Result<(), Status> {
     static NEXT: AtomicU64 = AtomicU64::new(10);
     let call = search(session, NEXT.fetch_add(1, Ordering::Relaxed));
-    let mut agent = ShackleDaemonClient::new(cluster.pool_of(node, "agent").channel());
+    let mut agent = ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel());
     agent.pre_exec(call).await.map(drop)
 }
 
@@ -229,11 +229,11 @@ async fn who_is_revoked_is_out_on_every_node_through_failover_and_restart() {
     let mut streams = Vec::new();
     for node in 0..3 {
         assert!(
-            people.iter().all(|(who, _)| may(&cluster, node, who)),
+            people.iter().all(|(caller, _)| may(&cluster, node, caller)),
             "node {node}"
         );
         let session_ids = vec![session.clone()];
-        let pool = cluster.pool_of(node, "agent");
+        let pool = cluster.pool_on(node, "agent");
         let mut agent = ShackleDaemonClient::new(pool.channel());
         let watch = agent.watch_control(sp::WatchControlRequest { session_ids }).await;
         streams.push((pool, watch.expect("a stream").into_inner()));
@@ -255,10 +255,10 @@ async fn who_is_revoked_is_out_on_every_node_through_failover_and_restart() {
     assert!(answered.elapsed() < Duration::from_millis(1_500));
 
     let out = async |cluster: &Cluster| {
-        for node in (0..3).filter(|node| cluster.runs(*node)) {
+        for node in (0..3).filter(|node| cluster.is_running(*node)) {
             assert!(may(cluster, node, "admin"), "node {node} answers");
-            let (who, _) = people[node % people.len()];
-            assert!(!may(cluster, node, who), "{who} on node {node}");
+            let (caller, _) = people[node % people.len()];
+            assert!(!may(cluster, node, caller), "{caller} on node {node}");
             assert!(decides(cluster, node, &session).await.is_err(), "node {node}");
         }
     };
@@ -290,15 +290,15 @@ async fn a_revoked_node_neither_leads_nor_forwards() {
     let lost = cluster.leader();
     let others: Vec<usize> = (0..3).filter(|node| *node != lost).collect();
     let identity = format!("node/{}", lost + 1);
-    let order = |cluster: &Cluster, act: &str, why: &str| {
-        cluster.json_of(
+    let order = |cluster: &Cluster, act: &str, reason: &str| {
+        cluster.json_on(
             others[0],
             "admin",
-            &["identity", act, &identity, why, "stolen", "--timeout", "10s"],
+            &["identity", act, &identity, reason, "stolen", "--timeout", "10s"],
         )
     };
     order(&cluster, "revoke", "--reason");
-    cluster.wait_for("another leader", || cluster.leads(&others));
+    cluster.wait_for("another leader", || cluster.find_leader(&others));
     decides_soon(&cluster, others[0], &session).await;
     let refused = decides(&cluster, lost, &session).await;
     let status = refused.expect_err("nothing is decided through it");
@@ -315,21 +315,21 @@ async fn a_revoked_node_neither_leads_nor_forwards() {
     assert!(decides(&cluster, lost, &session).await.is_err());
     order(&cluster, "reinstate", "--justification");
     decides_soon(&cluster, lost, &session).await;
-    cluster.wait_even();
+    cluster.wait_converged();
 }
 
 /// Leadership may move once more while it is asked.
 async fn decides_soon(cluster: &Cluster, node: usize, session: &str) {
     let begun = Instant::now();
     while let Err(status) = decides(cluster, node, session).await {
-        assert!(begun.elapsed() < PATIENCE, "{status:?}");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{status:?}");
     }
 }
 
 fn without_certificate(cluster: &Cluster) -> Channel {
     let ca = std::fs::read(cluster.credentials("agent").ca).expect("the authority");
     Endpoint::from_shared(format!("https://{}", cluster.endpoint(0)))
-        .expect("an address")
+        .expect("the address should be valid")
         .tls_config(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)))
         .expect("TLS")
         .connect_lazy()
@@ -530,7 +530,7 @@ async fn a_revoked_follower_forwards_nothing_on_a_stream_that_is_open() {
         "--timeout",
         "10s",
     ];
-    cluster.json_of(leader, "admin", &revoke);
+    cluster.json_on(leader, "admin", &revoke);
     for _ in 0..5 {
         let refused = decides(&cluster, lost, &session).await;
         refused.expect_err("nothing is decided through it");
@@ -549,15 +549,15 @@ async fn a_revoked_follower_forwards_nothing_on_a_stream_that_is_open() {
     });
     assert!(applied(lost).expect("it still says so") <= before + 1);
     let second = format!("node/{}", spare + 1);
-    let refused = cluster.cli_of(
+    let refused = cluster.cli_on(
         leader,
         "admin",
         &["identity", "revoke", &second, "--reason", "stolen"],
     );
-    let why = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && why.contains("no quorum"), "{why}");
+    let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && reason.contains("no quorum"), "{reason}");
     // By whatever it is revoked, and whoever else does not answer.
-    cluster.json_of(
+    cluster.json_on(
         leader,
         "admin",
         &["identity", "reinstate", &identity, "--justification", "found"],
@@ -585,11 +585,11 @@ async fn a_revoked_follower_forwards_nothing_on_a_stream_that_is_open() {
             "--timeout",
             "10s",
         ];
-        let refused = cluster.cli_of(leader, "admin", &revoke);
-        let why = String::from_utf8_lossy(&refused.stderr).into_owned();
+        let refused = cluster.cli_on(leader, "admin", &revoke);
+        let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
         assert!(
-            !refused.status.success() && why.contains("no quorum"),
-            "{mark}: {why}"
+            !refused.status.success() && reason.contains("no quorum"),
+            "{mark}: {reason}"
         );
     }
 }

@@ -14,13 +14,13 @@ use std::time::{Duration, Instant};
 use chaos::checks;
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_ops::{register, search};
-use chaos::load::{Asked, Load, Pace};
+use chaos::load::{CallRecord, Load, LoadConfig};
 use client::{Client, Registration};
 use wire::proto::shackle::v1 as sp;
 
 /// Some 200 calls a second.
-fn pace() -> Pace {
-    Pace {
+fn pace() -> LoadConfig {
+    LoadConfig {
         agents: 8,
         pause: Duration::from_millis(40),
         cost_nanos: 1_000,
@@ -77,13 +77,13 @@ async fn nothing_is_allowed_after_the_kill_switch_answered() {
     );
     let refused = asked
         .iter()
-        .flat_map(|call| &call.answers)
-        .filter(|answered| answered.invoked > from && answered.answer.reason == "run_halted:organization");
+        .flat_map(|call| &call.responses)
+        .filter(|answered| answered.invoked > from && answered.response.reason == "run_halted:organization");
     assert!(refused.count() > 100, "the load went on");
 
-    cluster.wait_even();
+    cluster.wait_converged();
     let chain = cluster.chain(wiped);
-    checks::answers_stand(&asked, &chain);
+    checks::assert_responses_audited(&asked, &chain);
     let engaged_at = chain
         .iter()
         .position(|entry| entry["kind"] == "halt_engaged")
@@ -95,8 +95,8 @@ async fn nothing_is_allowed_after_the_kill_switch_answered() {
         "admin",
         &["kill", "release", "org/acme", "--justification", "test over"],
     );
-    let answer = one_call(&cluster, wiped).await;
-    assert_eq!(answer.verdict(), sp::Verdict::Allow, "{answer:?}");
+    let response = one_call(&cluster, wiped).await;
+    assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
 }
 
 /// A node that hangs still takes connections.
@@ -112,12 +112,12 @@ async fn an_order_to_stop_passes_a_node_that_says_nothing() {
     signal(cluster.pid(silent), "STOP");
     let began = Instant::now();
     let order = ["kill", "engage", "org/acme", "--reason", "stray"];
-    let output = cluster.cli_at("operator", &endpoints, &order);
+    let output = cluster.cli_with_endpoints("operator", &endpoints, &order);
     let took = began.elapsed();
-    let answer = one_call(&cluster, other).await;
+    let response = one_call(&cluster, other).await;
     signal(cluster.pid(silent), "CONT");
     let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert_eq!(answer.reason, "run_halted:organization", "{said}");
+    assert_eq!(response.reason, "run_halted:organization", "{said}");
     assert!(took < Duration::from_secs(1), "{took:?}: {said}");
     assert!(
         said.contains(&format!("node {}: does not answer", silent + 1)),
@@ -136,8 +136,8 @@ async fn a_node_that_hung_gives_out_no_allow_of_before() {
     let others = [(hung + 1) % 3, (hung + 2) % 3]
         .map(|node| cluster.endpoint(node))
         .join(",");
-    let order = |who: &str, args: &[&str]| {
-        let output = cluster.cli_at(who, &others, args);
+    let order = |caller: &str, args: &[&str]| {
+        let output = cluster.cli_with_endpoints(caller, &others, args);
         assert!(
             output.status.success(),
             "{}",
@@ -152,7 +152,7 @@ async fn a_node_that_hung_gives_out_no_allow_of_before() {
     for round in 0..ROUNDS {
         let stop = Arc::new(AtomicBool::new(false));
         let ask = |session: &String| {
-            let client = cluster.client_of(hung, "agent");
+            let client = cluster.client_on(hung, "agent");
             tokio::spawn(ask_on(client, session.clone(), round * 10_000, Arc::clone(&stop)))
         };
         let asking: Vec<_> = sessions.iter().map(ask).collect();
@@ -163,8 +163,8 @@ async fn a_node_that_hung_gives_out_no_allow_of_before() {
         let engaged = Instant::now();
         stop.store(true, Ordering::Relaxed);
         signal(cluster.pid(hung), "CONT");
-        for answers in asking {
-            for (at, allowed) in answers.await.expect("it asks") {
+        for responses in asking {
+            for (at, allowed) in responses.await.expect("it asks") {
                 assert!(
                     !allowed || at < engaged,
                     "round {round}: an ALLOW {:?} after the halt",
@@ -183,30 +183,30 @@ async fn a_node_that_hung_gives_out_no_allow_of_before() {
 
 /// Asks until told to stop; when each answer came, and whether it was ALLOW.
 async fn ask_on(client: Client, session: String, after: u64, stop: Arc<AtomicBool>) -> Vec<(Instant, bool)> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for number in after + 1.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
         let request = search(&session, number);
-        let answer = client.pre_exec(request).await;
-        let allowed = answer.is_ok_and(|answer| answer.verdict() == sp::Verdict::Allow);
-        answers.push((Instant::now(), allowed));
+        let response = client.pre_exec(request).await;
+        let allowed = response.is_ok_and(|response| response.verdict() == sp::Verdict::Allow);
+        responses.push((Instant::now(), allowed));
     }
-    answers
+    responses
 }
 
 /// A new session on every node is told the same.
 async fn still_refused(cluster: &Cluster) {
     for node in 0..3 {
-        let answer = one_call(cluster, node).await;
-        assert_eq!(answer.reason, "run_halted:organization", "node {}", node + 1);
-        assert_eq!(answer.blocked_by_scope, "org/acme");
+        let response = one_call(cluster, node).await;
+        assert_eq!(response.reason, "run_halted:organization", "node {}", node + 1);
+        assert_eq!(response.blocked_by_scope, "org/acme");
     }
 }
 
 async fn one_call(cluster: &Cluster, node: usize) -> sp::PreExecResponse {
-    let client = cluster.client_of(node, "agent").deadline(Duration::from_secs(10));
+    let client = cluster.client_on(node, "agent").deadline(Duration::from_secs(10));
     let registration = Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
@@ -215,7 +215,7 @@ async fn one_call(cluster: &Cluster, node: usize) -> sp::PreExecResponse {
     let session = client
         .register(&registration)
         .await
-        .expect("a session")
+        .expect("the session should be registered")
         .session_id;
     let request = search(&session, 1);
     client.pre_exec(request).await.expect("a verdict")
@@ -231,11 +231,11 @@ fn votes(cluster: &Cluster, node: usize) -> Option<()> {
     (voter && members.len() == 3).then_some(())
 }
 
-fn allowed_after(asked: &[Asked], from: Instant) -> Vec<&sp::PreExecResponse> {
+fn allowed_after(asked: &[CallRecord], from: Instant) -> Vec<&sp::PreExecResponse> {
     asked
         .iter()
-        .flat_map(|call| &call.answers)
-        .filter(|answered| answered.invoked > from && answered.answer.verdict() == sp::Verdict::Allow)
-        .map(|answered| &answered.answer)
+        .flat_map(|call| &call.responses)
+        .filter(|answered| answered.invoked > from && answered.response.verdict() == sp::Verdict::Allow)
+        .map(|answered| &answered.response)
         .collect()
 }

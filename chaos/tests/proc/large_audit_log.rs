@@ -25,11 +25,11 @@ const RECENT: u64 = 64;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "prints times; takes ten minutes and some 10 GB; `ENTRIES` says another number"]
 async fn measure_ten_million_audit_entries() {
-    let entries = std::env::var("ENTRIES").map_or(10_000_000, |entries| entries.parse().expect("a number"));
+    let entries = std::env::var("ENTRIES").map_or(10_000_000, |entries| entries.parse().expect("the value should be a number"));
     let mut cluster = Cluster::form(3, SNAPSHOTS_BY_HAND);
     cluster.fund("org/acme", "1000.00");
     called_session(&cluster).await;
-    cluster.wait_quiet();
+    cluster.wait_idle();
     (0..3).for_each(|node| cluster.kill(node));
     lengthen(&cluster, entries / SEALED, RECENT);
     hand_on(&cluster, "state-1");

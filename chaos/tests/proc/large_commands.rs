@@ -42,7 +42,7 @@ async fn the_largest_calls_and_guards_at_once_stop_nobody() {
         let client = cluster.client("agent").deadline(Duration::from_secs(20));
         flood.spawn(async move { drop(client.pre_exec(opaque(&session)).await) });
     }
-    let operator = GuardsClient::new(cluster.pool_of(0, "cluster_operator").channel());
+    let operator = GuardsClient::new(cluster.pool_on(0, "cluster_operator").channel());
     for number in 0..GUARDS {
         let mut operator = operator.clone();
         flood.spawn(async move { drop(operator.put(large_guard(number)).await) });
@@ -70,17 +70,17 @@ async fn the_largest_calls_and_guards_at_once_stop_nobody() {
 
     // Calls go on, and every node applies.
     let asked = Instant::now();
-    let answer = plain(&client, &usual, 1).await;
-    assert_eq!(answer.verdict(), sp::Verdict::Allow, "{answer:?}");
+    let response = plain(&client, &usual, 1).await;
+    assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     assert!(asked.elapsed() < Duration::from_secs(2), "{:?}", asked.elapsed());
-    cluster.wait_even();
+    cluster.wait_converged();
     for node in 0..3 {
         let status = cluster.status(node, false).expect("a status");
         assert_eq!(status["ready"], true, "{status}");
     }
     // It travelled, and is refused where it would be read with every call.
     let put = async |_| {
-        let mut tenant = GuardsClient::new(cluster.pool_of(0, "operator").channel());
+        let mut tenant = GuardsClient::new(cluster.pool_on(0, "operator").channel());
         tenant
             .put(large_guard(GUARDS))
             .await

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_ops::{register, search};
-use chaos::load::{Answered, Load, Pace, spread};
+use chaos::load::{ResponseRecord, Load, LoadConfig, percentiles};
 use client::request_id;
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, IteratorMode, Options, WriteBatch, WriteOptions};
 use wire::proto::haltgate::admin::v1 as admin;
@@ -39,7 +39,7 @@ async fn much_is_due(sessions: u64) {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
     let ended = called_session(&cluster).await;
-    let agent = cluster.client_of(0, "agent").within(Duration::from_secs(10));
+    let agent = cluster.client_on(0, "agent").within(Duration::from_secs(10));
     agent.end_session(&ended).await.expect("it ends");
     let copies = Copies {
         count: sessions,
@@ -94,7 +94,7 @@ async fn measure_a_million_sessions_at_rest() {
     let mut cluster = Cluster::form(3, SNAPSHOTS_BY_HAND);
     cluster.fund("org/acme", "1000.00");
     let session = called_session(&cluster).await;
-    cluster.wait_quiet();
+    cluster.wait_idle();
     for node in 0..3 {
         cluster.kill(node);
     }
@@ -120,7 +120,7 @@ pub const SNAPSHOTS_BY_HAND: &str = "[raft]\nsnapshot_every = 1000000000\nretain
 
 /// Prints what calls feel of a snapshot on each node, and when a node that lost its disk serves again.
 pub async fn snapshots_and_a_join(cluster: &mut Cluster) {
-    let pace = Pace {
+    let pace = LoadConfig {
         agents: 8,
         pause: Duration::from_millis(5),
         cost_nanos: 1_000,
@@ -134,19 +134,19 @@ pub async fn snapshots_and_a_join(cluster: &mut Cluster) {
         let order = admin::ClusterSnapshotRequest {
             request_id: request_id(),
         };
-        let (asked, admin) = (Instant::now(), cluster.pool_of(node, "admin"));
+        let (asked, admin) = (Instant::now(), cluster.pool_on(node, "admin"));
         admin.call(&order, LONG).await.expect("a snapshot");
         println!("node {}: a snapshot in {:?}", node + 1, asked.elapsed());
     }
     let asked = load.stop().await;
-    let answers = asked.iter().flat_map(|asked| &asked.answers);
-    let (calm, beside): (Vec<&Answered>, Vec<&Answered>) = answers.partition(|answer| answer.invoked < began);
-    for (when, answers) in [("before the snapshots", calm), ("beside them", beside)] {
-        let waits = answers.iter().map(|answer| answer.returned - answer.invoked);
+    let responses = asked.iter().flat_map(|asked| &asked.responses);
+    let (calm, beside): (Vec<&ResponseRecord>, Vec<&ResponseRecord>) = responses.partition(|response| response.invoked < began);
+    for (when, responses) in [("before the snapshots", calm), ("beside them", beside)] {
+        let waits = responses.iter().map(|response| response.returned - response.invoked);
         println!(
             "{} verdicts {when}: p50, p99, longest {:?}",
-            answers.len(),
-            spread(waits)
+            responses.len(),
+            percentiles(waits)
         );
     }
 
@@ -206,7 +206,7 @@ fn entries_in_a_second(cluster: &Cluster, node: usize) -> u64 {
 /// A session that made a call.
 pub async fn called_session(cluster: &Cluster) -> String {
     let session = register(cluster, 0, "agent", "bot-1", None).await;
-    let agent = cluster.client_of(0, "agent").within(Duration::from_secs(10));
+    let agent = cluster.client_on(0, "agent").within(Duration::from_secs(10));
     let call = sp::PreExecRequest {
         request_id: request_id(),
         ..search(&session, 1)
@@ -224,7 +224,7 @@ struct Copies {
 
 /// Stops all nodes, and gives each of them the copies.
 fn plant(cluster: &mut Cluster, session: &str, copies: Copies) {
-    cluster.wait_quiet();
+    cluster.wait_idle();
     for node in 0..3 {
         cluster.kill(node);
     }
@@ -273,7 +273,7 @@ fn multiply(db: &DB, session: &str, copies: &Copies) {
         .collect();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock");
     let due = u64::try_from((now + copies.due_in).as_nanos())
-        .expect("a time")
+        .expect("the system time should be after the Unix epoch")
         .to_be_bytes();
     for table in [DUE, NONCES] {
         assert!(

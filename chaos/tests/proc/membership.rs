@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use chaos::checks;
 use chaos::cluster::{Cluster, haltgate};
-use chaos::load::{Load, Pace};
+use chaos::load::{Load, LoadConfig};
 
-fn pace() -> Pace {
-    Pace {
+fn pace() -> LoadConfig {
+    LoadConfig {
         agents: 6,
         pause: Duration::from_millis(10),
         cost_nanos: 1_000,
@@ -25,7 +25,7 @@ fn pace() -> Pace {
 
 /// Four nodes are laid out; the first three run, and know nothing of the fourth.
 fn three_of_four() -> Cluster {
-    let mut cluster = Cluster::lay_out(4, "");
+    let mut cluster = Cluster::configure(4, "");
     for node in 0..3 {
         let path = cluster.config(node);
         let text = std::fs::read_to_string(&path).unwrap();
@@ -66,7 +66,7 @@ async fn a_learner_votes_once_a_person_promotes_it() {
             ..admin::Member::default()
         }),
     };
-    let leader = cluster.pool_of(cluster.leader(), "admin");
+    let leader = cluster.pool_on(cluster.leader(), "admin");
     let added = leader.call(&add, Duration::from_secs(10)).await;
     added.expect("it receives the log");
     assert_eq!(voters(&cluster, 0), Some(3));
@@ -76,7 +76,7 @@ async fn a_learner_votes_once_a_person_promotes_it() {
         promoted.status.success().then_some(())
     });
     assert_eq!(voters(&cluster, cluster.leader()), Some(4));
-    cluster.wait_even();
+    cluster.wait_converged();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -86,7 +86,7 @@ async fn a_fourth_node_joins_and_the_first_leaves_under_load() {
 
     cluster.start(3);
     let config = cluster.config(3);
-    let joined = cluster.cli_of(
+    let joined = cluster.cli_on(
         0,
         "admin",
         &["join", "--config", config.to_str().unwrap(), "--timeout", "30s"],
@@ -103,7 +103,7 @@ async fn a_fourth_node_joins_and_the_first_leaves_under_load() {
     let raft_id = cluster.status(leader, false).unwrap()["raft_id"]
         .as_u64()
         .unwrap();
-    let drained = cluster.cli_of(leader, "cluster_operator", &["transfer-leader", "--output", "json"]);
+    let drained = cluster.cli_on(leader, "cluster_operator", &["transfer-leader", "--output", "json"]);
     assert!(
         drained.status.success(),
         "{}",
@@ -116,10 +116,10 @@ async fn a_fourth_node_joins_and_the_first_leaves_under_load() {
     cluster.wait_for("three voters", || (voters(&cluster, next)? == 3).then_some(()));
 
     let asked = load.stop().await;
-    let chains = cluster.even_chains();
-    checks::one_chain(&chains);
-    assert!(checks::answers_stand(&asked, &chains[0]) > 20);
-    checks::nothing_tripped(&chains[0]);
+    let chains = cluster.converged_chains();
+    checks::assert_chains_equal(&chains);
+    assert!(checks::assert_responses_audited(&asked, &chains[0]) > 20);
+    checks::assert_no_breaker_tripped(&chains[0]);
     let changes: Vec<&str> = chains[0]
         .iter()
         .filter(|entry| entry["kind"] == "membership_changed")
@@ -145,11 +145,11 @@ async fn a_leader_that_is_told_to_end_hands_on_first() {
         cluster.wait_for("it applies again", || cluster.status(leader, false));
     }
     let asked = load.stop().await;
-    cluster.wait_even();
+    cluster.wait_converged();
     let chain = cluster.chain(0);
-    assert!(checks::answers_stand(&asked, &chain) > 20);
-    checks::retries_agree(&asked);
-    checks::nothing_tripped(&chain);
+    assert!(checks::assert_responses_audited(&asked, &chain) > 20);
+    checks::assert_retries_consistent(&asked);
+    checks::assert_no_breaker_tripped(&chain);
 }
 
 fn voters(cluster: &Cluster, node: usize) -> Option<usize> {
@@ -172,8 +172,8 @@ async fn remove(cluster: &Cluster, leader: usize, raft_id: u64) {
         force: false,
     };
     cluster
-        .pool_of(leader, "admin")
-        .call(&request, chaos::cluster::PATIENCE)
+        .pool_on(leader, "admin")
+        .call(&request, chaos::cluster::WAIT_TIMEOUT)
         .await
         .expect("removed");
 }
@@ -213,7 +213,7 @@ fn a_second_node_of_the_same_name_does_not_push_the_first_out() {
     second.wait().unwrap();
     assert_eq!(cluster.status(twin, false).unwrap()["raft_id"], before);
     assert_eq!(voters(&cluster, leader), Some(3));
-    cluster.wait_even();
+    cluster.wait_converged();
 }
 
 /// A removal that would leave no quorum is refused; forced, it goes on by itself as soon as it can, whoever leads.
@@ -242,13 +242,13 @@ async fn a_change_that_was_cut_short_is_finished_by_whoever_leads() {
             let two = [leader, dead]
                 .iter()
                 .all(|node| voters(&cluster, *node) == Some(2));
-            (two && cluster.leads(&[leader, dead]).is_some()).then_some(())
+            (two && cluster.find_leader(&[leader, dead]).is_some()).then_some(())
         });
         // What was removed is told so, and serves nothing.
         cluster.wait_for("the removed node to know", || {
             let status = cluster.status(removed, false)?;
-            let why = status["not_ready"].as_array()?.first()?.as_str()?;
-            why.starts_with("removed").then_some(())
+            let reason = status["not_ready"].as_array()?.first()?.as_str()?;
+            reason.starts_with("removed").then_some(())
         });
         cluster.fund("org/acme", "6.00");
     }
@@ -269,7 +269,7 @@ async fn remove_within(
         force,
     });
     request.set_timeout(within);
-    let channel = cluster.pool_of(leader, "admin").channel();
+    let channel = cluster.pool_on(leader, "admin").channel();
     let mut cluster = admin::cluster_client::ClusterClient::new(channel);
     cluster.remove(request).await.map(drop)
 }

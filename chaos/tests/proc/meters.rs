@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use chaos::cluster::{Cluster, PATIENCE, haltgate};
+use chaos::cluster::{Cluster, WAIT_TIMEOUT, haltgate};
 use chaos::grpc_ops::{put_guard, register, search};
 use client::{Client, request_id};
 use serde_json::Value;
@@ -40,8 +40,8 @@ async fn at_once(
     let ask = async |(client, call): (Arc<Client>, sp::PreExecRequest)| {
         (call.clone(), client.pre_exec(call).await.unwrap())
     };
-    let answers = JoinSet::from_iter(calls.into_iter().map(ask)).join_all().await;
-    let (allowed, denied): (Vec<_>, _) = answers
+    let responses = JoinSet::from_iter(calls.into_iter().map(ask)).join_all().await;
+    let (allowed, denied): (Vec<_>, _) = responses
         .into_iter()
         .partition(|(_, it)| it.verdict() == sp::Verdict::Allow);
     (allowed.into_iter().map(|(call, _)| call).collect(), denied)
@@ -49,7 +49,7 @@ async fn at_once(
 
 /// A client with connections of its own.
 fn agent(cluster: &Cluster) -> Arc<Client> {
-    Arc::new(cluster.client("agent").within(PATIENCE))
+    Arc::new(cluster.client("agent").within(WAIT_TIMEOUT))
 }
 
 async fn settle(client: &Client, call: &sp::PreExecRequest, nanos: i64) {
@@ -103,18 +103,18 @@ async fn a_day_ends_once_while_the_leader_dies_and_one_clock_is_an_hour_ahead() 
 
     let midnight_ns = i64::try_from(midnight.as_nanos()).unwrap();
     let mut again = JoinSet::new();
-    for (call, answer) in denied {
-        assert_eq!(answer.blocked_by_scope, "org/acme#daily");
+    for (call, response) in denied {
+        assert_eq!(response.blocked_by_scope, "org/acme#daily");
         assert_eq!(
-            answer.retry_after_ms,
-            midnight_ns.abs_diff(answer.daemon_time_ns).div_ceil(1_000_000)
+            response.retry_after_ms,
+            midnight_ns.abs_diff(response.daemon_time_ns).div_ceil(1_000_000)
         );
         let client = agent(&cluster);
         again.spawn(async move {
             // It is the time of day that is waited for.
             tokio::time::sleep((midnight - Duration::from_secs(1)).saturating_sub(now())).await;
             while client.pre_exec(call.clone()).await.unwrap().daemon_time_ns < midnight_ns {
-                assert!(now() < midnight + PATIENCE);
+                assert!(now() < midnight + WAIT_TIMEOUT);
             }
         });
     }
@@ -142,7 +142,7 @@ async fn a_day_ends_once_while_the_leader_dies_and_one_clock_is_an_hour_ahead() 
         ],
         [10, 10, 1, 0]
     );
-    cluster.wait_quiet();
+    cluster.wait_idle();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,7 +157,7 @@ async fn sixteen_agents_share_tokens_and_calls_exactly() {
         cluster.issue(&name, &format!("org/acme/agent/{name}"));
         let session = register(&cluster, number % 3, &name, &name, Some("team")).await;
         agents.push((
-            Arc::new(cluster.client_of(number % 3, &name).within(PATIENCE)),
+            Arc::new(cluster.client_on(number % 3, &name).within(WAIT_TIMEOUT)),
             session,
         ));
     }
@@ -180,8 +180,8 @@ async fn sixteen_agents_share_tokens_and_calls_exactly() {
         )
         .await;
         assert_eq!(allowed.len(), fit);
-        for (_, answer) in denied {
-            assert_eq!(answer.reason, format!("parent_guard_denied:team#{unit}"));
+        for (_, response) in denied {
+            assert_eq!(response.reason, format!("parent_guard_denied:team#{unit}"));
         }
     }
 }
@@ -273,7 +273,7 @@ async fn sixteen_slices_are_spent_to_the_nano_and_add_up() {
     assert_eq!(figures(), ["0.15", "0.650000007", "0.650000007"]);
     (3..16).for_each(|slice| drop(end(slice)));
     assert_eq!(figures(), ["0.800000007", "0.00", "0.00"]);
-    cluster.wait_quiet();
+    cluster.wait_idle();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -301,13 +301,13 @@ async fn the_guide_s_commands_run_and_people_are_told_which_meter_decided() {
     for words in ["org/acme#large", "0 differences", "max_repeat_calls = 3"] {
         assert!(said.contains(words), "{words}: {said}");
     }
-    let answer = agent(&cluster)
+    let response = agent(&cluster)
         .pre_exec(call(&session, 1, 101 * DIME))
         .await
         .unwrap();
-    assert!(answer.human_readable_reason.contains("org/acme#daily"));
+    assert!(response.human_readable_reason.contains("org/acme#daily"));
     assert!(says(&format!("session show {session}")).contains("daily"));
-    let sequence = answer.audit_sequence.to_string();
+    let sequence = response.audit_sequence.to_string();
     let explained = says(&format!("explain {sequence}"));
     println!("{said}{explained}");
     assert!(explained.contains("org/acme#daily spent 0.00 held 0.00 of 10.00 usd"));
@@ -343,11 +343,11 @@ async fn an_approver_is_shown_the_meter_the_model_and_the_tokens() {
         "--tokens",
         "101",
     ];
-    for (who, command) in [
+    for (caller, command) in [
         ("admin", &["policy", "check", "--tool"][..]),
         ("agent", &["call"]),
     ] {
-        let ran = cluster.cli(who, &[command, &call].concat());
+        let ran = cluster.cli(caller, &[command, &call].concat());
         assert_eq!(ran.status.code(), Some(3), "{ran:?}");
     }
     let listed = order(&cluster, "approvals list");

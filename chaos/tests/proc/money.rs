@@ -30,7 +30,7 @@ async fn amounts_that_are_none_are_refused_everywhere_and_nothing_is_written() {
         .client("agent")
         .register(&registration)
         .await
-        .expect("a session")
+        .expect("the session should be registered")
         .session_id;
     let call = sp::PreExecRequest {
         session_id: session.clone(),
@@ -46,11 +46,11 @@ async fn amounts_that_are_none_are_refused_everywhere_and_nothing_is_written() {
         .await
         .expect("a verdict");
     assert_eq!(allowed.verdict(), sp::Verdict::Allow);
-    let before = cluster.wait_quiet();
+    let before = cluster.wait_idle();
 
     for node in 0..3 {
-        let agent = cluster.pool_of(node, "agent");
-        let admin = cluster.pool_of(node, "admin");
+        let agent = cluster.pool_on(node, "agent");
+        let admin = cluster.pool_on(node, "admin");
         let fresh = || sp::PreExecRequest {
             call_number: 2,
             nonce: nonce(),
@@ -128,7 +128,7 @@ async fn amounts_that_are_none_are_refused_everywhere_and_nothing_is_written() {
         }
     }
 
-    let after = cluster.wait_even();
+    let after = cluster.wait_converged();
     for field in ["applied_index", "head_sequence", "head_hash", "state_hash"] {
         assert_eq!(after[field], before[field], "{field}");
     }
@@ -164,8 +164,8 @@ fn bad_ratio(usd: f64) -> f64 {
     usd
 }
 
-fn refused<T: std::fmt::Debug>(answer: Result<T, Status>, amount: impl std::fmt::Debug) {
-    let status = answer.expect_err(&format!("{amount:?} was taken"));
+fn refused<T: std::fmt::Debug>(response: Result<T, Status>, amount: impl std::fmt::Debug) {
+    let status = response.expect_err(&format!("{amount:?} was taken"));
     assert_eq!(status.code(), Code::InvalidArgument, "{amount:?}: {status:?}");
     let detail = client::error_detail(&status).expect("a detail");
     assert_eq!(detail.code, "INVALID_REQUEST", "{amount:?}");

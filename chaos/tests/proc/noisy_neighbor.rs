@@ -135,8 +135,8 @@ fn measure(
         let p99 = waits[(waits.len() - 1) * 99 / 100];
         Felt { p99, engage, refused }
     });
-    let has_ended = attacking.iter().any(tokio::task::JoinHandle::is_finished);
-    assert!(!has_ended, "the attacker gave up: nothing was measured");
+    let has_exited = attacking.iter().any(tokio::task::JoinHandle::is_finished);
+    assert!(!has_exited, "the attacker gave up: nothing was measured");
     attacking.iter().for_each(tokio::task::JoinHandle::abort);
     felt
 }
@@ -144,12 +144,12 @@ fn measure(
 /// An honest agent of another organization: how long it waited for each answer, and how many calls were refused.
 async fn call(cluster: &Cluster, agent: usize) -> (Vec<Duration>, usize) {
     let client = cluster
-        .client_of(agent % 3, "other")
+        .client_on(agent % 3, "other")
         .deadline(Duration::from_secs(5));
     let session = client
         .register(&of("globex"))
         .await
-        .expect("a session")
+        .expect("the session should be registered")
         .session_id;
     let (mut waits, mut refused, began) = (Vec::new(), 0, Instant::now());
     for number in 1.. {
@@ -157,9 +157,9 @@ async fn call(cluster: &Cluster, agent: usize) -> (Vec<Duration>, usize) {
             break;
         }
         let asked = Instant::now();
-        let answer = client.pre_exec(search(&session, number)).await;
+        let response = client.pre_exec(search(&session, number)).await;
         waits.push(asked.elapsed());
-        refused += usize::from(!answer.is_ok_and(|answer| answer.verdict() == sp::Verdict::Allow));
+        refused += usize::from(!response.is_ok_and(|response| response.verdict() == sp::Verdict::Allow));
         let report = sp::PostExecNotification {
             session_id: session.clone(),
             call_number: number,
@@ -189,7 +189,7 @@ async fn operate(cluster: &Cluster) -> Duration {
             ..admin::HaltsEngageRequest::default()
         };
         let asked = Instant::now();
-        let order = cluster.pool_of(round % cluster.len(), "operator");
+        let order = cluster.pool_on(round % cluster.len(), "operator");
         let engaged = order.call(&request, Duration::from_secs(5)).await;
         engaged.expect("engaged");
         longest = longest.max(asked.elapsed());

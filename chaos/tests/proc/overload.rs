@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
 use chaos::grpc_ops::{engage, register, search};
-use chaos::load::spread;
+use chaos::load::percentiles;
 use client::{Client, Registration, request_id};
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
@@ -67,10 +67,10 @@ fn kill_engage_is_answered_within_a_second_while_every_queue_is_full() {
             ("decided beside the others", &beside.decided),
             ("refused beside the others", &beside.refused),
         ] {
-            println!("  {} {what}: {:?}", waits.len(), spread(waits.iter().copied()));
+            println!("  {} {what}: {:?}", waits.len(), percentiles(waits.iter().copied()));
         }
         // Whoever is refused asks elsewhere, or stops: there is no point in waiting for it.
-        let [half, ..] = spread(beside.refused);
+        let [half, ..] = percentiles(beside.refused);
         assert!(half < Duration::from_secs(1), "{half:?}");
         slowest
     });
@@ -137,7 +137,7 @@ async fn on_slow_disks(rate: u32, limits: &str) -> f64 {
 /// Calls at their times, answered or not; waits count from then.
 async fn open_loop(cluster: &Cluster, node: usize, rate: u32) -> Felt {
     let session = register(cluster, node, "agent", "bot-1", None).await;
-    let client = ShackleDaemonClient::new(cluster.pool_of(node, "agent").channel());
+    let client = ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel());
     let (began, mut calls) = (Instant::now(), Vec::new());
     let times = (1..).map(|number| (number, Duration::from_secs(number) / rate));
     for (number, after) in times.take_while(|(_, after)| *after < OPEN_LOOP) {
@@ -157,9 +157,9 @@ async fn open_loop(cluster: &Cluster, node: usize, rate: u32) -> Felt {
         }
     }
     for (what, waits) in [("decided", &felt.decided), ("refused", &felt.refused)] {
-        let spread = spread(waits.iter().copied());
+        let percentiles = percentiles(waits.iter().copied());
         println!(
-            "{rate}/s for {COUNTED:?}: {} {what}; p50, p99, longest {spread:?}",
+            "{rate}/s for {COUNTED:?}: {} {what}; p50, p99, longest {percentiles:?}",
             waits.len()
         );
     }
@@ -175,7 +175,7 @@ struct Felt {
 
 /// Calls each node in turn, with these numbers, and sends nothing again: a client would hide what was refused.
 async fn feel(cluster: &Cluster, session: &str, first: u64, is_over: impl Fn() -> bool) -> Felt {
-    let nodes = [0, 1, 2].map(|node| ShackleDaemonClient::new(cluster.pool_of(node, "agent").channel()));
+    let nodes = [0, 1, 2].map(|node| ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel()));
     let mut felt = Felt::default();
     for (number, client) in (first..).zip(nodes.iter().cycle()) {
         if is_over() {
@@ -187,8 +187,8 @@ async fn feel(cluster: &Cluster, session: &str, first: u64, is_over: impl Fn() -
             ..search(session, number)
         };
         let asked = Instant::now();
-        let answer = client.clone().pre_exec(call).await;
-        let of_its_kind = match answer {
+        let response = client.clone().pre_exec(call).await;
+        let of_its_kind = match response {
             // A connection was opened for it.
             _ if number < first + 3 => continue,
             Ok(_) => &mut felt.decided,
@@ -210,12 +210,12 @@ async fn under_load(cluster: &Cluster, is_full: &AtomicBool) -> Duration {
     let mut clients: Vec<(Arc<Client>, String)> = Vec::new();
     for number in 0..24 {
         let client = cluster
-            .client_of(number % 3, "agent")
+            .client_on(number % 3, "agent")
             .deadline(Duration::from_secs(5));
         let session = client
             .register(&registration)
             .await
-            .expect("a session")
+            .expect("the session should be registered")
             .session_id;
         clients.push((Arc::new(client), session));
     }
@@ -280,13 +280,13 @@ fn operate(cluster: &Cluster) -> Duration {
 /// Another organization's agent opens a session and makes a few calls, one after the other: none is refused. Gives the
 /// longest wait.
 async fn call_seldom(cluster: &Cluster, node: usize) -> Duration {
-    let agent = cluster.client_of(node, "other").deadline(Duration::from_secs(5));
+    let agent = cluster.client_on(node, "other").deadline(Duration::from_secs(5));
     let registration = Registration {
         organization: "globex".to_owned(),
         agent: "bot-1".to_owned(),
         ..Registration::default()
     };
-    let session = agent.register(&registration).await.expect("a session").session_id;
+    let session = agent.register(&registration).await.expect("the session should be registered").session_id;
     let mut slowest = Duration::ZERO;
     for number in 1..=5 {
         let request = search(&session, number);

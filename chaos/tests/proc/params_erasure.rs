@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Letters that stand nowhere else, and that no compression of tables can build from what is before them.
 fn mark() -> String {
@@ -52,8 +52,8 @@ async fn snapshot(cluster: &Cluster, node: usize) {
     let request = admin::ClusterSnapshotRequest {
         request_id: request_id(),
     };
-    let pool = cluster.pool_of(node, "admin");
-    pool.call(&request, PATIENCE).await.expect("a snapshot");
+    let pool = cluster.pool_on(node, "admin");
+    pool.call(&request, WAIT_TIMEOUT).await.expect("a snapshot");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,15 +70,15 @@ async fn what_people_decided_about_is_in_no_file_afterwards() {
 
     for (round, act) in ["approve", "reject", "modify"].into_iter().enumerate() {
         let (held, successor) = (mark(), mark());
-        let agent = cluster.client_of(round, "agent").within(PATIENCE);
-        let guarded = agent.guarded(&bot()).await.expect("a session");
-        let call = Call::new(&tool, json!({ "iban": held })).wait_for_approval(PATIENCE);
+        let agent = cluster.client_on(round, "agent").within(WAIT_TIMEOUT);
+        let guarded = agent.guarded(&bot()).await.expect("the session should be registered");
+        let call = Call::new(&tool, json!({ "iban": held })).wait_for_approval(WAIT_TIMEOUT);
         let running = tokio::spawn(async move {
             let ran = |params: Value| async move { Ok::<_, std::fmt::Error>(ToolOutput::new(params)) };
             guarded.run(call, ran).await
         });
         let approval = cluster.wait_for("an open approval", || {
-            let open = cluster.json_of(round, "approver", &["approvals", "list"]);
+            let open = cluster.json_on(round, "approver", &["approvals", "list"]);
             let open = open.as_array()?.iter().find(|row| row["status"] == "pending")?;
             Some(open["approval"].as_str()?.to_owned())
         });
@@ -97,7 +97,7 @@ async fn what_people_decided_about_is_in_no_file_afterwards() {
         if act == "modify" {
             decide.extend(["--params", &put_right]);
         }
-        cluster.json_of(round, "approver", &decide);
+        cluster.json_on(round, "approver", &decide);
         let ran = running.await.expect("the agent ends");
         match act {
             "approve" => assert_eq!(ran.expect("approved"), json!({ "iban": held })),

@@ -11,7 +11,7 @@ use std::time::Duration;
 use chaos::checks;
 use chaos::cluster::{Cluster, signal};
 use chaos::grpc_ops::{self, search};
-use chaos::load::{Load, Pace};
+use chaos::load::{Load, LoadConfig};
 use client::{Client, Registration};
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
@@ -25,7 +25,7 @@ async fn purges_at_full_rate_and_paused_leaders_leave_every_node_alive() {
         "[raft]\nsnapshot_every = 200\nretained_entries = 100\n[limits]\nregisters_per_second_per_address = 0\n",
     );
     cluster.fund("org/acme", "1000.00");
-    let pace = Pace {
+    let pace = LoadConfig {
         agents: 48,
         pause: Duration::ZERO,
         cost_nanos: 1,
@@ -50,18 +50,18 @@ async fn purges_at_full_rate_and_paused_leaders_leave_every_node_alive() {
     }
     let asked = load.stop().await;
     for node in 0..3 {
-        assert!(!cluster.ended(node), "{}", cluster.log_tail(node));
+        assert!(!cluster.has_exited(node), "{}", cluster.log_tail(node));
     }
-    let status = cluster.wait_even();
+    let status = cluster.wait_converged();
     assert!(
         status["purged_index"].as_u64() > Some(200),
         "the log was purged: {status}"
     );
-    let chains = cluster.even_chains();
-    checks::one_chain(&chains);
-    assert!(checks::answers_stand(&asked, &chains[0]) > 2_000);
-    checks::retries_agree(&asked);
-    checks::no_nonce_twice(&chains[0]);
+    let chains = cluster.converged_chains();
+    checks::assert_chains_equal(&chains);
+    assert!(checks::assert_responses_audited(&asked, &chains[0]) > 2_000);
+    checks::assert_retries_consistent(&asked);
+    checks::assert_nonces_unique(&chains[0]);
 }
 
 /// A leader that was stopped while the others elected another and engaged the kill switch still believes that it
@@ -73,7 +73,7 @@ async fn a_deposed_leader_that_wakes_up_allows_nothing_that_was_stopped() {
     for round in 0..3 {
         let deposed = cluster.leader();
         let client = cluster
-            .client_of(deposed, "agent")
+            .client_on(deposed, "agent")
             .deadline(Duration::from_secs(10));
         let session = register(&client).await;
         assert_eq!(ask(&client, &session, 1).await.verdict(), sp::Verdict::Allow);
@@ -90,7 +90,7 @@ async fn a_deposed_leader_that_wakes_up_allows_nothing_that_was_stopped() {
                     .is_some_and(|status| status["role"] == "leader")
             })
         });
-        let engaged = cluster.cli_of(
+        let engaged = cluster.cli_on(
             others[0],
             "admin",
             &[
@@ -112,9 +112,9 @@ async fn a_deposed_leader_that_wakes_up_allows_nothing_that_was_stopped() {
         );
         // Asked while it sleeps and as it wakes: whatever it answers is no ALLOW.
         let asking = futures::future::join_all(requests.into_iter().map(|(request, _)| request));
-        let (answers, ()) = tokio::join!(asking, async { signal(cluster.pid(deposed), "CONT") });
-        for answer in answers.into_iter().flatten() {
-            assert_ne!(answer.verdict(), sp::Verdict::Allow, "round {round}: {answer:?}");
+        let (responses, ()) = tokio::join!(asking, async { signal(cluster.pid(deposed), "CONT") });
+        for response in responses.into_iter().flatten() {
+            assert_ne!(response.verdict(), sp::Verdict::Allow, "round {round}: {response:?}");
         }
         assert_eq!(ask(&client, &session, 30).await.reason, "run_halted:organization");
         cluster.json(
@@ -122,7 +122,7 @@ async fn a_deposed_leader_that_wakes_up_allows_nothing_that_was_stopped() {
             &["kill", "release", "org/acme", "--justification", "test over"],
         );
     }
-    cluster.wait_even();
+    cluster.wait_converged();
 }
 
 /// Reads that people act on are read-index reads: none is stale while leadership moves (1749).
@@ -134,9 +134,9 @@ async fn no_read_is_stale_while_leadership_moves() {
         let limit = format!("{round}.00");
         cluster.fund("org/acme", &limit);
         std::thread::scope(|scope| {
-            scope.spawn(|| cluster.cli_of(leader, "admin", &["transfer-leader", "--timeout", "5s"]));
+            scope.spawn(|| cluster.cli_on(leader, "admin", &["transfer-leader", "--timeout", "5s"]));
             for node in 0..3 {
-                let shown = cluster.cli_of(
+                let shown = cluster.cli_on(
                     node,
                     "admin",
                     &[
@@ -154,7 +154,7 @@ async fn no_read_is_stale_while_leadership_moves() {
                     "{}",
                     String::from_utf8_lossy(&shown.stderr)
                 );
-                let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).expect("JSON");
+                let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).expect("the output should be JSON");
                 assert_eq!(
                     shown["limit"],
                     limit.as_str(),
@@ -182,20 +182,20 @@ async fn a_reader_that_hung_gets_every_answer() {
         tool_name: format!("read_{number}"),
         ..search(&session, number)
     });
-    let channel = cluster.pool_of(follower, "agent").channel();
+    let channel = cluster.pool_on(follower, "agent").channel();
     let asked = ShackleDaemonClient::new(channel)
         .pre_exec_stream(futures::stream::iter(questions))
         .await;
-    let mut answers = asked.expect("a stream").into_inner();
-    cluster.wait_even();
+    let mut responses = asked.expect("a stream").into_inner();
+    cluster.wait_converged();
     // The reader hangs, for two of the deadlines.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for number in 1..=QUESTIONS {
-        let answer = answers.message().await.expect("an answer").expect("not the end");
+        let response = responses.message().await.expect("an answer").expect("not the end");
         assert_eq!(
-            (answer.call_number, answer.verdict()),
+            (response.call_number, response.verdict()),
             (number, sp::Verdict::Allow),
-            "{answer:?}"
+            "{response:?}"
         );
     }
 }
@@ -209,7 +209,7 @@ async fn register(client: &Client) -> String {
     client
         .register(&registration)
         .await
-        .expect("a session")
+        .expect("the session should be registered")
         .session_id
 }
 

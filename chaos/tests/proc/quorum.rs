@@ -27,14 +27,14 @@ async fn a_lone_node_says_unavailable_quickly_and_nothing_is_tripped() {
         .client("agent")
         .guarded(&registration)
         .await
-        .expect("a session");
+        .expect("the session should be registered");
     let session = guarded.session().to_owned();
 
     for lone in 0..3 {
         for node in (0..3).filter(|node| *node != lone) {
             cluster.kill(node);
         }
-        let pool = cluster.pool_of(lone, "agent");
+        let pool = cluster.pool_on(lone, "agent");
         let request = |number: u64| search(&session, number);
         // The first calls may still wait for an election; then every one is answered at once.
         let mut client = ShackleDaemonClient::new(pool.channel());
@@ -69,7 +69,7 @@ async fn a_lone_node_says_unavailable_quickly_and_nothing_is_tripped() {
         for node in (0..3).filter(|node| *node != lone) {
             cluster.start(node);
         }
-        cluster.wait_even();
+        cluster.wait_converged();
     }
 
     let state = cluster.json("admin", &["session", "show", &session]);
@@ -102,16 +102,16 @@ async fn what_is_under_way_when_the_quorum_is_lost_is_told_so() {
     cluster.fund("org/acme", "5.00");
     let session = chaos::grpc_ops::register(&cluster, 0, "agent", "bot-1", None).await;
     let leader = cluster.leader();
-    let agent = cluster.pool_of(leader, "agent");
+    let agent = cluster.pool_on(leader, "agent");
     let session_ids = vec![session.clone()];
     let watch = ShackleDaemonClient::new(agent.channel())
         .watch_control(sp::WatchControlRequest { session_ids })
         .await;
-    let approver = cluster.pool_of(leader, "approver");
+    let approver = cluster.pool_on(leader, "approver");
     let follow = ApprovalsClient::new(approver.channel())
         .watch(admin::ApprovalsWatchRequest::default())
         .await;
-    let auditor = cluster.pool_of(leader, "cluster_auditor");
+    let auditor = cluster.pool_on(leader, "cluster_auditor");
     let entries = AuditClient::new(auditor.channel())
         .stream(audit::AuditStreamRequest {
             follow: true,
@@ -145,8 +145,8 @@ async fn what_is_under_way_when_the_quorum_is_lost_is_told_so() {
     let killed = Instant::now();
     let mut asking = tokio::task::JoinSet::new();
     for number in 0..30_u64 {
-        let mut agent = ShackleDaemonClient::new(cluster.pool_of(leader, "agent").channel());
-        let mut operator = HaltsClient::new(cluster.pool_of(leader, "operator").channel());
+        let mut agent = ShackleDaemonClient::new(cluster.pool_on(leader, "agent").channel());
+        let mut operator = HaltsClient::new(cluster.pool_on(leader, "operator").channel());
         let session = session.clone();
         asking.spawn(async move {
             tokio::time::sleep(Duration::from_millis(number * 50)).await;
@@ -169,15 +169,15 @@ async fn what_is_under_way_when_the_quorum_is_lost_is_told_so() {
             (asked.elapsed(), codes)
         });
     }
-    let answers = asking.join_all().await;
-    let slowest = answers.iter().map(|(took, _)| *took).max().unwrap_or_default();
+    let responses = asking.join_all().await;
+    let slowest = responses.iter().map(|(took, _)| *took).max().unwrap_or_default();
     println!(
         "slowest answer {slowest:?}, all {:?} after the kill",
         killed.elapsed()
     );
     assert!(
-        answers.iter().all(|(_, codes)| *codes == [Code::Unavailable; 2]),
-        "{answers:?}"
+        responses.iter().all(|(_, codes)| *codes == [Code::Unavailable; 2]),
+        "{responses:?}"
     );
     assert!(slowest < Duration::from_secs(3), "{slowest:?}");
 

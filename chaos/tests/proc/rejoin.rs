@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use chaos::checks;
 use chaos::cluster::Cluster;
-use chaos::load::{Load, Pace};
+use chaos::load::{Load, LoadConfig};
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 
@@ -13,7 +13,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 async fn a_wiped_follower_comes_back_by_snapshot_and_serves() {
     let mut cluster = Cluster::form(3, "[raft]\nsnapshot_every = 500\nretained_entries = 200\n");
     cluster.fund("org/acme", "1000.00");
-    let pace = Pace {
+    let pace = LoadConfig {
         agents: 8,
         pause: Duration::from_millis(5),
         cost_nanos: 1_000,
@@ -49,16 +49,16 @@ async fn a_wiped_follower_comes_back_by_snapshot_and_serves() {
     cluster.start(wiped);
     cluster.wait_for("it applies again", || cluster.status(wiped, false));
     let asked = load.stop().await;
-    let chains = cluster.even_chains();
-    checks::one_chain(&chains);
-    assert!(checks::answers_stand(&asked, &chains[wiped]) > 500);
+    let chains = cluster.converged_chains();
+    checks::assert_chains_equal(&chains);
+    assert!(checks::assert_responses_audited(&asked, &chains[wiped]) > 500);
     cluster.wait_for("a leader that knows how far each member is", || {
         let status = cluster.status(cluster.leader(), false)?;
         let known = |member: &serde_json::Value| member["matched_index"] == status["last_log_index"];
         status["members"].as_array()?.iter().all(known).then_some(())
     });
 
-    let client = cluster.client_of(wiped, "agent").deadline(Duration::from_secs(5));
+    let client = cluster.client_on(wiped, "agent").deadline(Duration::from_secs(5));
     let registration = client::Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
@@ -79,7 +79,7 @@ async fn an_idle_log_loses_its_old_entries() {
     let order = admin::ClusterSnapshotRequest {
         request_id: request_id(),
     };
-    let admin = cluster.pool_of(0, "admin");
+    let admin = cluster.pool_on(0, "admin");
     let patience = Duration::from_secs(10);
     admin.call(&order, patience).await.expect("a snapshot");
     cluster.fund("org/acme", "2.00");
@@ -87,8 +87,8 @@ async fn an_idle_log_loses_its_old_entries() {
     assert_eq!(purged(), Some(0));
     // A snapshot is as old as its file.
     let files = read_dir(cluster.dir().join("data-1/snapshot")).expect("a folder");
-    for file in files.map(|file| file.expect("a file").path()) {
-        let file = File::options().write(true).open(file).expect("a file");
+    for file in files.map(|file| file.expect("the file should be writable").path()) {
+        let file = File::options().write(true).open(file).expect("the file should be writable");
         let earlier = SystemTime::now() - Duration::from_secs(3_000);
         file.set_modified(earlier).expect("another time");
     }
@@ -102,20 +102,20 @@ async fn a_snapshot_that_does_not_reach_the_log_is_built_anew_after_the_start() 
     let (folder, older) = (cluster.dir().join("data-1/snapshot"), cluster.dir().join("older"));
     let snapshots = || {
         let files = read_dir(&folder).expect("a folder");
-        let names = files.map(|file| file.expect("a file").file_name());
+        let names = files.map(|file| file.expect("the file should be writable").file_name());
         Vec::from_iter(names.filter(|name| !name.to_string_lossy().ends_with(".part")))
     };
     let snapshot = async |cluster: &Cluster| {
         let order = admin::ClusterSnapshotRequest {
             request_id: request_id(),
         };
-        let (admin, patience) = (cluster.pool_of(0, "admin"), Duration::from_secs(10));
+        let (admin, patience) = (cluster.pool_on(0, "admin"), Duration::from_secs(10));
         admin.call(&order, patience).await.expect("a snapshot");
     };
     snapshot(&cluster).await;
     let first = snapshots().remove(0);
     fs::copy(folder.join(&first), &older).expect("a copy");
-    let operator = cluster.pool_of(0, "cluster_operator");
+    let operator = cluster.pool_on(0, "cluster_operator");
     for number in 0..120 {
         let halt = admin::HaltsEngageRequest {
             request_id: request_id(),

@@ -19,7 +19,7 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::runbook::{follow, said, shell};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A cluster with money and tickets, whose keys an auditor has kept.
 async fn in_use() -> Cluster {
@@ -31,7 +31,7 @@ async fn in_use() -> Cluster {
         ..sp::GuardConfig::default()
     };
     put_guard(&cluster, "org/acme", tickets).await;
-    cluster.wait_quiet();
+    cluster.wait_idle();
     said(
         &cluster,
         "haltgate audit key list --output json > old-keys.json",
@@ -47,9 +47,9 @@ async fn call(cluster: &Cluster) -> (sp::PreExecRequest, sp::PreExecResponse) {
         request_id: request_id(),
         ..search(&register(cluster, 0, "agent", "bot-1", None).await, 1)
     };
-    let agent = cluster.client("agent").deadline(PATIENCE).within(PATIENCE);
-    let answer = agent.pre_exec(request.clone()).await.unwrap();
-    (request, answer)
+    let agent = cluster.client("agent").deadline(WAIT_TIMEOUT).within(WAIT_TIMEOUT);
+    let response = agent.pre_exec(request.clone()).await.unwrap();
+    (request, response)
 }
 
 fn money(cluster: &Cluster) -> [Value; 2] {
@@ -59,8 +59,8 @@ fn money(cluster: &Cluster) -> [Value; 2] {
 
 /// The new chain, which is one on all nodes and names the end of the old one.
 fn new_chain(cluster: &Cluster) -> Vec<Line> {
-    let chains = cluster.even_chains();
-    checks::one_chain(&chains);
+    let chains = cluster.converged_chains();
+    checks::assert_chains_equal(&chains);
     let backup: Value = serde_json::from_str(&said(
         cluster,
         "haltgate restore /backups/last --check --output json",
@@ -121,20 +121,20 @@ async fn a_backup_becomes_a_halted_cluster_that_no_old_node_joins() {
 
     // Released, it allows; but nothing of before.
     assert_eq!(call(&cluster).await.1.verdict(), sp::Verdict::Allow);
-    let agent = cluster.client("agent").deadline(PATIENCE).within(PATIENCE);
+    let agent = cluster.client("agent").deadline(WAIT_TIMEOUT).within(WAIT_TIMEOUT);
     let redeem = sp::RedeemRequest {
         authorization: allowed.authorization,
         request_id: request_id(),
     };
     let refused = cluster
-        .pool_of(0, "agent")
-        .call(&redeem, PATIENCE)
+        .pool_on(0, "agent")
+        .call(&redeem, WAIT_TIMEOUT)
         .await
         .unwrap_err();
     assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused:?}");
     for old in [search(&request.session_id, 2), request] {
-        let answer = agent.pre_exec(old).await.unwrap();
-        assert_eq!(answer.verdict(), sp::Verdict::Deny, "{answer:?}");
+        let response = agent.pre_exec(old).await.unwrap();
+        assert_eq!(response.verdict(), sp::Verdict::Deny, "{response:?}");
     }
     new_chain(&cluster);
 
@@ -167,7 +167,7 @@ async fn a_backup_becomes_a_halted_cluster_that_no_old_node_joins() {
         "haltgate join --config /etc/haltgate/node.toml --wait 1s --timeout 1s || exit 1",
     );
     assert!(!join.status.success());
-    let members = cluster.json_of(0, "admin", &["members"]);
+    let members = cluster.json_on(0, "admin", &["members"]);
     assert!(
         members
             .as_array()
@@ -189,7 +189,7 @@ async fn the_last_node_of_a_cluster_becomes_a_new_one() {
         "haltgate kill engage org/acme/agent/bot-2 --reason loop || [ $? = 6 ]",
         0,
     );
-    let head = cluster.wait_even()["head_sequence"].clone();
+    let head = cluster.wait_converged()["head_sequence"].clone();
     (0..3).for_each(|node| cluster.kill(node));
     for node in [0, 1] {
         cluster.wipe(node);

@@ -29,7 +29,7 @@ impl Agent {
         let session = client
             .register(&registration)
             .await
-            .expect("a session")
+            .expect("the session should be registered")
             .session_id;
         Self {
             client,
@@ -58,9 +58,9 @@ impl Agent {
 
     async fn allowed(&mut self, params: &str) -> (sp::PreExecRequest, sp::PreExecResponse) {
         let request = self.request(params);
-        let answer = self.ask(&request).await;
-        assert_eq!(answer.verdict(), sp::Verdict::Allow, "{answer:?}");
-        (request, answer)
+        let response = self.ask(&request).await;
+        assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
+        (request, response)
     }
 }
 
@@ -137,11 +137,11 @@ async fn a_retry_over_failover_gets_its_answer_while_that_still_holds() {
             tool_name: "poll".to_owned(),
             ..agent.request("{\"loop\":true}")
         };
-        let answer = agent.ask(&request).await;
+        let response = agent.ask(&request).await;
         assert_eq!(
-            answer.verdict() == sp::Verdict::Allow,
+            response.verdict() == sp::Verdict::Allow,
             attempt < 3,
-            "attempt {attempt}: {answer:?}"
+            "attempt {attempt}: {response:?}"
         );
     }
     fail_over(&mut cluster);
@@ -162,5 +162,5 @@ async fn a_retry_over_failover_gets_its_answer_while_that_still_holds() {
     agent.client.end_session(&agent.session).await.expect("the end");
     let ended = agent.ask(&earlier).await;
     assert_eq!(ended.reason, "session_terminated");
-    cluster.wait_even();
+    cluster.wait_converged();
 }

@@ -215,7 +215,7 @@ fn call(session: &str, number: u64, tool: &str, params: &str) -> sp::PreExecRequ
 
 async fn ask(cluster: &Cluster, node: usize, request: sp::PreExecRequest) -> sp::PreExecResponse {
     let client = cluster
-        .client_of(node % 3, "agent")
+        .client_on(node % 3, "agent")
         .within(Duration::from_secs(10));
     client.pre_exec(request).await.expect("a verdict")
 }
@@ -243,11 +243,11 @@ async fn every_rule_answers_with_its_reason_on_three_nodes() {
         };
         put_guard(&cluster, &format!("org/acme/guard/{name}"), guard).await;
         let session = register(&cluster, place % 3, "agent", "bot-1", Some(&name)).await;
-        let mut answer = sp::PreExecResponse::default();
+        let mut response = sp::PreExecResponse::default();
         for (node, ((tool, params), number)) in calls.iter().zip(1..).enumerate() {
-            answer = ask(&cluster, place + node, call(&session, number, tool, params)).await;
+            response = ask(&cluster, place + node, call(&session, number, tool, params)).await;
         }
-        assert_eq!(answer.reason, reason, "row {place}: {answer:?}");
+        assert_eq!(response.reason, reason, "row {place}: {response:?}");
     }
 }
 
@@ -256,8 +256,8 @@ async fn what_needs_more_than_a_guard_answers_on_three_nodes_too() {
     let cluster = Cluster::form(3, "");
     // Q2: nobody gave it money yet.
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let answer = ask(&cluster, 1, call(&session, 1, "read", "{}")).await;
-    assert_eq!(answer.reason, "organization_quota_exceeded");
+    let response = ask(&cluster, 1, call(&session, 1, "read", "{}")).await;
+    assert_eq!(response.reason, "organization_quota_exceeded");
     cluster.fund("org/acme", "1000.00");
 
     // R3, K1, K2.
@@ -274,15 +274,15 @@ async fn what_needs_more_than_a_guard_answers_on_three_nodes_too() {
     );
     let scope = format!("session/{session}");
     cluster.json("operator", &["kill", "engage", &scope, "--reason", "test"]);
-    let answer = ask(&cluster, 2, call(&session, 4, "read", "{}")).await;
-    assert_eq!(answer.reason, "run_halted:session");
+    let response = ask(&cluster, 2, call(&session, 4, "read", "{}")).await;
+    assert_eq!(response.reason, "run_halted:session");
     cluster.json(
         "operator",
         &["session", "terminate", &session, "--justification", "test"],
     );
     cluster.json("admin", &["kill", "release", &scope, "--justification", "test"]);
-    let answer = ask(&cluster, 0, call(&session, 5, "read", "{}")).await;
-    assert_eq!(answer.reason, "session_terminated");
+    let response = ask(&cluster, 0, call(&session, 5, "read", "{}")).await;
+    assert_eq!(response.reason, "session_terminated");
 
     // R5, R5b, R8: the session's own account; Q3: a second after its first call.
     let guard = |timeout_seconds, hitl_mode: sp::HitlMode| sp::GuardConfig {
@@ -301,11 +301,11 @@ async fn what_needs_more_than_a_guard_answers_on_three_nodes_too() {
     assert_eq!(ask(&cluster, 0, dear).await.reason, "budget_overrun");
     for number in 2..4 {
         let page = format!("{{\"page\":{number}}}");
-        let answer = ask(&cluster, 1, call(&session, number, "read", &page)).await;
-        assert_eq!(answer.verdict(), sp::Verdict::Allow, "{answer:?}");
+        let response = ask(&cluster, 1, call(&session, number, "read", &page)).await;
+        assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     }
-    let answer = ask(&cluster, 2, call(&session, 4, "read", "{}")).await;
-    assert_eq!(answer.reason, "budget_exhausted");
+    let response = ask(&cluster, 2, call(&session, 4, "read", "{}")).await;
+    assert_eq!(response.reason, "budget_exhausted");
 
     put_guard(
         &cluster,
@@ -314,16 +314,16 @@ async fn what_needs_more_than_a_guard_answers_on_three_nodes_too() {
     )
     .await;
     let session = register(&cluster, 2, "agent", "bot-1", None).await;
-    let answer = ask(&cluster, 0, call(&session, 1, "read", "{}")).await;
-    assert_eq!(answer.verdict(), sp::Verdict::Allow, "{answer:?}");
+    let response = ask(&cluster, 0, call(&session, 1, "read", "{}")).await;
+    assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     let held = call(&session, 2, "read", "{\"page\":2}");
     assert_eq!(ask(&cluster, 1, held.clone()).await.reason, "budget_threshold");
     assert_eq!(ask(&cluster, 2, held).await.reason, "hitl_pending");
 
     put_guard(&cluster, "org/acme", guard(1, sp::HitlMode::HitlNever)).await;
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let answer = ask(&cluster, 1, call(&session, 1, "read", "{}")).await;
-    assert_eq!(answer.verdict(), sp::Verdict::Allow, "{answer:?}");
+    let response = ask(&cluster, 1, call(&session, 1, "read", "{}")).await;
+    assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     let started = std::time::Instant::now();
     for number in 2.. {
         assert!(started.elapsed() < Duration::from_secs(20), "it never ran out");
@@ -332,11 +332,11 @@ async fn what_needs_more_than_a_guard_answers_on_three_nodes_too() {
             estimated_cost_nanos: Some(0),
             ..call(&session, number, "read", &page)
         };
-        let answer = ask(&cluster, 2, free).await;
-        if answer.reason == "timeout" {
+        let response = ask(&cluster, 2, free).await;
+        if response.reason == "timeout" {
             break;
         }
-        assert_eq!(answer.verdict(), sp::Verdict::Allow, "{answer:?}");
+        assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

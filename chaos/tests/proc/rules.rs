@@ -9,7 +9,7 @@ use wire::proto::shackle::v1 as sp;
 
 const ROUNDS: u64 = 60;
 /// This machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_is_decided_by_rules_that_were_replaced_before_it_was_asked() {
@@ -23,12 +23,12 @@ async fn no_call_is_decided_by_rules_that_were_replaced_before_it_was_asked() {
         agent: "bot-1".to_owned(),
         ..Registration::default()
     };
-    let first = cluster.client_of(0, "agent");
-    let session = first.register(&registration).await.expect("a session").session_id;
+    let first = cluster.client_on(0, "agent");
+    let session = first.register(&registration).await.expect("the session should be registered").session_id;
     let agents: Vec<_> = (0..3)
-        .map(|node| cluster.client_of(node, "agent").within(PATIENCE))
+        .map(|node| cluster.client_on(node, "agent").within(WAIT_TIMEOUT))
         .collect();
-    let operators: Vec<_> = (0..3).map(|node| cluster.pool_of(node, "admin")).collect();
+    let operators: Vec<_> = (0..3).map(|node| cluster.pool_on(node, "admin")).collect();
 
     for round in 1..=ROUNDS {
         let putting = usize::try_from(round % 3).expect("a node");
@@ -40,7 +40,7 @@ async fn no_call_is_decided_by_rules_that_were_replaced_before_it_was_asked() {
             justification: "test".to_owned(),
             signature: Vec::new(),
         };
-        operators[putting].call(&put, PATIENCE).await.expect("a put");
+        operators[putting].call(&put, WAIT_TIMEOUT).await.expect("a put");
         for (offset, asked) in [(1, round * 2 - 1), (2, round * 2)] {
             let call = sp::PreExecRequest {
                 session_id: session.clone(),
@@ -51,9 +51,9 @@ async fn no_call_is_decided_by_rules_that_were_replaced_before_it_was_asked() {
                 ..sp::PreExecRequest::default()
             };
             let asking = (putting + offset) % 3;
-            let answer = agents[asking].pre_exec(call).await.expect("a verdict");
+            let response = agents[asking].pre_exec(call).await.expect("a verdict");
             assert_eq!(
-                answer.reason,
+                response.reason,
                 format!("policy:round-{round}"),
                 "put by node {}, asked by node {}",
                 putting + 1,
@@ -61,7 +61,7 @@ async fn no_call_is_decided_by_rules_that_were_replaced_before_it_was_asked() {
             );
         }
     }
-    cluster.wait_even();
+    cluster.wait_converged();
 }
 
 /// A guard whose one rule looks at an argument and is called after the round.

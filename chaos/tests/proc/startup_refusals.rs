@@ -8,12 +8,12 @@ use chaos::cluster::{Cluster, haltgate};
 fn a_data_directory_is_used_by_one_process_and_by_its_own_node() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
-    cluster.wait_even();
+    cluster.wait_converged();
     let second = haltgate()
         .args(["server", "--config"])
         .arg(cluster.config(0))
         .output()
-        .expect("haltgate runs");
+        .expect("haltgate should run");
     assert!(!second.status.success());
     let said = String::from_utf8_lossy(&second.stderr).into_owned();
     assert!(said.contains("is in use by process"), "{said}");
@@ -32,7 +32,7 @@ fn a_data_directory_is_used_by_one_process_and_by_its_own_node() {
     other.kill(0);
     cluster.kill(0);
     let (own, foreign) = (cluster.dir().join("data-1"), other.dir().join("data-1"));
-    std::fs::remove_dir_all(&own).expect("its data");
+    std::fs::remove_dir_all(&own).expect("the data directory should be removed");
     std::fs::rename(foreign, &own).expect("another's data");
     cluster.start(0);
     let status = cluster.wait_for("its status", || cluster.status(0, false));
@@ -40,8 +40,8 @@ fn a_data_directory_is_used_by_one_process_and_by_its_own_node() {
     assert_ne!(status["cluster_id"], others["cluster_id"]);
     cluster.wait_for("it serves nobody", || {
         let status = cluster.status(0, false)?;
-        let why = status["not_ready"].as_array()?.first()?.as_str()?;
-        why.starts_with("other_cluster").then_some(())
+        let reason = status["not_ready"].as_array()?.first()?.as_str()?;
+        reason.starts_with("other_cluster").then_some(())
     });
     cluster.wait_for("a leader of the other two", || {
         (1..3).find(|node| {
@@ -50,8 +50,8 @@ fn a_data_directory_is_used_by_one_process_and_by_its_own_node() {
                 .is_some_and(|status| status["role"] == "leader")
         })
     });
-    let shown = cluster.cli_of(1, "admin", &["budget", "show", "org/acme", "--output", "json"]);
-    let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).expect("JSON");
+    let shown = cluster.cli_on(1, "admin", &["budget", "show", "org/acme", "--output", "json"]);
+    let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).expect("the output should be JSON");
     assert_eq!(
         shown["limit"], "5.00",
         "the cluster of the other two is unchanged"

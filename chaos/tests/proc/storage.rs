@@ -14,7 +14,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use chaos::cluster::Cluster;
-use chaos::load::{Load, Pace};
+use chaos::load::{Load, LoadConfig};
 use rustix::fs::FallocateFlags;
 
 const DISK: &str = "size=130m";
@@ -26,7 +26,7 @@ struct Mounted<'p>(&'p Path);
 
 impl<'p> Mounted<'p> {
     fn at(path: &'p Path) -> Self {
-        std::fs::create_dir_all(path).expect("a directory");
+        std::fs::create_dir_all(path).expect("the directory should be created");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", DISK, "haltgate-test"])
             .arg(path)
@@ -41,13 +41,13 @@ impl<'p> Mounted<'p> {
     }
 
     fn ballast(&self) {
-        let file = std::fs::File::create(self.0.join("ballast")).expect("a file");
+        let file = std::fs::File::create(self.0.join("ballast")).expect("the file should be writable");
         rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, BALLAST_BYTES).expect("room for it");
     }
 
     /// Takes all that is free now, and not what is given back because of it.
     fn fill(&self) {
-        let file = std::fs::File::create(self.0.join("filling")).expect("a file");
+        let file = std::fs::File::create(self.0.join("filling")).expect("the file should be writable");
         let take_all = || {
             let found = rustix::fs::statvfs(self.0).expect("its figures");
             rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, found.f_bavail * found.f_frsize)
@@ -76,11 +76,11 @@ impl Drop for Mounted<'_> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_on_full_disks_of_their_own_go_on() {
-    let mut cluster = Cluster::lay_out(3, "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n");
+    let mut cluster = Cluster::configure(3, "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n");
     let dir = cluster.dir().to_owned();
     let paths: Vec<_> = (1..=3).map(|node| dir.join(format!("data-{node}"))).collect();
     let disks: Vec<_> = paths.iter().map(|path| Mounted::at(path)).collect();
-    cluster.begin();
+    cluster.start_and_init();
     disks.iter().for_each(Mounted::ballast);
     full_disks(
         &mut cluster,
@@ -92,7 +92,7 @@ async fn nodes_on_full_disks_of_their_own_go_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_on_one_full_disk_go_on() {
-    let mut cluster = Cluster::lay_out(3, "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n");
+    let mut cluster = Cluster::configure(3, "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n");
     let shared = cluster.dir().join("disk");
     let disk = Mounted::at(&shared);
     for node in 0..3 {
@@ -104,7 +104,7 @@ async fn nodes_on_one_full_disk_go_on() {
         )
         .expect("it is written");
     }
-    cluster.begin();
+    cluster.start_and_init();
     full_disks(
         &mut cluster,
         || disk.fill(),
@@ -123,7 +123,7 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), make_room: im
     cluster.fund("org/acme", "1000000.00");
     let load = Load::start(
         cluster,
-        Pace {
+        LoadConfig {
             agents: 64,
             pause: Duration::ZERO,
             cost_nanos: 1_000,
@@ -142,8 +142,8 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), make_room: im
         (cluster.metric(0, "haltgate_disk_free_bytes")? < 60e6).then_some(())
     });
     for node in 0..3 {
-        let why = cluster.wait_for("its disk to be full", || says_storage(cluster, node));
-        println!("node {}, after {:?}: {why}", node + 1, began.elapsed());
+        let reason = cluster.wait_for("its disk to be full", || says_storage(cluster, node));
+        println!("node {}, after {:?}: {reason}", node + 1, began.elapsed());
     }
     for number in 0..20 {
         let asked = Instant::now();
@@ -192,7 +192,7 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), make_room: im
         &["kill", "engage", "org/late", "--reason", "full disks"],
     );
     for node in 0..3 {
-        assert!(!cluster.ended(node), "{}", cluster.log_tail(node));
+        assert!(!cluster.has_exited(node), "{}", cluster.log_tail(node));
     }
 
     make_room();
@@ -206,16 +206,16 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), make_room: im
     let asked = load.stop().await;
     let last = asked
         .iter()
-        .flat_map(|call| &call.answers)
+        .flat_map(|call| &call.responses)
         .map(|answered| answered.returned);
     assert!(
         last.max() > Some(made),
         "no call was answered after room was made"
     );
     for node in 0..3 {
-        assert!(!cluster.ended(node), "{}", cluster.log_tail(node));
+        assert!(!cluster.has_exited(node), "{}", cluster.log_tail(node));
     }
-    cluster.wait_even();
+    cluster.wait_converged();
 }
 
 /// What an agent hears that asks now, if it is not served.

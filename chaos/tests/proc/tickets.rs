@@ -19,7 +19,7 @@ async fn a_ticket_has_one_winner_on_any_node_and_through_failover() {
     put_guard(&cluster, "org/acme", config).await;
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     let client =
-        |cluster: &Cluster, node: usize| cluster.client_of(node, "agent").within(Duration::from_secs(10));
+        |cluster: &Cluster, node: usize| cluster.client_on(node, "agent").within(Duration::from_secs(10));
     let call = |number: u64| sp::PreExecRequest {
         session_id: session.clone(),
         call_number: number,
@@ -41,9 +41,9 @@ async fn a_ticket_has_one_winner_on_any_node_and_through_failover() {
         tickets.push(allowed.authorization);
     }
     // Read offline it says where it comes from, and nothing more.
-    cluster.wait_quiet();
+    cluster.wait_idle();
     let listed = cluster
-        .pool_of(0, "cluster_auditor")
+        .pool_on(0, "cluster_auditor")
         .call(&audit::AuditListKeysRequest {}, Duration::from_secs(10))
         .await
         .expect("keys");
@@ -68,10 +68,10 @@ async fn a_ticket_has_one_winner_on_any_node_and_through_failover() {
         let (client, ticket) = (client(&cluster, place % 3), tickets[0].clone());
         async move { client.redeem(&ticket, &request_id()).await.expect("an answer") }
     });
-    let answers = futures::future::join_all(tries).await;
-    let won: Vec<_> = answers.iter().filter(|answer| answer.redeemed).collect();
-    assert_eq!(won.len(), 1, "{answers:?}");
-    for lost in answers.iter().filter(|answer| !answer.redeemed) {
+    let responses = futures::future::join_all(tries).await;
+    let won: Vec<_> = responses.iter().filter(|response| response.redeemed).collect();
+    assert_eq!(won.len(), 1, "{responses:?}");
+    for lost in responses.iter().filter(|response| !response.redeemed) {
         assert_eq!(lost.reason, "delegation:ticket_redeemed");
     }
     let verified = client(&cluster, 2)
@@ -107,7 +107,7 @@ async fn a_ticket_has_one_winner_on_any_node_and_through_failover() {
     cluster.start(leader);
 
     // A halt voids what is left, also once it is released.
-    cluster.json_of(
+    cluster.json_on(
         other,
         "operator",
         &["kill", "engage", "org/acme", "--reason", "test"],
@@ -117,7 +117,7 @@ async fn a_ticket_has_one_winner_on_any_node_and_through_failover() {
         .await
         .expect("an answer");
     assert_eq!(halted.reason, "run_halted:organization");
-    cluster.json_of(
+    cluster.json_on(
         other,
         "admin",
         &["kill", "release", "org/acme", "--justification", "test"],

@@ -84,9 +84,9 @@ async fn ask(cluster: &Cluster, node: usize, session: &str, number: u64, tracepa
     request
         .metadata_mut()
         .insert("traceparent", traceparent.parse().unwrap());
-    let mut agent = ShackleDaemonClient::new(cluster.pool_of(node, "agent").channel());
-    let answer = agent.pre_exec(request).await.unwrap().into_inner();
-    assert_eq!(answer.verdict(), sp::Verdict::Allow, "{answer:?}");
+    let mut agent = ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel());
+    let response = agent.pre_exec(request).await.unwrap().into_inner();
+    assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -46,19 +46,19 @@ async fn twenty_one_agents_share_one_dollar_and_one_halt() {
         let cluster = &cluster;
         async move {
             let client = cluster
-                .client_of(place % 3, "agent")
+                .client_on(place % 3, "agent")
                 .within(Duration::from_secs(20));
             let mut drawn = 0_i64;
             for number in 1.. {
-                let answer = client
+                let response = client
                     .pre_exec(question(session, number))
                     .await
                     .expect("a verdict");
-                match answer.verdict() {
+                match response.verdict() {
                     sp::Verdict::Allow => drawn += CENT,
                     _ => {
-                        assert_eq!(answer.reason, "parent_guard_denied:root");
-                        assert_eq!(answer.blocked_by_scope, "org/acme/guard/root");
+                        assert_eq!(response.reason, "parent_guard_denied:root");
+                        assert_eq!(response.blocked_by_scope, "org/acme/guard/root");
                         break;
                     }
                 }
@@ -74,13 +74,13 @@ async fn twenty_one_agents_share_one_dollar_and_one_halt() {
     // With more money all go on, until the root is halted: then none does, on no node.
     cluster.json("operator", &["budget", "set", "org/acme/guard/root", "100.00"]);
     let one = |place: usize, node: usize, number: u64| {
-        let client = cluster.client_of(node, "agent").within(Duration::from_secs(10));
+        let client = cluster.client_on(node, "agent").within(Duration::from_secs(10));
         let request = question(&sessions[place], number);
         async move { client.pre_exec(request).await.expect("a verdict") }
     };
     for (place, name) in names.iter().enumerate() {
-        let answer = one(place, place % 3, 1_000).await;
-        assert_eq!(answer.verdict(), sp::Verdict::Allow, "{name}: {answer:?}");
+        let response = one(place, place % 3, 1_000).await;
+        assert_eq!(response.verdict(), sp::Verdict::Allow, "{name}: {response:?}");
     }
     let engaged = cluster.json(
         "operator",
@@ -89,8 +89,8 @@ async fn twenty_one_agents_share_one_dollar_and_one_halt() {
     assert_eq!(engaged["confirmed_by_all"], true, "{engaged}");
     for (place, name) in names.iter().enumerate() {
         for (node, number) in (0..3).zip(2_000..) {
-            let answer = one(place, node, number).await;
-            assert_eq!(answer.reason, "run_halted:guard:root", "{name}");
+            let response = one(place, node, number).await;
+            assert_eq!(response.reason, "run_halted:guard:root", "{name}");
         }
     }
     let listed = cluster.json("operator", &["kill", "list"]);

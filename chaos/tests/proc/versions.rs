@@ -14,11 +14,11 @@ use chaos::audit_export::Line;
 use chaos::checks;
 use chaos::cluster::{Cluster, binary, next_binary};
 use chaos::grpc_ops::register;
-use chaos::load::{Load, Pace};
+use chaos::load::{Load, LoadConfig};
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Moves leadership to a node.
 async fn lead(cluster: &Cluster, node: usize) {
@@ -29,24 +29,24 @@ async fn lead(cluster: &Cluster, node: usize) {
     };
     let leader = cluster.leader();
     if leader != node {
-        let pool = cluster.pool_of(leader, "admin");
-        pool.call(&request, PATIENCE).await.expect("leadership moves");
+        let pool = cluster.pool_on(leader, "admin");
+        pool.call(&request, WAIT_TIMEOUT).await.expect("leadership moves");
     }
-    cluster.wait_for("it leads", || cluster.leads(&[node]));
+    cluster.wait_for("it leads", || cluster.find_leader(&[node]));
 }
 
 /// Ends a session through every node: the two versions record that in other words.
 async fn end_sessions(cluster: &Cluster) {
     for node in 0..cluster.len() {
         let session = register(cluster, node, "agent", "bot-1", None).await;
-        let agent = cluster.client_of(node, "agent").within(PATIENCE);
+        let agent = cluster.client_on(node, "agent").within(WAIT_TIMEOUT);
         agent.end_session(&session).await.expect("a session ends");
     }
 }
 
 fn upgrade(cluster: &mut Cluster, node: usize) {
     cluster.kill(node);
-    cluster.run_by(node, &next_binary());
+    cluster.set_binary(node, &next_binary());
     cluster.start(node);
 }
 
@@ -57,13 +57,13 @@ fn copy(from: &Path, to: &Path) {
 
 /// A cluster under load with one node of another build, for so long at least. Each build has led it, and died.
 async fn mixed(other: &Path, at_least: Duration) -> (Cluster, Load) {
-    let mut cluster = Cluster::lay_out(3, "");
-    cluster.run_by(2, other);
-    cluster.begin();
+    let mut cluster = Cluster::configure(3, "");
+    cluster.set_binary(2, other);
+    cluster.start_and_init();
     // Until its key is under a seal, a node hands leadership back.
-    cluster.wait_quiet();
+    cluster.wait_idle();
     cluster.fund("org/acme", "1000.00");
-    let pace = Pace {
+    let pace = LoadConfig {
         agents: 8,
         pause: Duration::from_millis(10),
         cost_nanos: 1_000,
@@ -94,9 +94,9 @@ async fn the_release_before_has_the_same_chain_and_state() {
     let before = std::env::var_os("HALTGATE_BEFORE").expect("HALTGATE_BEFORE names a binary");
     let (cluster, load) = mixed(Path::new(&before), Duration::ZERO).await;
     let asked = load.stop().await;
-    let chains = cluster.even_chains();
-    checks::one_chain(&chains);
-    println!("{} answers stand", checks::answers_stand(&asked, &chains[0]));
+    let chains = cluster.converged_chains();
+    checks::assert_chains_equal(&chains);
+    println!("{} answers stand", checks::assert_responses_audited(&asked, &chains[0]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,11 +123,11 @@ async fn upgrade_all(mixed_for: Duration) {
 
     // Not before everyone can.
     let activate = ["activate-version", newest.as_str()];
-    let refused = cluster.cli_of(2, "admin", &activate);
-    let why = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let refused = cluster.cli_on(2, "admin", &activate);
+    let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(
-        !refused.status.success() && why.contains("upgrade that node first"),
-        "{why}"
+        !refused.status.success() && reason.contains("upgrade that node first"),
+        "{reason}"
     );
     let state = cluster.dir().join("data-2/state-1");
     let earlier = cluster.dir().join("earlier-state");
@@ -144,13 +144,13 @@ async fn upgrade_all(mixed_for: Duration) {
 
     // The old build has no business here any more, and says why; nothing is wrong with its data.
     cluster.kill(0);
-    cluster.run_by(0, &binary());
-    let said = cluster.start_refused(0);
+    cluster.set_binary(0, &binary());
+    let said = cluster.start_expecting_failure(0);
     assert!(
         said.contains(&format!("state machine version {newest} is required")),
         "{said}"
     );
-    cluster.run_by(0, &next_binary());
+    cluster.set_binary(0, &next_binary());
     // Another comes from a state of before: it replays what both versions decided.
     cluster.kill(1);
     std::fs::remove_dir_all(&state).expect("its state");
@@ -160,9 +160,9 @@ async fn upgrade_all(mixed_for: Duration) {
     }
     let asked = load.stop().await;
 
-    let chains = cluster.even_chains();
-    checks::one_chain(&chains);
-    let stood = checks::answers_stand(&asked, &chains[0]);
+    let chains = cluster.converged_chains();
+    checks::assert_chains_equal(&chains);
+    let stood = checks::assert_responses_audited(&asked, &chains[0]);
     let ended = |words: &str| {
         let said = |entry: &&Line| entry["kind"] == "session_ended" && entry["reason"] == words;
         chains[0].iter().filter(said).count()

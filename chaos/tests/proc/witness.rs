@@ -38,7 +38,7 @@ fn run(cluster: &Cluster, line: &str, code: i32, says: &str) {
 }
 
 fn checkpoint(cluster: &Cluster, node: usize) -> Value {
-    cluster.json_of(node, AUDITOR, &["audit", "checkpoint", "--timeout", "30s"])
+    cluster.json_on(node, AUDITOR, &["audit", "checkpoint", "--timeout", "30s"])
 }
 
 fn grow(cluster: &Cluster, entries: u64) {
@@ -111,7 +111,7 @@ fn a_rollback_a_fork_and_a_split_view_are_found() {
     run(&cluster, &format!("{} > early", show(&witness)), 0, "— w ");
 
     // The same disk, keys and certificates, at other ports.
-    let mut copy = Cluster::lay_out(1, "");
+    let mut copy = Cluster::configure(1, "");
     let ports = fs::read(copy.config(0)).unwrap();
     cluster.kill(0);
     assert!(
@@ -197,11 +197,11 @@ async fn each_node_signs_from_its_own_copy_and_one_entry_is_proven() {
         grow(&cluster, 1);
         checkpoint(&cluster, 0)
     });
-    let ask = async |who, size| {
+    let ask = async |caller, size| {
         let request = wire::proto::haltgate::audit::v1::AuditGetCheckpointRequest { size };
         cluster
-            .pool_of(1, who)
-            .call(&request, chaos::cluster::PATIENCE)
+            .pool_on(1, caller)
+            .call(&request, chaos::cluster::WAIT_TIMEOUT)
             .await
             .map_err(|status| status.code())
     };

@@ -25,7 +25,7 @@ use wire::rpc::Rpc;
 
 /// How long each is measured.
 pub const WINDOW: Duration = Duration::from_secs(4);
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn of(organization: &str) -> Registration {
     Registration {
@@ -36,7 +36,7 @@ pub fn of(organization: &str) -> Registration {
 }
 
 fn hostile(cluster: &Cluster, node: usize) -> ShackleDaemonClient<tonic::transport::Channel> {
-    ShackleDaemonClient::new(cluster.pool_of(node, "agent").channel())
+    ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel())
 }
 
 fn look(session: &str) -> sp::GetSessionStateRequest {
@@ -131,7 +131,7 @@ pub fn client_hello_for(key_exchange: &'static dyn SupportedKxGroup) -> Vec<u8> 
         .with_root_certificates(RootCertStore::empty())
         .with_no_client_auth();
     let name = "localhost".try_into().expect("a name");
-    let mut client = ClientConnection::new(Arc::new(config), name).expect("a client");
+    let mut client = ClientConnection::new(Arc::new(config), name).expect("the client should be created");
     let mut hello = Vec::new();
     client.write_tls(&mut hello).expect("a ClientHello");
     hello
@@ -155,8 +155,8 @@ async fn connect_and_say(cluster: &Cluster, node: usize, words: &[u8]) {
 }
 
 /// A session of whoever attacks: beside other attackers it may take a while.
-async fn opened(cluster: &Cluster, node: usize, who: &str, organization: &str) -> String {
-    let client = cluster.client_of(node, who);
+async fn opened(cluster: &Cluster, node: usize, caller: &str, organization: &str) -> String {
+    let client = cluster.client_on(node, caller);
     loop {
         if let Ok(opened) = client.register(&of(organization)).await {
             return opened.session_id;
@@ -175,9 +175,9 @@ pub async fn unread(cluster: Arc<Cluster>, node: usize) {
                 let session = session.clone();
                 let questions = futures::stream::iter((1..).map(move |number| search(&session, number)));
                 let opened = client.pre_exec_stream(questions).await;
-                if let Ok(answers) = opened {
+                if let Ok(responses) = opened {
                     tokio::time::sleep(WINDOW * 2).await;
-                    drop(answers);
+                    drop(responses);
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -241,7 +241,7 @@ async fn for_ever<F: Future>(at_once: usize, act: impl Fn(u64) -> F) {
 
 /// The headers of a PreExec, and never its message.
 pub async fn half_messages(cluster: Arc<Cluster>, node: usize) {
-    let channels = Vec::from_iter((0..8).map(|_| cluster.pool_of(node, "agent").channel()));
+    let channels = Vec::from_iter((0..8).map(|_| cluster.pool_on(node, "agent").channel()));
     for_ever(2_048 / 3, |number| {
         let mut grpc =
             tonic::client::Grpc::new(channels[usize::try_from(number % 8).expect("one of 8")].clone());
@@ -260,7 +260,7 @@ pub async fn half_messages(cluster: Arc<Cluster>, node: usize) {
 
 /// Each with all the metadata that one may have.
 pub async fn registrations(cluster: Arc<Cluster>, node: usize) {
-    let client = cluster.client_of(node, "agent");
+    let client = cluster.client_on(node, "agent");
     let metadata = (0..32)
         .map(|key| (format!("{key:064}"), "v".repeat(256)))
         .collect();
@@ -273,7 +273,7 @@ pub async fn registrations(cluster: Arc<Cluster>, node: usize) {
 
 /// Bundles of the largest guards, signed as they have to be.
 pub async fn big_guards(cluster: Arc<Cluster>, node: usize) {
-    let pool = cluster.pool_of(node, "hostile");
+    let pool = cluster.pool_on(node, "hostile");
     let tools = Vec::from_iter((0..64).map(|tool| format!("{tool:0120}")));
     let config = sp::GuardConfig {
         allowed_tools: Some(sp::ToolList { tools }),
@@ -288,12 +288,12 @@ pub async fn big_guards(cluster: Arc<Cluster>, node: usize) {
         })),
         ..Default::default()
     };
-    pool.call(&bundle(0), PATIENCE)
+    pool.call(&bundle(0), WAIT_TIMEOUT)
         .await
         .expect("a bundle that is taken");
     for_ever(8, |number| {
         let (pool, bundle) = (&pool, bundle(number));
-        async move { pool.call(&bundle, PATIENCE).await }
+        async move { pool.call(&bundle, WAIT_TIMEOUT).await }
     })
     .await;
 }
@@ -302,7 +302,7 @@ pub async fn big_guards(cluster: Arc<Cluster>, node: usize) {
 /// client's pauses.
 pub async fn halts(cluster: Arc<Cluster>, node: usize) {
     let session = opened(&cluster, node, "agent", "acme").await;
-    let channel = cluster.pool_of(node, "hostile").channel();
+    let channel = cluster.pool_on(node, "hostile").channel();
     let reason = "x".repeat(wire::admin::REASON_BYTES_MAX);
     let halting = for_ever(32, |number| {
         let halt = admin::HaltsEngageRequest {
@@ -361,7 +361,7 @@ pub async fn console(cluster: Arc<Cluster>, node: usize) {
         let request = web::Request::get(url).header("cookie", cookie);
         way.send(request.body(Vec::new()).expect("a request"))
     };
-    let link = cluster.json_of(node, "hostile", &["console"]);
+    let link = cluster.json_on(node, "hostile", &["console"]);
     let opened = get(link["url"].as_str().expect("a link"), "")
         .await
         .expect("it opens");
@@ -373,7 +373,7 @@ pub async fn console(cluster: Arc<Cluster>, node: usize) {
 
 /// The largest questions to people, each in a session of its own, while the channel that tells them hangs (faults A1).
 pub async fn channels(cluster: Arc<Cluster>, node: usize) {
-    let client = &cluster.client_of(node, "agent");
+    let client = &cluster.client_on(node, "agent");
     let ask = |number| async move {
         let session = client.register(&of("acme")).await.ok()?.session_id;
         let call = sp::PreExecRequest {

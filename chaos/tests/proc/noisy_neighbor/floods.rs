@@ -72,12 +72,12 @@ async fn a_key_exchange_that_costs_more_is_not_taken() {
     const ALERT: u8 = 21;
     const HANDSHAKE: u8 = 22;
     let cluster = Cluster::form(1, "");
-    for (key_exchange, answer) in [(X25519, HANDSHAKE), (SECP256R1, HANDSHAKE), (SECP384R1, ALERT)] {
+    for (key_exchange, response) in [(X25519, HANDSHAKE), (SECP256R1, HANDSHAKE), (SECP384R1, ALERT)] {
         for port in [cluster.endpoint(0), cluster.peer(0)] {
             let mut stream = TcpStream::connect(port).await.expect("a connection");
             let hello = client_hello_for(key_exchange);
             stream.write_all(&hello).await.expect("it is sent");
-            assert_eq!(stream.read_u8().await.ok(), Some(answer), "{key_exchange:?}");
+            assert_eq!(stream.read_u8().await.ok(), Some(response), "{key_exchange:?}");
         }
     }
 }
@@ -182,6 +182,6 @@ fn make_up(files: &Credentials, circle: usize, others: usize) {
     let (mut chain, key) = issue("circle", IsCa::NoCa);
     let names = repeat_n("circle", circle).chain(repeat_n("other", others));
     chain.extend(names.map(|name| issue(name, IsCa::Ca(BasicConstraints::Unconstrained)).0));
-    std::fs::write(&files.cert, chain).expect("a file");
-    std::fs::write(&files.key, key.serialize_pem()).expect("a file");
+    std::fs::write(&files.cert, chain).expect("the file should be writable");
+    std::fs::write(&files.key, key.serialize_pem()).expect("the file should be writable");
 }

@@ -23,8 +23,8 @@ pub enum Bug {
     LatchDropped,
     ReadAtOldTime,
     // What only real processes show. `scripts/chaos` reads the scenario that has to fail, and words of its failure.
-    StreamNotAskedAgain, // chaos expired-stream: a certificate that has ended
-    RocksNotSynced,      // chaos power-loss: did not start|not within|ended by itself|I[0-9]
+    StreamNotAskedAgain, // chaos expired-stream: an expired certificate
+    RocksNotSynced,      // chaos power-loss: did not start|timed out after|exited unexpectedly|I[0-9]
 }
 
 impl Bug {
