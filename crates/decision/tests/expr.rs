@@ -1,6 +1,6 @@
-//! Expressions: as CEL has them, where they differ on purpose, and their bounds.
+//! Tests policy expressions: agreement with CEL, intentional differences from it, and limits.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "test helpers should panic on invalid test data")]
 
 use std::collections::BTreeMap;
 
@@ -11,26 +11,29 @@ use decision::{Signal, ToolName, hex};
 use proptest::prelude::*;
 
 fn run(expr: &Expr, args: &str) -> Option<bool> {
-    let asked = CallInput {
+    let call = CallInput {
         tool: &ToolName::parse("Pay").unwrap(),
         tags: &BTreeMap::from([("env".to_owned(), "prod".to_owned())]),
         params: Some(&Value::parse(args.as_bytes(), 8).unwrap()),
     };
-    let around = CallContext {
+    let context = CallContext {
         signals: Signal::SqlWrite.into(),
         ..CallContext::default()
     };
-    expr.holds(&asked, &around, &mut Fuel::default())
+    expr.holds(&call, &context, &mut Fuel::default())
 }
 
-/// The arguments, then a line for each expression with its answer before it. Gives how many there are.
-fn agree(table: &str) -> usize {
+/// Checks a table of expressions and returns their number.
+///
+/// The first line contains the arguments. Each further line has the expected result (`true`,
+/// `false` or `error`) followed by an expression.
+fn check_table(table: &str) -> usize {
     let (args, lines) = table.split_once('\n').unwrap();
     for line in lines.lines() {
-        let (answer, text) = line.trim().split_once(' ').unwrap();
+        let (expected, text) = line.trim().split_once(' ').unwrap();
         assert_eq!(
             Expr::parse(text).map(|expr| run(&expr, args)),
-            Ok(answer.parse().ok()),
+            Ok(expected.parse().ok()),
             "{text}"
         );
     }
@@ -38,17 +41,17 @@ fn agree(table: &str) -> usize {
 }
 
 #[test]
-fn cel_gives_the_same_answers() {
-    let packed: &[u8] = include_bytes!("cel/answers.txt.gz");
+fn results_match_a_cel_implementation() {
+    let compressed: &[u8] = include_bytes!("cel/answers.txt.gz");
     assert_eq!(
-        agree(&std::io::read_to_string(flate2::read::GzDecoder::new(packed)).unwrap()),
+        check_table(&std::io::read_to_string(flate2::read::GzDecoder::new(compressed)).unwrap()),
         2_000
     );
 }
 
 #[test]
-fn numbers_are_exact_and_other_types_are_not_judged() {
-    agree(
+fn arithmetic_is_exact_and_type_mismatches_are_errors() {
+    check_table(
         r#"{"text": "100", "big": 100000000000000000001, "fine": 99.99999999999999999, "none": null, "mixed": ["a", 2]}
         true 0.1 + 0.2 == 0.3 && 1 == 1.0 && 2.5e1 * 4 == 100
         true args.big > 100000000000000000000 && args.fine >= 100
@@ -68,8 +71,8 @@ fn numbers_are_exact_and_other_types_are_not_judged() {
 }
 
 #[test]
-fn what_can_never_hold_or_is_too_large_is_refused_with_its_place() {
-    for (text, why) in [
+fn parse_errors_report_the_byte_offset() {
+    for (text, expected) in [
         (
             "!!((".repeat(16 << 10).as_str(),
             "1024: the expression is longer than 1024 bytes",
@@ -98,13 +101,13 @@ fn what_can_never_hold_or_is_too_large_is_refused_with_its_place() {
         ("args.all(x, true)", "17: `all` cannot be applied"),
         ("tool && true", "12: `&&` cannot be applied"),
     ] {
-        let refused = Expr::parse(text).unwrap_err().to_string();
-        assert!(refused.starts_with(&format!("at byte {why}")), "{refused}");
+        let error = Expr::parse(text).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("at byte {expected}")), "{error}");
     }
 }
 
 #[test]
-fn what_no_call_makes_true_is_known_without_one() {
+fn expressions_that_are_never_true_are_detected() {
     let may_hold = |text| Expr::parse(text).unwrap().may_hold();
     assert_eq!(
         [
@@ -124,8 +127,8 @@ fn what_no_call_makes_true_is_known_without_one() {
 }
 
 #[test]
-fn a_key_in_another_case_is_not_judged() {
-    agree(
+fn key_with_different_case_is_an_error() {
+    check_table(
         r#"{"N": 9, "m": 1, "M": 9, "ſum": 9, "plain": 1}
         error has(args.n) && args.n > 5
         error args.m > 5
@@ -135,16 +138,16 @@ fn a_key_in_another_case_is_not_judged() {
 }
 
 #[test]
-fn a_long_list_is_answered_within_the_steps_or_not_judged() {
+fn long_list_evaluation_is_limited_by_fuel() {
     let args = format!(r#"{{"a": {:?}, "b": {:?}}}"#, vec![1; 30_000], vec![2; 1_000]);
-    let answer = |text| run(&Expr::parse(text).unwrap(), &args);
-    assert_eq!(answer("args.a.all(x, x < 2)"), Some(true));
-    assert_eq!(answer("args.a.exists(x, x in args.b)"), None);
-    assert_eq!(answer("args.a.exists(x, x in args.b) && false"), None);
+    let evaluate = |text| run(&Expr::parse(text).unwrap(), &args);
+    assert_eq!(evaluate("args.a.all(x, x < 2)"), Some(true));
+    assert_eq!(evaluate("args.a.exists(x, x in args.b)"), None);
+    assert_eq!(evaluate("args.a.exists(x, x in args.b) && false"), None);
 }
 
 #[test]
-fn a_number_costs_as_many_steps_as_it_has_digits() {
+fn number_consumes_fuel_proportional_to_its_length() {
     let args = format!(
         r#"{{"a": {:?}, "most": 1.{}1}}"#,
         vec![0; 3_000],
@@ -157,7 +160,7 @@ fn a_number_costs_as_many_steps_as_it_has_digits() {
 }
 
 #[test]
-fn a_tree_is_stored_as_these_bytes() {
+fn cbor_encoding_is_stable() {
     let bytes = minicbor::to_vec(Expr::parse("args.a>1").unwrap()).unwrap();
     assert_eq!(
         hex(&bytes),
@@ -167,7 +170,7 @@ fn a_tree_is_stored_as_these_bytes() {
 
 proptest! {
     #[test]
-    fn no_text_and_no_tree_makes_a_panic(text in r#"(args|\.a|\.all\(x,|x|has\(|[-+*!<()\[\]'",1é\\ ]|&&| in ){0,24}"#, swaps in any::<[(u8, u8); 3]>()) {
+    fn arbitrary_text_and_trees_do_not_panic(text in r#"(args|\.a|\.all\(x,|x|has\(|[-+*!<()\[\]'",1é\\ ]|&&| in ){0,24}"#, swaps in any::<[(u8, u8); 3]>()) {
         let mut expr = Expr::parse(&text).or_else(|_| Expr::parse("args.a.all(x, -x < size([x] + args.a))")).unwrap();
         for (one, other) in swaps {
             run(&expr, r#"{"a": [1, "b"]}"#);

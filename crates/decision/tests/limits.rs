@@ -1,4 +1,4 @@
-//! The rules outside the certified core at their edges.
+//! Tests timeouts, rate limits, call count limits and probabilistic denial at their boundaries.
 
 use decision::breaker::limits::{
     Rate, RateWindow, Window, has_error_signal, probabilistic_denial, repeat_limit, timed_out,
@@ -28,10 +28,10 @@ fn timeout_counts_from_the_first_call() {
 }
 
 #[test]
-fn window_opens_with_its_first_call_and_closes_after_its_duration() {
+fn window_starts_with_first_call_and_expires_after_its_duration() {
     let duration = DurationNs::from_nanos(10);
     let mut window = Window::default();
-    // time of a call, full at max 2, calls after it where it ran
+    // Columns: time of the call, whether the window is full at a limit of 2, count afterwards.
     let rows = [
         (100, false, 1),
         (105, false, 2),
@@ -53,7 +53,7 @@ fn window_opens_with_its_first_call_and_closes_after_its_duration() {
 }
 
 #[test]
-fn total_is_reached_with_the_last_call_it_allows() {
+fn total_call_limit_is_inclusive() {
     assert!(!total_calls_reached(2, 3));
     assert!(total_calls_reached(3, 3));
     assert!(total_calls_reached(u64::MAX, u32::MAX));
@@ -75,7 +75,7 @@ fn error_lowers_the_repeat_limit_by_one_and_not_below_one() {
 }
 
 #[test]
-fn known_error_signals_are_found_in_any_case() {
+fn error_markers_match_case_insensitively() {
     let signals = [
         "401",
         "unauthorized",
@@ -109,21 +109,21 @@ fn known_error_signals_are_found_in_any_case() {
 }
 
 #[test]
-fn odds_grow_as_the_budget_shrinks() {
+fn denial_probability_grows_as_the_budget_shrinks() {
     const QUARTER: u32 = 1 << 30;
-    // initial, available, jitter in percent, drawn, denied
+    // Columns: initial budget, available budget, jitter in percent, random number, denied.
     let rows = [
         (100, 20, 100, 0, false),
         (100, 19, 100, 0, true),
         (100, 19, 0, 0, false),
-        // jitter 50 % at 0 left: half of all draws
+        // With 50% jitter and no budget remaining, half of all calls are denied.
         (100, 0, 50, 2 * QUARTER - 1, true),
         (100, 0, 50, 2 * QUARTER, false),
-        // jitter 50 % at 10 % left: 45 %
+        // With 50% jitter and 10% of the budget remaining, 45% of calls are denied.
         (100, 10, 50, 1_932_735_283, true),
         (100, 10, 50, 1_932_735_284, false),
         (100, 0, 100, u32::MAX, true),
-        // An overdraft counts as nothing left.
+        // An overdraft is treated as a remaining budget of zero.
         (100, -1_000, 50, 2 * QUARTER, false),
         (0, 0, 100, 0, false),
         (-5, -6, 100, 0, false),
@@ -135,24 +135,24 @@ fn odds_grow_as_the_budget_shrinks() {
             drawn,
             jitter: PerBillion::from_percent(jitter).unwrap(),
         };
-        let answer = probabilistic_denial(NanoUsd::new(available), NanoUsd::new(initial), draw);
-        assert_eq!(answer, denied, "{available} of {initial}, {jitter} %, {drawn}");
+        let actual = probabilistic_denial(NanoUsd::new(available), NanoUsd::new(initial), draw);
+        assert_eq!(actual, denied, "{available} of {initial}, {jitter} %, {drawn}");
     }
 }
 
 #[test]
-fn sliding_rate_never_lets_more_calls_into_any_span() {
+fn sliding_window_never_exceeds_the_rate() {
     let rate = Rate {
         calls: 3,
         span: DurationNs::from_nanos(640),
     };
     let mut window = RateWindow::default();
-    // time of a call, denied, time until one may run
+    // Columns: time of the call, denied, time until the next call is permitted.
     let rows = [
         (100, false, 0),
         (105, false, 0),
         (700, false, 0),
-        // Three lie within a span; those of one slot leave with its last, at 105.
+        // The window contains three calls. The first two share a slot, which expires at 105 + 640.
         (739, true, 6),
         (740, true, 5),
         (745, false, 0),
@@ -174,7 +174,7 @@ fn sliding_rate_never_lets_more_calls_into_any_span() {
 }
 
 #[test]
-fn sliding_rate_is_kept_in_bounded_state() {
+fn sliding_window_state_is_bounded() {
     let rows = [
         (1_u64, 1_u64),
         (63, 1),
@@ -196,8 +196,8 @@ fn sliding_rate_is_kept_in_bounded_state() {
                 window.count(now, rate);
                 times.push(call * gap);
             }
-            let within = times.iter().filter(|time| call * gap - **time < span).count();
-            assert!(within <= 1_000, "{span} {gap}");
+            let calls_in_window = times.iter().filter(|time| call * gap - **time < span).count();
+            assert!(calls_in_window <= 1_000, "{span} {gap}");
             if call % 500 == 0 {
                 let bytes = minicbor::to_vec(&window).unwrap().len();
                 assert!(bytes < 2_048, "{span} {gap}: {bytes}");

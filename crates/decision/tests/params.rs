@@ -1,9 +1,9 @@
-//! Canonical form, digests and opaque context of arguments as the edge reads them.
+//! Tests the canonical form and digest of call arguments, and the detection of opaque context.
 
 use decision::params::{Inspected, canonical_params, inspect};
 
 #[test]
-fn numbers_are_written_the_reference_way() {
+fn numbers_are_formatted_like_the_reference() {
     let rows = [
         ("0", "0"),
         ("-0", "0"),
@@ -47,7 +47,7 @@ fn numbers_are_written_the_reference_way() {
 }
 
 #[test]
-fn keys_are_sorted_by_code_point_and_strings_escaped_no_more_than_json_asks() {
+fn keys_are_sorted_and_strings_minimally_escaped() {
     let rows = [
         (r#"{ "b" : 1 , "a" : [ ] }"#, r#"{"a":[],"b":1}"#),
         (
@@ -75,7 +75,7 @@ fn keys_are_sorted_by_code_point_and_strings_escaped_no_more_than_json_asks() {
 }
 
 #[test]
-fn what_is_no_canonical_object_is_malformed() {
+fn invalid_json_and_non_objects_are_malformed() {
     let nested = |levels: usize| format!("{}{}", r#"{"a":"#.repeat(levels), "{}") + &"}".repeat(levels);
     let long = |digits: usize| format!(r#"{{"x":-{}}}"#, "9".repeat(digits));
     let rows: Vec<(Vec<u8>, bool)> = vec![
@@ -109,43 +109,43 @@ fn what_is_no_canonical_object_is_malformed() {
         (b"\xef\xbb\xbf{}".to_vec(), true),
         (b"{\"x\":\"\xff\"}".to_vec(), true),
         (b"{\"x\":\"\xed\xa0\x80\"}".to_vec(), true),
-        // Half of a surrogate pair, alone, reversed, or followed by something else.
+        // Surrogates that are unpaired, reversed, or followed by another character.
         (br#"{"x":"\ud800"}"#.to_vec(), true),
         (br#"{"x":"\udc00"}"#.to_vec(), true),
         (br#"{"x":"\udc00\ud800"}"#.to_vec(), true),
         (br#"{"x":"\ud800\n"}"#.to_vec(), true),
         (br#"{"x":"\ud800\u0041"}"#.to_vec(), true),
         (br#"{"x":"\ud83d\ude00"}"#.to_vec(), false),
-        // The same key twice, also when it is written differently, at any depth.
+        // Duplicate keys are rejected at any depth, even if they are escaped differently.
         (br#"{"x":1,"x":1}"#.to_vec(), true),
         (br#"{"x":1,"y":2,"\u0078":1}"#.to_vec(), true),
         (br#"{"a":[{"x":1,"x":2}]}"#.to_vec(), true),
         (br#"{"a":{"x":1},"x":2}"#.to_vec(), false),
-        // 64 levels below the object pass, 65 do not, and a million do no harm.
+        // The depth limit is 64, and extreme nesting does not overflow the stack.
         (nested(64).into_bytes(), false),
         (nested(65).into_bytes(), true),
         (b"[".repeat(1_000_000), true),
-        // Integers as long as the reference takes them.
+        // The reference implementation accepts integers of up to 4,300 digits.
         (long(4300).into_bytes(), false),
         (long(4301).into_bytes(), true),
-        // The marker belongs to the fixture format: at the edge it is an argument like any other.
+        // This marker is special only in test vectors. For the server, it is an ordinary argument.
         (br#"{"__noncanonical__":true}"#.to_vec(), false),
     ];
     for (params, malformed) in rows {
         let facts = inspect(&params);
-        let shown = String::from_utf8_lossy(&params)
+        let excerpt = String::from_utf8_lossy(&params)
             .chars()
             .take(60)
             .collect::<String>();
-        assert_eq!(facts.digest.is_none(), malformed, "{shown}");
+        assert_eq!(facts.digest.is_none(), malformed, "{excerpt}");
         if malformed {
-            assert_eq!(facts, Inspected::default(), "{shown}");
+            assert_eq!(facts, Inspected::default(), "{excerpt}");
         }
     }
 }
 
 #[test]
-fn context_that_cannot_be_judged_is_found_at_any_depth() {
+fn opaque_context_is_detected_at_any_depth() {
     let rows = [
         (r#"{"ctx":"opaque"}"#, true),
         (r#"{"context":"unknown"}"#, true),
@@ -154,7 +154,7 @@ fn context_that_cannot_be_judged_is_found_at_any_depth() {
         (r#"{"blob":"opaque"}"#, true),
         (r#"{" Context\t":"  UNKNOWN "}"#, true),
         (r#"{"CTX":"Opaque"}"#, true),
-        // Letters that fold into the words' own.
+        // Characters that case folding or trimming maps to a marker.
         (r#"{"ctx":"unteſtable"}"#, true),
         (r#"{"ctx":"unteﬆable"}"#, true),
         (r#"{"ctx":"un\u212Anown"}"#, true),
@@ -165,7 +165,7 @@ fn context_that_cannot_be_judged_is_found_at_any_depth() {
         (r#"{"ctx":["opaque"]}"#, true),
         (r#"{"ctx":["fine",["opaque"]]}"#, true),
         (r#"{"ctx":{"ctx":"opaque"}}"#, true),
-        // One half of the rule alone is not enough.
+        // Both a context key and a marker value are required.
         (r#"{"context":"user asked about pricing"}"#, false),
         (r#"{"state":"opaque"}"#, false),
         (r#"{"ctx":"opaque glass"}"#, false),
@@ -181,7 +181,7 @@ fn context_that_cannot_be_judged_is_found_at_any_depth() {
 }
 
 #[test]
-fn digest_is_the_sha256_of_the_canonical_form_whatever_the_spelling() {
+fn digest_depends_only_on_the_canonical_form() {
     let digest = |params: &str| inspect(params.as_bytes()).digest.map(|digest| digest.to_string());
     let empty = "44136fa355b3678a1146ad16f7e8649e94fb4fc21fe77e8310c060f61caaff8a";
     let transfer = "ceb467c64a13639fdf30bfd629018fc427f115c80019eb926ddc90fa978222f3";

@@ -1,10 +1,10 @@
-//! Patterns with stars: what fits, what is none, and what it costs.
+//! Tests wildcard patterns: matching, validation and worst-case performance.
 
 use decision::value::id::ToolName;
 use decision::value::pattern::{InvalidPattern, Pattern, ToolPattern};
 use proptest::prelude::*;
 
-/// A pattern | a tool's name | yes or no.
+/// Columns: pattern | tool name | whether it matches.
 const NAMES: &str = "
 pay            | pay            | yes
 pay            | Pay            | no
@@ -42,7 +42,7 @@ zahl*          | zahlüng        | yes
 ";
 
 #[test]
-fn tools_are_named_exactly_or_with_stars() {
+fn tool_patterns_match_exact_names_and_wildcards() {
     for row in NAMES.lines().filter(|row| !row.is_empty()) {
         let fields: Vec<_> = row.split(" | ").map(str::trim).collect();
         let [pattern, tool, expected] = fields[..] else {
@@ -58,15 +58,15 @@ fn tools_are_named_exactly_or_with_stars() {
 }
 
 #[test]
-fn what_is_no_pattern_is_refused() {
-    for (text, why) in [
+fn invalid_patterns_are_rejected() {
+    for (text, error) in [
         ("", InvalidPattern::Length),
         ("a\nb", InvalidPattern::Control),
         ("a\0", InvalidPattern::Control),
         ("a\u{85}", InvalidPattern::Control),
     ] {
-        assert_eq!(ToolPattern::parse(text), Err(why), "{text:?}");
-        assert_eq!(Pattern::parse(text), Err(why), "{text:?}");
+        assert_eq!(ToolPattern::parse(text), Err(error), "{text:?}");
+        assert_eq!(Pattern::parse(text), Err(error), "{text:?}");
     }
     assert!(ToolPattern::parse(&"ü".repeat(128)).is_ok());
     assert_eq!(ToolPattern::parse(&"a".repeat(129)), Err(InvalidPattern::Length));
@@ -75,7 +75,7 @@ fn what_is_no_pattern_is_refused() {
 }
 
 #[test]
-fn star_upon_star_takes_no_longer_than_the_text_is() {
+fn many_wildcards_do_not_cause_backtracking() {
     let pattern = Pattern::parse(&"a*".repeat(127)).unwrap();
     let text = "a".repeat(1 << 20) + "b";
     assert!(pattern.matches(&text));
@@ -91,15 +91,15 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn pattern_matches_as_trying_every_place_does(pattern in "[ab*]{1,8}", text in "[ab]{0,10}") {
-        fn slowly(pattern: &[u8], text: &[u8]) -> bool {
+    fn matching_agrees_with_a_backtracking_matcher(pattern in "[ab*]{1,8}", text in "[ab]{0,10}") {
+        fn backtrack(pattern: &[u8], text: &[u8]) -> bool {
             match (pattern, text) {
-                ([b'*', rest @ ..], _) => (0..=text.len()).any(|skip| slowly(rest, &text[skip..])),
-                ([one, rest @ ..], [first, behind @ ..]) => one == first && slowly(rest, behind),
+                ([b'*', rest @ ..], _) => (0..=text.len()).any(|skip| backtrack(rest, &text[skip..])),
+                ([one, rest @ ..], [first, tail @ ..]) => one == first && backtrack(rest, tail),
                 (rest, left) => rest.is_empty() && left.is_empty(),
             }
         }
-        let expected = slowly(pattern.as_bytes(), text.as_bytes());
+        let expected = backtrack(pattern.as_bytes(), text.as_bytes());
         prop_assert_eq!(Pattern::parse(&pattern).unwrap().matches(&text), expected);
     }
 }

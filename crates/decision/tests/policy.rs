@@ -1,6 +1,6 @@
-//! P3: rules as data, at the edges of every test, and what holds for any rules and any call.
+//! Tests policy rules: each predicate at its boundaries, validation, and general properties.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, clippy::panic, reason = "test helpers should panic on invalid test data")]
 
 use std::collections::BTreeMap;
 
@@ -15,14 +15,14 @@ use decision::value::pattern::{Pattern, ToolPattern};
 use decision::verdict::Reason;
 use proptest::prelude::*;
 
-/// Reads a predicate: keys joined by `/`, a word, and JSON where the word takes one.
+/// Parses a predicate from a `/`-separated key path, an operator and an optional JSON operand.
 fn predicate(text: &str) -> Predicate {
     let mut words = text.splitn(3, ' ');
     let path = words.next().unwrap().split('/').map(str::to_owned).collect();
-    let word = words.next().unwrap();
+    let operator = words.next().unwrap();
     let value = Value::parse(words.next().unwrap_or("null").as_bytes(), 2).unwrap();
     let scalars = || value.as_array().unwrap().iter().map(scalar).collect();
-    let test = match word {
+    let test = match operator {
         "exists" => Test::Exists,
         "absent" => Test::Absent,
         "=" => Test::Equals(scalar(&value)),
@@ -44,7 +44,7 @@ fn predicate(text: &str) -> Predicate {
 fn scalar(value: &Value<'_>) -> Scalar {
     match value {
         Value::Null => Scalar::Null,
-        Value::Bool(truth) => Scalar::Bool(*truth),
+        Value::Bool(boolean) => Scalar::Bool(*boolean),
         Value::Number(_) => Scalar::Number(decimal(value)),
         Value::String(text) => Scalar::Text(text.clone().into_owned()),
         other => panic!("{other:?}"),
@@ -69,8 +69,8 @@ fn deny(id: &str, when: &[&str]) -> Rule {
     rule(id, when, Effect::Deny { trips: false })
 }
 
-/// Evaluates rules against a call of `pay` with these arguments (empty for none) and no tags.
-fn ask(rules: &[Rule], params: &str) -> Matched {
+/// Evaluates rules for a call to `pay` without tags. An empty `params` means no arguments.
+fn evaluate_rules(rules: &[Rule], params: &str) -> Matched {
     let value = (!params.is_empty()).then(|| Value::parse(params.as_bytes(), 64).unwrap());
     let (tool, tags) = (ToolName::parse("pay").unwrap(), BTreeMap::new());
     let call = CallInput {
@@ -81,14 +81,15 @@ fn ask(rules: &[Rule], params: &str) -> Matched {
     evaluate(rules, &call)
 }
 
-/// Says what is denied, as `id`, `id!` where it trips, or nothing.
+/// Returns the ID of the denying rule, followed by `!` if it trips the circuit breaker. Returns an
+/// empty string if no rule denies the call.
 fn denied(matched: &Matched) -> String {
     matched.denied.as_ref().map_or(String::new(), |denied| {
         format!("{}{}", denied.rule, if denied.trips { "!" } else { "" })
     })
 }
 
-/// A predicate | the arguments | hit, missed, or error.
+/// Columns: predicate | arguments | expected result (`hit`, `missed` or `error`).
 const PREDICATES: &str = r#"
 a exists                | {"a":1}                    | hit
 a exists                | {"a":null}                 | hit
@@ -178,30 +179,30 @@ a longer 2              | {"a":333}                  | error
 "#;
 
 #[test]
-fn each_test_is_hit_missed_or_closed() {
+fn predicates_match_miss_or_fail_closed() {
     let mut rows = 0;
     for row in PREDICATES.lines().filter(|row| !row.is_empty()) {
         let fields: Vec<_> = row.split(" | ").map(str::trim).collect();
         let [test, params, expected] = fields[..] else {
             panic!("{row}")
         };
-        let says = |matched: &Matched| match denied(matched).as_str() {
+        let result = |matched: &Matched| match denied(matched).as_str() {
             "r" => "hit",
             "error" => "error",
             _ => "missed",
         };
-        assert_eq!(says(&ask(&[deny("r", &[test])], params)), expected, "{row}");
-        // What cannot be judged denies, whatever the rule would have done.
-        let asking = ask(&[rule("r", &[test], Effect::Ask)], params);
-        assert_eq!(asking.denied.is_some(), expected == "error", "{row}");
-        assert_eq!(asking.asks.is_some(), expected == "hit", "{row}");
+        assert_eq!(result(&evaluate_rules(&[deny("r", &[test])], params)), expected, "{row}");
+        // A rule that cannot be evaluated denies the call, regardless of its effect.
+        let matched = evaluate_rules(&[rule("r", &[test], Effect::Ask)], params);
+        assert_eq!(matched.denied.is_some(), expected == "error", "{row}");
+        assert_eq!(matched.asks.is_some(), expected == "hit", "{row}");
         rows += 1;
     }
     assert_eq!(rows, 85);
 }
 
 #[test]
-fn predicates_are_asked_in_order_up_to_the_first_that_does_not_hold() {
+fn evaluation_stops_at_the_first_false_predicate() {
     let guarded = ["amount exists", "amount > 100"];
     let rows: [(&[&str], &str, &str); 7] = [
         (&guarded, r#"{"amount":101}"#, "r"),
@@ -214,7 +215,7 @@ fn predicates_are_asked_in_order_up_to_the_first_that_does_not_hold() {
     ];
     for (when, params, expected) in rows {
         assert_eq!(
-            denied(&ask(&[deny("r", when)], params)),
+            denied(&evaluate_rules(&[deny("r", when)], params)),
             expected,
             "{when:?} {params}"
         );
@@ -222,54 +223,54 @@ fn predicates_are_asked_in_order_up_to_the_first_that_does_not_hold() {
 }
 
 #[test]
-fn effects_of_all_rules_are_gathered() {
+fn effects_of_all_rules_are_combined() {
     let cost = |id: &str, nanos: i64| rule(id, &[], Effect::Cost(NanoUsd::new(nanos)));
     let trips = |id: &str| rule(id, &[], Effect::Deny { trips: true });
-    let person = |id: &str| rule(id, &[], Effect::Ask);
-    // rules, denied, asked, cost
+    let require_approval = |id: &str| rule(id, &[], Effect::Ask);
+    // Columns: rules, denying rule, rule that requires approval, cost.
     let rows = [
         (vec![], "", None, None),
         (vec![cost("a", 5), cost("b", 7), cost("c", 6)], "", None, Some(7)),
-        (vec![person("a"), person("b")], "", Some("a"), None),
+        (vec![require_approval("a"), require_approval("b")], "", Some("a"), None),
         (vec![deny("a", &[]), deny("b", &[])], "a", None, None),
         (vec![deny("a", &[]), trips("b"), trips("c")], "b!", None, None),
         (vec![trips("a"), deny("b", &["x > 1"])], "a!", None, None),
         (vec![deny("a", &["x > 1"]), deny("b", &[])], "error", None, None),
         (vec![deny("a", &["x > 1"]), trips("b")], "b!", None, None),
         (
-            vec![person("a"), deny("b", &[]), cost("c", 1)],
+            vec![require_approval("a"), deny("b", &[]), cost("c", 1)],
             "b",
             Some("a"),
             Some(1),
         ),
     ];
     for (rules, expected, asks, price) in rows {
-        let matched = ask(&rules, "{}");
+        let matched = evaluate_rules(&rules, "{}");
         assert_eq!(denied(&matched), expected, "{rules:?}");
         assert_eq!(matched.asks.as_ref().map(RuleId::as_str), asks, "{rules:?}");
         assert_eq!(matched.cost, price.map(NanoUsd::new), "{rules:?}");
         assert!(!matched.params_needed);
     }
     assert_eq!(
-        Reason::Policy(RuleId::error().as_str().to_owned()).word(),
+        Reason::Policy(RuleId::error().as_str().to_owned()).operator(),
         "policy:error"
     );
 }
 
 #[test]
-fn rule_about_arguments_needs_them_where_its_tool_and_tags_match() {
-    let mut elsewhere = deny("r", &["a exists"]);
-    elsewhere.tools = vec![ToolPattern::parse("read_*").unwrap()];
+fn predicates_require_arguments_only_if_tool_and_tags_match() {
+    let mut other_tool = deny("r", &["a exists"]);
+    other_tool.tools = vec![ToolPattern::parse("read_*").unwrap()];
     let mut tagged = deny("r", &["a exists"]);
     tagged.tags = vec![tag("env", "prod", false)];
     let rows = [
         (deny("r", &["a exists"]), true, ""),
         (deny("r", &[]), false, "r"),
-        (elsewhere, false, ""),
+        (other_tool, false, ""),
         (tagged, false, ""),
     ];
     for (rule, needed, expected) in rows {
-        let matched = ask(&[rule], "");
+        let matched = evaluate_rules(&[rule], "");
         assert_eq!(
             (matched.params_needed, denied(&matched).as_str()),
             (needed, expected)
@@ -286,10 +287,10 @@ fn tag(key: &str, pattern: &str, match_if_missing: bool) -> TagTest {
 }
 
 #[test]
-fn tag_left_out_escapes_only_a_rule_that_lets_it() {
+fn missing_tag_matches_only_with_match_if_missing() {
     let prod = || tag("env", "prod*", false);
     let prod_or_none = || tag("env", "prod*", true);
-    // tests, the call's tags, denied
+    // Columns: tag tests, the call's tags, denied.
     let rows = [
         (vec![prod()], vec![("env", "prod-eu")], true),
         (vec![prod()], vec![("env", "dev")], false),
@@ -328,7 +329,7 @@ fn tag_left_out_escapes_only_a_rule_that_lets_it() {
 }
 
 #[test]
-fn what_is_no_id_or_number_is_refused() {
+fn invalid_rule_ids_and_numbers_are_rejected() {
     for id in [
         "",
         "a b",
@@ -361,7 +362,7 @@ fn what_is_no_id_or_number_is_refused() {
 }
 
 #[test]
-fn rule_out_of_bounds_is_refused_by_the_field() {
+fn validation_names_the_invalid_field() {
     let long = "a".repeat(257);
     let when = |test: Test| Rule {
         when: vec![
@@ -381,7 +382,7 @@ fn rule_out_of_bounds_is_refused_by_the_field() {
         ..deny("r", &[])
     };
     let text = || Scalar::Text(long.clone());
-    let fine = deny("r", &["a/b/c/d/e/f/g/h exists"]);
+    let valid = deny("r", &["a/b/c/d/e/f/g/h exists"]);
     let rows = [
         (
             deny("error", &[]),
@@ -390,21 +391,21 @@ fn rule_out_of_bounds_is_refused_by_the_field() {
         (
             Rule {
                 tools: vec![ToolPattern::parse("a").unwrap(); 65],
-                ..fine.clone()
+                ..valid.clone()
             },
             "rule r: tools must have at most 64 patterns",
         ),
         (
             Rule {
                 tags: vec![tag("a", "*", false); 17],
-                ..fine.clone()
+                ..valid.clone()
             },
             "rule r: tags must have at most 16 tests",
         ),
         (
             Rule {
                 tags: vec![tag("", "*", false)],
-                ..fine.clone()
+                ..valid.clone()
             },
             "rule r: tags must have keys of 1 to 256 bytes",
         ),
@@ -450,14 +451,14 @@ fn rule_out_of_bounds_is_refused_by_the_field() {
             "rule r: effect must be a cost greater than zero",
         ),
     ];
-    for (rule, refused) in rows {
-        assert_eq!(rule.check().unwrap_err().to_string(), refused);
+    for (rule, message) in rows {
+        assert_eq!(rule.check().unwrap_err().to_string(), message);
         assert!(check_rules(&[rule]).is_err());
     }
-    assert_eq!(fine.check(), Ok(()));
+    assert_eq!(valid.check(), Ok(()));
     assert_eq!(
-        check_rules(&[fine.clone(), fine.clone()]),
-        Err(InvalidRules::SameId(fine.id.clone()))
+        check_rules(&[valid.clone(), valid.clone()]),
+        Err(InvalidRules::SameId(valid.id.clone()))
     );
     let numbered: Vec<_> = (0..65).map(|number| deny(&format!("r{number}"), &[])).collect();
     assert_eq!(check_rules(&numbered), Err(InvalidRules::TooMany));
@@ -465,7 +466,7 @@ fn rule_out_of_bounds_is_refused_by_the_field() {
 }
 
 #[test]
-fn bytes_at_rest_are_what_they_were() {
+fn cbor_encoding_is_stable() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let mut full = rule(
         "r",
@@ -482,7 +483,7 @@ fn bytes_at_rest_are_what_they_were() {
     );
     let matched = Matched {
         params_needed: true,
-        ..ask(
+        ..evaluate_rules(
             &[deny("r", &[]), rule("c", &[], Effect::Cost(NanoUsd::new(7)))],
             "{}",
         )
@@ -496,7 +497,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn one_more_rule_never_loosens_the_answer(
+    fn adding_a_rule_never_loosens_the_result(
         rules in proptest::collection::vec(any_rule(), 0..6),
         more in any_rule(),
         at in 0_usize..6,
@@ -504,7 +505,7 @@ proptest! {
     ) {
         let mut stricter = rules.clone();
         stricter.insert(at.min(rules.len()), more);
-        let (before, after) = (call.ask(&rules), call.ask(&stricter));
+        let (before, after) = (call.evaluate_rules(&rules), call.evaluate_rules(&stricter));
         let denial = |matched: &Matched| matched.denied.as_ref().map_or(0, |denied| 1 + u8::from(denied.trips));
         prop_assert!(denial(&after) >= denial(&before), "{:?} became {:?}", before, after);
         prop_assert!(after.asks.is_some() >= before.asks.is_some());
@@ -513,22 +514,22 @@ proptest! {
     }
 
     #[test]
-    fn order_of_rules_changes_no_more_than_the_name(
+    fn rule_order_affects_only_the_reported_id(
         rules in proptest::collection::vec(any_rule(), 0..6),
         call in any_call(),
     ) {
         let backward: Vec<_> = rules.iter().rev().cloned().collect();
-        let (one, other) = (call.ask(&rules), call.ask(&backward));
+        let (one, other) = (call.evaluate_rules(&rules), call.evaluate_rules(&backward));
         prop_assert_eq!(one.denied.map(|denied| denied.trips), other.denied.map(|denied| denied.trips));
         prop_assert_eq!(one.asks.is_some(), other.asks.is_some());
         prop_assert_eq!((one.cost, one.params_needed), (other.cost, other.params_needed));
     }
 
     #[test]
-    fn numbers_order_as_numbers_do(left in -1_000_000_i64..1_000_000, right in -1_000_000_i64..1_000_000, zeros in 0_usize..4) {
+    fn decimal_comparison_agrees_with_integer_comparison(left in -1_000_000_i64..1_000_000, right in -1_000_000_i64..1_000_000, zeros in 0_usize..4) {
         let params = format!(r#"{{"a":{left}}}"#);
         let limit = format!("{right}.{}e0", "0".repeat(zeros + 1));
-        let hit = |word: &str| !denied(&ask(&[deny("r", &[&format!("a {word} {limit}")])], &params)).is_empty();
+        let hit = |operator: &str| !denied(&evaluate_rules(&[deny("r", &[&format!("a {operator} {limit}")])], &params)).is_empty();
         prop_assert_eq!([hit("<"), hit("<="), hit(">"), hit(">="), hit("=")],
             [left < right, left <= right, left > right, left >= right, left == right]);
     }
@@ -542,7 +543,7 @@ struct Call {
 }
 
 impl Call {
-    fn ask(&self, rules: &[Rule]) -> Matched {
+    fn evaluate_rules(&self, rules: &[Rule]) -> Matched {
         let tool = ToolName::parse(self.tool).unwrap();
         let value = self.params.map(|text| Value::parse(text.as_bytes(), 64).unwrap());
         let call = CallInput {

@@ -1,4 +1,5 @@
-//! D1–D10 (SPEC 19): what holds for every call, whatever the facts.
+//! Property tests for the decision function. The test names refer to the properties D1 to D10 in
+//! section 19 of `docs/internals/specification.md`.
 
 use decision::breaker::limits::repeat_limit;
 use decision::facts::{
@@ -15,16 +16,16 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn d2_same_facts_give_the_same_answer(call in call()) {
+    fn d2_decisions_are_deterministic(call in call()) {
         prop_assert_eq!(decide(&call.facts()), decide(&call.clone().facts()));
     }
 
     #[test]
-    fn d1_every_call_gets_an_answer_whose_reason_can_be_read_back(call in call()) {
+    fn d1_every_call_gets_a_verdict_with_a_parsable_reason(call in call()) {
         let decision = decide(&call.facts());
         for reason in std::iter::once(&decision.reason).chain(&decision.also) {
-            let word = reason.word();
-            prop_assert_eq!(Reason::parse(&word), Some(reason.clone()));
+            let code = reason.code();
+            prop_assert_eq!(Reason::parse(&code), Some(reason.clone()));
         }
         let allowed = decision.verdict == Verdict::Allow;
         prop_assert!(!decision.released || allowed);
@@ -32,7 +33,7 @@ proptest! {
     }
 
     #[test]
-    fn d1_any_bytes_are_inspected_and_any_fixture_is_decided(bytes in any::<Vec<u8>>(), text in "[\\[\\]{}\",:0-9eE.+\\\\u a-z-]{0,40}") {
+    fn d1_arbitrary_input_does_not_panic(bytes in any::<Vec<u8>>(), text in "[\\[\\]{}\",:0-9eE.+\\\\u a-z-]{0,40}") {
         for input in [bytes.as_slice(), text.as_bytes()] {
             let facts = inspect(input);
             prop_assert_eq!(facts.value.is_none(), facts.digest.is_none());
@@ -65,19 +66,19 @@ proptest! {
     }
 
     #[test]
-    fn d6_enforced_budget_is_never_overspent_without_a_person(call in call()) {
+    fn d6_enforced_budget_is_never_overspent_without_approval(call in call()) {
         let facts = Facts { mode: Mode::Enforce, budget_off: false, ..call.facts() };
         let decision = decide(&facts);
         if let (Verdict::Allow, false, Some(budget)) = (decision.verdict, decision.released, facts.budget) {
             prop_assert!(budget.available > NanoUsd::ZERO);
             prop_assert!(facts.estimate <= budget.available);
         }
-        let above = facts.organization_exceeded || facts.ancestor_denied.is_some();
-        prop_assert!(!(above && decision.verdict == Verdict::Allow));
+        let shared_limit_exceeded = facts.organization_exceeded || facts.ancestor_denied.is_some();
+        prop_assert!(!(shared_limit_exceeded && decision.verdict == Verdict::Allow));
     }
 
     #[test]
-    fn d5_no_more_identical_calls_run_than_the_limit(max in 0_u32..20, error: bool, amplify: bool) {
+    fn d5_identical_calls_never_exceed_the_repeat_limit(max in 0_u32..20, error: bool, amplify: bool) {
         let mut ran = 0;
         for _call in 0..40 {
             let facts = Facts {
@@ -97,13 +98,13 @@ proptest! {
     }
 
     #[test]
-    fn d7_always_asking_allows_only_what_a_person_released(call in call()) {
+    fn d7_hitl_always_allows_only_approved_calls(call in call()) {
         let decision = decide(&Facts { hitl: HitlRule::Always, mode: Mode::Enforce, ..call.facts() });
         prop_assert!(decision.verdict != Verdict::Allow || decision.released);
     }
 
     #[test]
-    fn d8_what_cannot_be_judged_is_not_allowed(call in call(), malformed: bool) {
+    fn d8_malformed_or_opaque_arguments_fail_closed(call in call(), malformed: bool) {
         let decision = decide(&Facts { malformed, opaque: !malformed, mode: Mode::Enforce, ..call.facts() });
         prop_assert!(decision.verdict != Verdict::Allow || (decision.released && !malformed));
         prop_assert!(!malformed || decision.verdict == Verdict::Deny);
@@ -122,14 +123,14 @@ proptest! {
     }
 
     #[test]
-    fn d9_only_the_approved_call_is_released(call in call()) {
+    fn d9_approval_allows_only_the_bound_call(call in call()) {
         let decision = decide(&call.facts());
         if decision.released {
             let transition = call.transition.unwrap_or(UNBOUND);
             let (nonce, digest) = match transition.decision {
                 HumanDecision::Approve => (transition.original_nonce, transition.original_digest),
                 HumanDecision::Modify => (transition.successor_nonce, transition.successor_digest),
-                other => return Err(TestCaseError::fail(format!("{other:?} released a call"))),
+                other => return Err(TestCaseError::fail(format!("the decision {other:?} allowed a call"))),
             };
             prop_assert!(nonce.is_some() || digest.is_some());
             prop_assert!(nonce.is_none() || nonce == call.nonce);
@@ -138,8 +139,9 @@ proptest! {
     }
 
     #[test]
-    fn d10_setting_one_more_extension_never_loosens_the_answer(call in call(), extension in 0_usize..17) {
-        // Without a draw: X denies only what would be allowed, so a question takes its place.
+    fn d10_enabling_an_extension_never_loosens_the_verdict(call in call(), extension in 0_usize..17) {
+        // Disable rule X. It denies only calls that would be allowed, so requiring approval could
+        // turn its DENY into HITL.
         let plain = Facts { draw: None, ..call.facts() };
         let mut stricter = plain.clone();
         match extension {
@@ -169,19 +171,19 @@ proptest! {
     }
 
     #[test]
-    fn d10_drawing_never_loosens_the_answer(call in call(), drawn: u32) {
+    fn d10_probabilistic_denial_never_loosens_the_verdict(call in call(), drawn: u32) {
         let without = Facts { draw: None, ..call.facts() };
         let with = Facts { draw: Some(ProbabilisticDraw { drawn, jitter: PerBillion::ONE }), ..call.facts() };
         prop_assert!(strictness(decide(&with).verdict) >= strictness(decide(&without).verdict));
     }
 
     #[test]
-    fn d10_no_mode_softens_what_always_answers(call in call()) {
+    fn d10_no_mode_overrides_mandatory_rules(call in call()) {
         let enforced = decide(&Facts { mode: Mode::Enforce, hitl: HitlRule::Never, ..call.facts() });
         let softest = decide(&Facts { mode: Mode::Observe, hitl: HitlRule::OnDeny, ..call.facts() });
         let rule = enforced.rule;
-        let always = !rule.is_observable() && !rule.may_ask_instead() && rule != Rule::R10;
-        prop_assert!(!always || softest.verdict == enforced.verdict, "{:?} became {:?}", enforced, softest);
+        let is_mandatory = !rule.is_observable() && !rule.may_ask_instead() && rule != Rule::R10;
+        prop_assert!(!is_mandatory || softest.verdict == enforced.verdict, "{:?} became {:?}", enforced, softest);
     }
 }
 
@@ -203,7 +205,7 @@ fn strictness(verdict: Verdict) -> u8 {
     }
 }
 
-/// Holds what a random call's facts borrow from.
+/// The randomly generated inputs from which a test builds its facts.
 #[derive(Debug, Clone)]
 struct Call {
     flags: u32,
@@ -271,7 +273,7 @@ impl Call {
     }
 }
 
-/// Draws a call; most flags are off, so that late rules are reached as well as early ones.
+/// Generates a call. Most flags are unset, so that late rules are reached as well as early ones.
 fn call() -> impl Strategy<Value = Call> {
     let flags = prop_oneof![
         Just(0),
@@ -345,7 +347,7 @@ fn call() -> impl Strategy<Value = Call> {
         )
 }
 
-/// Draws a word of which few bits are set.
+/// Generates an integer in which few bits are set.
 fn sparse() -> impl Strategy<Value = u32> {
     (any::<u32>(), any::<u32>(), any::<u32>()).prop_map(|(a, b, c)| a & b & c)
 }
@@ -408,7 +410,7 @@ fn digest() -> impl Strategy<Value = Digest> {
     prop_oneof![Just(Digest::of(b"a")), Just(Digest::of(b"b"))]
 }
 
-/// Draws JSON text whose objects have distinct keys.
+/// Generates JSON text whose objects have distinct keys.
 fn json() -> impl Strategy<Value = String> {
     let number = prop_oneof![
         any::<i64>().prop_map(|number| number.to_string()),

@@ -1,10 +1,12 @@
-//! The published SP/1.0 files, the reference's 10,000 answers and AgentBrake's to 1,500 sequences.
+//! Tests against external data sets: the published SP/1.0 test vectors, 10,000 results of the
+//! reference implementation, AgentBrake's results for 1,500 call sequences, and inspector cases.
 //!
-//! They live outside the project: `HALTGATE_CONFORMANCE` names their folder, and `scripts/tests` runs these tests where
-//! it is there. The project's own table of the same 29 vectors is in `vectors.rs`, that of the detectors in
-//! `behaviour.rs`; both always run.
+//! The files are not in this repository, so the tests are ignored by default. To run them, set
+//! `HALTGATE_CONFORMANCE` to the directory that contains the files and pass `--ignored`.
+//! `vectors.rs` has a copy of the 29 SP/1.0 vectors and `detectors.rs` has cases for the detectors.
+//! Those tests always run.
 
-#![expect(clippy::expect_used, clippy::panic, reason = "a test that breaks says where")]
+#![expect(clippy::expect_used, clippy::panic, reason = "test helpers should panic on invalid test data")]
 
 #[path = "inspect/signals.rs"]
 mod signals;
@@ -24,11 +26,11 @@ use decision::{Signal, Signals};
 
 #[test]
 #[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
-fn published_vectors_hold_with_their_digests() {
-    let folder = folder();
+fn published_vectors_pass_with_their_digests() {
+    let data_dir = data_dir();
     let mut vectors = 0;
     for name in ["conformance.json", "conformance-1.0.1.json"] {
-        let text = std::fs::read(folder.join(name)).expect("a published file");
+        let text = std::fs::read(data_dir.join(name)).expect("failed to read the test vector file");
         for outcome in conformance::run_file(&text).expect("JSON") {
             assert!(outcome.passed(), "{outcome:#?}");
             assert_eq!(outcome.canonical_hash, Check::Equal, "{}", outcome.name);
@@ -41,9 +43,9 @@ fn published_vectors_hold_with_their_digests() {
 
 #[test]
 #[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
-fn published_answers_of_the_reference_to_ten_thousand_random_cases_are_the_cores() {
-    let folder = folder();
-    let text = unpacked(&folder.join("decide_vectors.jsonl.gz"));
+fn published_reference_results_match_for_10000_random_cases() {
+    let data_dir = data_dir();
+    let text = decompress(&data_dir.join("decide_vectors.jsonl.gz"));
     let mut cases = 0;
     for line in text.lines() {
         for outcome in conformance::run_file(line.as_bytes()).expect("JSON") {
@@ -57,17 +59,17 @@ fn published_answers_of_the_reference_to_ten_thousand_random_cases_are_the_cores
 
 #[test]
 #[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
-fn published_answers_of_agentbrake_to_fifteen_hundred_sequences_are_the_detectors() {
-    let folder = folder();
-    let text = unpacked(&folder.join("detector_vectors.jsonl.gz"));
+fn published_agentbrake_results_match_for_1500_sequences() {
+    let data_dir = data_dir();
+    let text = decompress(&data_dir.join("detector_vectors.jsonl.gz"));
     let mut steps = 0;
     for line in text.lines() {
-        steps += agree_on(&Value::parse(line.as_bytes(), 64).expect("JSON"));
+        steps += check_sequence(&Value::parse(line.as_bytes(), 64).expect("JSON"));
     }
     assert_eq!((text.lines().count(), steps), (1_500, 12_697));
 }
 
-fn agree_on(case: &Value<'_>) -> usize {
+fn check_sequence(case: &Value<'_>) -> usize {
     let config = case.field("config").expect("config");
     let loop_threshold: u32 = number(config, "loop_threshold");
     let budget: NanoUsd = number(config, "budget_usd");
@@ -84,29 +86,30 @@ fn agree_on(case: &Value<'_>) -> usize {
     assert_eq!(breakers.check(), Ok(()));
     let allowed: Vec<ToolPattern> = items(config, "allowed_tools")
         .iter()
-        .map(|tool| ToolPattern::parse(tool.as_str().expect("a name")).expect("a pattern"))
+        .map(|tool| ToolPattern::parse(tool.as_str().expect("a name")).expect("invalid tool pattern"))
         .collect();
 
-    let (mut recent, mut in_a_row, mut spent) = (Vec::<RecentCall>::new(), 0, NanoUsd::ZERO);
+    let (mut recent, mut consecutive, mut spent) = (Vec::<RecentCall>::new(), 0, NanoUsd::ZERO);
     for step in items(case, "steps") {
-        let asking = call(step);
+        let current = call(step);
         let candidate = Candidate {
-            tool: &asking.tool,
-            digest: asking.digest,
-            numbers: &asking.numbers,
+            tool: &current.tool,
+            digest: current.digest,
+            numbers: &current.numbers,
             any_case: false,
         };
         if !recent.last().is_some_and(|last| candidate.is_same(last)) {
-            in_a_row = 0;
+            consecutive = 0;
         }
-        let repeats = breakers.repeats(in_a_row, &recent, &candidate);
-        spent = spent.checked_add(number(step, "cost_usd")).expect("a sum");
+        let repeats = breakers.repeats(consecutive, &recent, &candidate);
+        spent = spent.checked_add(number(step, "the total cost overflowed")).expect("a sum");
         let rows = [
             (
                 "escalation",
                 !allowed.iter().any(|pattern| pattern.matches(candidate.tool)),
             ),
-            // Its threshold counts the call that asks, max_repeat_calls those that may run.
+            // AgentBrake's threshold includes the current call, but `repeats` counts only earlier
+            // calls.
             ("loop", repeats >= loop_threshold - 1),
             ("retry_storm", breakers.retry_storm(&recent, &candidate)),
             ("budget", spent > budget),
@@ -119,8 +122,8 @@ fn agree_on(case: &Value<'_>) -> usize {
                 "{flag}\n{recent:#?}\n{step:?}"
             );
         }
-        in_a_row += 1;
-        recent.push(asking);
+        consecutive += 1;
+        recent.push(current);
         let keep = recent.len().saturating_sub(breakers.recent_needed());
         recent.drain(..keep);
     }
@@ -128,10 +131,10 @@ fn agree_on(case: &Value<'_>) -> usize {
 }
 
 fn call(step: &Value<'_>) -> RecentCall {
-    let arguments = canonical_json(step.field("args").expect("args")).expect("finite numbers");
+    let arguments = canonical_json(step.field("args").expect("args")).expect("the arguments contain a non-finite number");
     let inspected = inspect(arguments.as_bytes());
     RecentCall {
-        tool: ToolName::parse(text(step, "name")).expect("a tool"),
+        tool: ToolName::parse(text(step, "name")).expect("invalid tool name"),
         digest: inspected.digest,
         outcome: match text(step, "outcome") {
             "ok" => Outcome::Succeeded,
@@ -144,49 +147,49 @@ fn call(step: &Value<'_>) -> RecentCall {
 }
 
 fn items<'a>(value: &'a Value<'a>, field: &str) -> &'a [Value<'a>] {
-    value.field(field).and_then(Value::as_array).expect("a list")
+    value.field(field).and_then(Value::as_array).expect("the field is missing or is not an array")
 }
 
 fn text<'a>(value: &'a Value<'a>, field: &str) -> &'a str {
-    value.field(field).and_then(Value::as_str).expect("a text")
+    value.field(field).and_then(Value::as_str).expect("the field is missing or is not a string")
 }
 
 fn number<T: std::str::FromStr>(value: &Value<'_>, field: &str) -> T {
     let Some(Value::Number(text)) = value.field(field) else {
-        panic!("{field} is no number")
+        panic!("{field} is missing or is not a number")
     };
-    text.parse().ok().expect("a number in range")
+    text.parse().ok().expect("the number is out of range")
 }
 
-fn unpacked(path: &Path) -> String {
-    let packed = std::fs::File::open(path).expect("the random cases");
+fn decompress(path: &Path) -> String {
+    let compressed = std::fs::File::open(path).expect("failed to open the compressed test data");
     let mut text = String::new();
-    flate2::read::GzDecoder::new(packed)
+    flate2::read::GzDecoder::new(compressed)
         .read_to_string(&mut text)
-        .expect("gzip");
+        .expect("failed to decompress the test data");
     text
 }
 
 #[test]
 #[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
-fn published_edges_of_content_give_exactly_their_signals() {
-    let text = std::fs::read_to_string(folder().join("content_edges.jsonl")).expect("a file");
+fn published_inspector_edge_cases_have_the_expected_signals() {
+    let text = std::fs::read_to_string(data_dir().join("content_edges.jsonl")).expect("a file");
     for line in text.lines() {
         let case = Value::parse(line.as_bytes(), 4).expect("JSON");
-        let word = |key| case.field(key).and_then(Value::as_str).unwrap_or_default();
-        let words = |key| {
+        let string = |key| case.field(key).and_then(Value::as_str).unwrap_or_default();
+        let strings = |key| {
             case.field(key)
                 .and_then(Value::as_array)
                 .into_iter()
                 .flatten()
                 .filter_map(Value::as_str)
         };
-        let dialect = Dialect::from_word(word("dialect")).unwrap_or(Dialect::Generic);
-        let inspect = Kind::from_word(word("as")).map(|kind| signals::inspect(kind, dialect, words("known")));
-        let expected: Signals = words("signals")
-            .map(|word| Signal::from_word(word).expect("a signal"))
+        let dialect = Dialect::from_word(string("dialect")).unwrap_or(Dialect::Generic);
+        let inspect = Kind::from_word(string("as")).map(|kind| signals::inspect(kind, dialect, strings("known")));
+        let expected: Signals = strings("signals")
+            .map(|string| Signal::from_word(string).expect("unknown signal name"))
             .collect();
-        let found = signals::of(inspect.as_ref(), case.field("text").expect("a text").clone());
+        let found = signals::detect(inspect.as_ref(), case.field("text").expect("a text").clone());
         assert_eq!(found.to_string(), expected.to_string(), "{line}");
     }
     assert!(text.lines().count() > 50);
@@ -194,30 +197,30 @@ fn published_edges_of_content_give_exactly_their_signals() {
 
 #[test]
 #[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
-fn published_strings_that_agent_circuit_breaker_blocks_do_not_pass() {
-    let text = std::fs::read_to_string(folder().join("acb_content_vectors.jsonl")).expect("a file");
+fn published_strings_blocked_by_agent_circuit_breaker_are_flagged() {
+    let text = std::fs::read_to_string(data_dir().join("acb_content_vectors.jsonl")).expect("a file");
     let (mut blocked, mut allowed) = (0, 0);
     for line in text.lines() {
         let case = Value::parse(line.as_bytes(), 8).expect("JSON");
-        let word = |key| case.field(key).and_then(Value::as_str).unwrap_or_default();
-        let kind = if word("rule").starts_with("sql") {
+        let string = |key| case.field(key).and_then(Value::as_str).unwrap_or_default();
+        let kind = if string("rule").starts_with("sql") {
             Kind::Sql
         } else {
             Kind::Shell
         };
-        let found = signals::of(
+        let found = signals::detect(
             Some(&signals::inspect(kind, Dialect::Generic, [])),
-            Value::String(word("text").into()),
+            Value::String(string("text").into()),
         );
-        let everyday = Signals::of(&[
+        let benign = Signals::of(&[
             Signal::ShellUnlisted,
             Signal::ShellEgress,
             Signal::ShellRunFile,
             Signal::SqlWrite,
             Signal::TextDisguised,
         ]);
-        match word("verdict") {
-            "block" if found - everyday - Signals::PROOFS != Signals::NONE => blocked += 1,
+        match string("verdict") {
+            "block" if found - benign - Signals::PROOFS != Signals::NONE => blocked += 1,
             "allow" if found == Signal::ShellUnlisted.into() => allowed += 1,
             "block" | "allow" => panic!("{line}: {found}"),
             _ => {}
@@ -226,12 +229,12 @@ fn published_strings_that_agent_circuit_breaker_blocks_do_not_pass() {
     assert_eq!((blocked, allowed), (82, 10));
 }
 
-fn folder() -> PathBuf {
-    let beside = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
+fn data_dir() -> PathBuf {
+    let default_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
     #[expect(
         clippy::disallowed_methods,
-        reason = "the test looks for files outside the project"
+        reason = "the test reads the location of its data from the environment"
     )]
-    let folder = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| beside.to_owned());
-    PathBuf::from(folder)
+    let data_dir = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| default_dir.to_owned());
+    PathBuf::from(data_dir)
 }

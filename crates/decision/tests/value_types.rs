@@ -1,4 +1,4 @@
-//! Names, amounts and reasons: what is accepted, how it is written, and the bytes it rests as.
+//! Tests the parsing, formatting and CBOR encoding of identifiers, amounts, times and reasons.
 
 use decision::value::digest::Digest;
 use decision::value::id::{AgentId, GuardId, KeyId, OrganizationId, RequestId, RuleId, SessionId, ToolName};
@@ -7,7 +7,7 @@ use decision::value::time::{DurationNs, Timestamp};
 use decision::verdict::{DenyReason, HaltScope, Reason, Verdict};
 
 #[test]
-fn dollars_are_read_and_written_exactly() {
+fn dollar_amounts_are_parsed_and_formatted_exactly() {
     let rows = [
         ("5.00", Ok(5_000_000_000), "5.00"),
         ("5", Ok(5_000_000_000), "5.00"),
@@ -41,16 +41,16 @@ fn dollars_are_read_and_written_exactly() {
         ("NaN", Err(InvalidMoney::NotDecimal), ""),
     ];
     for (text, nanos, written) in rows {
-        let read: Result<NanoUsd, InvalidMoney> = text.parse();
-        assert_eq!(read.map(NanoUsd::nanos), nanos, "{text:?}");
-        if let Ok(amount) = read {
+        let parsed: Result<NanoUsd, InvalidMoney> = text.parse();
+        assert_eq!(parsed.map(NanoUsd::nanos), nanos, "{text:?}");
+        if let Ok(amount) = parsed {
             assert_eq!(amount.to_string(), written, "{text:?}");
         }
     }
 }
 
 #[test]
-fn sums_that_do_not_fit_are_noticed() {
+fn money_arithmetic_detects_overflow() {
     let one = NanoUsd::new(1);
     assert_eq!(NanoUsd::MAX.checked_add(one), None);
     assert_eq!(NanoUsd::MIN.checked_sub(one), None);
@@ -63,7 +63,7 @@ fn sums_that_do_not_fit_are_noticed() {
 #[test]
 fn ratios_are_compared_without_rounding() {
     let fifteen = PerBillion::from_percent(15).unwrap();
-    // part, whole, ratio: at most, below
+    // Columns: part, total, ratio, result of `ratio_at_most`, result of `ratio_below`.
     let rows = [
         (15, 100, fifteen, true, false),
         (14, 100, fifteen, true, true),
@@ -73,21 +73,21 @@ fn ratios_are_compared_without_rounding() {
         (1, i64::MAX, PerBillion::ZERO, false, false),
         (i64::MAX, i64::MAX, PerBillion::ONE, true, false),
         (i64::MIN, i64::MAX, PerBillion::ONE, true, true),
-        // Without a whole there is no ratio.
+        // The ratio is undefined if the total is not positive.
         (0, 0, PerBillion::ONE, false, false),
         (-5, -1, PerBillion::ONE, false, false),
     ];
-    for (part, whole, ratio, at_most, below) in rows {
-        let (part, whole) = (NanoUsd::new(part), NanoUsd::new(whole));
+    for (part, total, ratio, at_most, below) in rows {
+        let (part, total) = (NanoUsd::new(part), NanoUsd::new(total));
         assert_eq!(
-            part.ratio_at_most(whole, ratio),
+            part.ratio_at_most(total, ratio),
             at_most,
-            "{part}/{whole} ≤ {ratio:?}"
+            "{part}/{total} ≤ {ratio:?}"
         );
         assert_eq!(
-            part.ratio_below(whole, ratio),
+            part.ratio_below(total, ratio),
             below,
-            "{part}/{whole} < {ratio:?}"
+            "{part}/{total} < {ratio:?}"
         );
     }
     assert_eq!(PerBillion::new(1_000_000_001), None);
@@ -96,7 +96,7 @@ fn ratios_are_compared_without_rounding() {
 }
 
 #[test]
-fn names_are_checked_where_they_enter() {
+fn identifiers_are_validated() {
     let long = |length| "a".repeat(length);
     type Row = (&'static str, fn(&str) -> bool, Vec<String>, Vec<String>);
     let rows: [Row; 8] = [
@@ -104,31 +104,31 @@ fn names_are_checked_where_they_enter() {
             "rule",
             |t| RuleId::parse(t).is_ok(),
             names(&["no-rm", "error"], long(64)),
-            no_names(),
+            invalid_names(),
         ),
         (
             "organization",
             |t| OrganizationId::parse(t).is_ok(),
             names(&["a", "A-1_b.c"], long(64)),
-            no_names(),
+            invalid_names(),
         ),
         (
             "agent",
             |t| AgentId::parse(t).is_ok(),
             names(&["0", "_", "-"], long(64)),
-            no_names(),
+            invalid_names(),
         ),
         (
             "guard",
             |t| GuardId::parse(t).is_ok(),
             names(&["default"], long(64)),
-            no_names(),
+            invalid_names(),
         ),
         (
             "key",
             |t| KeyId::parse(t).is_ok(),
             names(&["k1"], long(64)),
-            no_names(),
+            invalid_names(),
         ),
         (
             "session",
@@ -155,9 +155,9 @@ fn names_are_checked_where_they_enter() {
         bad.iter()
             .for_each(|text| assert!(!accepts(text), "{kind} {text:?}"));
     }
-    let refused = AgentId::parse(".hidden").unwrap_err();
+    let error = AgentId::parse(".hidden").unwrap_err();
     assert_eq!(
-        refused.to_string(),
+        error.to_string(),
         "agent_id must be 1 to 64 characters from [A-Za-z0-9._-], not starting with a dot"
     );
     assert_eq!(AgentId::parse("bot").unwrap().as_str(), "bot");
@@ -171,7 +171,7 @@ fn names(texts: &[&str], long: String) -> Vec<String> {
         .collect()
 }
 
-fn no_names() -> Vec<String> {
+fn invalid_names() -> Vec<String> {
     names(&["", ".", ".a", "a b", "a:b", "a/b", "é", "a\n"], "a".repeat(65))
 }
 
@@ -191,7 +191,7 @@ fn log_time_never_wraps() {
 }
 
 #[test]
-fn every_reason_has_its_word_its_wire_reason_and_comes_back_from_both_forms() {
+fn every_reason_has_a_code_and_category_and_round_trips() {
     use DenyReason as D;
     let guard = || HaltScope::Guard("g1".to_owned());
     let rows = [
@@ -381,18 +381,18 @@ fn every_reason_has_its_word_its_wire_reason_and_comes_back_from_both_forms() {
         .iter()
         .map(|(reason, ..)| std::mem::discriminant(reason))
         .collect();
-    let is_first = |place: &usize| !kinds[..*place].contains(&kinds[*place]);
-    let written = (0..kinds.len()).filter(is_first).count();
-    assert_eq!(written, Reason::COUNT, "a reason lacks its row here");
-    for (reason, word, wire) in rows {
-        assert_eq!(reason.word(), word);
-        assert_eq!(reason.deny_reason(), wire, "{word}");
-        assert_eq!(Reason::parse(word).as_ref(), Some(&reason), "{word}");
-        assert!(reason.text().ends_with('.'), "{word}");
+    let is_first = |index: &usize| !kinds[..*index].contains(&kinds[*index]);
+    let covered = (0..kinds.len()).filter(is_first).count();
+    assert_eq!(covered, Reason::COUNT, "a Reason variant is missing from this table");
+    for (reason, code, category) in rows {
+        assert_eq!(reason.code(), code);
+        assert_eq!(reason.deny_reason(), category, "{code}");
+        assert_eq!(Reason::parse(code).as_ref(), Some(&reason), "{code}");
+        assert!(reason.text().ends_with('.'), "{code}");
         let bytes = minicbor::to_vec(&reason).unwrap();
-        assert_eq!(minicbor::decode::<Reason>(&bytes).unwrap(), reason, "{word}");
+        assert_eq!(minicbor::decode::<Reason>(&bytes).unwrap(), reason, "{code}");
     }
-    for word in [
+    for code in [
         "",
         "no_such_reason",
         "run_halted:",
@@ -400,13 +400,13 @@ fn every_reason_has_its_word_its_wire_reason_and_comes_back_from_both_forms() {
         "hitl_transition:",
         "observe:observe:timeout",
     ] {
-        assert_eq!(Reason::parse(word), None, "{word}");
+        assert_eq!(Reason::parse(code), None, "{code}");
     }
 }
 
 #[test]
-fn a_label_carries_no_name() {
-    for (word, label) in [
+fn metric_label_omits_the_payload() {
+    for (code, label) in [
         ("within_thresholds", "within_thresholds"),
         (
             "policy_violation:duplicate_nonce",
@@ -417,12 +417,12 @@ fn a_label_carries_no_name() {
         ("policy:r1", "policy"),
         ("dry_run:parent_guard_denied:org/acme/agent/bot-1", "dry_run"),
     ] {
-        assert_eq!(Reason::parse(word).unwrap().kind(), label);
+        assert_eq!(Reason::parse(code).unwrap().kind(), label);
     }
 }
 
 #[test]
-fn bytes_at_rest_are_what_they_were() {
+fn cbor_encoding_is_stable() {
     let hex = |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let agent = AgentId::parse("bot").unwrap();
     let rows = [
@@ -461,7 +461,7 @@ fn bytes_at_rest_are_what_they_were() {
 }
 
 #[test]
-fn digests_are_read_from_lower_case_hex_alone() {
+fn digest_parsing_accepts_only_lowercase_hex() {
     let digest = Digest::of(b"");
     let text = digest.to_string();
     assert_eq!(

@@ -1,12 +1,12 @@
-//! The 29 published vectors of SP/1.0 and SP/1.0.1 with their 58 digests.
+//! Tests the 29 published vectors of SP/1.0 and SP/1.0.1, including their 58 digests.
 //!
-//! The vectors are © 2026 Dante Bullock: the SP/1.0 fixtures under CC BY 4.0, the SP/1.0.1 file under
-//! Apache-2.0; `sp1_vectors.txt` says what was changed in them.
+//! The vectors are © 2026 Dante Bullock. The SP/1.0 fixtures are licensed under CC BY 4.0, and the
+//! SP/1.0.1 file under Apache-2.0. `sp1_vectors.txt` describes how they were reformatted.
 
 use conformance::Check;
 use decision::verdict::Verdict::{self, Allow, Deny, Hitl};
 
-/// Name, verdict, reason: what each vector is about.
+/// The name, expected verdict and expected reason of each vector.
 const VECTORS: [(&str, Verdict, &str); 29] = [
     ("allow_within_thresholds", Allow, "within_thresholds"),
     ("deny_budget_exhausted", Deny, "budget_exhausted"),
@@ -100,7 +100,7 @@ const VECTORS: [(&str, Verdict, &str); 29] = [
 ];
 
 #[test]
-fn every_published_vector_gets_its_verdict_reason_and_both_digests() {
+fn published_vectors_have_the_expected_verdicts_and_digests() {
     let lines = include_str!("sp1_vectors.txt")
         .lines()
         .filter(|line| !line.starts_with('#'));
@@ -135,7 +135,7 @@ fn wrong_expectation_does_not_pass() {
             r#"{"call":{"params":{}},"expected_verdict":"ALLOW","vector_hash":7}"#,
             false,
         ),
-        // A fixture that expects nothing proves nothing.
+        // A fixture without an expected verdict does not pass.
         (r#"{"call":{"params":{}}}"#, false),
         ("{}", false),
     ];
@@ -150,9 +150,9 @@ fn wrong_expectation_does_not_pass() {
 }
 
 #[test]
-fn mistyped_fixtures_are_decided_and_never_loosened() {
+fn mistyped_fixture_fields_are_coerced_safely() {
     let rows = [
-        // Falsy arguments count as none; anything else that is no object is malformed.
+        // Falsy arguments are treated as `{}`. Any other value that is not an object is malformed.
         (r#"{"call":{"params":null}}"#, Allow, "within_thresholds"),
         (r#"{"call":{"params":[]}}"#, Allow, "within_thresholds"),
         (r#"{"call":{"params":0.0}}"#, Allow, "within_thresholds"),
@@ -171,11 +171,11 @@ fn mistyped_fixtures_are_decided_and_never_loosened() {
             Deny,
             "policy_violation:malformed_input",
         ),
-        // A budget that is on without a balance is empty.
+        // An enabled budget without a balance is exhausted.
         (r#"{"config":{"budget_usd":1}}"#, Deny, "budget_exhausted"),
         (r#"{"config":{"budget_usd":"1"}}"#, Deny, "budget_exhausted"),
         (r#"{"config":{"budget_usd":-1}}"#, Allow, "within_thresholds"),
-        // A repeat limit of the wrong type allows nothing; one with a fraction is rounded down.
+        // A repeat limit of the wrong type is treated as zero, and a fraction is rounded down.
         (
             r#"{"config":{"max_repeat_calls":"3"},"state":{"repeat_counts":{"a":0},"last_tool_name":"a"},"call":{"tool_name":"a"}}"#,
             Deny,
@@ -186,13 +186,13 @@ fn mistyped_fixtures_are_decided_and_never_loosened() {
             Deny,
             "max_repeat_exceeded",
         ),
-        // A tool without a counter has not repeated, even at a limit of 0.
+        // A tool without a counter is not a repeat, even if the limit is zero.
         (
             r#"{"config":{"max_repeat_calls":0},"state":{"repeat_counts":{},"last_tool_name":"a"},"call":{"tool_name":"a"}}"#,
             Allow,
             "within_thresholds",
         ),
-        // Any value may stand for a nonce; null stands for none.
+        // Any JSON value except null can be a nonce.
         (
             r#"{"state":{"seen_nonces":["a"]},"call":{"nonce":"a"}}"#,
             Deny,
@@ -203,7 +203,7 @@ fn mistyped_fixtures_are_decided_and_never_loosened() {
             Allow,
             "within_thresholds",
         ),
-        // A digest that is none binds the approval all the same.
+        // An invalid digest still binds the approval.
         (
             r#"{"state":{"pending_transition":{"decision":"approve","original_args_digest":"x"}}}"#,
             Deny,
@@ -215,7 +215,8 @@ fn mistyped_fixtures_are_decided_and_never_loosened() {
             "hitl_transition:unbound_authorization",
         ),
         (r#"{"config":{"hitl_mode":"ALWAYS"}}"#, Allow, "within_thresholds"),
-        // The reference looks through one list level only; the edge looks through all (see params.rs).
+        // The reference implementation searches only one level of lists. The server searches all
+        // levels (see `params.rs`).
         (
             r#"{"call":{"params":{"a":[{"ctx":"opaque"}]}}}"#,
             Hitl,

@@ -1,6 +1,6 @@
-//! The inspectors: their table, their bounds, and what bash makes of the texts that they prove.
+//! Tests the inspectors against the table in `cases.txt`, at their limits, and against a real Bash.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "test helpers should panic on invalid test data")]
 
 mod signals;
 
@@ -51,87 +51,87 @@ fn cases() -> Vec<Case> {
     cases
 }
 
-fn of(inspect: Option<&Inspect>, text: &str) -> Signals {
+fn detect(inspect: Option<&Inspect>, text: &str) -> Signals {
     let json = text
         .strip_prefix("json ")
         .and_then(|json| Value::parse(json.as_bytes(), 8).ok());
-    signals::of(inspect, json.unwrap_or(Value::String(text.into())))
+    signals::detect(inspect, json.unwrap_or(Value::String(text.into())))
 }
 
 #[test]
-fn each_text_gives_exactly_its_signals() {
-    let (mut wrong, mut seen) = (Vec::new(), Signals::from(Signal::ToolUnlisted));
+fn each_case_has_exactly_the_expected_signals() {
+    let (mut failures, mut seen) = (Vec::new(), Signals::from(Signal::ToolUnlisted));
     for Case {
         inspect,
         text,
         expected,
     } in cases()
     {
-        let found = of(inspect.as_ref(), &text);
-        wrong.extend((found != expected).then(|| format!("{text:?}: [{found}], not [{expected}]")));
+        let found = detect(inspect.as_ref(), &text);
+        failures.extend((found != expected).then(|| format!("{text:?}: found [{found}], expected [{expected}]")));
         seen |= found;
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert_eq!(Vec::from_iter(seen.iter()), Signal::ALL, "a signal has no case");
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert_eq!(Vec::from_iter(seen.iter()), Signal::ALL, "cases.txt must have a case for every signal");
 }
 
 #[test]
-fn what_is_over_a_bound_is_unresolved() {
+fn input_over_a_limit_is_unresolved() {
     const FOUND: &str = "shell.delete_recursive shell.delete_root";
     let shell = signals::inspect(Kind::Shell, Dialect::Generic, ["*"]);
-    let said = |text: String| of(Some(&shell), &text).to_string();
-    let chain = |commands: usize| said("true && ".repeat(commands - 1) + "rm -rf /");
+    let signal_names = |text: String| detect(Some(&shell), &text).to_string();
+    let chain = |commands: usize| signal_names("true && ".repeat(commands - 1) + "rm -rf /");
     assert_eq!([51, 256, 257].map(chain), [FOUND, FOUND, "shell.unresolved"]);
-    let nested = |depth| said((0..depth).fold("rm -rf /".to_owned(), |inner, _| format!("sh -c {inner:?}")));
+    let nested = |depth| signal_names((0..depth).fold("rm -rf /".to_owned(), |inner, _| format!("sh -c {inner:?}")));
     assert_eq!([4, 5].map(nested), [FOUND, "shell.unresolved"]);
-    assert_eq!(said(format!("ls {}", "{a,b}".repeat(60))), "shell.unresolved");
+    assert_eq!(signal_names(format!("ls {}", "{a,b}".repeat(60))), "shell.unresolved");
     assert_eq!(
-        said(format!("a=a; {}", "a=$a$a$a$a; ".repeat(60))),
+        signal_names(format!("a=a; {}", "a=$a$a$a$a; ".repeat(60))),
         "shell.unresolved"
     );
     assert_eq!(
-        said(format!("cat <<'E'\n{}E", "an honest file\n".repeat(4_000))),
+        signal_names(format!("cat <<'E'\n{}E", "an honest file\n".repeat(4_000))),
         "shell.listed"
     );
 
-    let padded = said(format!(
+    let padded = signal_names(format!(
         r#"json {{"a": "{}", "it": "rm -rf /"}}"#,
         "://".repeat(20_000)
     ));
     assert_eq!(padded, format!("{FOUND} url.unresolved"));
 
     let mail = signals::inspect(Kind::Mail, Dialect::Generic, ["*@b"]);
-    let to = |count| of(Some(&mail), &format!("json {:?}", vec!["a@b"; count])).to_string();
+    let to = |count| detect(Some(&mail), &format!("json {:?}", vec!["a@b"; count])).to_string();
     assert_eq!([256, 257].map(to), ["mail.inside", "mail.unresolved"]);
 }
 
 #[test]
-fn an_optional_argument_may_be_missing_and_proves_nothing_then() {
+fn missing_optional_argument_has_no_signals() {
     let path = Inspect {
         optional: true,
         ..signals::inspect(Kind::Path, Dialect::Generic, ["/srv"])
     };
-    let said = |text| of(Some(&path), text).to_string();
+    let signal_names = |text| detect(Some(&path), text).to_string();
     assert_eq!(
-        ["json {}", "json null", "json 7", "/tmp", "a"].map(said),
+        ["json {}", "json null", "json 7", "/tmp", "a"].map(signal_names),
         ["", "", "path.unresolved", "path.outside", "path.inside"]
     );
 }
 
 #[test]
-fn all_guards_of_a_call_share_its_steps_and_the_first_are_served_first() {
+fn guards_share_one_fuel_budget_in_order() {
     let shell = signals::inspect(Kind::Shell, Dialect::Generic, ["ls"]);
     let params = signals::params(Value::String(format!("ls #{}", "a".repeat(60_000)).into()));
     let mut inspectors = Inspectors::default();
-    let mut reading = inspectors.read(&params);
+    let mut inspection = inspectors.read(&params);
     assert_eq!(
-        [(); 4].map(|()| reading.with([&shell]).has(Signal::ShellListed)),
+        [(); 4].map(|()| inspection.with([&shell]).has(Signal::ShellListed)),
         [true, true, true, false]
     );
 }
 
-/// Numbers below a bound.
-fn dice(mut state: usize) -> impl FnMut(usize) -> usize {
+/// Returns a deterministic xorshift generator of numbers below a given bound.
+fn rng(mut state: usize) -> impl FnMut(usize) -> usize {
     move |bound| {
         state ^= state << 13;
         state ^= state >> 7;
@@ -140,49 +140,54 @@ fn dice(mut state: usize) -> impl FnMut(usize) -> usize {
     }
 }
 
-/// Only `ok` is known, and `bare` without arguments; `cat` quotes. bash says where it would run anything else.
+/// Generates scripts that the inspector proves to be allowlisted, and checks that Bash runs no
+/// other command for them.
+///
+/// The allowlist has `ok` with any arguments and `bare` without arguments. `cat` is available for
+/// the here-document idiom. Bash reports any other command through `command_not_found_handle`, and
+/// the control script `bad` must be the only report.
 #[test]
-fn bash_runs_nothing_unknown_in_what_is_proven() {
+fn bash_runs_only_allowlisted_commands_for_proven_scripts() {
     const PIECES: &str = "ok ,ok ,;ok ,\nok ,bad,;bad,\nbad\n, , ,\n,\t,',',\",\",\\,\\\n,#, #,$,$',`,$(,(,),{,},{ ,;,&,|,&&,!,<<E,<<'E',<<-E,\nE\n,E,<<<,<,>&2,<&,>&,-,>/dev/null ,X=,X=ok;,X=bad;,$X,${X},$IFS,=,[,],\\x27,\"$(cat <<'E'\n,\nE\n)\"";
     let pieces: Vec<_> = PIECES.split(',').chain([","]).collect();
-    let (shell, mut dice) = (
+    let (shell, mut rng) = (
         signals::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*", "bare"]),
-        dice(0x5eed_5eed),
+        rng(0x5eed_5eed),
     );
     let texts = std::iter::repeat_with(|| {
-        let (start, end) = match dice(32) {
+        let (start, end) = match rng(32) {
             0 => ("ok \"$(cat <<'E'\n", "\nE\n)\""),
             other => (["ok ", "X=ok;", "", "bare "][other % 4], ""),
         };
         String::from_iter(
             std::iter::once(start)
-                .chain((0..=dice(10)).map(|_| pieces[dice(pieces.len())]))
+                .chain((0..=rng(10)).map(|_| pieces[rng(pieces.len())]))
                 .chain([end]),
         )
     });
     let proven: Vec<_> = texts
         .take(400_000)
-        .filter(|text| text.contains("bad") && of(Some(&shell), text).has(Signal::ShellListed))
+        .filter(|text| text.contains("bad") && detect(Some(&shell), text).has(Signal::ShellListed))
         .take(2_000)
         .collect();
     assert_eq!(proven.len(), 2_000);
     let script = r#"exec 9>&1; PATH=/nowhere; hash -p /bin/cat cat; ok() { :; }; bare() { [ $# = 0 ] || bad; };
         command_not_found_handle() { printf '%q\n' "$text" >&9; }
         for text; do (eval "$text"; wait) >/dev/null; done"#;
-    let ran = Command::new("bash")
+    let output = Command::new("bash")
         .args(["-c", script, "bash", "bad"])
         .args(proven)
         .current_dir(env!("CARGO_TARGET_TMPDIR"))
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    assert_eq!(String::from_utf8_lossy(&ran.stdout), "bad\n");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "bad\n");
 }
 
 #[test]
-#[ignore = "prints times"]
-#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "it measures")]
-fn the_slowest_texts_of_64_kib() {
+#[ignore = "benchmark that only prints timings"]
+#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "the benchmark measures elapsed time")]
+fn benchmark_worst_case_64_kib_inputs() {
     let cases = cases();
     let small = [
         "a ", "a", "/", "../", "a://", "(", "$(", "{,}", "\n", "aа ", "а", "'a'", "-a ", "a1", "a.", ";",
@@ -190,19 +195,19 @@ fn the_slowest_texts_of_64_kib() {
     ];
     for kind in Kind::ALL {
         let inspect = signals::inspect(*kind, Dialect::Generic, ["a*"]);
-        // Under as many guards as a path has, each with a row about it.
+        // Simulate the longest guard path, in which every guard inspects this argument.
         let time = |value: Value<'_>, name: String| {
             let params = signals::params(value);
             let once = |_| {
-                let (began, mut inspectors) = (std::time::Instant::now(), Inspectors::default());
-                let mut reading = inspectors.read(&params);
-                std::hint::black_box([(); 34].map(|()| reading.with([&inspect])));
-                began.elapsed()
+                let (start, mut inspectors) = (std::time::Instant::now(), Inspectors::default());
+                let mut inspection = inspectors.read(&params);
+                std::hint::black_box([(); 34].map(|()| inspection.with([&inspect])));
+                start.elapsed()
             };
-            // What is slow once may have been interrupted.
+            // Repeat a slow measurement, because it might have been interrupted.
             let first = once(0);
-            let again = if first.as_micros() > 1_200 { 7 } else { 0 };
-            ((0..again).map(once).fold(first, Ord::min), name)
+            let retries = if first.as_micros() > 1_200 { 7 } else { 0 };
+            ((0..retries).map(once).fold(first, Ord::min), name)
         };
         let mut times = Vec::new();
         for piece in cases

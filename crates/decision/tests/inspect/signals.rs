@@ -1,13 +1,13 @@
-//! One argument through the inspectors.
+//! Helpers that run the inspectors on a single argument.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "test helpers should panic on invalid test data")]
 
 use decision::catalogue::{Dialect, Inspect, Kind};
 use decision::inspect::Inspectors;
 use decision::params::json::Value;
 use decision::{Pattern, Signals};
 
-/// Of the argument `it`.
+/// Returns an inspection of the argument `arg`.
 pub fn inspect<'k>(kind: Kind, dialect: Dialect, known: impl IntoIterator<Item = &'k str>) -> Inspect {
     let known = known
         .into_iter()
@@ -22,7 +22,7 @@ pub fn inspect<'k>(kind: Kind, dialect: Dialect, known: impl IntoIterator<Item =
     }
 }
 
-/// An object is all the arguments; any other value is `it`.
+/// Returns an object unchanged, and wraps any other value as `{"arg": value}`.
 pub fn params(value: Value<'_>) -> Value<'_> {
     match value {
         Value::Object(_) => value,
@@ -30,7 +30,8 @@ pub fn params(value: Value<'_>) -> Value<'_> {
     }
 }
 
-pub fn of(inspect: Option<&Inspect>, value: Value<'_>) -> Signals {
+/// Returns the signals for `value`, and asserts that no inspector panicked.
+pub fn detect(inspect: Option<&Inspect>, value: Value<'_>) -> Signals {
     let params = params(value);
     let mut inspectors = Inspectors::default();
     let found = inspectors.arguments(inspect, &params);

@@ -1,6 +1,6 @@
-//! Every rule of the order: facts in, verdict, reason and rule out.
+//! Table-driven tests of `decide`. Each row gives the facts and the expected result.
 
-mod edge;
+mod boundaries;
 mod observe_mode;
 mod precedence;
 mod sample;

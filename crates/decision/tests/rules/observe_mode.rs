@@ -1,14 +1,14 @@
-//! What on_deny, an observing guard and a dry run make of an answer.
+//! Tests how `hitl_mode = "on_deny"` and observe mode change a verdict.
 
 use decision::facts::{Facts, HitlRule, Mode, Status};
 use decision::verdict::HaltScope;
 use decision::verdict::Verdict::{self, Allow, Deny, Hitl};
 use decision::{Rule, RuleSet, decide};
 
-use crate::sample::{Row, budget, drawn, paused, with_own_ceilings};
+use crate::sample::{Row, budget, drawn, paused, with_limits_exceeded};
 
 #[test]
-fn on_deny_asks_only_where_no_other_denial_stands() {
+fn on_deny_requires_approval_only_if_no_other_rule_denies() {
     let on_deny = |facts| Facts {
         hitl: HitlRule::OnDeny,
         ..facts
@@ -132,12 +132,12 @@ fn on_deny_asks_only_where_no_other_denial_stands() {
 }
 
 #[test]
-fn observing_guard_lets_its_own_rules_pass_and_names_them() {
+fn observe_mode_allows_and_records_observable_rules() {
     let observe = |facts| Facts {
         mode: Mode::Observe,
         ..facts
     };
-    let decision = decide(&observe(with_own_ceilings(Facts::default())));
+    let decision = decide(&observe(with_limits_exceeded(Facts::default())));
     assert_eq!(
         (decision.verdict, &*decision.reason.word()),
         (Allow, "observe:budget_exhausted")

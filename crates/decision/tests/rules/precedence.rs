@@ -1,19 +1,19 @@
-//! Which rule answers where several match.
+//! Tests which rule determines the verdict if several rules match.
 
 use decision::decide::decide;
 use decision::facts::{Facts, Status};
 use decision::verdict::HaltScope;
 use decision::verdict::Verdict::{self, Allow, Deny, Hitl};
 
-use crate::sample::{approval, released, with_own_ceilings};
+use crate::sample::{approval, approved_call, with_limits_exceeded};
 
 #[test]
-fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
+fn approval_overrides_only_session_limits() {
     let approval = approval();
     let rows: Vec<(&str, Facts<'_>, Verdict, &str)> = vec![
         (
             "own ceilings",
-            with_own_ceilings(released(&approval)),
+            with_limits_exceeded(approved_call(&approval)),
             Allow,
             "hitl_transition:approve",
         ),
@@ -21,7 +21,7 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
             "K1",
             Facts {
                 halt: Some(HaltScope::Session),
-                ..released(&approval)
+                ..approved_call(&approval)
             },
             Deny,
             "run_halted:session",
@@ -30,7 +30,7 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
             "K1 pause",
             Facts {
                 pause: Some(HaltScope::Global),
-                ..released(&approval)
+                ..approved_call(&approval)
             },
             Hitl,
             "run_halted:global",
@@ -39,7 +39,7 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
             "K2",
             Facts {
                 status: Status::Stale,
-                ..released(&approval)
+                ..approved_call(&approval)
             },
             Deny,
             "session_stale",
@@ -48,7 +48,7 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
             "R1",
             Facts {
                 malformed: true,
-                ..released(&approval)
+                ..approved_call(&approval)
             },
             Deny,
             "policy_violation:malformed_input",
@@ -57,7 +57,7 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
             "R2",
             Facts {
                 circuit_tripped: true,
-                ..released(&approval)
+                ..approved_call(&approval)
             },
             Deny,
             "circuit_open",
@@ -66,7 +66,7 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
             "R3",
             Facts {
                 nonce_seen: true,
-                ..released(&approval)
+                ..approved_call(&approval)
             },
             Deny,
             "policy_violation:duplicate_nonce",
@@ -75,7 +75,7 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
             "P1",
             Facts {
                 delegation_failed: Some("x"),
-                ..released(&approval)
+                ..approved_call(&approval)
             },
             Deny,
             "delegation:x",
@@ -84,7 +84,7 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
             "P2",
             Facts {
                 tool_not_allowed: true,
-                ..released(&approval)
+                ..approved_call(&approval)
             },
             Deny,
             "escalation:tool_not_allowed",
@@ -93,7 +93,7 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
             "P3",
             Facts {
                 policy_denied: Some("p"),
-                ..released(&approval)
+                ..approved_call(&approval)
             },
             Deny,
             "policy:p",
@@ -102,7 +102,7 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
             "P3 asked already",
             Facts {
                 policy_hitl: Some("p"),
-                ..released(&approval)
+                ..approved_call(&approval)
             },
             Allow,
             "hitl_transition:approve",
@@ -111,7 +111,7 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
             "Q1",
             Facts {
                 ancestor_denied: Some("g"),
-                ..released(&approval)
+                ..approved_call(&approval)
             },
             Deny,
             "parent_guard_denied:g",
@@ -120,7 +120,7 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
             "Q2",
             Facts {
                 organization_exceeded: true,
-                ..released(&approval)
+                ..approved_call(&approval)
             },
             Deny,
             "organization_quota_exceeded",
@@ -139,8 +139,8 @@ fn release_outranks_the_sessions_own_ceilings_and_nothing_above_them() {
 }
 
 #[test]
-fn first_match_answers_and_the_rest_is_listed_in_order() {
-    let everything = with_own_ceilings(Facts {
+fn first_match_wins_and_later_matches_are_listed_in_order() {
+    let everything = with_limits_exceeded(Facts {
         halt: Some(HaltScope::Organization),
         pause: Some(HaltScope::Agent),
         status: Status::Paused {
@@ -160,7 +160,7 @@ fn first_match_answers_and_the_rest_is_listed_in_order() {
         ..Facts::default()
     });
     let decision = decide(&everything);
-    let words: Vec<_> = std::iter::once(&decision.reason)
+    let codes: Vec<_> = std::iter::once(&decision.reason)
         .chain(&decision.also)
         .map(|reason| reason.word().into_owned())
         .collect();
@@ -190,5 +190,5 @@ fn first_match_answers_and_the_rest_is_listed_in_order() {
         "policy:p2",
         "run_halted:agent",
     ];
-    assert_eq!(words, order);
+    assert_eq!(codes, order);
 }

@@ -1,4 +1,4 @@
-//! Facts the tables start from.
+//! Constructors for the facts that the test tables use.
 
 use decision::Rule;
 use decision::facts::{BudgetFacts, Facts, HitlRule, HumanDecision, ProbabilisticDraw, Status, Transition};
@@ -6,7 +6,7 @@ use decision::value::digest::Digest;
 use decision::value::money::{NanoUsd, PerBillion};
 use decision::verdict::Verdict;
 
-/// What is tried, the facts, and the verdict, reason and rule expected.
+/// A description, the facts, and the expected verdict, reason and rule.
 pub type Row<'a> = (&'a str, Facts<'a>, Verdict, &'a str, Rule);
 
 pub fn budget(initial: i64, available: i64, estimate: i64) -> Facts<'static> {
@@ -54,8 +54,8 @@ pub fn paused(held: bool, decided: bool) -> Facts<'static> {
     }
 }
 
-/// Sets everything that the session's own guard would stop a call for.
-pub fn with_own_ceilings(facts: Facts<'_>) -> Facts<'_> {
+/// Returns `facts` with every session-level limit exceeded.
+pub fn with_limits_exceeded(facts: Facts<'_>) -> Facts<'_> {
     Facts {
         budget: Some(BudgetFacts {
             initial: NanoUsd::new(100),
@@ -108,7 +108,7 @@ pub fn approval() -> Transition {
     }
 }
 
-pub fn released(approval: &Transition) -> Facts<'_> {
+pub fn approved_call(approval: &Transition) -> Facts<'_> {
     Facts {
         status: Status::Paused {
             held: true,

@@ -1,4 +1,4 @@
-//! R4: what a person's decision means for a call, one row an edge.
+//! Tests how an approver's decision applies to a call (rule R4).
 
 use decision::facts::{Facts, HumanDecision, Status, Terminal, Transition};
 use decision::value::digest::Digest;
@@ -8,7 +8,7 @@ use decision::{Rule, decide};
 use crate::sample::{called, digest, transition};
 
 #[test]
-fn transition_is_resolved_in_its_order() {
+fn approval_checks_run_in_the_specified_order() {
     use HumanDecision as D;
     let bound = Transition {
         original_nonce: Some(1),
@@ -22,14 +22,14 @@ fn transition_is_resolved_in_its_order() {
         terminal: Some(Terminal::Superseded),
         ..bound
     };
-    let spent = |terminal| Transition {
+    let finished = |terminal| Transition {
         terminal: Some(terminal),
         ..bound
     };
     let resumed = |decision| Transition {
         resume_attempt: true,
         decision,
-        ..spent(Terminal::Consumed)
+        ..finished(Terminal::Consumed)
     };
     let rows = [
         (
@@ -117,49 +117,49 @@ fn transition_is_resolved_in_its_order() {
         (
             "rejected",
             1,
-            spent(Terminal::Rejected),
+            finished(Terminal::Rejected),
             Deny,
             "hitl_transition:terminal_no_effect",
         ),
         (
             "superseded",
             1,
-            spent(Terminal::Superseded),
+            finished(Terminal::Superseded),
             Deny,
             "hitl_transition:terminal_no_effect",
         ),
         (
             "consumed",
             1,
-            spent(Terminal::Consumed),
+            finished(Terminal::Consumed),
             Deny,
             "hitl_transition:terminal_no_effect",
         ),
         (
             "executed",
             1,
-            spent(Terminal::Executed),
+            finished(Terminal::Executed),
             Deny,
             "hitl_transition:terminal_no_effect",
         ),
         (
             "expired",
             1,
-            spent(Terminal::Expired),
+            finished(Terminal::Expired),
             Deny,
             "hitl_transition:terminal_no_effect",
         ),
         (
             "revoked",
             1,
-            spent(Terminal::Revoked),
+            finished(Terminal::Revoked),
             Deny,
             "hitl_transition:terminal_no_effect",
         ),
         (
             "cancelled",
             1,
-            spent(Terminal::Cancelled),
+            finished(Terminal::Cancelled),
             Deny,
             "hitl_transition:terminal_no_effect",
         ),
@@ -245,13 +245,13 @@ fn transition_is_resolved_in_its_order() {
         ..called()
     };
     assert_eq!(decide(&facts).reason.word(), "hitl_pending");
-    let silent = Facts {
+    let unidentified = Facts {
         nonce: None,
         digest: None,
         transition: Some(bound),
         ..called()
     };
-    assert_eq!(decide(&silent).reason.word(), "hitl_transition:nonce_mismatch");
+    assert_eq!(decide(&unidentified).reason.word(), "hitl_transition:nonce_mismatch");
     let seen = Facts {
         nonce_seen: true,
         transition: Some(successor),

@@ -1,4 +1,4 @@
-//! Every rule alone, one row an edge.
+//! Tests each built-in rule in isolation, with one table row per boundary case.
 
 use decision::facts::{Facts, HitlRule, Status};
 use decision::value::money::{NanoUsd, PerBillion};
@@ -9,7 +9,7 @@ use decision::{Rule, decide};
 use crate::sample::{Row, amplified, budget, drawn, paused, repeated};
 
 #[test]
-fn each_rule_answers_at_its_edge() {
+fn each_rule_matches_at_its_boundary() {
     let core = Facts::default;
     let half = PerBillion::from_percent(50).unwrap();
     let rows: Vec<Row<'_>> = vec![
@@ -86,7 +86,7 @@ fn each_rule_answers_at_its_edge() {
             "policy_violation:duplicate_nonce",
             Rule::R3,
         ),
-        // R4, undecided
+        // R4, before an approver has decided
         (
             "R4 held call",
             paused(true, false),
@@ -525,7 +525,7 @@ fn each_rule_answers_at_its_edge() {
 }
 
 #[test]
-fn trips_are_those_of_the_table() {
+fn default_trip_policy_matches_the_specification() {
     let trips = [
         Rule::P1,
         Rule::P2,
@@ -535,7 +535,7 @@ fn trips_are_those_of_the_table() {
         Rule::R6,
         Rule::Q6,
     ];
-    let quiet = [
+    let non_tripping = [
         Rule::K1,
         Rule::K2,
         Rule::R1,
@@ -557,7 +557,7 @@ fn trips_are_those_of_the_table() {
     trips
         .iter()
         .for_each(|rule| assert!(rule.trips_by_default(), "{rule:?}"));
-    quiet
+    non_tripping
         .iter()
         .for_each(|rule| assert!(!rule.trips_by_default(), "{rule:?}"));
 }

@@ -1,6 +1,6 @@
-//! Q6 at its edges: streaks, storms, cycles, results that change, and what outcomes trip.
+//! Tests the streak, retry storm, cycle and error rate detectors at their boundaries.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, clippy::panic, reason = "test helpers should panic on invalid test data")]
 
 use decision::breaker::patterns::{
     Breakers, Candidate, Cycle, ErrorRate, InvalidBreakers, Number, Outcome, Outcomes, RecentCall, Storm,
@@ -12,23 +12,24 @@ use decision::value::money::PerBillion;
 use decision::value::pattern::ToolPattern;
 use proptest::prelude::*;
 
-/// Reads one call: `tool/arguments outcome result`, as in `s/q+r1`.
+/// Parses a call in the notation `tool/arguments outcome result`, such as `s/q+r1`.
 ///
-/// Arguments `#3` are `{"page":3}`, none are none. `+` succeeded, `~` failed, `?` or nothing is pending.
+/// The arguments `#3` mean `{"page":3}`, and empty arguments mean a call without a digest. The
+/// outcome is `+` for success, `~` for failure, and `?` or nothing for pending.
 fn call(text: &str) -> RecentCall {
     let (tool, rest) = text.split_once('/').unwrap();
     let end = rest.find(['+', '~', '?']).unwrap_or(rest.len());
-    let (arguments, ending) = rest.split_at(end);
+    let (arguments, suffix) = rest.split_at(end);
     let params = match arguments.strip_prefix('#') {
         Some(page) => format!(r#"{{"page":{page},"q":"x"}}"#),
         None => format!(r#"{{"q":"{arguments}"}}"#),
     };
     let inspected = inspect(params.as_bytes());
-    let result = ending.get(1..).filter(|result| !result.is_empty());
+    let result = suffix.get(1..).filter(|result| !result.is_empty());
     RecentCall {
         tool: ToolName::parse(tool).unwrap(),
         digest: inspected.digest.filter(|_| !arguments.is_empty()),
-        outcome: match ending.get(..1) {
+        outcome: match suffix.get(..1) {
             Some("+") => Outcome::Succeeded,
             Some("~") => Outcome::Failed,
             _ => Outcome::Pending,
@@ -51,11 +52,12 @@ fn candidate(call: &RecentCall) -> Candidate<'_> {
     }
 }
 
-/// Names what Q6 says about the last of some calls, the others having been allowed.
+/// Returns the names of the detectors that match the last call, given that the earlier calls were
+/// allowed.
 fn flags(breakers: &Breakers, text: &str) -> String {
     let mut recent = calls(text);
-    let asking = recent.pop().unwrap();
-    let call = candidate(&asking);
+    let current = recent.pop().unwrap();
+    let call = candidate(&current);
     let rows = [
         ("streak", breakers.name_repeat_exceeded(&recent, &call)),
         ("storm", breakers.retry_storm(&recent, &call)),
@@ -73,7 +75,8 @@ fn shipped() -> Breakers {
     Breakers::shipped_before_loops()
 }
 
-/// As AgentBrake has it: results say nothing, and new calls are progress only where some are known to succeed.
+/// Returns AgentBrake's settings, which ignore results and treat distinct calls as progress only if
+/// two of them succeeded.
 fn strict() -> Breakers {
     Breakers {
         result_aware: false,
@@ -125,8 +128,8 @@ fn polling(breakers: Breakers, tool: &str) -> Breakers {
     }
 }
 
-/// Settings | calls of which the last asks now | what Q6 says | what it shows.
-const EDGES: &str = r#"
+/// Columns: settings | calls, ending with the current call | matching detectors | description.
+const BOUNDARY_CASES: &str = r#"
 strict                  | s/a                                           |        | nothing ran yet
 off                      | s/a~ s/a~ s/a~ s/a~ s/a~ s/a                  |        | off, nothing is looked for
 streak=3                 | s/a s/b s/c                                   |        | as many in a row as may run
@@ -173,7 +176,7 @@ strict                  | a/ b/ a/ b/ a/ b/                             | loop  
 cycle=2x2                | s/a s/b s/a s/b s/a                           | loop   | arguments in turn
 cycle=4x2                | a/1 b/1 a/2 b/2 a/3                           |        | other arguments each round
 cycle=4x2                | x/ a/ b/ c/ d/ a/ b/ c/ d/ a/                 | loop   | four in turn
-cycle=3x2                | a/ b/ c/ d/ a/ b/ c/ d/ a/                    |        | four in turn, looked at three
+cycle=3x2                | a/ b/ c/ d/ a/ b/ c/ d/ a/                    |        | four in turn, looked index three
 cycle=4x2                | a/ b/ c/ d/ e/ a/ b/ c/ d/ e/ a/              |        | five in turn
 cycle=4x2                | a/ a/ a/ a/ a/                                |        | one call alone is no circle
 cycle=3x2                | a/ a/ b/ a/ a/ b/ a/                          | loop   | a round with one call twice
@@ -190,7 +193,7 @@ shipped                  | s/a s/b s/a s/b s/a                           | storm
 shipped                  | s/a+1 s/a+2 s/a+3 s/a+4 s/a                   |        | a poller
 "#;
 
-/// Reads settings from words; what no word names is off.
+/// Parses settings from space-separated keywords. Detectors that are not mentioned are disabled.
 fn settings(words: &str) -> Breakers {
     words.split_whitespace().fold(Breakers::off(), |breakers, word| {
         let (name, value) = word.split_once('=').unwrap_or((word, ""));
@@ -217,25 +220,25 @@ fn settings(words: &str) -> Breakers {
 }
 
 #[test]
-fn each_detector_at_its_edges() {
+fn detectors_match_at_their_boundaries() {
     let mut rows = 0;
-    for row in EDGES.lines().filter(|row| !row.is_empty()) {
+    for row in BOUNDARY_CASES.lines().filter(|row| !row.is_empty()) {
         let fields: Vec<_> = row.split('|').map(str::trim).collect();
-        let [words, calls, expected, shows] = fields[..] else {
+        let [words, calls, expected, description] = fields[..] else {
             panic!("{row}")
         };
         let breakers = settings(words);
-        assert_eq!(breakers.check(), Ok(()), "{shows}");
-        assert_eq!(flags(&breakers, calls), expected, "{shows}: {calls}");
+        assert_eq!(breakers.check(), Ok(()), "{description}");
+        assert_eq!(flags(&breakers, calls), expected, "{description}: {calls}");
         rows += 1;
     }
     assert_eq!(rows, 61);
 }
 
 #[test]
-fn repeats_count_from_the_last_result_that_changed() {
+fn repeat_count_restarts_when_the_result_changes() {
     let aware = || result_aware(shipped());
-    // name, settings, the calls, the plain count of identical calls before the last, what counts of it
+    // Columns: description, settings, calls, number of preceding identical calls, expected repeats.
     let rows = [
         ("counted plainly", strict(), "s/a+1 s/a+2 s/a", 2, 2),
         ("the result stays", aware(), "s/a+1 s/a+1 s/a+1 s/a", 3, 3),
@@ -262,22 +265,23 @@ fn repeats_count_from_the_last_result_that_changed() {
     ];
     for (name, breakers, text, counted, expected) in rows {
         let mut recent = calls(text);
-        let asking = recent.pop().unwrap();
+        let current = recent.pop().unwrap();
         assert_eq!(
-            breakers.repeats(counted, &recent, &candidate(&asking)),
+            breakers.repeats(counted, &recent, &candidate(&current)),
             expected,
             "{name}: {text}"
         );
     }
 }
 
-/// Makes calls until one is denied by R6 (3 identical ones may run) or Q6, as a session does.
+/// Simulates a session with a repeat limit of 3, and returns the number of the first call that R6
+/// or Q6 denies.
 fn run(breakers: &Breakers, calls: impl Iterator<Item = String>) -> Option<usize> {
     let mut recent: Vec<RecentCall> = Vec::new();
     let mut counted = 0;
-    for (at, text) in calls.enumerate() {
-        let asking = call(&text);
-        let candidate = candidate(&asking);
+    for (index, text) in calls.enumerate() {
+        let current = call(&text);
+        let candidate = candidate(&current);
         if !recent.last().is_some_and(|last| candidate.is_same(last)) {
             counted = 0;
         }
@@ -287,22 +291,23 @@ fn run(breakers: &Breakers, calls: impl Iterator<Item = String>) -> Option<usize
             || breakers.retry_storm(&recent, &candidate)
             || breakers.loop_detected(&recent, &candidate);
         if denied {
-            return Some(at + 1);
+            return Some(index + 1);
         }
         counted = repeats + 1;
-        recent.push(asking);
+        recent.push(current);
         let keep = recent.len().saturating_sub(breakers.recent_needed());
         recent.drain(..keep);
     }
     None
 }
 
-/// A name, settings, what the n-th call is, and which call is denied, counted from 1.
+/// A description, the settings, a generator for the Nth call, and the 1-based number of the denied
+/// call.
 type Scenario = (&'static str, Breakers, fn(u32) -> String, Option<usize>);
 
 #[test]
-fn work_runs_free_and_what_turns_in_place_stops() {
-    let poll = |at: u32| format!("status/job+{at}");
+fn productive_sessions_continue_and_loops_are_stopped() {
+    let poll = |index: u32| format!("status/job+{index}");
     let rows: [Scenario; 16] = [
         ("a poller, not declared", strict(), poll, Some(4)),
         ("a poller", shipped(), poll, None),
@@ -317,9 +322,9 @@ fn work_runs_free_and_what_turns_in_place_stops() {
         (
             "a poller that waits in between",
             result_aware(shipped()),
-            |at| {
-                if at % 2 == 0 {
-                    format!("status/job+{at}")
+            |index| {
+                if index % 2 == 0 {
+                    format!("status/job+{index}")
                 } else {
                     "wait/+".to_owned()
                 }
@@ -329,39 +334,39 @@ fn work_runs_free_and_what_turns_in_place_stops() {
         (
             "that, both declared",
             polling(shipped(), "*"),
-            |at| {
-                if at % 2 == 0 {
-                    format!("status/job+{at}")
+            |index| {
+                if index % 2 == 0 {
+                    format!("status/job+{index}")
                 } else {
                     "wait/+".to_owned()
                 }
             },
             None,
         ),
-        ("a paginator", shipped(), |at| format!("list/#{at}+"), None),
+        ("a paginator", shipped(), |index| format!("list/#{index}+"), None),
         (
             "a paginator whose outcomes nobody tells",
             shipped(),
-            |at| format!("list/#{at}"),
+            |index| format!("list/#{index}"),
             None,
         ),
         (
             "a paginator backward",
             shipped(),
-            |at| format!("list/#{}+", 50 - i64::from(at)),
+            |index| format!("list/#{}+", 50 - i64::from(index)),
             None,
         ),
         (
             "a paginator that fails now and then",
             shipped(),
-            |at| format!("list/#{at}{}", if at % 4 == 3 { "~" } else { "+" }),
+            |index| format!("list/#{index}{}", if index % 4 == 3 { "~" } else { "+" }),
             None,
         ),
-        ("a crawler", shipped(), |at| format!("fetch/page{at}+"), None),
+        ("a crawler", shipped(), |index| format!("fetch/page{index}+"), None),
         (
             "a crawler that meets failures",
             shipped(),
-            |at| format!("fetch/page{at}~"),
+            |index| format!("fetch/page{index}~"),
             Some(5),
         ),
         (
@@ -373,14 +378,14 @@ fn work_runs_free_and_what_turns_in_place_stops() {
         (
             "a retry storm",
             shipped(),
-            |at| format!("search/attempt{at}~"),
+            |index| format!("search/attempt{index}~"),
             Some(5),
         ),
         (
             "A, B, A, B",
             shipped(),
-            |at| {
-                if at % 2 == 0 {
+            |index| {
+                if index % 2 == 0 {
                     "a/+".to_owned()
                 } else {
                     "b/+".to_owned()
@@ -395,8 +400,8 @@ fn work_runs_free_and_what_turns_in_place_stops() {
 }
 
 #[test]
-fn error_rate_trips_once_enough_outcomes_were_seen() {
-    // outcomes in order, the last so many, percent, trips
+fn error_rate_trips_only_after_a_full_window() {
+    // Columns: outcomes in order, window size, threshold in percent, whether the breaker trips.
     let rows = [
         ("", 1, 100, false),
         ("~", 1, 100, true),
@@ -414,16 +419,16 @@ fn error_rate_trips_once_enough_outcomes_were_seen() {
     for (text, outcomes, percent, expected) in rows {
         let breakers = error_rate(outcomes, percent);
         assert_eq!(
-            breakers.error_rate_exceeded(&outcomes_of(text)),
+            breakers.error_rate_exceeded(&parse_outcomes(text)),
             expected,
             "{text} {outcomes} {percent} %"
         );
-        assert!(!shipped().error_rate_exceeded(&outcomes_of(text)));
+        assert!(!shipped().error_rate_exceeded(&parse_outcomes(text)));
     }
     let long = "+".repeat(30) + &"~".repeat(64);
-    assert!(error_rate(64, 100).error_rate_exceeded(&outcomes_of(&long)));
-    assert!(!error_rate(64, 100).error_rate_exceeded(&outcomes_of(&"~".repeat(63))));
-    assert!(!error_rate(0, 0).error_rate_exceeded(&outcomes_of("~")));
+    assert!(error_rate(64, 100).error_rate_exceeded(&parse_outcomes(&long)));
+    assert!(!error_rate(64, 100).error_rate_exceeded(&parse_outcomes(&"~".repeat(63))));
+    assert!(!error_rate(0, 0).error_rate_exceeded(&parse_outcomes("~")));
 }
 
 fn error_rate(outcomes: u32, percent: u8) -> Breakers {
@@ -436,9 +441,9 @@ fn error_rate(outcomes: u32, percent: u8) -> Breakers {
     }
 }
 
-fn outcomes_of(text: &str) -> Outcomes {
-    text.chars().fold(Outcomes::default(), |outcomes, ending| {
-        outcomes.with(match ending {
+fn parse_outcomes(text: &str) -> Outcomes {
+    text.chars().fold(Outcomes::default(), |outcomes, suffix| {
+        outcomes.with(match suffix {
             '+' => Outcome::Succeeded,
             '~' => Outcome::Failed,
             _ => Outcome::Pending,
@@ -447,7 +452,7 @@ fn outcomes_of(text: &str) -> Outcomes {
 }
 
 #[test]
-fn denials_in_a_row_trip_at_their_number() {
+fn consecutive_denials_trip_at_the_threshold() {
     let breakers = Breakers {
         denials: Some(3),
         ..Breakers::off()
@@ -458,7 +463,7 @@ fn denials_in_a_row_trip_at_their_number() {
 }
 
 #[test]
-fn settings_out_of_range_are_named() {
+fn validation_names_the_out_of_range_setting() {
     let rows = [
         ("name_streak", streak(0)),
         ("name_streak", streak(65)),
@@ -498,7 +503,7 @@ fn settings_out_of_range_are_named() {
 }
 
 #[test]
-fn as_many_calls_are_remembered_as_are_looked_at() {
+fn recent_needed_matches_the_detector_windows() {
     assert_eq!(Breakers::off().recent_needed(), 0);
     assert_eq!(Breakers::shipped_before_loops().recent_needed(), 9);
     assert_eq!(streak(20).recent_needed(), 20);
@@ -507,8 +512,8 @@ fn as_many_calls_are_remembered_as_are_looked_at() {
 }
 
 #[test]
-fn numbers_order_as_they_are_and_carry_no_name() {
-    let image = |text: &str| {
+fn numeric_arguments_preserve_order_and_hash_their_names() {
+    let numbers = |text: &str| {
         let params = format!(r#"{{"n":{text}}}"#);
         inspect(params.as_bytes()).numbers()
     };
@@ -529,16 +534,16 @@ fn numbers_order_as_they_are_and_carry_no_name() {
         "1e300",
     ];
     for pair in ascending.windows(2) {
-        let values: Vec<_> = pair.iter().map(|text| image(text)[0].value).collect();
+        let values: Vec<_> = pair.iter().map(|text| numbers(text)[0].value).collect();
         assert!(values[0] < values[1], "{pair:?} {values:?}");
     }
-    assert_eq!(image("1"), image("1.0"));
-    assert_eq!(image("-0.0"), image("0"));
+    assert_eq!(numbers("1"), numbers("1.0"));
+    assert_eq!(numbers("-0.0"), numbers("0"));
     for none in [r#""3""#, "true", "null", "[1]", r#"{"n":1}"#] {
-        assert_eq!(image(none), [], "{none}");
+        assert_eq!(numbers(none), [], "{none}");
     }
-    // An integer beyond every double has no image; it is still an argument.
-    assert_eq!(image(&"9".repeat(400)), []);
+    // An integer that overflows a double is a valid argument but has no sort key.
+    assert_eq!(numbers(&"9".repeat(400)), []);
 
     let many = inspect(br#"{"j":1,"i":1,"h":1,"g":1,"f":1,"e":1,"d":1,"c":1,"b":1,"a":true}"#).numbers();
     assert_eq!(many.len(), 8);
@@ -548,7 +553,7 @@ fn numbers_order_as_they_are_and_carry_no_name() {
 }
 
 #[test]
-fn bytes_at_rest_are_what_they_were() {
+fn cbor_encoding_is_stable() {
     let hex = |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let one = RecentCall {
         tool: ToolName::parse("s").unwrap(),
@@ -569,28 +574,28 @@ fn bytes_at_rest_are_what_they_were() {
     let bytes = minicbor::to_vec(Breakers::default()).unwrap();
     assert_eq!(minicbor::decode::<Breakers>(&bytes).unwrap(), Breakers::default());
     assert_eq!(hex(bytes), "88f6f6f6f6f6f5808702050814182418240c");
-    assert_eq!(hex(minicbor::to_vec(outcomes_of("~+~")).unwrap()), "820503");
+    assert_eq!(hex(minicbor::to_vec(parse_outcomes("~+~")).unwrap()), "820503");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_settings_answer_about_any_calls(
+    fn detector_invariants_hold_for_any_settings_and_calls(
         breakers in any_settings(),
         recent in proptest::collection::vec(any_call(), 0..80),
-        asking in any_call(),
+        current in any_call(),
         counted: u32,
     ) {
-        let call = candidate(&asking);
-        // A guard that looks for nothing stops nothing, one that exempts every tool neither.
-        for quiet in [Breakers::off(), polling(breakers.clone(), "*")] {
-            prop_assert!(!quiet.name_repeat_exceeded(&recent, &call));
-            prop_assert!(!quiet.retry_storm(&recent, &call));
-            prop_assert!(!quiet.loop_detected(&recent, &call));
+        let call = candidate(&current);
+        // No detector matches if all detectors are disabled or every tool is a polling tool.
+        for disabled in [Breakers::off(), polling(breakers.clone(), "*")] {
+            prop_assert!(!disabled.name_repeat_exceeded(&recent, &call));
+            prop_assert!(!disabled.retry_storm(&recent, &call));
+            prop_assert!(!disabled.loop_detected(&recent, &call));
         }
         prop_assert!(breakers.repeats(counted, &recent, &call) <= counted);
-        // What is said depends on no more calls than are said to be needed.
+        // The result depends only on the last `recent_needed()` calls.
         if breakers.check().is_ok() {
             let needed = &recent[recent.len().saturating_sub(breakers.recent_needed())..];
             prop_assert_eq!(
@@ -600,7 +605,7 @@ proptest! {
             prop_assert_eq!(breakers.retry_storm(&recent, &call), breakers.retry_storm(needed, &call));
             prop_assert_eq!(breakers.loop_detected(&recent, &call), breakers.loop_detected(needed, &call));
         }
-        // Progress only ever excuses a storm, results only ever a repeat.
+        // Taking progress or results into account can only remove denials.
         let counting = Breakers {
             storm: breakers.storm.map(|storm| Storm { progress_aware: false, ..storm }),
             ..breakers.clone()

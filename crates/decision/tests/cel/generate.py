@@ -1,6 +1,6 @@
-"""Writes answers.txt.gz: 2,000 random expressions of the subset, each with what CEL makes of it.
+"""Generates answers.txt.gz, which has 2,000 random expressions and their results in CEL.
 
-pip install common-expression-language; python draw.py
+Usage: pip install common-expression-language && python generate.py
 """
 
 import gzip
@@ -12,7 +12,9 @@ import re
 import cel
 
 ARGS = {"n": 3, "m": -2, "s": "abc", "t": "", "ns": [1, 2, 3], "ss": ["a", "bc"], "o": {"n": 7}}
-# Of each type its leaves, and its forms. B is a truth, N a number, S a text, L a list of numbers; X and Y are truths about an item.
+# The grammar, as (leaves, productions) for each type. B is a Boolean, N a number, S a string and L
+# a
+# list of numbers. X and Y are conditions on the loop variable x, for numbers and for strings.
 FORMS = {
     "B": ("true|false|has(args.n)|has(args.o.no)|(args.no > 1)|('n' in args.o)",
           "B && B;B || B;(B || B);!(B);N < N;N <= N;N > N;N >= N;N == N;N != N;S == S;S < S;N in L;S in args.ss;L == L;"
@@ -25,14 +27,14 @@ FORMS = {
 }
 
 
-def draw(kind, depth):
+def generate(kind, depth):
     leaves, forms = FORMS[kind]
     if depth == 0 or depth < 3 and random.random() < 0.3:
         return random.choice(leaves.split("|"))
-    return re.sub(r"\b[BNSLXY]\b", lambda hole: draw(hole[0], depth - 1), random.choice(forms.split(";")))
+    return re.sub(r"\b[BNSLXY]\b", lambda hole: generate(hole[0], depth - 1), random.choice(forms.split(";")))
 
 
-def answer(text):
+def evaluate(text):
     try:
         return json.dumps(cel.evaluate(text, {"args": ARGS}))
     except Exception:
@@ -40,5 +42,5 @@ def answer(text):
 
 
 random.seed(11)
-lines = [json.dumps(ARGS)] + [f"{answer(text)} {text}" for text in (draw("B", 3) for _ in range(2000))]
+lines = [json.dumps(ARGS)] + [f"{answer(text)} {text}" for text in (generate("B", 3) for _ in range(2000))]
 pathlib.Path(__file__).with_name("answers.txt.gz").write_bytes(gzip.compress("\n".join(lines).encode(), mtime=0))
