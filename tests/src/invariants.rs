@@ -1,23 +1,29 @@
-//! What must hold of a cluster, whatever happened to it: a file an invariant (docs/internals/specification.md 19).
+//! The invariants that a cluster must maintain under any faults.
+//!
+//! The labels I1, I2 and so on refer to section 19 of docs/internals/specification.md. Some checks
+//! return the number of cases that they examined, so that a test can detect a check that passed
+//! vacuously.
 
 mod at_most_once;
+mod audit_chain;
+mod budget;
 mod durability;
 mod entry_size;
+mod halts_and_breakers;
 mod kill_switch;
 mod linearizable;
-mod money;
-mod one_chain;
-mod one_state;
-mod stopped;
-mod time;
+mod log_time;
+mod state_agreement;
+mod violation;
 
-pub use at_most_once::{no_nonce_is_allowed_twice, no_plain_call_repeats_itself, retries_agree};
-pub use durability::answers_stand_in_the_chain;
-pub use entry_size::every_entry_can_travel;
+pub use at_most_once::{calls_without_id_are_not_resent, no_nonce_is_allowed_twice, retries_agree};
+pub use audit_chain::{ChainAgreement, chain, chain_verifies, verdicts_follow_from_facts};
+pub use budget::{account_is_within_limit, allows_fit_the_limit};
+pub use durability::verdicts_are_in_the_chain;
+pub use entry_size::entries_fit_in_a_peer_message;
+pub use halts_and_breakers::{no_allow_once_latched, no_allow_while_engaged_in_the_chain, no_allow_while_tripped};
 pub use kill_switch::no_allow_after_engage_returned;
-pub use linearizable::{nothing_is_stale, reads_are_of_now};
-pub use money::{allows_fit_the_limit, nobody_overspent};
-pub use one_chain::{OneChain, chain, chain_verifies, verdicts_follow};
-pub use one_state::OneState;
-pub use stopped::{no_allow_once_latched, no_allow_while_engaged_in_the_chain, no_allow_while_tripped};
-pub use time::log_time_is_bounded;
+pub use linearizable::{history_is_linearizable, reads_use_current_time};
+pub use log_time::log_time_is_bounded;
+pub use state_agreement::StateAgreement;
+pub use violation::Violation;

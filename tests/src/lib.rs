@@ -1,10 +1,14 @@
-//! What tests of whole clusters share: a cluster in one thread (`sim`), what its clients saw (`history`),
-//! what is done to it (`nemesis`), and what must hold of it (`invariants`).
+//! The framework for deterministic simulation tests.
+//!
+//! A simulation runs a complete cluster on one thread, with a simulated network, disks and clocks,
+//! so that a seed reproduces a test run exactly. [`sim`] runs the cluster, [`nemesis`] injects
+//! faults, [`history`] records the clients' requests and responses, and [`invariants`] checks the
+//! result. See docs/internals/testing.md.
 
 #![expect(
     missing_debug_implementations,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test, and turmoil's types print nothing"
+    reason = "a panic in test support code fails the test, and turmoil's types do not implement Debug"
 )]
 
 pub mod history;

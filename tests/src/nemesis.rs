@@ -1,5 +1,7 @@
-//! Faults, drawn by a seed. Each run has a few of the kinds, so that these meet each other often. They overlap, and spare no
-//! majority.
+//! Injects random faults into a simulated cluster.
+//!
+//! The seed selects a subset of the fault kinds for each test run, so that those kinds often
+//! coincide. Faults can overlap and can affect a majority of the nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,14 +15,14 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use store::MemoryNode;
 
-use crate::sim::{LATENCY_MAX, Sim, member};
+use crate::sim::{MAX_LATENCY, Sim, member};
 
-/// Strikes a node, where it can just now.
+/// Injects a fault, given a target node. Returns `None` if the fault is not applicable right now.
 type Fault = fn(&mut Nemesis, &mut Sim, String) -> Option<()>;
-/// The end of a fault.
-type Mend = Box<dyn FnOnce(&mut Sim)>;
+/// Undoes a fault.
+type Repair = Box<dyn FnOnce(&mut Sim)>;
 
-/// Every kind there is.
+/// All kinds of faults, with the names under which they appear in traces and in the results log.
 pub const FAULTS: [(&str, Fault); 19] = [
     ("crash", Nemesis::crash),
     ("ambush", Nemesis::ambush),
@@ -43,32 +45,33 @@ pub const FAULTS: [(&str, Fault); 19] = [
     ("largest", Nemesis::largest),
 ];
 
-/// How long an operator waits for an order.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The Raft id of a node that was wiped.
-const WIPED_ID: u64 = 100;
+/// The timeout of the commands that the nemesis sends.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// The new Raft ID of a wiped node.
+const WIPED_RAFT_ID: u64 = 100;
 
-/// Does harm to a cluster with one spare node.
+/// The fault injector for a cluster that has one spare node.
 pub struct Nemesis {
     rng: StdRng,
     kinds: Vec<(&'static str, Fault)>,
-    /// The spare one is the last.
+    /// All nodes. The spare node is the last one.
     nodes: Vec<String>,
+    /// When the next fault is injected.
     next: Duration,
-    mends: Vec<(Duration, Mend)>,
-    /// The newest term when an ambush was laid.
+    repairs: Vec<(Duration, Repair)>,
+    /// The leader's term at the time when an ambush was set, if one is pending.
     ambush: Option<u64>,
-    /// How often each kind struck.
-    pub struck: BTreeMap<&'static str, usize>,
+    /// How often each kind of fault has been injected.
+    pub injected: BTreeMap<&'static str, usize>,
 }
 
 impl Nemesis {
-    /// Before the cluster's first step.
+    /// Selects the fault kinds. This must be called before the simulation's first step.
     pub fn new(seed: u64, sim: &mut Sim) -> Self {
         let mut rng = StdRng::seed_from_u64(seed ^ 0xbad);
-        let certain = rng.random_range(0..FAULTS.len());
-        let drawn = (0..FAULTS.len()).filter(|place| *place == certain || rng.random_bool(0.35));
-        let kinds: Vec<_> = drawn.map(|place| FAULTS[place]).collect();
+        let guaranteed = rng.random_range(0..FAULTS.len());
+        let selected = (0..FAULTS.len()).filter(|index| *index == guaranteed || rng.random_bool(0.35));
+        let kinds: Vec<_> = selected.map(|index| FAULTS[index]).collect();
         if kinds.iter().any(|(name, _)| *name == "upgrade") {
             sim.set_outdated("n2", true);
             sim.set_outdated("n3", rng.random());
@@ -80,64 +83,67 @@ impl Nemesis {
                 .map(|number| format!("n{number}"))
                 .collect(),
             next: Duration::from_secs(2),
-            mends: Vec::new(),
+            repairs: Vec::new(),
             ambush: None,
-            struck: BTreeMap::new(),
+            injected: BTreeMap::new(),
         }
     }
 
-    /// After each step: ends the faults whose time is over, and begins one now and then. Half of them meet the leader.
+    /// Repairs expired faults and occasionally injects a new one. Call this after every step. About
+    /// half of the faults target the leader.
     pub fn act(&mut self, sim: &mut Sim) {
         let now = sim.now();
-        for (_, mend) in self.mends.extract_if(.., |(at, _)| *at <= now) {
-            mend(sim);
+        for (_, repair) in self.repairs.extract_if(.., |(at, _)| *at <= now) {
+            repair(sim);
         }
-        if let Some(victim) = self.ambushed(sim) {
+        if let Some(target) = self.ambush_target(sim) {
             self.ambush = None;
-            self.crash(sim, victim);
+            self.crash(sim, target);
         }
         if now < self.next {
             return;
         }
-        self.next = now + self.millis(20, 2_000);
+        self.next = now + self.random_millis(20, 2_000);
         let (kind, fault) = self.kinds[self.rng.random_range(0..self.kinds.len())];
         let leader = sim.leader().filter(|_| self.rng.random());
-        let victim = leader.unwrap_or_else(|| self.any());
-        if fault(self, sim, victim.clone()).is_some() {
-            sim.note(&format!("fault {kind} {victim}"));
-            *self.struck.entry(kind).or_default() += 1;
+        let target = leader.unwrap_or_else(|| self.random_node());
+        if fault(self, sim, target.clone()).is_some() {
+            sim.record_event(&format!("fault {kind} {target}"));
+            *self.injected.entry(kind).or_default() += 1;
         }
     }
 
-    /// Ends every fault.
+    /// Repairs all faults.
     pub fn heal(&mut self, sim: &mut Sim) {
-        self.mends.drain(..).for_each(|(_, mend)| mend(sim));
-        sim.note("healed");
+        self.repairs.drain(..).for_each(|(_, repair)| repair(sim));
+        sim.record_event("healed");
     }
 
     fn crash(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         sim.crash(&node);
-        self.later(sim, move |sim| sim.restart(&node))
+        self.schedule_repair(sim, move |sim| sim.restart(&node))
     }
 
-    /// Crashes the next node that has just voted, or leads half-way through a change of members.
+    /// Arranges to crash the next node that has just voted, or that is the leader during a
+    /// membership change.
     fn ambush(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         self.ambush = Some(sim.status(&sim.leader()?)?.term);
         Some(())
     }
 
-    fn ambushed(&mut self, sim: &Sim) -> Option<String> {
+    /// Returns the node that has triggered the pending ambush, if any.
+    fn ambush_target(&mut self, sim: &Sim) -> Option<String> {
         let term = self.ambush?;
-        // Some steps in, when others have the first half.
+        // The random delay lets other nodes receive the first half of a membership change.
         let is_late = self.rng.random_bool(0.1);
-        let is_caught = |node: &&String| {
+        let is_triggered = |node: &&String| {
             sim.status(node)
-                .is_some_and(|it| it.term > term || is_late && it.membership_changing && it.is_leader())
+                .is_some_and(|status| status.term > term || is_late && status.membership_changing && status.is_leader())
         };
-        self.nodes.iter().find(is_caught).cloned()
+        self.nodes.iter().find(is_triggered).cloned()
     }
 
-    /// All at once; each comes back in its own time.
+    /// Crashes all nodes at once. They restart at different times.
     fn power_loss(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         sim.leader()?;
         self.nodes
@@ -146,27 +152,27 @@ impl Nemesis {
             .try_for_each(|node| self.crash(sim, node))
     }
 
-    /// Two sides, and at times nodes that reach both.
+    /// Splits the nodes into two groups. Some nodes may stay connected to both.
     fn partition(&mut self, sim: &mut Sim, node: String) -> Option<()> {
-        let (mut here, mut there) = (vec![node.clone()], Vec::new());
+        let (mut left, mut right) = (vec![node.clone()], Vec::new());
         for other in self.others(&node) {
             match self.rng.random_range(0..10) {
                 0 => {}
-                1..4 => here.push(other),
-                _ => there.push(other),
+                1..4 => left.push(other),
+                _ => right.push(other),
             }
         }
-        let links = here
+        let links = left
             .iter()
-            .flat_map(|a| there.iter().map(|b| (a.clone(), b.clone())));
+            .flat_map(|a| right.iter().map(|b| (a.clone(), b.clone())));
         self.cut(sim, links.collect(), false)
     }
 
-    /// It hears nobody, or nobody hears it.
+    /// Drops either all incoming or all outgoing peer messages of a node.
     fn one_way(&mut self, sim: &mut Sim, node: String) -> Option<()> {
-        let is_deaf = self.rng.random();
+        let drops_incoming = self.rng.random();
         let link = |other| {
-            if is_deaf {
+            if drops_incoming {
                 (other, node.clone())
             } else {
                 (node.clone(), other)
@@ -176,13 +182,14 @@ impl Nemesis {
     }
 
     fn cut(&mut self, sim: &mut Sim, links: Vec<(String, String)>, oneway: bool) -> Option<()> {
-        links.iter().for_each(|(a, b)| sim.cut(a, b, oneway));
-        self.later(sim, move |sim| {
+        links.iter().for_each(|(a, b)| sim.partition(a, b, oneway));
+        self.schedule_repair(sim, move |sim| {
             links.into_iter().for_each(|(a, b)| sim.turmoil.repair(a, b))
         })
     }
 
-    /// What is under way is lost. Nothing here sends it again: such a connection stays open, and is silent for good.
+    /// Drops the messages in flight. The simulated network does not retransmit, so an affected
+    /// connection stays open but never delivers data again.
     fn loss(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         for other in self.others(&node) {
             sim.turmoil.partition(&*node, &*other);
@@ -193,20 +200,21 @@ impl Nemesis {
 
     fn latency(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         let others = self.others(&node);
-        let set = move |sim: &mut Sim, most| {
+        let set = move |sim: &mut Sim, max| {
             for other in &others {
-                sim.turmoil.set_link_max_message_latency(&*node, &**other, most);
+                sim.turmoil.set_link_max_message_latency(&*node, &**other, max);
             }
         };
-        set(sim, self.millis(100, 3_000));
-        self.later(sim, move |sim| set(sim, LATENCY_MAX))
+        set(sim, self.random_millis(100, 3_000));
+        self.schedule_repair(sim, move |sim| set(sim, MAX_LATENCY))
     }
 
-    /// Its peers' messages and its own wait, and then come all at once. Its timers go on.
+    /// Holds back a node's peer messages in both directions and then delivers them all at once. The
+    /// node's timers keep running.
     fn pause(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         let others = self.others(&node);
         others.iter().for_each(|other| sim.turmoil.hold(&*node, &**other));
-        self.later(sim, move |sim| {
+        self.schedule_repair(sim, move |sim| {
             others
                 .into_iter()
                 .for_each(|other| sim.turmoil.release(&*node, other))
@@ -216,69 +224,73 @@ impl Nemesis {
     fn slow_disk(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         let log = sim.disk(&node).log();
         log.stall();
-        self.later(sim, move |_| log.resume())
+        self.schedule_repair(sim, move |_| log.resume())
     }
 
     fn failing_disk(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         sim.status(&node)?;
         sim.fail_sync(&node);
-        self.later(sim, move |sim| sim.restart(&node))
+        self.schedule_repair(sim, move |sim| sim.restart(&node))
     }
 
-    /// Always the same node's: what a majority's clocks show is the time.
+    /// Skews a clock. It is always the same node's, because a majority of wrong clocks would define
+    /// the time.
     fn clock(&mut self, sim: &mut Sim, _: String) -> Option<()> {
-        let most = [3_000, 120_000, 365 * 86_400_000][self.rng.random_range(0..3)];
-        sim.set_clock("n2", self.rng.random_range(-most..=most));
-        self.later(sim, |sim| sim.set_clock("n2", 0))
+        let max = [3_000, 120_000, 365 * 86_400_000][self.rng.random_range(0..3)];
+        sim.set_clock("n2", self.rng.random_range(-max..=max));
+        self.schedule_repair(sim, |sim| sim.set_clock("n2", 0))
     }
 
-    /// Two hours pass on every clock: what has a lease ends, and what has ended is removed.
+    /// Moves all clocks forward by two hours, which triggers expiries and the deletion of expired
+    /// rows.
     fn leap(&mut self, sim: &mut Sim, _: String) -> Option<()> {
-        sim.leap(Duration::from_secs(2 * 3_600));
+        sim.jump_time(Duration::from_secs(2 * 3_600));
         Some(())
     }
 
     fn handover(&mut self, sim: &mut Sim, node: String) -> Option<()> {
-        let to = sim.status(&node).filter(|it| !it.is_leader()).map(|it| it.raft_id);
-        order(sim, async move |leader| {
-            leader.transfer_leader(to, PATIENCE).await
+        let to = sim.status(&node).filter(|status| !status.is_leader()).map(|status| status.raft_id);
+        run_on_leader(sim, async move |leader| {
+            leader.transfer_leader(to, COMMAND_TIMEOUT).await
         })
     }
 
     fn add(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         let spare = self.nodes.last()?.clone();
-        let id = sim.status(&spare).filter(|it| !it.is_voter())?.raft_id;
+        let id = sim.status(&spare).filter(|status| !status.is_voter())?.raft_id;
         if self.rng.random() {
             self.ambush(sim, spare.clone());
         }
-        order(sim, async move |leader| {
+        run_on_leader(sim, async move |leader| {
             leader.membership().add_learner(&admin(), id, member(&spare)).await?;
             leader.membership().promote(&admin(), id).await
         })
     }
 
-    /// Once, and three stay: they bear one that is wiped.
+    /// Removes a voter, at most once. At least three remain, so the cluster still tolerates a wiped
+    /// node.
     fn remove(&mut self, sim: &mut Sim, node: String) -> Option<()> {
-        let id = sim.status(&node).filter(|it| it.is_voter())?.raft_id;
-        (sim.names.len() > 3 && !self.struck.contains_key("remove")).then_some(())?;
-        order(sim, async move |leader| {
+        let id = sim.status(&node).filter(|status| status.is_voter())?.raft_id;
+        (sim.names.len() > 3 && !self.injected.contains_key("remove")).then_some(())?;
+        run_on_leader(sim, async move |leader| {
             leader.membership().remove(&admin(), id, Force::No, "simulated").await
         })
     }
 
-    /// Once: it comes back with empty disks and another key.
+    /// Wipes a node, at most once. It returns with empty disks and a new signing key.
     fn wipe(&mut self, sim: &mut Sim, node: String) -> Option<()> {
-        (sim.names.contains(&node) && !self.struck.contains_key("wipe")).then_some(())?;
+        (sim.names.contains(&node) && !self.injected.contains_key("wipe")).then_some(())?;
         self.crash(sim, node.clone());
-        sim.put_disk(&node, MemoryNode::new(WIPED_ID));
+        sim.replace_disk(&node, MemoryNode::new(WIPED_RAFT_ID));
         Some(())
     }
 
-    /// A rolling upgrade by somebody who tries to activate it too early, too.
+    /// Performs one step of a rolling upgrade, and sometimes tries to activate the new version too
+    /// early.
     fn upgrade(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         let is_outdated = |node: &&String| sim.shared.newest_version(node) < machine::VERSION;
         let activate = |sim: &mut Sim| {
-            order(sim, async |leader| leader.membership().activate_version(&admin(), None).await);
+            run_on_leader(sim, async |leader| leader.membership().activate_version(&admin(), None).await);
         };
         if let Some(node) = self
             .nodes
@@ -292,25 +304,26 @@ impl Nemesis {
         } else {
             activate(sim);
         }
-        self.later(sim, activate)
+        self.schedule_repair(sim, activate)
     }
 
-    /// Many commands of one sender at once, of up to 32 KiB.
+    /// Sends many concurrent commands of up to 32 KiB from one principal.
     fn flood(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         let command = Command::Refused(RecordAuthFailure {
             by: Principal::of_cluster("cluster/auditor/mallory"),
             rpc: "Halts.Release".to_owned(),
             why: "x".repeat(1 << self.rng.random_range(0..16)),
         });
-        sim.on(&node, async move |node| {
-            join_all((0..64).map(|_| node.propose(command.clone(), Priority::Call, PATIENCE))).await;
+        sim.spawn_on(&node, async move |node| {
+            join_all((0..64).map(|_| node.propose(command.clone(), Priority::Call, COMMAND_TIMEOUT))).await;
         });
         Some(())
     }
 
-    /// Once: more of the largest commands than a peer takes in one message, each from another sender. They are refused.
+    /// Sends commands of the maximum size from different principals, at most once. Together they
+    /// exceed the size limit of a peer message. The state machine refuses them.
     fn largest(&mut self, sim: &mut Sim, node: String) -> Option<()> {
-        (sim.status(&node).is_some() && !self.struck.contains_key("largest")).then_some(())?;
+        (sim.status(&node).is_some() && !self.injected.contains_key("largest")).then_some(())?;
         let request = Request {
             id: RequestId::parse("largest").ok()?,
             payload: Digest::of(&[]),
@@ -325,25 +338,26 @@ impl Nemesis {
                 incident_id: String::new(),
             })
         };
-        sim.on(&node, async move |node| {
-            join_all((0..10).map(|sender| node.propose(command(sender), Priority::Call, PATIENCE))).await;
+        sim.spawn_on(&node, async move |node| {
+            join_all((0..10).map(|sender| node.propose(command(sender), Priority::Call, COMMAND_TIMEOUT))).await;
         });
         Some(())
     }
 
-    /// Ends a fault sooner than anybody notices, or after elections.
-    fn later(&mut self, sim: &Sim, mend: impl FnOnce(&mut Sim) + 'static) -> Option<()> {
-        let most = [200, 2_000, 7_000][self.rng.random_range(0..3)];
-        let at = sim.now() + self.millis(2, most);
-        self.mends.push((at, Box::new(mend)));
+    /// Schedules a repair. The delay ranges from too short to notice to longer than several
+    /// elections.
+    fn schedule_repair(&mut self, sim: &Sim, repair: impl FnOnce(&mut Sim) + 'static) -> Option<()> {
+        let max = [200, 2_000, 7_000][self.rng.random_range(0..3)];
+        let at = sim.now() + self.random_millis(2, max);
+        self.repairs.push((at, Box::new(repair)));
         Some(())
     }
 
-    fn millis(&mut self, least: u64, most: u64) -> Duration {
-        Duration::from_millis(self.rng.random_range(least..most))
+    fn random_millis(&mut self, min: u64, max: u64) -> Duration {
+        Duration::from_millis(self.rng.random_range(min..max))
     }
 
-    fn any(&mut self) -> String {
+    fn random_node(&mut self) -> String {
         self.nodes[self.rng.random_range(0..self.nodes.len())].clone()
     }
 
@@ -356,16 +370,16 @@ impl Nemesis {
     }
 }
 
-/// Gives the leader an operator's order. It may be refused, or given up half-way.
-fn order<Fut>(sim: &mut Sim, give: impl FnOnce(Node) -> Fut + Send + 'static) -> Option<()>
+/// Runs an admin operation on the leader. It may be rejected, or canceled partway by the timeout.
+fn run_on_leader<Fut>(sim: &mut Sim, operation: impl FnOnce(Node) -> Fut + Send + 'static) -> Option<()>
 where
     Fut: Future<Output: std::fmt::Debug> + Send + 'static,
 {
     let shared = sim.shared.clone();
-    sim.on(&sim.leader()?, async move |leader| {
-        let outcome = tokio::time::timeout(PATIENCE, give(leader)).await;
+    sim.spawn_on(&sim.leader()?, async move |leader| {
+        let outcome = tokio::time::timeout(COMMAND_TIMEOUT, operation(leader)).await;
         let now = turmoil::sim_elapsed().unwrap_or_default();
-        shared.history().note(now, &format!("order {outcome:?}"));
+        shared.history().record_event(now, &format!("admin {outcome:?}"));
     });
     Some(())
 }

@@ -1,5 +1,7 @@
-//! A whole cluster in one thread, repeatable by its seed: the real node, the real store over simulated
-//! disks, and a network that loses, delays and cuts.
+//! A simulated cluster that runs on one thread and is reproducible from its seed.
+//!
+//! The nodes and their stores are the production code. The disks, clocks and network are simulated,
+//! and the network can delay messages, lose them and be partitioned.
 
 mod client_port;
 mod host;
@@ -15,34 +17,36 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use store::{CrashSurvival, MemoryNode};
 
-pub use client_port::Asker;
+pub use client_port::Client;
 pub use host::member;
 use host::{Host, timestamp};
-use shared::{Job, lock};
+use shared::Job;
 pub use shared::{Shared, SimResult};
 
-/// The longest that a message takes over a healthy link.
-pub const LATENCY_MAX: Duration = Duration::from_millis(20);
+/// The maximum latency of a healthy link.
+pub const MAX_LATENCY: Duration = Duration::from_millis(20);
 
-/// A simulated cluster and everything that survives its nodes' crashes.
+/// A simulated cluster, including the state that survives node crashes.
 pub struct Sim {
     pub turmoil: turmoil::Sim<'static>,
+    /// The names of the initial members, which excludes the spare nodes.
     pub names: Vec<String>,
     pub shared: Arc<Shared>,
     rng: StdRng,
     down: BTreeSet<String>,
-    /// Their next sync fails, or one after it, and ends them.
+    /// The nodes that will stop soon because a sync of their log is set to fail.
     failing: BTreeSet<String>,
-    cuts: BTreeSet<(String, String)>,
+    partitions: BTreeSet<(String, String)>,
 }
 
 impl Sim {
-    /// Makes a cluster of this many nodes, which found themselves.
+    /// Creates a cluster of `nodes` nodes, which bootstraps itself.
     pub fn new(seed: u64, nodes: usize) -> Self {
         Self::with_spares(seed, nodes, 0)
     }
 
-    /// The same, and further nodes that belong to no cluster yet and that no configuration lists.
+    /// Creates a cluster and `spares` additional nodes that are neither members nor listed in any
+    /// configuration.
     pub fn with_spares(seed: u64, nodes: usize, spares: usize) -> Self {
         let options = Options {
             snapshot_every: 500,
@@ -52,7 +56,8 @@ impl Sim {
         Self::with_options(seed, nodes, spares, &options)
     }
 
-    /// The same, with these timings and sizes: a test may take a bound away to see what it is for.
+    /// Creates a cluster with custom options. A test can use this to remove a limit and show that
+    /// the limit is needed.
     pub fn with_options(seed: u64, nodes: usize, spares: usize, options: &Options) -> Self {
         let turmoil = turmoil::Builder::new()
             .rng_seed(seed)
@@ -60,7 +65,7 @@ impl Sim {
             .simulation_duration(Duration::from_secs(3_600))
             .tick_duration(Duration::from_millis(2))
             .min_message_latency(Duration::from_millis(1))
-            .max_message_latency(LATENCY_MAX)
+            .max_message_latency(MAX_LATENCY)
             .tcp_capacity(4_096)
             .build();
         let names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
@@ -71,17 +76,17 @@ impl Sim {
             rng: StdRng::seed_from_u64(seed ^ 0x5eed),
             down: BTreeSet::new(),
             failing: BTreeSet::new(),
-            cuts: BTreeSet::new(),
+            partitions: BTreeSet::new(),
         };
         let all = (1..=nodes + spares).map(|number| format!("n{number}"));
-        for (place, name) in (1_u64..).zip(all) {
-            let disk = MemoryNode::new(place);
-            lock(&sim.shared.disks).insert(name.clone(), disk);
+        for (initial_raft_id, name) in (1_u64..).zip(all) {
+            let disk = MemoryNode::new(initial_raft_id);
+            sim.shared.disks.lock().insert(name.clone(), disk);
             let (shared, names, options) = (sim.shared.clone(), names.clone(), options.clone());
             sim.turmoil.host(name.clone(), move || {
                 let host = Host {
                     seed,
-                    place,
+                    initial_raft_id,
                     name: name.clone(),
                     names: names.clone(),
                     shared: shared.clone(),
@@ -93,13 +98,13 @@ impl Sim {
         sim
     }
 
-    /// Lets a client run; `work` gets a handle to ask nodes with, and a generator of its own.
+    /// Starts a client. `work` receives a [`Client`] that has its own random number generator.
     pub fn client<F, Fut>(&mut self, seed: u64, number: usize, work: F)
     where
-        F: FnOnce(Asker) -> Fut + 'static,
+        F: FnOnce(Client) -> Fut + 'static,
         Fut: Future<Output = SimResult> + 'static,
     {
-        let asker = Asker {
+        let client = Client {
             number,
             names: self.names.clone(),
             shared: self.shared.clone(),
@@ -110,152 +115,157 @@ impl Sim {
         };
         let shared = self.shared.clone();
         self.turmoil.client(format!("c{number}"), async move {
-            let done = work(asker).await;
-            *lock(&shared.finished) += 1;
+            let done = work(client).await;
+            *shared.finished.lock() += 1;
             done
         });
     }
 
-    /// One step of simulated time.
+    /// Advances the simulation by one tick of 2 ms.
     pub fn step(&mut self) -> SimResult {
         self.turmoil.step().map(|_all_clients_done| ())
     }
 
+    /// Returns the simulated time since the start.
     pub fn now(&self) -> Duration {
         self.turmoil.elapsed()
     }
 
-    /// Gives a node the release before, or this one, from its next start on.
+    /// Selects whether a node runs the previous or the current binary, from its next start.
     pub fn set_outdated(&mut self, name: &str, is_outdated: bool) {
-        let mut outdated = lock(&self.shared.outdated);
+        let mut outdated = self.shared.outdated.lock();
         match is_outdated {
             true => outdated.insert(name.to_owned()),
             false => outdated.remove(name),
         };
     }
 
-    /// Whether all that a node has written to its log is on the disk.
+    /// Returns whether all of a node's log writes are durable.
     pub fn is_synced(&self, name: &str) -> bool {
         !self.failing.contains(name) && self.disk(name).log().waiting() == 0
     }
 
-    /// Kills a node: its unsynced writes may be lost, but for a prefix.
+    /// Kills a node. A random prefix of its unsynced writes survives.
     pub fn crash(&mut self, name: &str) {
         if !self.down.insert(name.to_owned()) {
             return;
         }
         self.turmoil.crash(name);
-        lock(&self.shared.readers).remove(name);
-        lock(&self.shared.nodes).remove(name);
-        let kept = match self.rng.random_range(0..3_u32) {
+        self.shared.readers.lock().remove(name);
+        self.shared.nodes.lock().remove(name);
+        let survival = match self.rng.random_range(0..3_u32) {
             0 => CrashSurvival::Nothing,
             1 => CrashSurvival::Everything,
             _ => CrashSurvival::Prefix(self.rng.next_u64()),
         };
-        if let Some(disk) = lock(&self.shared.disks).get(name) {
-            disk.crash(kept);
+        if let Some(disk) = self.shared.disks.lock().get(name) {
+            disk.crash(survival);
         }
-        self.note(&format!("crash {name} {kept:?}"));
+        self.record_event(&format!("crash {name} {survival:?}"));
     }
 
-    /// Lets a sync of a node's log fail soon: the node must end then, and says so.
+    /// Makes one of the next syncs of a node's log fail. The node is expected to stop.
     pub fn fail_sync(&mut self, name: &str) {
         let after = self.rng.random_range(0..50);
-        if let Some(disk) = lock(&self.shared.disks).get(name) {
+        if let Some(disk) = self.shared.disks.lock().get(name) {
             disk.log().fail_sync_after(after);
         }
         self.failing.insert(name.to_owned());
-        lock(&self.shared.failing).insert(name.to_owned());
-        self.note(&format!("disk of {name} fails after {after} syncs"));
+        self.shared.failing.lock().insert(name.to_owned());
+        self.record_event(&format!("disk of {name} fails after {after} syncs"));
     }
 
+    /// Restarts a node that has crashed or whose disk was set to fail.
     pub fn restart(&mut self, name: &str) {
         if self.failing.remove(name) {
             self.crash(name);
-            lock(&self.shared.failing).remove(name);
+            self.shared.failing.lock().remove(name);
         }
         if self.down.remove(name) {
             self.turmoil.bounce(name);
-            self.note(&format!("restart {name}"));
+            self.record_event(&format!("restart {name}"));
         }
     }
 
-    /// Sets a node's clock ahead of the true time, or behind it.
+    /// Sets a node's clock offset from the true time. A negative value sets the clock back.
     pub fn set_clock(&mut self, name: &str, ahead_ms: i64) {
-        lock(&self.shared.clocks).insert(name.to_owned(), ahead_ms * 1_000_000);
-        self.note(&format!("clock {name} {ahead_ms} ms ahead"));
+        self.shared.clocks.lock().insert(name.to_owned(), ahead_ms * 1_000_000);
+        self.record_event(&format!("clock {name} {ahead_ms} ms ahead"));
     }
 
-    /// The true time.
+    /// Returns the time that a correct clock shows.
     pub fn true_time(&self) -> Timestamp {
-        timestamp(self.turmoil.since_epoch() + *lock(&self.shared.leapt))
+        timestamp(self.turmoil.since_epoch() + *self.shared.time_jump.lock())
     }
 
-    /// Lets time pass at once, as for machines that were suspended together.
-    pub fn leap(&mut self, by: Duration) {
-        *lock(&self.shared.leapt) += by;
+    /// Moves the true time and all clocks forward, as if all machines had been suspended.
+    pub fn jump_time(&mut self, by: Duration) {
+        *self.shared.time_jump.lock() += by;
     }
 
-    /// Gives a running node work to do, in its world.
-    pub fn on<F, Fut>(&mut self, name: &str, work: F)
+    /// Runs a task on a node, inside the simulation.
+    pub fn spawn_on<F, Fut>(&mut self, name: &str, work: F)
     where
         F: FnOnce(Node) -> Fut + Send + 'static,
         Fut: Future<Output = ()> + Send + 'static,
     {
         let job: Job = Box::new(|node| Box::pin(work(node)));
-        lock(&self.shared.jobs)
+        self.shared.jobs.lock()
             .entry(name.to_owned())
             .or_default()
             .push(job);
     }
 
-    /// What a node says of itself, while it runs.
+    /// Returns a node's status, or `None` if it is not running.
     pub fn status(&self, name: &str) -> Option<Status> {
-        lock(&self.shared.nodes).get(name).map(Node::status)
+        self.shared.nodes.lock().get(name).map(Node::status)
     }
 
-    /// The node that leads, in the newest term of which one is known.
+    /// Returns the node that is the leader in the highest term.
     pub fn leader(&self) -> Option<String> {
-        let nodes = lock(&self.shared.nodes);
-        let leading = nodes
+        let nodes = self.shared.nodes.lock();
+        let leaders = nodes
             .iter()
             .map(|(name, node)| (name, node.status()))
             .filter(|(_, status)| status.is_leader());
-        leading
+        leaders
             .max_by_key(|(_, status)| status.term)
             .map(|(name, _)| name.clone())
     }
 
-    /// A node's disks; they survive its crashes.
+    /// Returns a node's disks, which survive its crashes.
     pub fn disk(&self, name: &str) -> MemoryNode {
-        lock(&self.shared.disks)[name].clone()
+        self.shared.disks.lock()[name].clone()
     }
 
-    /// Puts other disks into a node that is down.
-    pub fn put_disk(&mut self, name: &str, disk: MemoryNode) {
-        assert!(self.down.contains(name), "{name} runs");
-        lock(&self.shared.disks).insert(name.to_owned(), disk);
-        self.note(&format!("other disks in {name}"));
+    /// Replaces the disks of a node that is down.
+    pub fn replace_disk(&mut self, name: &str, disk: MemoryNode) {
+        assert!(self.down.contains(name), "{name} must be down before its disks are replaced");
+        self.shared.disks.lock().insert(name.to_owned(), disk);
+        self.record_event(&format!("replace disks of {name}"));
     }
 
-    pub fn cut(&mut self, a: &str, b: &str, oneway: bool) {
+    /// Partitions the link between two nodes. If `oneway` is set, only messages from `a` to `b` are
+    /// dropped.
+    pub fn partition(&mut self, a: &str, b: &str, oneway: bool) {
         if oneway {
             self.turmoil.partition_oneway(a, b);
         } else {
             self.turmoil.partition(a, b);
         }
-        self.cuts.insert((a.to_owned(), b.to_owned()));
-        self.note(&format!("cut {a} {b} oneway={oneway}"));
+        self.partitions.insert((a.to_owned(), b.to_owned()));
+        self.record_event(&format!("partition {a} {b} oneway={oneway}"));
     }
 
+    /// Repairs all partitions.
     pub fn repair_all(&mut self) {
-        for (a, b) in std::mem::take(&mut self.cuts) {
+        for (a, b) in std::mem::take(&mut self.partitions) {
             self.turmoil.repair(a.as_str(), b.as_str());
-            self.note(&format!("repair {a} {b}"));
+            self.record_event(&format!("repair {a} {b}"));
         }
     }
 
-    /// Repairs every cut, and starts every node.
+    /// Repairs all partitions and restarts all nodes that are down.
     pub fn heal(&mut self) {
         self.repair_all();
         for name in self.down.union(&self.failing).cloned().collect::<Vec<_>>() {
@@ -263,7 +273,8 @@ impl Sim {
         }
     }
 
-    pub fn note(&self, what: &str) {
-        self.shared.history().note(self.now(), what);
+    /// Adds an event to the trace.
+    pub fn record_event(&self, event: &str) {
+        self.shared.history().record_event(self.now(), event);
     }
 }

@@ -1,9 +1,8 @@
-//! Who belongs to the cluster, and how far each of them is: a learner that must catch up first, a member that was
-//! away while the cluster changed, a follower that was put back to an older copy of itself.
+//! Tests membership changes, failover and the recovery of lagging nodes in a simulated cluster.
 
 #![expect(
     clippy::unwrap_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a panic in a helper fails the test"
 )]
 
 use std::sync::Arc;
@@ -14,98 +13,100 @@ use cluster::{Options, Role};
 use decision::{Digest, RequestId};
 use machine::command::{Engage, Principal, Release, Request};
 use machine::{Command, Scope};
-use tests::invariants::{self, OneChain};
-use tests::sim::{Asker, Sim, SimResult, member};
+use tests::invariants::{self, ChainAgreement};
+use tests::sim::{Client, Sim, SimResult, member};
 
 const SPARE: &str = "n4";
-/// The Raft id of the spare node: ids are given in order.
+/// The Raft ID of the spare node. IDs are assigned in order.
 const SPARE_ID: u64 = 4;
-const RUN: Duration = Duration::from_secs(120);
-/// How far the spare node was taken in: the answer of each step has come.
+const TEST_DURATION: Duration = Duration::from_secs(120);
+/// The stages that `add_spare` reports as each of its steps completes.
 const LEARNER: u8 = 1;
 const VOTER: u8 = 2;
-/// How long anything that must happen may take.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for any expected event.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
-fn a_learner_votes_only_when_it_has_caught_up() {
+fn learner_is_promoted_only_after_catching_up() {
     let mut sim = cluster(1);
-    let leader = wait_for(&mut sim, "a leader that works", Sim::leader);
-    // It takes the log's messages and never gets them to its disk.
+    let leader = wait_for(&mut sim, "a leader", Sim::leader);
+    // The spare node receives entries but cannot persist them.
     sim.disk(SPARE).log().stall();
-    let added = Arc::default();
-    take_in(&mut sim, &leader, &added);
+    let stage = Arc::default();
+    add_spare(&mut sim, &leader, &stage);
     let until = sim.now() + Duration::from_secs(10);
     while sim.now() < until {
         step(&mut sim);
-        assert_eq!(added.load(Ordering::Relaxed), 0, "{:?}", sim.now());
+        assert_eq!(stage.load(Ordering::Relaxed), 0, "{:?}", sim.now());
     }
-    let learner = known(&sim, &leader, SPARE_ID).expect("a member");
+    let learner = member_status(&sim, &leader, SPARE_ID).expect("a member");
     assert!(!learner.voter);
-    assert_eq!(learner.matched, 0, "it has nothing yet");
+    assert_eq!(learner.matched, 0, "the learner has not persisted any entry");
     sim.disk(SPARE).log().resume();
     wait_for(&mut sim, "a fourth voter", |sim| {
-        (added.load(Ordering::Relaxed) == VOTER && known(sim, &leader, SPARE_ID)?.voter).then_some(())
+        (stage.load(Ordering::Relaxed) == VOTER && member_status(sim, &leader, SPARE_ID)?.voter).then_some(())
     });
-    // The leader alone knows how far the others are.
-    wait_for(&mut sim, "the leader sees them caught up", |sim| {
+    // Only the leader tracks replication progress.
+    wait_for(&mut sim, "all members to catch up", |sim| {
         let status = sim.status(&leader)?;
-        let even = status
+        let caught_up = status
             .members
             .iter()
             .all(|member| member.matched == status.last_log);
-        (status.is_leader() && even).then_some(())
+        (status.is_leader() && caught_up).then_some(())
     });
-    let follower = sim.status(SPARE).expect("it runs");
+    let follower = sim.status(SPARE).expect("the node is running");
     assert!(follower.members.iter().all(|member| member.matched == 0));
 }
 
-/// A process that ends closes its connections: nobody waits for an election's length. A cut network closes nothing.
+/// A process that exits closes its connections, so failover does not wait for the election timeout.
+/// A partition closes no connections and must not trigger an early election.
 #[test]
-fn a_leader_whose_process_ends_is_followed_at_once() {
+fn leader_process_exit_triggers_fast_failover() {
     for seed in 20..26 {
         let mut sim = cluster(seed);
-        let leader = wait_for(&mut sim, "a leader that works", Sim::leader);
+        let leader = wait_for(&mut sim, "a leader", Sim::leader);
         let until = sim.now() + Duration::from_secs(2);
         while sim.now() < until {
             step(&mut sim);
         }
-        let term = sim.status(&leader).expect("it runs").term;
+        let term = sim.status(&leader).expect("the node is running").term;
         let follower = sim
             .names
             .iter()
             .find(|name| **name != leader)
-            .expect("one")
+            .expect("a follower")
             .clone();
-        sim.cut(&leader, &follower, false);
+        sim.partition(&leader, &follower, false);
         let until = sim.now() + Duration::from_secs(3);
         while sim.now() < until {
             step(&mut sim);
         }
-        assert_eq!(sim.status(&leader).expect("it runs").term, term, "seed {seed}");
+        assert_eq!(sim.status(&leader).expect("the node is running").term, term, "seed {seed}");
         sim.repair_all();
         let until = sim.now() + Duration::from_secs(3);
         while sim.now() < until {
             step(&mut sim);
         }
-        let leader = wait_for(&mut sim, "a leader still", Sim::leader);
-        let ended = sim.now();
+        let leader = wait_for(&mut sim, "a leader after the repair", Sim::leader);
+        let crashed_at = sim.now();
         sim.crash(&leader);
         wait_for(&mut sim, "another leader", |sim| {
             sim.leader().filter(|name| *name != leader)
         });
-        let silence = sim.now() - ended;
-        println!("seed {seed}: {silence:?}");
-        assert!(silence < Duration::from_millis(600), "seed {seed}: {silence:?}");
+        let failover_time = sim.now() - crashed_at;
+        println!("seed {seed}: {failover_time:?}");
+        assert!(failover_time < Duration::from_millis(600), "seed {seed}: {failover_time:?}");
     }
 }
 
-/// Sessions are silent while nobody can hear them, and only a new term gives them the time again.
+/// An isolated leader cannot record session heartbeats, and only a new term restarts the sessions'
+/// timeouts.
 #[test]
-fn a_leader_that_was_alone_for_long_hands_on() {
+fn leader_transfers_leadership_after_long_isolation() {
     let mut sim = cluster(30);
-    let leader = wait_for(&mut sim, "a leader that works", Sim::leader);
-    let term = sim.status(&leader).expect("it runs").term;
+    let leader = wait_for(&mut sim, "a leader", Sim::leader);
+    let term = sim.status(&leader).expect("the node is running").term;
     let others: Vec<String> = sim
         .names
         .iter()
@@ -118,9 +119,9 @@ fn a_leader_that_was_alone_for_long_hands_on() {
         step(&mut sim);
     }
     assert_eq!(
-        sim.status(&leader).expect("it runs").term,
+        sim.status(&leader).expect("the node is running").term,
         term,
-        "nobody else can lead"
+        "no election is possible without a quorum"
     );
     others.iter().for_each(|name| sim.restart(name));
     wait_for(&mut sim, "a new term", |sim| {
@@ -129,52 +130,55 @@ fn a_leader_that_was_alone_for_long_hands_on() {
     });
 }
 
-/// `n1` knows three members and lists them; the one that leads when it comes back is another.
+/// A node whose membership and configuration list only three members restarts after a fourth has
+/// become the leader.
 #[test]
-fn a_member_that_was_away_follows_a_leader_that_it_does_not_know() {
+fn restarted_member_follows_leader_added_while_it_was_offline() {
     let mut sim = cluster(2);
-    let leader = wait_for(&mut sim, "a leader that works", Sim::leader);
-    let away = sim
+    let leader = wait_for(&mut sim, "a leader", Sim::leader);
+    let offline = sim
         .names
         .iter()
         .find(|name| **name != leader)
         .expect("a follower")
         .clone();
-    sim.crash(&away);
-    let added = Arc::default();
-    take_in(&mut sim, &leader, &added);
+    sim.crash(&offline);
+    let stage = Arc::default();
+    add_spare(&mut sim, &leader, &stage);
     wait_for(&mut sim, "a learner", |_| {
-        (added.load(Ordering::Relaxed) == LEARNER).then_some(())
+        (stage.load(Ordering::Relaxed) == LEARNER).then_some(())
     });
-    sim.on(&leader, |node| async move {
-        // Nobody leads without a vote, and the leader does not step down for that.
-        node.transfer_leader(Some(SPARE_ID), PATIENCE).await.unwrap_err();
+    sim.spawn_on(&leader, |node| async move {
+        // A learner cannot take over, and the leader must not step down for it.
+        node.transfer_leader(Some(SPARE_ID), WAIT_TIMEOUT).await.unwrap_err();
         assert!(node.status().is_leader());
     });
     wait_for(&mut sim, "a fourth voter", |_| {
-        (added.load(Ordering::Relaxed) == VOTER).then_some(())
+        (stage.load(Ordering::Relaxed) == VOTER).then_some(())
     });
-    sim.on(&leader, |node| async move {
-        // Somebody else took over in between: the test sees who leads.
-        let _moved = node.transfer_leader(Some(SPARE_ID), PATIENCE).await;
+    sim.spawn_on(&leader, |node| async move {
+        // The transfer can fail if another node takes over in the meantime. The test checks the
+        // outcome below.
+        let _moved = node.transfer_leader(Some(SPARE_ID), WAIT_TIMEOUT).await;
     });
-    wait_for(&mut sim, "the new node leads", |sim| {
+    wait_for(&mut sim, "the new node to become the leader", |sim| {
         (sim.leader()? == SPARE).then_some(())
     });
-    sim.restart(&away);
-    wait_for(&mut sim, "it follows the new node", |sim| {
-        let (back, leads) = (sim.status(&away)?, sim.status(SPARE)?);
-        let follows = back.leader.as_ref().is_some_and(|(id, _)| *id == SPARE_ID);
-        (leads.is_leader() && follows && back.applied == leads.applied).then_some(())
+    sim.restart(&offline);
+    wait_for(&mut sim, "the restarted node to follow the new leader", |sim| {
+        let (restarted, leader_status) = (sim.status(&offline)?, sim.status(SPARE)?);
+        let follows = restarted.leader.as_ref().is_some_and(|(id, _)| *id == SPARE_ID);
+        (leader_status.is_leader() && follows && restarted.applied == leader_status.applied).then_some(())
     });
 }
 
-/// What was lost from a follower's disk is sent again: the leader goes on, and one chain stays.
+/// The leader sends the lost entries again without an election, and all nodes end up with the same
+/// audit chain.
 #[test]
-fn a_follower_put_back_to_an_older_copy_catches_up_and_ends_nobody() {
+fn rolled_back_follower_catches_up_without_disrupting_leader() {
     for seed in [3, 4, 5] {
         let mut sim = cluster(seed);
-        let leader = wait_for(&mut sim, "a leader that works", Sim::leader);
+        let leader = wait_for(&mut sim, "a leader", Sim::leader);
         let follower = sim
             .names
             .iter()
@@ -184,34 +188,35 @@ fn a_follower_put_back_to_an_older_copy_catches_up_and_ends_nobody() {
         let copy = sim.disk(&follower).copy();
         let (copied, term) = (
             applied(&sim, &follower),
-            sim.status(&leader).expect("it runs").term,
+            sim.status(&leader).expect("the node is running").term,
         );
         wait_for(&mut sim, "entries that the copy lacks", |sim| {
             (applied(sim, &follower) > copied + 50).then_some(())
         });
         sim.crash(&follower);
-        sim.put_disk(&follower, copy);
+        sim.replace_disk(&follower, copy);
         sim.restart(&follower);
-        wait_for(&mut sim, "it caught up", |sim| {
-            let (back, leads) = (sim.status(&follower)?, sim.status(&leader)?);
-            (back.role == Role::Follower && back.applied == leads.applied && back.applied > copied + 50)
+        wait_for(&mut sim, "the follower to catch up", |sim| {
+            let (restarted, leader_status) = (sim.status(&follower)?, sim.status(&leader)?);
+            (restarted.role == Role::Follower && restarted.applied == leader_status.applied && restarted.applied > copied + 50)
                 .then_some(())
         });
-        let leads = sim.status(&leader).expect("it runs");
-        assert!(leads.is_leader() && leads.stopped.is_none(), "seed {seed}");
-        assert_eq!(leads.term, term, "seed {seed}: no election was needed");
-        let readers = sim.shared.readers.lock().unwrap().clone();
-        let mut one_chain = OneChain::default();
+        let leader_status = sim.status(&leader).expect("the node is running");
+        assert!(leader_status.is_leader() && leader_status.stopped.is_none(), "seed {seed}");
+        assert_eq!(leader_status.term, term, "seed {seed}: no election should be needed");
+        let readers = sim.shared.readers.lock().clone();
+        let mut agreement = ChainAgreement::default();
         for (name, reader) in readers.into_iter().filter(|(name, _)| name != SPARE) {
-            one_chain.observe(&name, &reader).unwrap();
+            agreement.observe(&name, &reader).unwrap();
             invariants::chain_verifies(&reader).unwrap();
         }
     }
 }
 
-/// A snapshot takes the place of entries that a follower has, and has not applied: the log's ids go with them (openraft 2116).
+/// A snapshot replaces entries that a follower has received but not applied, and their log IDs are
+/// discarded with them (openraft issue 2116).
 #[test]
-fn a_snapshot_over_entries_that_wait_ends_nobody() {
+fn snapshot_over_unapplied_entries_does_not_stop_any_node() {
     let options = Options {
         snapshot_every: 50,
         retained_entries: 20,
@@ -220,27 +225,27 @@ fn a_snapshot_over_entries_that_wait_ends_nobody() {
     for seed in 40..52 {
         let mut sim = Sim::with_options(seed, 3, 0, &options);
         sim.client(seed, 0, operator);
-        let leader = wait_for(&mut sim, "a leader that works", Sim::leader);
+        let leader = wait_for(&mut sim, "a leader", Sim::leader);
         let mut others = sim.names.clone();
         others.retain(|name| *name != leader);
         let slow = others.swap_remove(0);
-        // What it is sent waits for its disk, and is committed without it.
+        // The follower's entries wait for its disk and are committed without it.
         sim.disk(&slow).log().stall();
-        wait_for(&mut sim, "a log that begins behind what it has", |sim| {
+        wait_for(&mut sim, "the leader to purge entries that the follower lacks", |sim| {
             (sim.status(&leader)?.purged > sim.status(&slow)?.last_log + 20).then_some(())
         });
-        // Its disk works again while the snapshot comes, a little later each time.
+        // The disk recovers during the snapshot transfer, slightly later for each seed.
         for _ in 0..(seed - 40) * 5 {
             step(&mut sim);
         }
         sim.disk(&slow).log().resume();
-        wait_for(&mut sim, "it caught up", |sim| {
+        wait_for(&mut sim, "the follower to catch up", |sim| {
             let behind = applied(sim, &leader).checked_sub(applied(sim, &slow))?;
             (behind < 3 && sim.status(&slow)?.snapshot > 0).then_some(())
         });
         for name in &sim.names {
             assert_eq!(
-                sim.status(name).expect("it runs").stopped,
+                sim.status(name).expect("the node is running").stopped,
                 None,
                 "seed {seed}, {name}"
             );
@@ -248,9 +253,10 @@ fn a_snapshot_over_entries_that_wait_ends_nobody() {
     }
 }
 
-/// Whatever it is doing just then: asking to join, taking in a snapshot, fetching the chain.
+/// The connections are lost at each phase of the rejoin in turn: the join request, the snapshot
+/// transfer and the audit log backfill.
 #[test]
-fn a_wiped_node_joins_whenever_its_connections_die_in_silence() {
+fn wiped_node_rejoins_despite_silently_lost_connections() {
     let options = Options {
         snapshot_every: 20,
         retained_entries: 10,
@@ -263,19 +269,20 @@ fn a_wiped_node_joins_whenever_its_connections_die_in_silence() {
             (sim.status(&sim.leader()?)?.purged > 0).then_some(())
         });
         sim.crash("n3");
-        sim.put_disk("n3", store::MemoryNode::new(9));
+        sim.replace_disk("n3", store::MemoryNode::new(9));
         sim.restart("n3");
         (0..steps).for_each(|_| step(&mut sim));
-        sim.cut("n3", "n1", false);
-        sim.cut("n3", "n2", false);
+        sim.partition("n3", "n1", false);
+        sim.partition("n3", "n2", false);
         sim.repair_all();
-        wait_for(&mut sim, &format!("a vote, cut at step {steps}"), |sim| {
+        wait_for(&mut sim, &format!("the wiped node to become a voter after a partition at step {steps}"), |sim| {
             sim.status("n3")?.is_voter().then_some(())
         });
     }
 }
 
-/// Three nodes that have something to do, and a spare one; an operator halts and releases without end.
+/// Creates three nodes, a spare node, and an operator that continuously engages and releases a
+/// halt.
 fn cluster(seed: u64) -> Sim {
     let mut sim = Sim::with_spares(seed, 3, 1);
     sim.client(seed, 0, operator);
@@ -285,15 +292,15 @@ fn cluster(seed: u64) -> Sim {
     sim
 }
 
-/// Has the leader add the spare node: as a learner, then as a voter.
-fn take_in(sim: &mut Sim, leader: &str, added: &Arc<AtomicU8>) {
-    let added = added.clone();
-    sim.on(leader, move |node| async move {
+/// Has the leader add the spare node as a learner and then promote it.
+fn add_spare(sim: &mut Sim, leader: &str, stage: &Arc<AtomicU8>) {
+    let stage = stage.clone();
+    sim.spawn_on(leader, move |node| async move {
         let by = principal();
         node.membership().add_learner(&by, SPARE_ID, member(SPARE)).await.unwrap();
-        added.store(LEARNER, Ordering::Relaxed);
+        stage.store(LEARNER, Ordering::Relaxed);
         node.membership().promote(&by, SPARE_ID).await.unwrap();
-        added.store(VOTER, Ordering::Relaxed);
+        stage.store(VOTER, Ordering::Relaxed);
     });
 }
 
@@ -301,18 +308,18 @@ fn step(sim: &mut Sim) {
     sim.step().unwrap();
 }
 
-fn wait_for<T>(sim: &mut Sim, what: &str, look: impl Fn(&Sim) -> Option<T>) -> T {
-    let until = sim.now() + PATIENCE;
+fn wait_for<T>(sim: &mut Sim, description: &str, check: impl Fn(&Sim) -> Option<T>) -> T {
+    let until = sim.now() + WAIT_TIMEOUT;
     loop {
-        if let Some(found) = look(sim) {
-            return found;
+        if let Some(value) = check(sim) {
+            return value;
         }
-        assert!(sim.now() < until, "{what}: not within {PATIENCE:?}");
+        assert!(sim.now() < until, "timed out after {WAIT_TIMEOUT:?} waiting for {description}");
         step(sim);
     }
 }
 
-fn known(sim: &Sim, leader: &str, raft_id: u64) -> Option<cluster::MemberStatus> {
+fn member_status(sim: &Sim, leader: &str, raft_id: u64) -> Option<cluster::MemberStatus> {
     let members = sim.status(leader)?.members;
     members.into_iter().find(|member| member.raft_id == raft_id)
 }
@@ -331,10 +338,10 @@ fn principal() -> Principal {
     }
 }
 
-async fn operator(mut asker: Asker) -> SimResult {
+async fn operator(mut client: Client) -> SimResult {
     let scope: Scope = "org/acme".parse()?;
     for number in 0.. {
-        if turmoil::sim_elapsed().unwrap_or_default() > RUN {
+        if turmoil::sim_elapsed().unwrap_or_default() > TEST_DURATION {
             break;
         }
         let request = Request {
@@ -360,7 +367,7 @@ async fn operator(mut asker: Asker) -> SimResult {
                 incident_id: String::new(),
             }),
         };
-        asker.ask(&command, RUN).await;
+        client.send_with_retry(&command, TEST_DURATION).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok(())

@@ -1,13 +1,16 @@
-//! Whole clusters under faults, a seed a run: docs/internals/testing.md. `scripts/simulate` runs the seeds, each in a process of its own: what one
-//! run leaves behind in a process (the runtime counts its tasks) is no part of the next one's seed.
+//! Runs a simulated cluster under random faults. See docs/internals/testing.md.
+//!
+//! `scripts/simulate` runs each seed in a separate process, because process-wide state, such as
+//! Tokio's task counter, would otherwise make a result depend on the seeds that ran before it.
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a panic in a helper fails the test"
 )]
 
-// One generator of commands for the machine's properties, the stores and the simulation.
+// The state machine's property tests, the store tests and the simulation share one command
+// generator.
 #[path = "../../crates/machine/tests/properties/generator.rs"]
 mod generator;
 #[path = "../../crates/machine/tests/properties/lookup.rs"]
@@ -22,8 +25,8 @@ mod rare_commands;
 mod run;
 #[path = "../../crates/machine/tests/properties/step.rs"]
 mod step;
-#[path = "simulation/tenant.rs"]
-mod tenant;
+#[path = "simulation/scripted_clients.rs"]
+mod scripted_clients;
 
 use std::env::{current_exe, var};
 use std::process::Command;
@@ -31,31 +34,32 @@ use std::process::Command;
 use tests::nemesis::FAULTS;
 use tracing_subscriber::fmt::format::Writer;
 
-/// As in the binary: a seed takes less time.
+/// The production allocator, which makes a seed run faster.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The seed to run.
-const SEED: &str = "HALTGATE_SIMULATE";
-/// Prints all that happened, and the nodes' logs from this level on.
-const TRACE: &str = "HALTGATE_TRACE";
+/// The environment variable that contains the seed.
+const SEED_VARIABLE: &str = "HALTGATE_SIMULATE";
+/// The environment variable that enables the trace. Its value is the minimum level of the nodes'
+/// logs.
+const TRACE_VARIABLE: &str = "HALTGATE_TRACE";
 
 #[test]
-fn a_seed_holds() {
-    let level = var(TRACE).map(|level| level.parse::<tracing::Level>().unwrap());
+fn seed_preserves_invariants() {
+    let level = var(TRACE_VARIABLE).map(|level| level.parse::<tracing::Level>().unwrap());
     if let Ok(level) = level {
         let time: fn(&mut Writer<'_>) -> std::fmt::Result =
-            |to| write!(to, "{:?}", turmoil::sim_elapsed().unwrap_or_default());
+            |writer| write!(writer, "{:?}", turmoil::sim_elapsed().unwrap_or_default());
         tracing_subscriber::fmt()
             .with_max_level(level)
             .with_timer(time)
             .init();
     }
-    let mut run = run::Run::new(var(SEED).map_or(0, |seed| seed.parse().unwrap()));
-    let outcome = run.play();
+    let mut run = run::Run::new(var(SEED_VARIABLE).map_or(0, |seed| seed.parse().unwrap()));
+    let outcome = run.execute();
     if level.is_ok() {
-        for (at, what) in run.sim.shared.history().trace() {
-            println!("trace {at:?} {what}");
+        for (at, event) in run.sim.shared.history().trace() {
+            println!("trace {at:?} {event}");
         }
         for (name, node) in run.sim.shared.nodes().iter() {
             println!(
@@ -65,31 +69,31 @@ fn a_seed_holds() {
             );
         }
     }
-    let met = outcome.unwrap_or_else(|why| panic!("{why}"));
-    for (what, count) in FAULTS.map(|(kind, _)| (kind, 0)).into_iter().chain(met) {
-        println!("met {what} {count}");
+    let counts = outcome.unwrap_or_else(|error| panic!("{error}"));
+    for (event, count) in FAULTS.map(|(kind, _)| (kind, 0)).into_iter().chain(counts) {
+        println!("count {event} {count}");
     }
 }
 
 #[test]
-fn the_same_seed_gives_the_same_trace() {
+fn same_seed_produces_same_trace() {
     for seed in 5..9 {
-        let (one, two) = (trace_of(seed), trace_of(seed));
-        assert!(one.len() > 100, "a trace of a real run: {one:?}");
-        for (number, (a, b)) in one.iter().zip(&two).enumerate() {
+        let (first, second) = (trace_of(seed), trace_of(seed));
+        assert!(first.len() > 100, "the trace is too short for a complete test run: {first:?}");
+        for (number, (a, b)) in first.iter().zip(&second).enumerate() {
             assert_eq!(a, b, "seed {seed}, line {number}");
         }
-        assert_eq!(one.len(), two.len());
+        assert_eq!(first.len(), second.len());
     }
 }
 
 fn trace_of(seed: u64) -> Vec<String> {
-    let ran = Command::new(current_exe().unwrap())
-        .args(["--exact", "a_seed_holds", "--nocapture"])
-        .envs([(SEED, seed.to_string().as_str()), (TRACE, "error")])
+    let output = Command::new(current_exe().unwrap())
+        .args(["--exact", "seed_preserves_invariants", "--nocapture"])
+        .envs([(SEED_VARIABLE, seed.to_string().as_str()), (TRACE_VARIABLE, "error")])
         .output()
         .unwrap();
-    let printed = String::from_utf8(ran.stdout).unwrap();
+    let printed = String::from_utf8(output.stdout).unwrap();
     let trace = printed.lines().filter(|line| line.starts_with("trace "));
     trace.map(str::to_owned).collect()
 }

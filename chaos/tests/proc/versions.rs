@@ -147,7 +147,7 @@ async fn upgrade_all(mixed_for: Duration) {
     cluster.set_binary(0, &binary());
     let said = cluster.start_expecting_failure(0);
     assert!(
-        said.contains(&format!("state machine version {newest} is required")),
+        said.contains(&format!("runs version {newest} of the rules")),
         "{said}"
     );
     cluster.set_binary(0, &next_binary());

@@ -1,4 +1,4 @@
-//! I3: a call runs once.
+//! I3: A call is allowed at most once.
 
 use std::collections::BTreeMap;
 
@@ -7,71 +7,73 @@ use decision::{Reason, Verdict};
 use machine::{Command, Reply};
 
 use crate::history::History;
+use crate::invariants::violation::violated;
+use crate::sim::SimResult;
 
-/// I3: one ALLOW at most is on record for each nonce of a session.
-pub fn no_nonce_is_allowed_twice(chain: &[Entry]) -> Result<(), String> {
+/// Checks that the chain has at most one ALLOW for each nonce of a session.
+pub fn no_nonce_is_allowed_twice(chain: &[Entry]) -> SimResult {
     let mut seen: BTreeMap<(&str, u64), u64> = BTreeMap::new();
     for entry in chain.iter().filter(|entry| entry.verdict == Some(Verdict::Allow)) {
         let nonce = entry
             .nonce
-            .ok_or_else(|| format!("{}: an ALLOW without a nonce", entry.sequence))?;
+            .ok_or_else(|| format!("entry {} is an ALLOW without a nonce", entry.sequence))?;
         if let Some(earlier) = seen.insert((&entry.session_id, nonce), entry.sequence) {
-            return Err(format!(
-                "nonce {nonce} of {} at {earlier} and {}",
-                entry.session_id, entry.sequence
-            ));
+            let (session, sequence) = (&entry.session_id, entry.sequence);
+            return violated("I3", format!("nonce {nonce} of {session} was allowed at {earlier} and {sequence}"));
         }
     }
     Ok(())
 }
 
-/// I3: a call without a request id, which its client sends once, is not told that it was a repetition: no node sends it
-/// again.
-pub fn no_plain_call_repeats_itself(history: &History, organization: &str) -> Result<(), String> {
+/// Checks that no call without a request ID was denied as a duplicate. The client sends such a call
+/// only once, so a duplicate means that a node has sent it again.
+pub fn calls_without_id_are_not_resent(history: &History, organization: &str) -> SimResult {
     for (attempt, reply) in history.answered() {
-        if let (Command::PreExec(call), Reply::Verdict(answer)) = (&attempt.command, reply)
+        if let (Command::PreExec(call), Reply::Verdict(response)) = (&attempt.command, reply)
             && call.request.is_none()
             && call
                 .by
                 .organization
                 .as_ref()
-                .is_some_and(|of| of.as_str() == organization)
-            && answer.reason == Reason::DuplicateNonce
+                .is_some_and(|id| id.as_str() == organization)
+            && response.reason == Reason::DuplicateNonce
         {
-            return Err(format!("call {} repeats itself: {answer:?}", call.call_number));
+            return violated("I3", format!("call {} was sent twice: {response:?}", call.call_number));
         }
     }
     Ok(())
 }
 
-/// I3: a request that was asked again was allowed once, and stays denied where its reason does not pass.
-pub fn retries_agree(history: &History) -> Result<usize, String> {
+/// Checks that a retried request is allowed at most once, and never after a permanent denial.
+/// Returns the number of retries that were decided at a new sequence number.
+pub fn retries_agree(history: &History) -> SimResult<usize> {
     let mut first: BTreeMap<(String, String, u64), u64> = BTreeMap::new();
     let mut allowed: BTreeMap<(String, String, u64), u64> = BTreeMap::new();
     let mut denied: BTreeMap<(String, String, u64), u64> = BTreeMap::new();
     let mut retried = 0;
     for (attempt, reply) in history.answered() {
-        let (Command::PreExec(call), Reply::Verdict(answer)) = (&attempt.command, reply) else {
+        let (Command::PreExec(call), Reply::Verdict(response)) = (&attempt.command, reply) else {
             continue;
         };
         let Some(request) = &call.request else { continue };
-        // An id may come again for another call, once the window has left the first behind.
+        // A request ID can be reused for another call after the first has left the deduplication
+        // window, so the key includes the nonce.
         let key = (call.session.to_string(), request.id.to_string(), call.nonce);
-        let told = answer.place.sequence;
-        if *first.entry(key.clone()).or_insert(told) != told {
+        let sequence = response.place.sequence;
+        if *first.entry(key.clone()).or_insert(sequence) != sequence {
             retried += 1;
         }
-        match answer.verdict {
-            // The ALLOW that was lost may come after the denial of a halt.
+        match response.verdict {
+            // A delayed ALLOW may reach the client after a denial that was caused by a halt.
             Verdict::Allow => {
-                let released = *allowed.entry(key.clone()).or_insert(told);
-                let stayed = denied.get(&key).is_some_and(|denied| *denied < told);
-                if released != told || stayed {
-                    return Err(format!("{key:?}: allowed at {released}, then {answer:?}"));
+                let first_allowed = *allowed.entry(key.clone()).or_insert(sequence);
+                let was_denied = denied.get(&key).is_some_and(|denied| *denied < sequence);
+                if first_allowed != sequence || was_denied {
+                    return violated("I3", format!("{key:?} was allowed at {first_allowed}, then {response:?}"));
                 }
             }
-            Verdict::Deny if is_final(&answer.reason) => {
-                denied.entry(key).or_insert(told);
+            Verdict::Deny if is_permanent(&response.reason) => {
+                denied.entry(key).or_insert(sequence);
             }
             Verdict::Deny | Verdict::Hitl => {}
         }
@@ -79,8 +81,9 @@ pub fn retries_agree(history: &History) -> Result<usize, String> {
     Ok(retried)
 }
 
-/// Says whether no operator, and no passing of time, can make the same request fare better.
-fn is_final(reason: &Reason) -> bool {
+/// Returns whether a denial is permanent, which means that neither an operator nor the passage of
+/// time can change it.
+fn is_permanent(reason: &Reason) -> bool {
     matches!(
         reason,
         Reason::DuplicateNonce

@@ -1,4 +1,4 @@
-//! I1: nothing that was answered is lost.
+//! I1: An acknowledged verdict is never lost.
 
 use std::collections::BTreeMap;
 
@@ -6,32 +6,34 @@ use audit::Entry;
 use machine::{Command, Reply};
 
 use crate::history::History;
+use crate::invariants::violation::violated;
+use crate::sim::SimResult;
 
-/// I1: every verdict that a client received stands in the chain, at the sequence it named.
-pub fn answers_stand_in_the_chain(history: &History, chain: &[Entry]) -> Result<usize, String> {
+/// Checks that every verdict that a client received is in the chain, at the sequence number in the
+/// response. Returns the number of verdicts.
+pub fn verdicts_are_in_the_chain(history: &History, chain: &[Entry]) -> SimResult<usize> {
     let by_sequence: BTreeMap<u64, &Entry> = chain.iter().map(|entry| (entry.sequence, entry)).collect();
     let mut checked = 0;
     for (attempt, reply) in history.answered() {
-        let Reply::Verdict(answer) = reply else { continue };
+        let Reply::Verdict(response) = reply else { continue };
         let Command::PreExec(call) = &attempt.command else {
             continue;
         };
-        let sequence = answer.place.sequence;
+        let sequence = response.place.sequence;
         let entry = by_sequence
             .get(&sequence)
-            .ok_or_else(|| format!("verdict {sequence} is not in the chain"))?;
-        // A call that still waits is told so at the sequence of its HITL.
-        // Where the cluster gives the numbers, the answer says which.
-        let same = entry.session_id == call.session.as_str()
-            && entry.call_number == answer.call_number
+            .ok_or_else(|| format!("I1 is violated: verdict {sequence} is not in the chain"))?;
+        // The retry of a pending call returns the sequence number of the original HITL. If the
+        // cluster assigns the call number, the request contains 0 and the response contains the
+        // number.
+        let matches = entry.session_id == call.session.as_str()
+            && entry.call_number == response.call_number
             && (call.call_number == 0 || entry.call_number == call.call_number)
             && (call.nonce == 0 || entry.nonce == Some(call.nonce))
-            && entry.verdict == Some(answer.verdict)
-            && (entry.reason == answer.reason.word() || answer.replayed);
-        if !same {
-            return Err(format!(
-                "verdict {sequence}: the client was told {answer:?}, the chain says {entry:?}"
-            ));
+            && entry.verdict == Some(response.verdict)
+            && (entry.reason == response.reason.word() || response.replayed);
+        if !matches {
+            return violated("I1", format!("the client received {response:?}, but the chain has {entry:?}"));
         }
         checked += 1;
     }

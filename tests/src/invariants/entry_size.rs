@@ -1,11 +1,16 @@
-//! Every entry that is appended fits into one peer message: one that does not would never reach a quorum (faults A1).
+//! Every log entry fits into one peer message. A larger entry could never be replicated to a
+//! quorum.
 
 use cluster::PEER_MESSAGE_MAX;
 use store::MemoryNode;
 
-pub fn every_entry_can_travel(node: &str, disk: &MemoryNode) -> Result<(), String> {
+use crate::invariants::violation::violated;
+use crate::sim::SimResult;
+
+/// Checks the largest entry that has been appended to a node's log.
+pub fn entries_fit_in_a_peer_message(node: &str, disk: &MemoryNode) -> SimResult {
     match disk.log().largest_entry() {
-        bytes if bytes > PEER_MESSAGE_MAX => Err(format!("{node} has an entry of {bytes} bytes")),
+        bytes if bytes > PEER_MESSAGE_MAX => violated("the entry size limit", format!("{node} has an entry of {bytes} bytes")),
         _ => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! I5: the kill switch holds from its answer on.
+//! I5: A halt is in effect from the moment that `Engage` returns.
 
 use std::time::Duration;
 
@@ -6,13 +6,14 @@ use decision::Verdict;
 use machine::{Command, Reply, Scope};
 
 use crate::history::History;
+use crate::invariants::violation::violated;
+use crate::sim::SimResult;
 
-/// I5: no request invoked after Engage had returned, and before a Release was invoked, got an ALLOW.
-pub fn no_allow_after_engage_returned(history: &History, organization: &str) -> Result<usize, String> {
-    let mut spans: Vec<(Duration, Duration)> = Vec::new();
-    let scope = format!("org/{organization}")
-        .parse::<Scope>()
-        .map_err(|error| error.to_string())?;
+/// Checks that no call received an ALLOW if it started after `Engage` had returned and finished
+/// before `Release` was invoked. Returns the number of such intervals.
+pub fn no_allow_after_engage_returned(history: &History, organization: &str) -> SimResult<usize> {
+    let mut intervals: Vec<(Duration, Duration)> = Vec::new();
+    let scope: Scope = format!("org/{organization}").parse()?;
     let mut attempts: Vec<_> = history.attempts.iter().collect();
     attempts.sort_by_key(|attempt| attempt.invoked);
     for attempt in attempts {
@@ -20,12 +21,12 @@ pub fn no_allow_after_engage_returned(history: &History, organization: &str) -> 
             (Command::Engage(engage), Some(Reply::Halt(halt)))
                 if engage.scope == scope
                     && halt.engaged
-                    && spans.last().is_none_or(|(_, end)| *end < Duration::MAX) =>
+                    && intervals.last().is_none_or(|(_, end)| *end < Duration::MAX) =>
             {
-                spans.push((attempt.returned, Duration::MAX));
+                intervals.push((attempt.returned, Duration::MAX));
             }
             (Command::Release(release), _) if release.scope == scope => {
-                if let Some((_, end)) = spans.last_mut().filter(|(_, end)| *end == Duration::MAX) {
+                if let Some((_, end)) = intervals.last_mut().filter(|(_, end)| *end == Duration::MAX) {
                     *end = attempt.invoked;
                 }
             }
@@ -33,23 +34,20 @@ pub fn no_allow_after_engage_returned(history: &History, organization: &str) -> 
         }
     }
     for (attempt, reply) in history.answered() {
-        let (Command::PreExec(call), Reply::Verdict(answer)) = (&attempt.command, reply) else {
+        let (Command::PreExec(call), Reply::Verdict(response)) = (&attempt.command, reply) else {
             continue;
         };
-        let within = spans
+        let during_halt = intervals
             .iter()
             .any(|(from, until)| attempt.invoked > *from && attempt.returned < *until);
-        let is_stopped = call
+        let is_in_scope = call
             .by
             .organization
             .as_ref()
             .is_some_and(|id| id.as_str() == organization);
-        if answer.verdict == Verdict::Allow && within && is_stopped {
-            return Err(format!(
-                "ALLOW at {:?} after Engage returned: {answer:?}",
-                attempt.returned
-            ));
+        if response.verdict == Verdict::Allow && during_halt && is_in_scope {
+            return violated("I5", format!("ALLOW at {:?}, after Engage returned: {response:?}", attempt.returned));
         }
     }
-    Ok(spans.len())
+    Ok(intervals.len())
 }

@@ -1,4 +1,4 @@
-//! I9: the log is the order in which clients saw things happen.
+//! I9: The order of the log matches the order that clients observe.
 
 use std::time::Duration;
 
@@ -6,29 +6,32 @@ use decision::DurationNs;
 use machine::Reply;
 
 use crate::history::History;
+use crate::invariants::violation::violated;
+use crate::sim::SimResult;
 
-/// Of the simulation: so far two clocks that are right may differ.
+/// The length of a simulation step, by which two correct clocks may differ.
 const STEP: DurationNs = DurationNs::from_millis(2);
 
-/// A verdict or a read comes after every verdict and halt that was answered before it was asked. Gives the number of reads.
-pub fn nothing_is_stale(history: &History) -> Result<usize, String> {
+/// Checks that every verdict and read is ordered after all verdicts and halts that were returned
+/// before it was invoked. Returns the number of reads.
+pub fn history_is_linearizable(history: &History) -> SimResult<usize> {
     let answered_before = |invoked: Duration| {
         let before = history
             .answered()
             .filter(|(attempt, _)| attempt.returned < invoked);
-        let places = before.filter_map(|(_, reply)| match reply {
-            Reply::Verdict(answer) => Some(answer.place.log_index),
+        let indexes = before.filter_map(|(_, reply)| match reply {
+            Reply::Verdict(response) => Some(response.place.log_index),
             Reply::Halt(halt) => Some(halt.place.log_index),
             _ => None,
         });
-        places.max().unwrap_or(0)
+        indexes.max().unwrap_or(0)
     };
     for (attempt, reply) in history.answered() {
-        if let Reply::Verdict(answer) = reply
-            && !answer.replayed
-            && answer.place.log_index <= answered_before(attempt.invoked)
+        if let Reply::Verdict(response) = reply
+            && !response.replayed
+            && response.place.log_index <= answered_before(attempt.invoked)
         {
-            return Err(format!("a verdict before what was answered earlier: {attempt:?}"));
+            return violated("I9", format!("a verdict is ordered before an earlier response: {attempt:?}"));
         }
     }
     match history
@@ -36,15 +39,16 @@ pub fn nothing_is_stale(history: &History) -> Result<usize, String> {
         .iter()
         .find(|read| read.applied < answered_before(read.invoked))
     {
-        Some(read) => Err(format!("a stale read: {read:?}")),
+        Some(read) => violated("I9", format!("a read returned stale state: {read:?}")),
         None => Ok(history.reads.len()),
     }
 }
 
-/// A read is at the time at which it was asked, however long nothing was written. Only where all clocks are right.
-pub fn reads_are_of_now(history: &History) -> Result<(), String> {
+/// Checks that every read observed the time of its invocation, even on an idle cluster. This
+/// applies only if all clocks are correct.
+pub fn reads_use_current_time(history: &History) -> SimResult {
     match history.reads.iter().find(|read| read.behind > STEP) {
-        Some(read) => Err(format!("a read at an old time: {read:?}")),
+        Some(read) => violated("I9", format!("a read observed an old time: {read:?}")),
         None => Ok(()),
     }
 }

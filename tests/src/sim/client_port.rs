@@ -1,4 +1,5 @@
-//! How clients reach a simulated node, at both ends.
+//! A minimal client protocol for the simulation, which replaces the gRPC API. This file contains
+//! both the server and the client.
 
 use std::io;
 use std::net::IpAddr;
@@ -16,19 +17,20 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use turmoil::net::{TcpListener, TcpStream};
 
 use crate::history::Attempt;
-use crate::sim::shared::{Shared, lock};
+use crate::sim::shared::Shared;
 
-const DOOR_PORT: u16 = 9000;
-/// The arguments of each call that waits for people.
+const CLIENT_PORT: u16 = 9000;
+/// The size of the parameters of each pending call, which is close to the limit.
 const PARAMS_BYTES: usize = 60_000;
-/// How long a node works on a client's command.
-const NODE_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a client waits for an answer before it asks again.
-const CLIENT_PATIENCE: Duration = Duration::from_millis(2_500);
+/// How long a node waits for a client's command to be applied.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a client waits for a reply.
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// The clients' port: a command in, a reply out, each behind its length.
-pub(super) async fn serve_door(node: Node) -> io::Result<()> {
-    let listener = TcpListener::bind((IpAddr::from([0, 0, 0, 0]), DOOR_PORT)).await?;
+/// Serves clients. Each connection carries one length-prefixed command and one length-prefixed
+/// reply.
+pub(super) async fn serve_clients(node: Node) -> io::Result<()> {
+    let listener = TcpListener::bind((IpAddr::from([0, 0, 0, 0]), CLIENT_PORT)).await?;
     loop {
         let (mut stream, _from) = listener.accept().await?;
         let node = node.clone();
@@ -39,21 +41,21 @@ pub(super) async fn serve_door(node: Node) -> io::Result<()> {
             let Ok(command) = minicbor::decode::<Command>(&bytes) else {
                 return;
             };
-            let urgency = match command {
+            let priority = match command {
                 Command::Engage(_) | Command::Release(_) => Priority::Urgent,
                 _ => Priority::Call,
             };
-            if let Ok(reply) = node.propose(command, urgency, NODE_PATIENCE).await {
-                hold(&node, &reply).await;
-                // A client that has gone asks again.
+            if let Ok(reply) = node.propose(command, priority, PROPOSE_TIMEOUT).await {
+                store_pending_params(&node, &reply).await;
+                // If the client has disconnected, it retries.
                 let _gone = send(&mut stream, &machine::row::bytes(&reply)).await;
             }
         });
     }
 }
 
-/// A call that waits for people brings its arguments, as many bytes as it may.
-async fn hold(node: &Node, reply: &Reply) {
+/// Replicates parameters for a call that has just become pending, as the real server does.
+async fn store_pending_params(node: &Node, reply: &Reply) {
     let Reply::Verdict(VerdictReply {
         approval_id: Some(approval),
         replayed: false,
@@ -90,37 +92,39 @@ async fn send(stream: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
     stream.flush().await
 }
 
-/// A client's way to the nodes: every attempt is on record.
-pub struct Asker {
+/// A simulated client. It records every attempt in the history.
+pub struct Client {
     pub number: usize,
     pub(super) names: Vec<String>,
     pub(super) shared: Arc<Shared>,
     pub rng: StdRng,
 }
 
-impl Asker {
-    pub fn has_time_leapt(&self) -> bool {
-        !lock(&self.shared.leapt).is_zero()
+impl Client {
+    /// Returns whether the nemesis has moved time forward.
+    pub fn has_time_jumped(&self) -> bool {
+        !self.shared.time_jump.lock().is_zero()
     }
 
-    /// What the furthest node has applied: outside the simulated world, it costs no time.
+    /// Returns a reader for the most advanced node. This bypasses the network and takes no
+    /// simulated time.
     pub fn reader(&self) -> Option<StateReader> {
-        lock(&self.shared.readers)
+        self.shared.readers.lock()
             .values()
             .max_by_key(|reader| reader.progress().borrow().applied_index)
             .cloned()
     }
 
-    /// Sends a command to a random node, once.
+    /// Sends a command once to a random node.
     pub async fn attempt(&mut self, command: &Command) -> Option<Reply> {
         let node = self.names[self.rng.random_range(0..self.names.len())].clone();
         let invoked = turmoil::sim_elapsed().unwrap_or_default();
-        let asking = async {
-            let mut stream = TcpStream::connect((node.as_str(), DOOR_PORT)).await?;
+        let exchange = async {
+            let mut stream = TcpStream::connect((node.as_str(), CLIENT_PORT)).await?;
             send(&mut stream, &machine::row::bytes(command)).await?;
             receive(&mut stream).await
         };
-        let reply = match tokio::time::timeout(CLIENT_PATIENCE, asking).await {
+        let reply = match tokio::time::timeout(CLIENT_TIMEOUT, exchange).await {
             Ok(Ok(bytes)) => minicbor::decode(&bytes).ok(),
             Ok(Err(_)) | Err(_) => None,
         };
@@ -137,8 +141,8 @@ impl Asker {
         reply
     }
 
-    /// Sends a command until it is answered, or the time is up.
-    pub async fn ask(&mut self, command: &Command, until: Duration) -> Option<Reply> {
+    /// Retries a command until it receives a reply or the simulated time reaches `until`.
+    pub async fn send_with_retry(&mut self, command: &Command, until: Duration) -> Option<Reply> {
         while turmoil::sim_elapsed().unwrap_or_default() < until {
             if let Some(reply) = self.attempt(command).await {
                 return Some(reply);

@@ -1,8 +1,9 @@
-//! A node's process in the simulated world, with its network, clock and dice.
+//! A node's process in the simulation, with its simulated network, clock and random number
+//! generator.
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use audit::Signer;
@@ -12,6 +13,7 @@ use cluster::{
 use decision::Timestamp;
 use machine::Guard;
 use machine::command::Principal;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use store::{Member, Store};
@@ -22,17 +24,19 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::sim::client_port::serve_door;
-use crate::sim::shared::{Shared, SimResult, lock};
+use crate::sim::client_port::serve_clients;
+use crate::sim::shared::{Shared, SimResult};
 
 const PEER_PORT: u16 = 9001;
-/// How often a node looks for work from outside.
-const JOBS_EVERY: Duration = Duration::from_millis(50);
+/// How often a node checks for tasks from the test.
+const JOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// One node's process, from start to crash.
+/// One node's process, from its start until it crashes.
 pub(super) struct Host {
     pub seed: u64,
-    pub place: u64,
+    /// The Raft ID of the node's original disks. A different stored ID means that the node was
+    /// wiped.
+    pub initial_raft_id: u64,
     pub name: String,
     pub names: Vec<String>,
     pub shared: Arc<Shared>,
@@ -42,12 +46,12 @@ pub(super) struct Host {
 impl Host {
     pub async fn run(self) -> SimResult {
         let start = {
-            let mut starts = lock(&self.shared.starts);
+            let mut starts = self.shared.starts.lock();
             let start = starts.entry(self.name.clone()).or_default();
             *start += 1;
             *start
         };
-        let disk = lock(&self.shared.disks)
+        let disk = self.shared.disks.lock()
             .get(&self.name)
             .cloned()
             .ok_or("no disk")?;
@@ -58,7 +62,7 @@ impl Host {
         let store = Store::in_memory(&disk, options)?;
         let raft_id = store.owner.identity().raft_id;
         let machine_version = self.shared.newest_version(&self.name);
-        let rng = StdRng::seed_from_u64(self.seed.wrapping_mul(1_000_003) ^ (self.place << 32) ^ start);
+        let rng = StdRng::seed_from_u64(self.seed.wrapping_mul(1_000_003) ^ (self.initial_raft_id << 32) ^ start);
         let node = Node::start(Setup {
             member: member(&self.name),
             configured_members: self.names.iter().map(|name| member(name)).collect(),
@@ -78,43 +82,43 @@ impl Host {
             signer: Signer::from_seed(&[u8::try_from(raft_id)?; 32]),
         })
         .await?;
-        lock(&self.shared.readers).insert(self.name.clone(), node.reader().clone());
-        lock(&self.shared.nodes).insert(self.name.clone(), node.clone());
+        self.shared.readers.lock().insert(self.name.clone(), node.reader().clone());
+        self.shared.nodes.lock().insert(self.name.clone(), node.clone());
 
         let peers = serve_peers(&node).await?;
-        let door = tokio::spawn(serve_door(node.clone()));
-        if raft_id != self.place {
+        let clients = tokio::spawn(serve_clients(node.clone()));
+        if raft_id != self.initial_raft_id {
             tokio::spawn(rejoin(node.clone(), self.names.clone()));
-        } else if self.place == 1 {
-            tokio::spawn(found(node.clone(), self.names.clone()));
+        } else if self.initial_raft_id == 1 {
+            tokio::spawn(bootstrap(node.clone(), self.names.clone()));
         }
-        tokio::spawn(work_off(node.clone(), self.name.clone(), self.shared.clone()));
+        tokio::spawn(run_jobs(node.clone(), self.name.clone(), self.shared.clone()));
         tokio::select! {
             served = peers => served?,
-            served = door => served??,
-            why = node.stopped() => {
-                if !lock(&self.shared.failing).contains(&self.name) {
-                    return Err(format!("{} stopped: {why}", self.name).into());
+            served = clients => served??,
+            reason = node.stopped() => {
+                if !self.shared.failing.lock().contains(&self.name) {
+                    return Err(format!("{} stopped: {reason}", self.name).into());
                 }
-                lock(&self.shared.readers).remove(&self.name);
-                lock(&self.shared.nodes).remove(&self.name);
+                self.shared.readers.lock().remove(&self.name);
+                self.shared.nodes.lock().remove(&self.name);
             }
         }
         Ok(())
     }
 }
 
-async fn work_off(node: Node, name: String, shared: Arc<Shared>) {
+async fn run_jobs(node: Node, name: String, shared: Arc<Shared>) {
     loop {
-        let jobs = lock(&shared.jobs).remove(&name).unwrap_or_default();
+        let jobs = shared.jobs.lock().remove(&name).unwrap_or_default();
         for job in jobs {
             tokio::spawn(job(node.clone()));
         }
-        tokio::time::sleep(JOBS_EVERY).await;
+        tokio::time::sleep(JOB_POLL_INTERVAL).await;
     }
 }
 
-/// How a simulated node introduces itself.
+/// Returns the name and address of a simulated node.
 pub fn member(name: &str) -> Member {
     Member {
         name: name.to_owned(),
@@ -124,14 +128,14 @@ pub fn member(name: &str) -> Member {
 }
 
 async fn rejoin(node: Node, names: Vec<String>) {
-    let listed: Vec<_> = names.iter().map(|name| member(name)).collect();
-    while !matches!(node.rejoin(&listed).await, Ok(Rejoined::Member)) {
+    let configured: Vec<_> = names.iter().map(|name| member(name)).collect();
+    while !matches!(node.rejoin(&configured).await, Ok(Rejoined::Member)) {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
-async fn found(node: Node, names: Vec<String>) {
-    let founding = BootstrapConfig {
+async fn bootstrap(node: Node, names: Vec<String>) {
+    let config = BootstrapConfig {
         by: Principal::of_cluster("cluster/admin/sim"),
         members: names.iter().map(|name| member(name)).collect(),
         default_guard: Guard::default(),
@@ -139,26 +143,27 @@ async fn found(node: Node, names: Vec<String>) {
         authorities: None,
     };
     loop {
-        match node.bootstrap(founding.clone(), Duration::from_secs(10)).await {
+        match node.bootstrap(config.clone(), Duration::from_secs(10)).await {
             Ok(()) | Err(cluster::MemberError::AlreadyInCluster { .. }) => return,
-            Err(_again) => tokio::time::sleep(Duration::from_millis(500)).await,
+            Err(_retry) => tokio::time::sleep(Duration::from_millis(500)).await,
         }
     }
 }
 
-/// Serves the peer port; a connection begins with its node's name, which stands for the certificate.
+/// Serves the peer port. Each connection starts with the caller's two-character name, which
+/// replaces the TLS certificate.
 async fn serve_peers(node: &Node) -> io::Result<impl Future<Output = Result<(), tonic::transport::Error>>> {
     let listener = TcpListener::bind((IpAddr::from([0, 0, 0, 0]), PEER_PORT)).await?;
-    let (out, incoming) = mpsc::channel(64);
+    let (connections, incoming) = mpsc::channel(64);
     tokio::spawn(async move {
         while let Ok((mut stream, _from)) = listener.accept().await {
-            let out = out.clone();
+            let connections = connections.clone();
             tokio::spawn(async move {
                 let mut name = vec![0; 2];
                 if stream.read_exact(&mut name).await.is_ok() {
                     let name = String::from_utf8_lossy(&name).into_owned();
-                    // The server ended: so does the connection.
-                    let _closed = out.send(Ok::<_, io::Error>(PeerStream { stream, name })).await;
+                    // If the server has stopped, the connection is dropped.
+                    let _closed = connections.send(Ok::<_, io::Error>(PeerStream { stream, name })).await;
                 }
             });
         }
@@ -222,10 +227,10 @@ struct SimConnector {
 
 impl Connector for SimConnector {
     fn connect(&self, peer: &Member) -> Connecting {
-        let (own, peer) = (self.name.clone(), peer.name.clone());
+        let (local, peer) = (self.name.clone(), peer.name.clone());
         Box::pin(async move {
             let mut stream = TcpStream::connect((peer.as_str(), PEER_PORT)).await?;
-            stream.write_all(own.as_bytes()).await?;
+            stream.write_all(local.as_bytes()).await?;
             let io: Box<dyn Io> = Box::new(stream);
             Ok(io)
         })
@@ -239,8 +244,8 @@ struct SimClock {
 
 impl Clock for SimClock {
     fn now(&self) -> Timestamp {
-        let ahead = lock(&self.shared.clocks).get(&self.name).copied().unwrap_or(0);
-        let now = timestamp(turmoil::since_epoch().unwrap_or_default() + *lock(&self.shared.leapt));
+        let ahead = self.shared.clocks.lock().get(&self.name).copied().unwrap_or(0);
+        let now = timestamp(turmoil::since_epoch().unwrap_or_default() + *self.shared.time_jump.lock());
         Timestamp::from_nanos(now.nanos().saturating_add_signed(ahead))
     }
 }
@@ -253,6 +258,6 @@ struct SimEntropy(Mutex<StdRng>);
 
 impl Entropy for SimEntropy {
     fn fill(&self, bytes: &mut [u8]) {
-        lock(&self.0).fill_bytes(bytes);
+        self.0.lock().fill_bytes(bytes);
     }
 }

@@ -1,55 +1,56 @@
-//! What lies outside the simulated world, and survives its crashes.
+//! The state that the test and the simulated hosts share. It is outside the simulation and survives
+//! crashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use cluster::Node;
+use parking_lot::{Mutex, MutexGuard};
 use store::{MemoryNode, StateReader};
 
 use crate::history::History;
 
-pub type SimResult = Result<(), Box<dyn std::error::Error>>;
+/// The result of a simulated host, a client or a check. Any error fails the test.
+pub type SimResult<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
-/// Work that a node is given from outside the simulated world.
+/// A task that the test asks a node to run.
 pub(super) type Job = Box<dyn FnOnce(Node) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
 
-/// What hosts and the test have in common; it is outside the simulated world.
+/// The state that the test and the hosts share. The maps are keyed by node name.
 #[derive(Default)]
 pub struct Shared {
     pub history: Mutex<History>,
     pub readers: Mutex<BTreeMap<String, StateReader>>,
     pub(super) nodes: Mutex<BTreeMap<String, Node>>,
     pub(super) jobs: Mutex<BTreeMap<String, Vec<Job>>>,
-    /// How many nanoseconds a node's clock is ahead of the true time.
+    /// The offset of each node's clock from the true time, in nanoseconds.
     pub(super) clocks: Mutex<BTreeMap<String, i64>>,
-    /// How far the true time has leapt, and every clock with it.
-    pub(super) leapt: Mutex<Duration>,
+    /// The total amount by which the true time and all clocks have jumped forward.
+    pub(super) time_jump: Mutex<Duration>,
     pub(super) disks: Mutex<BTreeMap<String, MemoryNode>>,
+    /// How often each node has been started.
     pub(super) starts: Mutex<BTreeMap<String, u64>>,
+    /// The nodes that are expected to stop because of a disk failure.
     pub(super) failing: Mutex<BTreeSet<String>>,
-    /// Nodes of the release before.
+    /// The nodes that run the previous binary.
     pub(super) outdated: Mutex<BTreeSet<String>>,
+    /// The number of clients that have finished.
     pub finished: Mutex<usize>,
 }
 
 impl Shared {
     /// The newest version of the rules that a node's release has.
     pub fn newest_version(&self, name: &str) -> u32 {
-        machine::VERSION - u32::from(lock(&self.outdated).contains(name))
+        machine::VERSION - u32::from(self.outdated.lock().contains(name))
     }
 
-    /// The nodes that run.
+    /// Returns the running nodes.
     pub fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, Node>> {
-        lock(&self.nodes)
+        self.nodes.lock()
     }
 
     pub fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

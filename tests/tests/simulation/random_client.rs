@@ -1,5 +1,5 @@
-//! A client that sends whatever there is: the commands of every person and agent, as the machine's own properties draw
-//! them, and now and then one that was sent before.
+//! A client that sends random commands from all kinds of principals and occasionally repeats an
+//! earlier one. It uses the generator of the state machine's property tests.
 
 use std::time::Duration;
 
@@ -8,71 +8,72 @@ use machine::{Command, GuardScope, Reply, Scope, invariants};
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use rand::{Rng as _, RngExt as _};
-use tests::sim::{Asker, SimResult};
+use tests::sim::{Client, SimResult};
 
 use crate::generator::{Cast, Rows};
 use crate::names::GUARDS;
 use crate::rare_commands::seldom;
 use crate::step::{Step, step};
-use crate::tenant::TROUBLE;
+use crate::scripted_clients::FAULT_PHASE;
 
-/// How long a node may take until what was answered can be read there.
-const READ_WITHIN: Duration = Duration::from_secs(1);
+/// How long the client waits for the effect of a command to become visible on a node.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub async fn everyone(mut asker: Asker) -> SimResult {
+pub async fn random_client(mut client: Client) -> SimResult {
     let mut seed = [0; 32];
-    asker.rng.fill_bytes(&mut seed);
+    client.rng.fill_bytes(&mut seed);
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &seed);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
     let (steps, mut cast) = (step(), Cast::default());
-    for command in Cast::form(asker.rng.random_range(0..GUARDS)) {
-        send(&mut asker, &mut cast, &command, true).await;
+    for command in Cast::form(client.rng.random_range(0..GUARDS)) {
+        send(&mut client, &mut cast, &command, true).await;
     }
-    while turmoil::sim_elapsed().unwrap_or_default() < TROUBLE {
-        let pause = asker.rng.random_range(50..400);
+    while turmoil::sim_elapsed().unwrap_or_default() < FAULT_PHASE {
+        let pause = client.rng.random_range(50..400);
         tokio::time::sleep(Duration::from_millis(pause)).await;
-        if asker.rng.random_bool(0.15) {
-            let command = seldom(asker.rng.random());
-            asker.attempt(&command).await;
+        if client.rng.random_bool(0.15) {
+            let command = seldom(client.rng.random());
+            client.attempt(&command).await;
         }
         let next = steps
             .new_tree(&mut runner)
-            .map_err(|why| why.to_string())?
+            .map_err(|error| error.to_string())?
             .current();
         if let Step::Wait(seconds) = next {
             tokio::time::sleep(Duration::from_secs(seconds.min(2))).await;
             continue;
         }
-        let Some(rows) = rows(&asker) else { continue };
+        let Some(rows) = rows(&client) else { continue };
         for command in cast.commands(&rows, &[], &mut 0, &[next]) {
-            let until_answered = asker.rng.random_bool(0.7);
-            send(&mut asker, &mut cast, &command, until_answered).await;
+            let retry = client.rng.random_bool(0.7);
+            send(&mut client, &mut cast, &command, retry).await;
         }
     }
     Ok(())
 }
 
-async fn send(asker: &mut Asker, cast: &mut Cast, command: &Command, until_answered: bool) {
-    if !is_ours(command) {
+async fn send(client: &mut Client, cast: &mut Cast, command: &Command, retry: bool) {
+    if !may_send(command) {
         return;
     }
-    let reply = if until_answered {
-        asker.ask(command, TROUBLE).await
+    let reply = if retry {
+        client.send_with_retry(command, FAULT_PHASE).await
     } else {
-        asker.attempt(command).await
+        client.attempt(command).await
     };
     let Some(reply) = reply else { return };
-    let until = turmoil::sim_elapsed().unwrap_or_default() + READ_WITHIN;
+    let until = turmoil::sim_elapsed().unwrap_or_default() + VISIBILITY_TIMEOUT;
     while turmoil::sim_elapsed().unwrap_or_default() < until {
-        if let Some(rows) = rows(asker).filter(|rows| can_be_read(rows, &reply)) {
+        if let Some(rows) = rows(client).filter(|rows| is_visible(rows, &reply)) {
             return cast.learn(&rows, command, &reply);
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// The other clients' organization keeps its own limits; keys, seals, time and members are the nodes' business.
-fn is_ours(command: &Command) -> bool {
+/// Excludes commands that would affect the scripted clients' organizations, and commands that only
+/// nodes propose.
+fn may_send(command: &Command) -> bool {
     match command {
         Command::Engage(Engage { scope, .. }) | Command::Release(Release { scope, .. }) => {
             *scope != Scope::Global
@@ -84,12 +85,12 @@ fn is_ours(command: &Command) -> bool {
     }
 }
 
-/// What a node that runs has applied.
-fn rows(asker: &Asker) -> Option<Rows> {
-    asker.reader()?.at(|view| invariants::rows_of(view)).ok()?.ok()
+/// Returns the rows of the most advanced running node.
+fn rows(client: &Client) -> Option<Rows> {
+    client.reader()?.at(|view| invariants::rows_of(view)).ok()?.ok()
 }
 
-fn can_be_read(rows: &Rows, reply: &Reply) -> bool {
+fn is_visible(rows: &Rows, reply: &Reply) -> bool {
     use machine::row::Read as _;
     match reply {
         Reply::Registered(registered) => matches!(rows.session(&registered.session), Ok(Some(_))),

@@ -1,7 +1,10 @@
-//! One seed: a cluster under faults, looked at after every step; then it must recover, and its history must hold.
+//! The test run for one seed.
+//!
+//! It has three phases. First, clients run while faults are injected, and safety is checked after
+//! every step. Next, all faults are repaired and the cluster must recover. Finally, the history and
+//! the audit chain are checked against the invariants.
 
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,30 +17,31 @@ use machine::row::Read as _;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use store::StateView;
-use tests::history::Reading;
-use tests::invariants::{self, OneChain, OneState};
+use tests::history::ReadRecord;
+use tests::invariants::{self, ChainAgreement, StateAgreement};
 use tests::nemesis::Nemesis;
 use tests::sim::{Sim, SimResult};
 
-use crate::random_client::everyone;
-use crate::tenant::{HASTY, LATCHED, LIMIT, ORGANIZATION, PRICE, TROUBLE, agent, hasty, latched, operator};
+use crate::random_client::random_client;
+use crate::scripted_clients::{BUSY_ORGANIZATION, LATCHED_ORGANIZATION, LIMIT, ORGANIZATION, PRICE, FAULT_PHASE, agent, busy_agent, latched_agent, operator};
 
 const AGENTS: usize = 3;
-/// After the last fault has ended: a leader within the first, all else within the second.
-const LEADER_WITHIN: Duration = Duration::from_secs(5);
-const WELL_WITHIN: Duration = Duration::from_secs(15);
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long the cluster may take to elect a leader after the last fault is repaired.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the cluster may take to recover completely after the last fault is repaired.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a run met what: one that met nothing shows nothing.
-pub type Met = BTreeMap<&'static str, usize>;
+/// How often each kind of event occurred. The counts show that the checks did not pass vacuously.
+pub type EventCounts = BTreeMap<&'static str, usize>;
 
 pub struct Run {
     pub sim: Sim,
     nemesis: Nemesis,
     rng: StdRng,
-    chain: OneChain,
-    state: OneState,
-    /// The newest term that was on each Raft id's disk.
+    chain: ChainAgreement,
+    state: StateAgreement,
+    /// The highest term that is known to have been durable, by Raft ID.
     terms: BTreeMap<u64, u64>,
 }
 
@@ -53,41 +57,43 @@ impl Run {
         };
         let nodes = [3, 3, 3, 3, 3, 4, 4, 5, 5, 6, 7][rng.random_range(0..11)];
         let mut sim = Sim::with_options(seed, nodes, 1, &options);
-        sim.note(&format!("{nodes} nodes, {options:?}"));
+        sim.record_event(&format!("{nodes} nodes, {options:?}"));
         match rng.random_bool(0.3) {
-            true => sim.client(seed, 0, hasty),
+            true => sim.client(seed, 0, busy_agent),
             false => sim.client(seed, 0, agent),
         }
         (1..AGENTS).for_each(|number| sim.client(seed, number, agent));
         sim.client(seed, AGENTS, operator);
-        sim.client(seed, AGENTS + 1, everyone);
-        sim.client(seed, AGENTS + 2, latched);
+        sim.client(seed, AGENTS + 1, random_client);
+        sim.client(seed, AGENTS + 2, latched_agent);
         Self {
             nemesis: Nemesis::new(seed, &mut sim),
             sim,
             rng,
-            chain: OneChain::default(),
-            state: OneState::default(),
+            chain: ChainAgreement::default(),
+            state: StateAgreement::default(),
             terms: BTreeMap::new(),
         }
     }
 
-    pub fn play(&mut self) -> Result<Met, Box<dyn Error>> {
-        while self.sim.now() < TROUBLE {
+    /// Runs all three phases.
+    pub fn execute(&mut self) -> SimResult<EventCounts> {
+        while self.sim.now() < FAULT_PHASE {
             self.step()?;
             self.nemesis.act(&mut self.sim);
             if self.rng.random_bool(0.01) {
                 self.read();
                 if let Some(leader) = self.sim.leader() {
-                    invariants::every_entry_can_travel(&leader, &self.sim.disk(&leader))?;
+                    invariants::entries_fit_in_a_peer_message(&leader, &self.sim.disk(&leader))?;
                 }
             }
         }
         self.nemesis.heal(&mut self.sim);
         let members = self.recover()?;
-        self.judge(&members)
+        self.check_invariants(&members)
     }
 
+    /// Advances by one step and checks the invariants that must hold at all times.
     fn step(&mut self) -> SimResult {
         self.sim.step()?;
         for (name, node) in self.sim.shared.nodes().iter() {
@@ -97,79 +103,76 @@ impl Run {
             let status = node.watch_status();
             let term = status.borrow().term;
             let known = self.terms.entry(node.raft_id()).or_default();
-            // 0 until Raft has started.
+            // The term is 0 until Raft has started.
             if (1..*known).contains(&term) {
-                return Err(format!("{name} has forgotten its vote of term {known}").into());
+                return Err(format!("{name} lost its durable vote for term {known}").into());
             }
             if term > *known && self.sim.is_synced(name) {
                 *known = term;
             }
             if node.progress().version > self.sim.shared.newest_version(name) {
-                return Err(format!("{name} lacks the version that is active").into());
+                return Err(format!("{name} does not support the active state machine version").into());
             }
         }
         Ok(())
     }
 
+    /// Starts a linearizable read on a random node and records its result in the history.
     fn read(&mut self) {
         let name = self.sim.names[self.rng.random_range(0..self.sim.names.len())].clone();
-        let (shared, began) = (self.sim.shared.clone(), self.sim.true_time());
+        let (shared, true_start) = (self.sim.shared.clone(), self.sim.true_time());
         let since = self.sim.now();
-        self.sim.on(&name.clone(), async move |node| {
+        self.sim.spawn_on(&name.clone(), async move |node| {
             let invoked = turmoil::sim_elapsed().unwrap_or_default();
-            let asked = began.plus(DurationNs::from_millis(
+            let invoked_at = true_start.plus(DurationNs::from_millis(
                 invoked.saturating_sub(since).as_millis().try_into().unwrap(),
             ));
-            let look =
+            let query =
                 |view: &StateView<'_>| (view.applied().map_or(0, |id| id.index), view.cluster().unwrap());
-            if let Ok((applied, cluster)) = node.read(PATIENCE, look).await {
-                shared.history().reads.push(Reading {
+            if let Ok((applied, cluster)) = node.read(REQUEST_TIMEOUT, query).await {
+                shared.history().reads.push(ReadRecord {
                     node: name,
                     invoked,
                     applied,
-                    behind: asked.since(cluster.map_or(asked, |cluster| cluster.now)),
+                    behind: invoked_at.since(cluster.map_or(invoked_at, |cluster| cluster.now)),
                 });
             }
         });
     }
 
-    /// Liveness. Gives the members, which have all applied the same.
-    fn recover(&mut self) -> Result<Vec<Node>, Box<dyn Error>> {
-        self.until(LEADER_WITHIN, |sim| sim.leader().ok_or("nobody leads".to_owned()))?;
-        let members = self.until(WELL_WITHIN, at_rest)?;
-        let unserved = Arc::new(AtomicUsize::new(members.len()));
+    /// Checks liveness. Returns the members, all of which have applied the same entries.
+    fn recover(&mut self) -> SimResult<Vec<Node>> {
+        self.wait_until(ELECTION_TIMEOUT, |sim| Ok(sim.leader().ok_or("there is no leader")?))?;
+        let members = self.wait_until(RECOVERY_TIMEOUT, quiescent_members)?;
+        let remaining = Arc::new(AtomicUsize::new(members.len()));
         for member in members {
-            let unserved = Arc::clone(&unserved);
-            self.sim.on(&member.member().name, async move |node| {
-                while !serves(&node).await && node.status().member(node.raft_id()).is_some() {
-                    tokio::time::sleep(PATIENCE / 10).await;
+            let remaining = Arc::clone(&remaining);
+            self.sim.spawn_on(&member.member().name, async move |node| {
+                while !is_serving(&node).await && node.status().member(node.raft_id()).is_some() {
+                    tokio::time::sleep(REQUEST_TIMEOUT / 10).await;
                 }
-                unserved.fetch_sub(1, Ordering::Relaxed);
+                remaining.fetch_sub(1, Ordering::Relaxed);
             });
         }
-        self.until(WELL_WITHIN, |sim| match unserved.load(Ordering::Relaxed) {
-            0 => at_rest(sim),
-            some => Err(format!("{some} members do not serve")),
+        self.wait_until(RECOVERY_TIMEOUT, |sim| match remaining.load(Ordering::Relaxed) {
+            0 => quiescent_members(sim),
+            count => Err(format!("{count} members do not serve requests").into()),
         })
     }
 
-    fn until<T>(
-        &mut self,
-        within: Duration,
-        look: impl Fn(&Sim) -> Result<T, String>,
-    ) -> Result<T, Box<dyn Error>> {
+    fn wait_until<T>(&mut self, timeout: Duration, check: impl Fn(&Sim) -> SimResult<T>) -> SimResult<T> {
         loop {
-            match look(&self.sim) {
-                Ok(found) => return Ok(found),
-                Err(why) if self.sim.now() > TROUBLE + within => {
-                    return Err(format!("{within:?} after the last fault: {why}").into());
+            match check(&self.sim) {
+                Ok(value) => return Ok(value),
+                Err(reason) if self.sim.now() > FAULT_PHASE + timeout => {
+                    return Err(format!("not recovered {timeout:?} after the last fault: {reason}").into());
                 }
                 Err(_) => self.step()?,
             }
         }
     }
 
-    fn judge(&mut self, members: &[Node]) -> Result<Met, Box<dyn Error>> {
+    fn check_invariants(&mut self, members: &[Node]) -> SimResult<EventCounts> {
         let chain = &invariants::chain(members[0].reader())?;
         for node in members {
             let (name, reader) = (&node.member().name, node.reader());
@@ -177,17 +180,17 @@ impl Run {
             if invariants::chain_verifies(reader)? != node.progress().head_sequence
                 || invariants::chain(reader)? != *chain
             {
-                return Err(format!("{name} has another chain").into());
+                return Err(format!("the audit chain of {name} differs from the other members'").into());
             }
         }
         let history = &self.sim.shared.history();
-        let mut met = self.nemesis.struck.clone();
+        let mut counts = self.nemesis.injected.clone();
         let activations = chain.iter().filter(|entry| entry.kind == Kind::VersionActivated);
-        met.insert("activations", activations.count());
-        met.extend([
+        counts.insert("activations", activations.count());
+        counts.extend([
             (
                 "verdicts",
-                invariants::answers_stand_in_the_chain(history, chain)?,
+                invariants::verdicts_are_in_the_chain(history, chain)?,
             ),
             (
                 "allows",
@@ -198,60 +201,59 @@ impl Run {
                 "halts",
                 invariants::no_allow_after_engage_returned(history, ORGANIZATION)?,
             ),
-            ("reads", invariants::nothing_is_stale(history)?),
-            ("latched", invariants::no_allow_once_latched(chain, LATCHED)?),
+            ("reads", invariants::history_is_linearizable(history)?),
+            ("latched", invariants::no_allow_once_latched(chain, LATCHED_ORGANIZATION)?),
         ]);
-        if !met.contains_key("clock") && !met.contains_key("leap") {
-            invariants::reads_are_of_now(history)?;
+        if !counts.contains_key("clock") && !counts.contains_key("leap") {
+            invariants::reads_use_current_time(history)?;
         }
-        invariants::nobody_overspent(members[0].reader(), LIMIT, ORGANIZATION)?;
+        invariants::account_is_within_limit(members[0].reader(), LIMIT, ORGANIZATION)?;
         invariants::no_nonce_is_allowed_twice(chain)?;
-        invariants::no_plain_call_repeats_itself(history, ORGANIZATION)?;
-        invariants::no_plain_call_repeats_itself(history, HASTY)?;
+        invariants::calls_without_id_are_not_resent(history, ORGANIZATION)?;
+        invariants::calls_without_id_are_not_resent(history, BUSY_ORGANIZATION)?;
         invariants::no_allow_while_engaged_in_the_chain(chain, ORGANIZATION)?;
         invariants::no_allow_while_tripped(chain)?;
-        invariants::verdicts_follow(chain)?;
-        Ok(met)
+        invariants::verdicts_follow_from_facts(chain)?;
+        Ok(counts)
     }
 }
 
-/// It has calls and orders decided, and reads.
-async fn serves(node: &Node) -> bool {
-    let decides = async |urgency| node.propose(Command::Due, urgency, PATIENCE).await.is_ok();
-    decides(Priority::Call).await
-        && decides(Priority::Urgent).await
-        && node.read(PATIENCE, |_| ()).await.is_ok()
+/// Returns whether a node can commit through both queues and perform a read.
+async fn is_serving(node: &Node) -> bool {
+    let commits = async |priority| node.propose(Command::Due, priority, REQUEST_TIMEOUT).await.is_ok();
+    commits(Priority::Call).await
+        && commits(Priority::Urgent).await
+        && node.read(REQUEST_TIMEOUT, |_| ()).await.is_ok()
 }
 
-/// The members, once nothing is left to do for any of them.
-fn at_rest(sim: &Sim) -> Result<Vec<Node>, String> {
-    if *sim.shared.finished.lock().unwrap() < AGENTS + 3 {
-        return Err("clients wait".to_owned());
+/// Returns the members if the cluster is quiescent, or else describes the outstanding work.
+fn quiescent_members(sim: &Sim) -> SimResult<Vec<Node>> {
+    if *sim.shared.finished.lock() < AGENTS + 3 {
+        return Err("clients are still waiting".into());
     }
-    let leader = sim.leader().ok_or("nobody leads")?;
+    let leader = sim.leader().ok_or("there is no leader")?;
     let nodes = sim.shared.nodes();
     let (status, chain) = (nodes[&leader].status(), nodes[&leader].reader().chain());
     if status.membership_changing {
-        return Err("a change of members is half-way".to_owned());
+        return Err("a membership change is incomplete".into());
     }
     if chain
         .ok()
         .flatten()
         .is_none_or(|chain| chain.sealed_to < chain.head.sequence)
     {
-        return Err("entries are not signed".to_owned());
+        return Err("some audit entries are not sealed".into());
     }
-    let rested = status.members.iter().map(|member| {
+    let members = status.members.iter().map(|member| {
         let name = &member.member.name;
-        match nodes.get(name) {
-            None => Err(format!("{name} does not run")),
-            Some(node) if node.raft_id() != member.raft_id => Err(format!("{name} was not taken in again")),
-            Some(node) if node.progress().applied_index != status.last_log => {
-                Err(format!("{name} is behind"))
-            }
-            Some(node) if node.missing_entries() > 0 => Err(format!("{name} lacks audit entries")),
-            Some(node) => Ok(node.clone()),
-        }
+        let problem = match nodes.get(name) {
+            None => "is not running",
+            Some(node) if node.raft_id() != member.raft_id => "has not rejoined",
+            Some(node) if node.progress().applied_index != status.last_log => "has not caught up",
+            Some(node) if node.missing_entries() > 0 => "is missing audit entries",
+            Some(node) => return Ok(node.clone()),
+        };
+        Err(format!("{name} {problem}").into())
     });
-    rested.collect()
+    members.collect()
 }

@@ -1,10 +1,12 @@
-//! One bad clock: log time follows the others', nothing expires early, nothing freezes, and the node whose clock
-//! it is does not go on leading.
+//! Tests a cluster in which one node's clock is wrong.
+//!
+//! Log time must follow the other clocks, so that nothing expires early and time does not freeze.
+//! The node with the wrong clock must not remain the leader.
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a panic in a helper fails the test"
 )]
 
 use std::collections::BTreeMap;
@@ -14,18 +16,19 @@ use decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, ToolName, Ve
 use machine::command::{AgentPattern, Limit, Params, PreExec, Principal, Register, Request, SetBudget};
 use machine::{AccountId, Command, Reply};
 use tests::invariants;
-use tests::sim::{Asker, Sim, SimResult};
+use tests::sim::{Client, Sim, SimResult};
 
 const HOUR_MS: i64 = 3_600_000;
-/// Longer than a session lives without a call, and than a hold lasts.
-const RUN: Duration = Duration::from_secs(150);
-/// How long an agent is silent between its calls; a session goes stale after 90 s.
-const SILENCE: Duration = Duration::from_secs(20);
-/// How long a cluster may take to get rid of a leader with a bad clock: asked every second, and one election.
-const MOVED: Duration = Duration::from_secs(12);
+/// The duration of a test. It is longer than both the session timeout and the hold timeout.
+const TEST_DURATION: Duration = Duration::from_secs(150);
+/// The pause between an agent's calls. A session becomes stale after 90 seconds.
+const CALL_INTERVAL: Duration = Duration::from_secs(20);
+/// How long the cluster may take to replace a leader with a skewed clock. This covers polling once
+/// per second and one election.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(12);
 
 #[test]
-fn a_clock_an_hour_off_from_the_start_expires_nothing_and_freezes_nothing() {
+fn initial_skew_of_one_hour_does_not_affect_sessions() {
     for (seed, name, ahead_ms) in [
         (1, "n1", HOUR_MS),
         (2, "n2", HOUR_MS),
@@ -34,42 +37,43 @@ fn a_clock_an_hour_off_from_the_start_expires_nothing_and_freezes_nothing() {
     ] {
         let mut sim = cluster(seed);
         sim.set_clock(name, ahead_ms);
-        run_until(&mut sim, RUN);
-        calm(&sim, seed);
+        run_until(&mut sim, TEST_DURATION);
+        assert_unaffected(&sim, seed);
         assert_ne!(sim.leader().as_deref(), Some(name), "seed {seed}");
     }
 }
 
 #[test]
-fn a_leader_whose_clock_jumps_hands_on_and_does_not_lead_again() {
+fn leader_with_clock_jump_steps_down_and_is_not_reelected() {
     for (seed, ahead_ms) in [(11, HOUR_MS), (12, -HOUR_MS), (13, 3_000), (14, -3_000)] {
         let mut sim = cluster(seed);
         run_until(&mut sim, Duration::from_secs(20));
-        let bad = sim.leader().expect("a leader");
-        sim.set_clock(&bad, ahead_ms);
+        let skewed = sim.leader().expect("a leader");
+        sim.set_clock(&skewed, ahead_ms);
         let jumped = sim.now();
-        run_until(&mut sim, jumped + MOVED);
-        // Its successors fail one after the other: there is always one other to elect.
+        run_until(&mut sim, jumped + TRANSFER_TIMEOUT);
+        // Crash each new leader in turn. Another node with a correct clock is always available to
+        // replace it.
         let mut next = sim.now();
-        while sim.now() < RUN - MOVED {
+        while sim.now() < TEST_DURATION - TRANSFER_TIMEOUT {
             if sim.now() >= next {
                 let leader = sim.leader().expect("a leader");
                 sim.crash(&leader);
-                next += MOVED;
-            } else if sim.now() + MOVED / 2 >= next {
+                next += TRANSFER_TIMEOUT;
+            } else if sim.now() + TRANSFER_TIMEOUT / 2 >= next {
                 sim.heal();
             }
             step(&mut sim);
-            assert_ne!(sim.leader().as_ref(), Some(&bad), "seed {seed}, {:?}", sim.now());
+            assert_ne!(sim.leader().as_ref(), Some(&skewed), "seed {seed}, {:?}", sim.now());
         }
         sim.heal();
-        run_until(&mut sim, RUN);
-        calm(&sim, seed);
+        run_until(&mut sim, TEST_DURATION);
+        assert_unaffected(&sim, seed);
     }
 }
 
 #[test]
-fn a_clock_within_two_seconds_goes_on_leading_and_is_held_to_one() {
+fn leader_with_skew_below_two_seconds_remains_leader() {
     let mut sim = cluster(21);
     run_until(&mut sim, Duration::from_secs(20));
     let leader = sim.leader().expect("a leader");
@@ -80,58 +84,62 @@ fn a_clock_within_two_seconds_goes_on_leading_and_is_held_to_one() {
     }
 }
 
-/// Every clock is set back: log time goes on at nine tenths until they have caught up, and calls are decided all the while.
+/// After all clocks are set back, log time advances at 90% speed until they catch up, and calls
+/// continue to be allowed.
 #[test]
-fn log_time_never_runs_backwards() {
+fn log_time_never_decreases() {
     let mut sim = cluster(31);
     run_until(&mut sim, Duration::from_secs(20));
     let leader = sim.leader().expect("a leader");
-    let reader = sim.shared.readers.lock().unwrap()[&leader].clone();
+    let reader = sim.shared.readers.lock()[&leader].clone();
     let before = sim.true_time();
     for name in sim.names.clone() {
         sim.set_clock(&name, -30_000);
     }
     let mut last = reader.progress().borrow().log_time;
-    while sim.now() < RUN {
+    while sim.now() < TEST_DURATION {
         step(&mut sim);
         let now = reader.progress().borrow().log_time;
         assert!(now >= last, "{now} after {last}");
         last = now;
-        // Where a node still remembers what another's clock showed before, for a second.
+        // The margin allows for the second during which a node still has samples from before the
+        // change.
         if sim.now() < Duration::from_secs(45) {
-            let (went, passed) = (now.since(before).secs(), sim.now().as_secs() - 20);
+            let (advanced, passed) = (now.since(before).secs(), sim.now().as_secs() - 20);
             assert!(
-                went <= passed / 10 * 9 + 3,
-                "it goes on slowly: {went} s of {passed} s"
+                advanced <= passed / 10 * 9 + 3,
+                "log time must slow down, but it advanced {advanced} s in {passed} s"
             );
         }
     }
-    assert!(last.since(before).secs() > 60, "it went on: {last}");
-    calm(&sim, 31);
+    assert!(last.since(before).secs() > 60, "log time must keep advancing, but it is {last}");
+    assert_unaffected(&sim, 31);
 }
 
 #[test]
-fn after_an_outage_the_first_stamp_waits_for_the_others_clocks() {
+fn log_time_waits_for_peer_clocks_after_full_outage() {
     let mut sim = cluster(41);
     run_until(&mut sim, Duration::from_secs(20));
-    let bad = sim.leader().expect("a leader");
+    let skewed = sim.leader().expect("a leader");
     for name in sim.names.clone() {
         sim.crash(&name);
     }
-    sim.set_clock(&bad, HOUR_MS);
-    // It comes up first, and the second brings a quorum: nobody else can say what time it is.
-    sim.restart(&bad);
+    sim.set_clock(&skewed, HOUR_MS);
+    // The skewed node starts first, when no other node can report the correct time. The others
+    // start five seconds later.
+    sim.restart(&skewed);
     let until = sim.now() + Duration::from_secs(5);
     run_until(&mut sim, until);
     sim.heal();
-    run_until(&mut sim, RUN);
-    calm(&sim, 41);
-    assert_ne!(sim.leader(), Some(bad));
+    run_until(&mut sim, TEST_DURATION);
+    assert_unaffected(&sim, 41);
+    assert_ne!(sim.leader(), Some(skewed));
 }
 
-/// The only node that has all that was committed leads, whatever its clock; then it hands on.
+/// If only the skewed node has all committed entries, it must become the leader and then transfer
+/// leadership.
 #[test]
-fn a_bad_clock_leads_where_nobody_else_can() {
+fn skewed_node_leads_as_last_resort() {
     let mut sim = cluster(51);
     run_until(&mut sim, Duration::from_secs(20));
     let leader = sim.leader().expect("a leader");
@@ -141,31 +149,31 @@ fn a_bad_clock_leads_where_nobody_else_can() {
         .filter(|name| **name != leader)
         .cloned()
         .collect();
-    let (bad, behind) = (&others[0], &others[1]);
-    sim.cut(&leader, behind, false);
-    sim.cut(bad, behind, false);
-    sim.set_clock(bad, HOUR_MS);
+    let (skewed, behind) = (&others[0], &others[1]);
+    sim.partition(&leader, behind, false);
+    sim.partition(skewed, behind, false);
+    sim.set_clock(skewed, HOUR_MS);
     run_until(&mut sim, Duration::from_secs(45));
     sim.crash(&leader);
     sim.repair_all();
-    let mut led = false;
-    while sim.now() < RUN && !led {
+    let mut was_elected = false;
+    while sim.now() < TEST_DURATION && !was_elected {
         step(&mut sim);
-        led = sim.leader().as_ref() == Some(bad);
+        was_elected = sim.leader().as_ref() == Some(skewed);
     }
-    assert!(led, "somebody must lead");
-    let until = sim.now() + MOVED;
+    assert!(was_elected, "the skewed node must be elected as a last resort");
+    let until = sim.now() + TRANSFER_TIMEOUT;
     run_until(&mut sim, until);
     assert_eq!(
         sim.leader().as_ref(),
         Some(behind),
-        "it has caught up, and its clock is right"
+        "the node with the correct clock must take over after catching up"
     );
-    run_until(&mut sim, RUN);
-    calm(&sim, 51);
+    run_until(&mut sim, TEST_DURATION);
+    assert_unaffected(&sim, 51);
 }
 
-/// Three nodes and an agent that is silent most of the time.
+/// Creates three nodes and an agent that is idle most of the time.
 fn cluster(seed: u64) -> Sim {
     let mut sim = Sim::new(seed, 3);
     sim.client(seed, 0, agent);
@@ -180,39 +188,40 @@ fn run_until(sim: &mut Sim, until: Duration) {
 
 fn step(sim: &mut Sim) {
     sim.step().unwrap();
-    let readers = sim.shared.readers.lock().unwrap();
+    let readers = sim.shared.readers.lock();
     for (name, reader) in readers.iter() {
         invariants::log_time_is_bounded(name, reader, sim.true_time()).unwrap();
     }
 }
 
-/// Every call was allowed, some were made all the time, and log time went on.
-fn calm(sim: &Sim, seed: u64) {
+/// Asserts that every call was allowed, that calls were answered throughout the test, and that log
+/// time kept advancing.
+fn assert_unaffected(sim: &Sim, seed: u64) {
     let history = sim.shared.history();
     let mut times = Vec::new();
     for (attempt, reply) in history.answered() {
-        let (Command::PreExec(_), Reply::Verdict(answer)) = (&attempt.command, reply) else {
+        let (Command::PreExec(_), Reply::Verdict(response)) = (&attempt.command, reply) else {
             continue;
         };
-        assert_eq!(answer.verdict, Verdict::Allow, "seed {seed}: {:?}", answer.reason);
+        assert_eq!(response.verdict, Verdict::Allow, "seed {seed}: {:?}", response.reason);
         times.push(attempt.returned);
     }
     assert!(times.len() >= 6, "seed {seed}: {times:?}");
     for pair in times.windows(2) {
-        assert!(pair[1] - pair[0] < SILENCE * 2, "seed {seed}: {times:?}");
+        assert!(pair[1] - pair[0] < CALL_INTERVAL * 2, "seed {seed}: {times:?}");
     }
-    let truth = sim.true_time();
-    for (name, reader) in sim.shared.readers.lock().unwrap().iter() {
+    let true_time = sim.true_time();
+    for (name, reader) in sim.shared.readers.lock().iter() {
         let log_time = reader.progress().borrow().log_time;
-        let behind = truth.since(log_time).secs();
+        let behind = true_time.since(log_time).secs();
         assert!(
-            behind < 2 * SILENCE.as_secs(),
+            behind < 2 * CALL_INTERVAL.as_secs(),
             "seed {seed}: {name} is {behind} s behind"
         );
     }
 }
 
-async fn agent(mut asker: Asker) -> SimResult {
+async fn agent(mut client: Client) -> SimResult {
     let organization = OrganizationId::parse("acme")?;
     let agent = AgentId::parse("bot-1")?;
     let by = Principal {
@@ -235,7 +244,7 @@ async fn agent(mut asker: Asker) -> SimResult {
         request: request("fund")?,
         justification: String::new(),
     });
-    while !matches!(asker.ask(&fund, RUN).await, Some(Reply::Account(..)) | None) {
+    while !matches!(client.send_with_retry(&fund, TEST_DURATION).await, Some(Reply::Account(..)) | None) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     let register = Command::Register(Register {
@@ -250,11 +259,11 @@ async fn agent(mut asker: Asker) -> SimResult {
         shared_session: None,
         software: None,
     });
-    let Some(Reply::Registered(registered)) = asker.ask(&register, RUN).await else {
-        return Err("no session".into());
+    let Some(Reply::Registered(registered)) = client.send_with_retry(&register, TEST_DURATION).await else {
+        return Err("failed to register a session".into());
     };
     for number in 1.. {
-        if turmoil::sim_elapsed().unwrap_or_default() > RUN {
+        if turmoil::sim_elapsed().unwrap_or_default() > TEST_DURATION {
             break;
         }
         let call = Command::PreExec(PreExec {
@@ -277,13 +286,13 @@ async fn agent(mut asker: Asker) -> SimResult {
             model: None,
             tokens: None,
         });
-        asker.ask(&call, RUN).await;
-        tokio::time::sleep(SILENCE).await;
+        client.send_with_retry(&call, TEST_DURATION).await;
+        tokio::time::sleep(CALL_INTERVAL).await;
     }
     Ok(())
 }
 
-fn request(id: &str) -> Result<Request, Box<dyn std::error::Error>> {
+fn request(id: &str) -> SimResult<Request> {
     Ok(Request {
         payload: Digest::of(id.as_bytes()),
         id: RequestId::parse(id)?,

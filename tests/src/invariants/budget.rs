@@ -1,0 +1,64 @@
+//! I2: Spending never exceeds a budget.
+
+use std::collections::BTreeMap;
+
+use audit::{Detail, Entry, Kind};
+use decision::{NanoUsd, Verdict};
+use store::StateReader;
+
+use crate::invariants::violation::violated;
+use crate::sim::SimResult;
+
+/// Checks that the organization's spent and held amounts are within its limit, and that the stored
+/// rows are consistent with each other.
+pub fn account_is_within_limit(reader: &StateReader, limit: NanoUsd, organization: &str) -> SimResult {
+    use machine::row::Read as _;
+    let id = format!("org/{organization}").parse()?;
+    let (account, inconsistent) = reader.at(|view| (view.account(&id), machine::invariants::broken_in(view)))?;
+    let inconsistent = inconsistent?;
+    if !inconsistent.is_empty() {
+        return violated("I2", format!("the rows are inconsistent: {inconsistent:?}"));
+    }
+    let account = account?.ok_or("the organization has no account")?;
+    let used = account.spent.saturating_add(account.held);
+    if used > limit {
+        return violated("I2", format!("{organization} has spent and held {used} of {limit}"));
+    }
+    Ok(())
+}
+
+/// Checks, from the chain alone, that the total of holds and charges is within the limit after
+/// every ALLOW and settlement. Every hold is assumed to be `price`. Returns the number of ALLOWs.
+pub fn allows_fit_the_limit(
+    chain: &[Entry],
+    limit: NanoUsd,
+    organization: &str,
+    price: NanoUsd,
+) -> SimResult<usize> {
+    let mut amounts: BTreeMap<(&str, u64), NanoUsd> = BTreeMap::new();
+    let mut used = NanoUsd::ZERO;
+    let mut allowed = 0;
+    for entry in chain.iter().filter(|entry| entry.organization_id == organization) {
+        let amount = match (entry.kind, entry.verdict) {
+            (Kind::Verdict, Some(Verdict::Allow)) => {
+                allowed += 1;
+                price
+            }
+            (Kind::Settlement | Kind::HoldExpired, _) => {
+                match Detail::of(entry)? {
+                    Detail::Settled { charged, .. } | Detail::Expired { charged, .. } => charged,
+                    _ => continue,
+                }
+            }
+            _ => continue,
+        };
+        let before = amounts
+            .insert((&entry.session_id, entry.call_number), amount)
+            .unwrap_or_default();
+        used = used.saturating_sub(before).saturating_add(amount);
+        if used > limit {
+            return violated("I2", format!("{used} of {limit} is held or charged at entry {}", entry.sequence));
+        }
+    }
+    Ok(allowed)
+}

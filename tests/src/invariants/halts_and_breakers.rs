@@ -1,0 +1,58 @@
+//! I4: The audit chain has no ALLOW while a halt is engaged or a circuit breaker is open.
+
+use std::collections::BTreeSet;
+
+use audit::{Detail, Entry, Kind};
+use decision::Verdict;
+
+use crate::invariants::violation::violated;
+use crate::sim::SimResult;
+
+/// Checks that the organization has no ALLOW between the engagement and the release of its halt.
+pub fn no_allow_while_engaged_in_the_chain(chain: &[Entry], organization: &str) -> SimResult {
+    let mut engaged = false;
+    for entry in chain {
+        let scope = format!("org/{organization}");
+        match Detail::of(entry)? {
+            Detail::Engaged { scope: halted, .. } if halted == scope => engaged = true,
+            Detail::Lifted { scope: halted, .. } if halted == scope => engaged = false,
+            _ if engaged
+                && entry.kind == Kind::Verdict
+                && entry.organization_id == organization
+                && entry.verdict == Some(Verdict::Allow) =>
+            {
+                return violated("I4", format!("entry {} is an ALLOW during a halt", entry.sequence));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a session has no ALLOW between a trip and its reset.
+pub fn no_allow_while_tripped(chain: &[Entry]) -> SimResult {
+    let mut tripped = BTreeSet::new();
+    for entry in chain {
+        match (entry.kind, entry.verdict) {
+            (Kind::CircuitTripped, _) => drop(tripped.insert(&entry.session_id)),
+            (Kind::CircuitReset, _) => drop(tripped.remove(&entry.session_id)),
+            (Kind::Verdict, Some(Verdict::Allow)) if tripped.contains(&entry.session_id) => {
+                return violated("I4", format!("entry {} is an ALLOW after a trip", entry.sequence));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Checks that an organization has no ALLOW in any session after its first trip. This applies if
+/// the organization has one agent, whose latch is never reset. Returns the number of denials.
+pub fn no_allow_once_latched(chain: &[Entry], organization: &str) -> SimResult<usize> {
+    let entries = chain.iter().filter(|entry| entry.organization_id == organization);
+    let after = entries.skip_while(|entry| entry.kind != Kind::CircuitTripped);
+    let mut verdicts = after.filter(|entry| entry.kind == Kind::Verdict);
+    verdicts.try_fold(0, |denials, entry| match entry.verdict {
+        Some(Verdict::Allow) => violated("I4", format!("entry {} is an ALLOW for a latched agent", entry.sequence)),
+        _ => Ok(denials + 1),
+    })
+}

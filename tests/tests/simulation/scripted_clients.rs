@@ -1,0 +1,299 @@
+//! Scripted agents and an operator whose results the invariants check. They use dedicated
+//! organizations, which the random client's commands do not affect.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use decision::{
+    AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, SessionKey, ToolName, Verdict,
+};
+use machine::command::{
+    EndSession, Engage, Limit, Params, PostExec, PreExec, Principal, PutGuard, Register, Release, Request,
+    SetBudget,
+};
+use machine::row::HaltMode;
+use machine::{AccountId, Command, Guard, GuardScope, LatchScope, Reply, Scope};
+use rand::{Rng as _, RngExt as _};
+use tests::sim::{Client, SimResult};
+
+/// The organization of the regular agents and of the operator's halts.
+pub const ORGANIZATION: &str = "initech";
+/// The organization of [`busy_agent`].
+pub const BUSY_ORGANIZATION: &str = "hooli";
+/// The organization of [`latched_agent`].
+pub const LATCHED_ORGANIZATION: &str = "umbrella";
+/// The budget of [`ORGANIZATION`].
+pub const LIMIT: NanoUsd = NanoUsd::new(1_500_000_000);
+/// The estimated cost of every call.
+pub const PRICE: NanoUsd = NanoUsd::new(50_000_000);
+/// How long clients run and faults are injected. This is 10,000 steps.
+pub const FAULT_PHASE: Duration = Duration::from_secs(20);
+
+/// An agent that registers sessions, makes calls, reports their outcomes and retries if a reply is
+/// lost.
+pub async fn agent(mut client: Client) -> SimResult {
+    let organization = OrganizationId::parse(ORGANIZATION)?;
+    let agent = AgentId::parse(&format!("bot-{}", client.number))?;
+    let by = Principal::agent(&organization, &agent);
+    let mut number = 0;
+    'sessions: while turmoil::sim_elapsed().unwrap_or_default() < FAULT_PHASE {
+        // Some sessions have a session key and let the cluster assign the call numbers.
+        let key = match client.rng.random_bool(0.5) {
+            true => Some(SessionKey::parse(&format!("run-{:x}", client.rng.next_u64()))?),
+            false => None,
+        };
+        let mut register = Register {
+            session_key: key.clone(),
+            ..registration(&mut client, &organization, &agent)?
+        };
+        let command = Command::Register(register.clone());
+        let Some(Reply::Registered(registered)) = client.send_with_retry(&command, FAULT_PHASE).await else {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            continue;
+        };
+        if key.is_some() {
+            register.request = Some(request(&mut client)?);
+            let again = client.send_with_retry(&Command::Register(register), FAULT_PHASE).await;
+            if let Some(Reply::Registered(again)) = again
+                && again.session != registered.session
+                // A time jump expires the session, so the key may then open a new one.
+                && !client.has_time_jumped()
+            {
+                return Err(format!("session key {key:?} opened two sessions: {} and {}", registered.session, again.session).into());
+            }
+        }
+        let mut first_nonce = None;
+        for _ in 0..40 {
+            if turmoil::sim_elapsed().unwrap_or_default() >= FAULT_PHASE {
+                break 'sessions;
+            }
+            number += 1;
+            // A call without a request ID is sent only once, because a retry would look like a new
+            // call.
+            let request = match client.rng.random_bool(0.7) {
+                true => Some(request(&mut client)?),
+                false => None,
+            };
+            let has_request_id = request.is_some();
+            let is_numbered = key.is_none() || !has_request_id;
+            let fresh = u64::from(client.rng.next_u32()).max(1);
+            let is_replay = has_request_id && client.rng.random_bool(0.1);
+            let nonce = if is_replay {
+                *first_nonce.get_or_insert(fresh)
+            } else {
+                fresh
+            };
+            let call = PreExec {
+                call_number: if is_numbered { number } else { 0 },
+                // There are only a few distinct digests, so that loop detection triggers too.
+                digest: Some(Digest::of(&[client.rng.random_range(0..4)])),
+                nonce: if is_numbered { nonce } else { 0 },
+                request,
+                ..call_without_id(&by, &registered.session, number)?
+            };
+            let command = Command::PreExec(call);
+            let response = match has_request_id {
+                true => client.send_with_retry(&command, FAULT_PHASE).await,
+                false => client.attempt(&command).await,
+            };
+            // Sometimes repeat the request as if the reply had been lost.
+            if has_request_id && client.rng.random_bool(0.3) {
+                client.attempt(&command).await;
+            }
+            let Some(Reply::Verdict(response)) = response else {
+                continue;
+            };
+            number = number.max(response.call_number);
+            if response.verdict == Verdict::Allow && client.rng.random_bool(0.7) {
+                settle(&mut client, &by, &registered.session, response.call_number).await?;
+                if has_request_id && client.rng.random_bool(0.3) {
+                    client.attempt(&command).await;
+                }
+            }
+            if response.reason == decision::Reason::CircuitOpen {
+                continue 'sessions;
+            }
+            tokio::time::sleep(Duration::from_millis(client.rng.random_range(10..400))).await;
+        }
+    }
+    Ok(())
+}
+
+/// An agent with an unlimited budget that never pauses, so that a call without a request ID is in
+/// flight whenever a leader crashes.
+pub async fn busy_agent(mut client: Client) -> SimResult {
+    let (organization, agent) = (OrganizationId::parse(BUSY_ORGANIZATION)?, AgentId::parse("bot")?);
+    let by = Principal::agent(&organization, &agent);
+    fund(&mut client, &organization, Limit::Unlimited).await?;
+    loop {
+        let register = Command::Register(registration(&mut client, &organization, &agent)?);
+        let Some(Reply::Registered(registered)) = client.send_with_retry(&register, FAULT_PHASE).await else {
+            return Ok(());
+        };
+        for number in (1..16).take_while(|_| turmoil::sim_elapsed().unwrap_or_default() < FAULT_PHASE) {
+            client
+                .attempt(&Command::PreExec(call_without_id(&by, &registered.session, number)?))
+                .await;
+        }
+    }
+}
+
+/// An agent that trips a breaker that latches at agent scope, and then tries to evade the latch by
+/// opening new sessions.
+pub async fn latched_agent(mut client: Client) -> SimResult {
+    let (organization, agent) = (OrganizationId::parse(LATCHED_ORGANIZATION)?, AgentId::parse("bot")?);
+    let by = Principal::agent(&organization, &agent);
+    fund(&mut client, &organization, Limit::Unlimited).await?;
+    let put = Command::PutGuard(PutGuard {
+        by: Principal::of_cluster("cluster/admin/op"),
+        scope: GuardScope::Organization(organization.clone()),
+        guard: Guard {
+            latch_scope: LatchScope::Agent,
+            max_total_calls: Some(1),
+            ..Guard::default()
+        },
+        request: request(&mut client)?,
+        justification: String::new(),
+    });
+    client.send_with_retry(&put, FAULT_PHASE).await;
+    loop {
+        let register = Command::Register(registration(&mut client, &organization, &agent)?);
+        let Some(Reply::Registered(registered)) = client.send_with_retry(&register, FAULT_PHASE).await else {
+            return Ok(());
+        };
+        let session = registered.session;
+        for number in 1..=2 {
+            client
+                .attempt(&Command::PreExec(call_without_id(&by, &session, number)?))
+                .await;
+        }
+        let by = by.clone();
+        client
+            .attempt(&Command::EndSession(EndSession { by, session }))
+            .await;
+        tokio::time::sleep(Duration::from_millis(client.rng.random_range(500..3_000))).await;
+    }
+}
+
+fn registration(
+    client: &mut Client,
+    organization: &OrganizationId,
+    agent: &AgentId,
+) -> SimResult<Register> {
+    Ok(Register {
+        by: Principal::agent(organization, agent),
+        organization: organization.clone(),
+        agent: agent.clone(),
+        resume: None,
+        request: Some(request(client)?),
+        metadata: BTreeMap::new(),
+        guard: None,
+        session_key: None,
+        shared_session: None,
+        software: None,
+    })
+}
+
+/// Returns a call without a request ID.
+fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResult<PreExec> {
+    Ok(PreExec {
+        by: by.clone(),
+        session: session.clone(),
+        call_number: number,
+        tool: ToolName::parse("search")?,
+        digest: Some(Digest::of(&number.to_be_bytes())),
+        params: Params::Clear,
+        estimate: Some(PRICE),
+        nonce: number,
+        request: None,
+        parent_guard: None,
+        approval: None,
+        numbers: Vec::new(),
+        rules: None,
+        any_case: false,
+        streaks_any_case: None,
+        follows: None,
+        model: None,
+        tokens: None,
+    })
+}
+
+async fn fund(client: &mut Client, organization: &OrganizationId, limit: Limit) -> SimResult {
+    let fund = Command::SetBudget(SetBudget {
+        by: Principal::of_cluster("cluster/admin/op"),
+        account: AccountId::Organization(organization.clone()),
+        limit,
+        request: request(client)?,
+        justification: String::new(),
+    });
+    while !matches!(client.send_with_retry(&fund, FAULT_PHASE).await, Some(Reply::Account(..)) | None) {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    Ok(())
+}
+
+async fn settle(client: &mut Client, by: &Principal, session: &SessionId, number: u64) -> SimResult {
+    let report = Command::PostExec(PostExec {
+        by: by.clone(),
+        session: session.clone(),
+        call_number: number,
+        actual: Some(NanoUsd::new(client.rng.random_range(0..=PRICE.nanos()))),
+        success: client.rng.random_bool(0.8),
+        error_signal: false,
+        partial: false,
+        request: None,
+        tokens_in: 0,
+        tokens_out: 0,
+        model: None,
+        result: None,
+        call: None,
+        usage: None,
+        labels: None,
+    });
+    client.send_with_retry(&report, FAULT_PHASE).await;
+    if client.rng.random_bool(0.2) {
+        client.attempt(&report).await;
+    }
+    Ok(())
+}
+
+/// An operator that funds the organization and then repeatedly halts and releases it.
+pub async fn operator(mut client: Client) -> SimResult {
+    let by = Principal::of_cluster("cluster/admin/op");
+    let organization = OrganizationId::parse(ORGANIZATION)?;
+    fund(&mut client, &organization, Limit::Amount(LIMIT)).await?;
+    let scope = Scope::Organization(organization);
+    while turmoil::sim_elapsed().unwrap_or_default() + Duration::from_secs(6) < FAULT_PHASE {
+        let pause = client.rng.random_range(1_000..6_000);
+        tokio::time::sleep(Duration::from_millis(pause)).await;
+        let engage = Command::Engage(Engage {
+            by: by.clone(),
+            scope: scope.clone(),
+            reason: "drill".to_owned(),
+            incident_id: String::new(),
+            request: request(&mut client)?,
+            mode: HaltMode::Halt,
+            ttl: None,
+            two_person: false,
+        });
+        client.send_with_retry(&engage, FAULT_PHASE).await;
+        tokio::time::sleep(Duration::from_millis(client.rng.random_range(200..2_000))).await;
+        let release = Command::Release(Release {
+            by: by.clone(),
+            scope: scope.clone(),
+            justification: "drill over".to_owned(),
+            request: request(&mut client)?,
+            incident_id: String::new(),
+        });
+        client.send_with_retry(&release, FAULT_PHASE).await;
+    }
+    Ok(())
+}
+
+fn request(client: &mut Client) -> SimResult<Request> {
+    let id = format!("{:016x}", client.rng.next_u64());
+    Ok(Request {
+        payload: Digest::of(id.as_bytes()),
+        id: RequestId::parse(&id)?,
+    })
+}
