@@ -62,7 +62,11 @@ impl ParamsReplicator {
     ) -> bool {
         let stored = self.put_local(&organization, &approval, kind, &params);
         if let Err(error) = &stored {
-            tracing::warn!(%error, %approval, "failed to store the parameters of a pending call; approvers may not see them");
+            tracing::warn!(
+                %error,
+                %approval,
+                "failed to store the parameters of a pending call; approvers may not see them"
+            );
         }
         let request = peer::PutPendingParamsRequest {
             sender: None,

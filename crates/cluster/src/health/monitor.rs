@@ -225,7 +225,11 @@ impl Monitor {
         let skew_ms = self.clock.skew().unwrap_or(0) / 1_000_000;
         let disk_pressure = self.disk.pressure();
         let Some(to) = self.transfer.successor() else {
-            tracing::warn!(skew_ms, ?disk_pressure, "this leader is unhealthy, but no other voter can take over");
+            tracing::warn!(
+                skew_ms,
+                ?disk_pressure,
+                "this leader is unhealthy, but no other voter can take over"
+            );
             return;
         };
         tracing::warn!(skew_ms, ?disk_pressure, to, "this leader is unhealthy; transferring leadership");

@@ -148,7 +148,11 @@ impl Bootstrapper {
                             });
                         }
                     }
-                    Err(error) => tracing::info!(peer = %member, %error, "failed to rejoin the cluster; retrying"),
+                    Err(error) => tracing::info!(
+                        peer = %member,
+                        %error,
+                        "failed to rejoin the cluster; retrying"
+                    ),
                 }
             }
             if !found_cluster && identity.cluster_id().is_empty() {

@@ -267,7 +267,12 @@ impl Membership {
                 let node = member.name.clone();
                 match membership.replace(raft_id, member, &old_ids).await {
                     Ok(()) => tracing::info!(node, raft_id, "a wiped node has rejoined the cluster"),
-                    Err(error) => tracing::warn!(node, raft_id, %error, "a wiped node failed to rejoin; it will retry"),
+                    Err(error) => tracing::warn!(
+                        node,
+                        raft_id,
+                        %error,
+                        "a wiped node failed to rejoin; it will retry"
+                    ),
                 }
                 drop(lock);
             });

@@ -75,7 +75,11 @@ impl AuditArchiver {
                 break;
             };
             if let Err(error) = self.fetch(&other, gap).await {
-                tracing::debug!(%error, node = other.member.name, "failed to fetch audit entries from a peer");
+                tracing::debug!(
+                    %error,
+                    node = other.member.name,
+                    "failed to fetch audit entries from a peer"
+                );
             }
         }
         Ok(())

@@ -118,7 +118,10 @@ impl SnapshotScheduler {
                 last_failure = match self.build().await {
                     Ok(()) => None,
                     Err(error) => {
-                        tracing::warn!(%error, "failed to build a snapshot; the log cannot be purged until one succeeds");
+                        tracing::warn!(
+                            %error,
+                            "failed to build a snapshot; the log cannot be purged until one succeeds"
+                        );
                         self.failures.fetch_add(1, Ordering::Relaxed);
                         Some(Instant::now())
                     }
