@@ -1,9 +1,12 @@
-//! Every setting of a node, its default, and why it is that. One TOML file < `HALTGATE_…` variables < flags.
+//! The configuration of a node (docs/reference/configuration.md).
 //!
-//! A key that is not known is an error: a limit with a typo in its name limits nothing.
+//! Settings come from one TOML file. `HALTGATE_<SECTION>_<KEY>` environment variables override the
+//! file, and command-line flags override both. Unknown keys are errors, because a misspelled limit
+//! would otherwise be ignored silently.
 
 pub(crate) mod env;
 pub(crate) mod guard;
+pub(crate) mod oidc;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,47 +19,64 @@ use store::Member;
 
 use crate::config::env::Keys;
 use crate::config::guard::GuardSection;
-use crate::http::oidc::{ClaimMapping, ClaimNames};
+use crate::config::oidc::{ClaimMapping, ClaimNames};
 
-/// Places that a `PreExecStream` takes among the streams: its answers come without end, and may be left unread.
+/// The share of `limits.streams` that one `PreExecStream` uses. It is larger than that of other
+/// streams because the stream can buffer many unread responses.
 pub const PRE_EXEC_STREAM_WEIGHT: usize = 16;
 
-/// A node's settings. Paths are relative to the folder of the file.
+/// The settings of a node. Relative paths are resolved against the directory of the configuration
+/// file.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
+    /// The node's ID and data directory.
     pub node: NodeSection,
+    /// The addresses on which the node listens.
     #[serde(default)]
     pub listen: ListenSection,
+    /// The certificates and trusted CAs.
     pub tls: TlsSection,
+    /// The members and the initial settings of the cluster.
     #[serde(default)]
     pub cluster: ClusterSection,
-    /// The default guard that a cluster begins with; afterwards it is replicated, and this is not read. Its keys
-    /// are those of `GuardConfig` (shackle.proto), their defaults those of `machine::Guard`.
+    /// The default guard of a new cluster. It is read only at bootstrap; afterward the replicated
+    /// guard applies. The keys are those of `GuardConfig` in shackle.proto, and the defaults are
+    /// those of `machine::Guard`.
     #[serde(default)]
     pub guard: GuardSection,
+    /// Resource and rate limits.
     #[serde(default)]
     pub limits: LimitsSection,
+    /// The audit signing key.
     #[serde(default)]
     pub audit: AuditSection,
+    /// Raft heartbeat and election timeouts.
     #[serde(default)]
     pub timing: TimingSection,
+    /// Raft snapshots and log retention.
     #[serde(default)]
     pub raft: RaftSection,
+    /// Process logging.
     #[serde(default)]
     pub log: LogSection,
+    /// OpenTelemetry trace export.
     #[serde(default)]
     pub traces: TracesSection,
+    /// The web console.
     #[serde(default)]
     pub console: ConsoleSection,
-    /// Where people hear of held calls and of the kill switch (docs/how-to/send-notifications.md).
+    /// The channels that are notified of approval requests and kill switch changes
+    /// (docs/how-to/send-notifications.md).
     #[serde(default)]
     pub channel: Vec<channels::ChannelConfig>,
 }
 
-/// Declares a section of the file. A row reads: key, type, and the default where every key of the section has one.
+/// Declares a section of the file. Each row has a key and its type. Either every row of a section
+/// also has a default, or none does.
 macro_rules! section {
     ($(#[$default:meta])? $section:literal $name:ident $($(#[$meta:meta])* $key:ident: $type:ty;)*) => {
+        #[doc = concat!("The `[", $section, "]` section.")]
         #[derive(Debug, Clone, Deserialize)]
         #[serde(deny_unknown_fields)]
         $(#[$default])?
@@ -77,7 +97,8 @@ macro_rules! section {
     };
 }
 
-/// Of two names that a variable begins with, the longer one stands first.
+/// The sections that environment variables can override. If one name is a prefix of another, the
+/// longer one must come first.
 const SECTIONS: [Keys; 13] = [
     NodeSection::KEYS,
     ListenSection::KEYS,
@@ -94,7 +115,7 @@ const SECTIONS: [Keys; 13] = [
     ConsoleSection::KEYS,
 ];
 
-/// How a variable says a value: as the text itself, or as it would stand in the file.
+/// Whether an environment variable for this type contains plain text or a TOML literal.
 trait FromVariable {
     const IS_TEXT: bool;
 }
@@ -108,182 +129,218 @@ from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<String>, Ve
 from_variable! { false: Option<OidcSection>, ClaimNames, Vec<ClaimMapping> }
 
 section! { "node" NodeSection
-    /// Names a place in the cluster: the id of the node certificate.
+    /// The node's ID in the cluster. It must match the ID in the node's certificate.
     id: u32;
-    /// What people call the node, in its log lines; decides nothing.
+    /// A display name that appears only in log messages.
     #[serde(default)]
     name: String;
-    /// Where the log, the state and the chain live; of this node alone.
+    /// The directory for the Raft log, the state and the audit log. Each node needs its own.
     data_dir: PathBuf;
-    /// MiB that must be free on its disk, or agents' calls are refused; operators' orders are not. Left out: a fifth of
-    /// the disk, at most 2,048.
+    /// The free disk space in MiB below which agent calls are rejected. Admin commands are still
+    /// accepted. The default is one fifth of the disk, up to 2,048.
     #[serde(default)]
     min_free_disk_mib: Option<u32>;
 }
 
 section! { "listen" ListenSection
-    /// Agents, operators and auditors (mutual TLS). 9000: SP/1.0's port.
-    grpc: SocketAddr = any(9000);
-    /// Agents that speak HTTP and JSON (docs/reference/http.md), with a key or a certificate; 8443 is usual. Default: none.
+    /// The gRPC address for agents, operators and auditors (mutual TLS). The default port is that
+    /// of SP/1.0.
+    grpc: SocketAddr = unspecified(9000);
+    /// The address of the HTTP API (docs/reference/http.md) and the console, usually on port 8443.
+    /// Clients authenticate with an API key or a certificate. Disabled by default.
     https: Option<SocketAddr> = None;
-    /// A Unix socket for agents on this machine: what `listen.https` serves, with a key and without TLS. Default: none.
+    /// A Unix socket that serves the same routes as `listen.https` to local agents, with API keys
+    /// and without TLS. Disabled by default.
     socket: Option<PathBuf> = None;
-    /// The other nodes (mutual TLS, node certificates only).
-    peer: SocketAddr = any(9001);
-    /// Probes and metrics: no identity, no content. Of this machine alone, unless an address says otherwise: in
-    /// Kubernetes, where probes come from outside the pod, `0.0.0.0:9091`.
+    /// The address for other nodes (mutual TLS, node certificates only).
+    peer: SocketAddr = unspecified(9001);
+    /// The address for probes and metrics, which are unauthenticated and contain no tenant data.
+    /// The default accepts only local clients. In Kubernetes, probes come from outside the pod, so
+    /// use `0.0.0.0:9091`.
     http: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9091);
-    /// What others are told instead of `listen.grpc`. Default: this node's entry in `cluster.members`.
+    /// The address that is advertised for `listen.grpc`. The default comes from this node's entry
+    /// in `cluster.members`.
     advertise_grpc: Option<String> = None;
-    /// The same for `listen.peer`.
+    /// The address that is advertised for `listen.peer`.
     advertise_peer: Option<String> = None;
-    /// The same for `listen.http`.
+    /// The address that is advertised for `listen.http`.
     advertise_http: Option<String> = None;
 }
 
 section! { "tls" TlsSection
-    /// Authorities (PEM) that clients' and nodes' certificates come from.
+    /// A PEM file with the CAs that issue client and node certificates.
     ca: PathBuf;
-    /// This node's certificate chain (PEM): serves both ports, and is shown to other nodes.
+    /// A PEM file with this node's certificate chain, which it presents both as a server and as a
+    /// client of its peers.
     cert: PathBuf;
-    /// Its key (PEM).
+    /// A PEM file with the private key of `cert`.
     key: PathBuf;
-    /// Lists of revoked certificates (PEM) of the authorities; an authority without one has revoked none, and one name
-    /// stands for one authority. A list that this node's own certificate does not pass is not used. Default: none.
+    /// An optional PEM file with certificate revocation lists (CRLs). A CA without a CRL has
+    /// revoked no certificates. CRLs are matched by issuer name, so each CA needs a distinct name.
+    /// The file is rejected if it would invalidate this node's own certificate.
     crl: Option<PathBuf>;
-    /// The `spiffe://` domain that identities are of.
+    /// The SPIFFE trust domain of all identities.
     #[serde(default = "trust_domain")]
     trust_domain: String;
 }
 
 section! { "cluster" ClusterSection
-    /// Who forms the cluster, this node included; and whom a wiped node asks to be taken in again.
+    /// The initial members, including this node. A node that has lost its data also contacts them
+    /// to rejoin.
     members: Vec<MemberEntry> = Vec::new();
-    /// Forms the cluster without `haltgate init`, once: the listed node with the lowest id does it.
+    /// Whether to create the cluster automatically instead of with `haltgate init`. The listed node
+    /// with the lowest ID does this once.
     bootstrap: bool = false;
-    /// Whether an organization without an account may spend without limit; read when the cluster is formed.
-    /// Off: forgetting a budget shows at the first call instead of on the bill.
+    /// Whether an organization without a budget may spend without limit. It is read only at
+    /// bootstrap. It is off by default so that a missing budget is noticed on the first call rather
+    /// than on the bill.
     allow_unbudgeted_organizations: bool = false;
-    /// Whether what lets something go on needs its person's signature; read when the cluster is formed. On: a node's key is not
-    /// everybody's.
+    /// Whether admin commands that loosen a restriction must be signed by their user. It is read
+    /// only at bootstrap. It is on by default so that a compromised node cannot issue such commands
+    /// in a user's name.
     require_signed_commands: bool = true;
-    /// People who cannot sign, and for whom a node's word is enough; read when the cluster is formed.
+    /// The users who cannot sign commands and for whom authentication by a node is sufficient. It
+    /// is read only at bootstrap.
     signing_exempt: Vec<String> = Vec::new();
 }
 
 section! { "limits" LimitsSection
-    /// Largest message, bytes. 1 MiB: SP/1.0.
+    /// The maximum size of a message in bytes. The default is that of SP/1.0.
     message_bytes: usize = 1024 * 1024;
-    /// Largest PreExec, bytes. 64 KiB: parameters of a tool call; larger ones go by their digest.
+    /// The maximum size of a PreExec request in bytes. Clients send the digest of larger tool
+    /// parameters.
     pre_exec_bytes: usize = 64 * 1024;
-    /// What one agent's or sidecar's identity may have recorded a second at this node; 0 is no limit. 5,000: a sidecar
-    /// speaks for a host full of agents, and one of them alone does not fill the log.
+    /// The requests per second that one agent or sidecar identity may write to the log through this
+    /// node, or 0 for no limit. The default is enough for a sidecar that serves a whole host, but
+    /// keeps one identity from filling the log.
     calls_per_second_per_identity: u32 = 5_000;
-    /// PreExec a second for one session at this node; 0 is no limit. 1,000: SP/1.0.
+    /// The PreExec requests per second for one session on this node, or 0 for no limit. The default
+    /// is that of SP/1.0.
     calls_per_second_per_session: u32 = 1_000;
-    /// Register a second for one identity at one peer address, at this node; 0 is no limit. 10: SP/1.0.
+    /// The Register requests per second for one identity and client address on this node, or 0 for
+    /// no limit. The default is that of SP/1.0.
     registers_per_second_per_address: u32 = 10;
-    /// Agents' calls that this node has under way. 2,048: twice what the leader's queue holds, so that the
-    /// queue is what says no first. Operators' calls are not counted.
+    /// The maximum number of agent requests in flight on this node. Admin requests are exempt. The
+    /// default is twice the size of the leader's queue, so that the queue applies backpressure
+    /// first.
     in_flight: usize = 2_048;
-    /// What a single PreExec may wait under lasting overload, milliseconds; 0 sheds no load. 100: agents give up after 250.
+    /// The time in milliseconds that a unary PreExec may wait during sustained overload, or 0 to
+    /// disable load shedding. The default is well below the 250 ms after which agents time out.
     overload_wait_ms: u64 = 100;
-    /// Questions of one PreExecStream under way; more wait in the stream. 256: a whole batch.
+    /// The maximum number of requests in flight on one `PreExecStream`. Further requests wait in
+    /// the stream. The default fills one batch.
     stream_in_flight: usize = 256;
-    /// Connections of one port, handshakes included. 4,096: a file descriptor and some 50 KiB each.
+    /// The maximum number of connections on each port, including handshakes. Each needs a file
+    /// descriptor and about 50 KiB of memory.
     connections: usize = 4_096;
-    /// Answers that are streams, under way on this node; a `PreExecStream` counts as 16.
+    /// The maximum number of open response streams on this node. A `PreExecStream` counts as 16.
     streams: usize = 4_096;
-    /// MiB of memory for what is on the disk as well: the newest log entries, rows, RocksDB's blocks and buffers. They fill
-    /// with use, and then stay.
+    /// The memory in MiB for caches: recent log entries, state rows, and RocksDB's blocks and
+    /// buffers. The caches fill over time and do not shrink.
     cache_mib: usize = 1_024;
-    /// Deadline of a call whose client names none, milliseconds. 2,000: longer than an election takes.
+    /// The deadline in milliseconds of a request whose client sets none. The default is longer than
+    /// a leader election.
     deadline_ms: u64 = 2_000;
-    /// Longest deadline that a client may name, milliseconds.
+    /// The longest deadline that a client may set, in milliseconds.
     deadline_max_ms: u64 = 60_000;
 }
 
 section! { "audit" AuditSection
-    /// File of this node's secret signing key: 64 hexadecimal digits, readable by its owner only. Default:
-    /// `audit.key` in the data directory, made at the first start.
+    /// The file with this node's secret audit signing key, as 64 hexadecimal digits. It must not be
+    /// readable by other users. The default is `audit.key` in the data directory, which is created
+    /// on the first start.
     signing_key: Option<PathBuf> = None;
 }
 
 section! { "timing" TimingSection
-    /// How often a leader is heard from, milliseconds. 150: six in the shortest silence before an election.
+    /// The interval between the leader's heartbeats in milliseconds. By default, six fit into the
+    /// minimum election timeout.
     heartbeat_ms: u64 = 150;
-    /// Shortest silence before an election, milliseconds. 1,000: a slow fsync must not unseat a leader.
+    /// The minimum election timeout in milliseconds. The default is long enough that a slow fsync
+    /// does not cause an election.
     election_min_ms: u64 = 1_000;
-    /// Longest such silence, milliseconds. 1,200: drawn between the two, so that candidates differ. Half of it is how
-    /// long nobody may vote against a leader that was heard from, so it is below twice `election_min_ms`.
+    /// The maximum election timeout in milliseconds. Each node picks a random timeout in the range
+    /// to avoid split votes. After a heartbeat, followers reject votes for half of this time, so it
+    /// must be less than twice `election_min_ms`.
     election_max_ms: u64 = 1_200;
 }
 
 section! { "raft" RaftSection
-    /// Applied log entries after which a snapshot is built. 100,000: some seconds at full rate, minutes else.
+    /// The number of applied log entries between snapshots. The default corresponds to a few
+    /// seconds at full load, and otherwise to minutes.
     snapshot_every: u64 = 100_000;
-    /// Applied log entries kept behind a snapshot. 100,000: a follower that is less far behind needs no
-    /// snapshot, and what is purged is far from what is applied.
+    /// The number of log entries that are retained behind a snapshot. A follower that lags by fewer
+    /// entries catches up without a snapshot. The default also keeps purging well behind the
+    /// applied index.
     retained_entries: u64 = 100_000;
-    /// MiB of the log, beyond which entries are only in snapshots. 1,024: a tenth of a small disk; half of it is what a
-    /// restart may have to read. Held where `raft.log_kept` is not above `raft.snapshot_every`.
+    /// The size of the log in MiB above which entries are purged after a snapshot. The default is a
+    /// tenth of a small disk, and a restart may have to read half of it. The limit holds only if
+    /// `raft.retained_entries` does not exceed `raft.snapshot_every`.
     log_mib: u64 = 1_024;
-    /// Hours that an entry may stay in the log. 24: what the state has forgotten is not kept for long beside it.
+    /// The maximum age of a log entry in hours. This ensures that data deleted from the state does
+    /// not remain in the log for long.
     log_hours: u64 = 24;
 }
 
 section! { "log" LogSection
-    /// What the process logs: `error`, `warn`, `info`, `debug`, `trace`, or directives such as `cluster=debug`.
-    /// openraft tells of every step at `info`: more than all the rest, and at `warn` of every message that a node which is
-    /// away does not answer.
+    /// The log filter: `error`, `warn`, `info`, `debug`, `trace`, or directives such as
+    /// `cluster=debug`. The default silences openraft, which logs every step at `info` and every
+    /// message to an unreachable node at `warn`.
     level: String = "info,openraft=warn,openraft::replication=error,openraft::core::heartbeat=error".to_owned();
-    /// `text` or `json`, on standard error.
+    /// The format of the messages on standard error: `text` or `json`.
     format: LogFormat = LogFormat::Text;
 }
 
 section! { "traces" TracesSection
-    /// An OTLP collector (gRPC) that is sent spans of requests, such as `http://127.0.0.1:4317`. Default: none.
+    /// The gRPC endpoint of an OTLP collector, such as `http://127.0.0.1:4317`. Tracing is disabled
+    /// by default.
     endpoint: Option<String> = None;
-    /// Which part of the requests is traced that come without a `traceparent`. 0.01: enough to see where time goes.
+    /// The fraction of requests without a `traceparent` header that are traced. The default is
+    /// enough to analyze latency.
     ratio: f64 = 0.01;
 }
 
 section! { "console" ConsoleSection
-    /// Whether `listen.https` serves people the console (docs/how-to/use-the-console.md), beside what it serves agents.
+    /// Whether `listen.https` also serves the web console (docs/how-to/use-the-console.md).
     enabled: bool = true;
-    /// Where browsers find it, such as `https://haltgate.example:8443`: links begin so. Default: this node's own host, and
-    /// the port of `listen.https`.
+    /// The base URL of the console in links, such as `https://haltgate.example:8443`. The default
+    /// is this node's host with the port of `listen.https`.
     url: Option<String> = None;
-    /// Who signs people in there, besides their certificates. Default: nobody.
+    /// An optional OpenID Connect identity provider, with which users can sign in without a
+    /// certificate.
     oidc: Option<OidcSection> = None;
 }
 
 section! { "console.oidc" OidcSection
-    /// The provider's address, letter for letter as its tokens have it.
+    /// The issuer URL, exactly as it appears in the provider's ID tokens.
     issuer: String;
-    /// What the provider calls this cluster.
+    /// The OAuth client ID of this cluster.
     client_id: String;
-    /// A file with the secret that goes with it, readable by its owner only. Default: none, where the provider asks for none.
+    /// The file with the client secret, which must not be readable by other users. Omit it for a
+    /// public client.
     #[serde(default)]
     client_secret_file: Option<PathBuf>;
-    /// The claims that say which organization somebody is of, in which role, and by which name.
+    /// The claims that contain a user's organization, role and name.
     #[serde(default)]
     claims: ClaimNames;
-    /// Who people are of whom those claims say nothing. The first row that fits, and before the claims.
+    /// Mappings from claim values to identities. The first matching entry applies and takes
+    /// precedence over `claims`.
     #[serde(default)]
     role_mappings: Vec<ClaimMapping>;
-    /// What the provider is asked to say of people. `openid` has to be among it.
+    /// The OAuth scopes to request, separated by spaces. They must include `openid`.
     #[serde(default = "scopes")]
     scopes: String;
-    /// Authorities (PEM) that the provider's certificate comes from. Default: those that this machine trusts.
+    /// A PEM file with the CAs that issue the provider's certificate. The default is the system
+    /// trust store.
     #[serde(default)]
     ca: Option<PathBuf>;
-    /// Whether the provider may have a private address, and `http://`.
+    /// Whether the provider may use a private address or `http://`. This disables the SSRF
+    /// protection for the provider.
     #[serde(default)]
     allow_private_addresses: bool;
 }
 
-const fn any(port: u16) -> SocketAddr {
+const fn unspecified(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port)
 }
 
@@ -295,58 +352,91 @@ fn scopes() -> String {
     "openid profile email".to_owned()
 }
 
+/// One entry of `cluster.members`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberEntry {
+    /// The member's `node.id`.
     pub id: u32,
-    /// `host:port` for the other nodes.
+    /// The `host:port` that other nodes connect to.
     pub peer: String,
-    /// `host:port` for clients.
+    /// The `host:port` that gRPC clients connect to.
     pub grpc: String,
-    /// `host:port` of probes and metrics.
+    /// The `host:port` for probes and metrics.
     #[serde(default)]
     pub http: String,
 }
 
+/// The format of log messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LogFormat {
+    /// One line of text per message.
     Text,
+    /// One JSON object per message.
     Json,
 }
 
-/// Why the settings cannot be used; the message names the key.
+/// The reason why a configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("{}: {source}", .path.display())]
-    Unreadable { path: PathBuf, source: std::io::Error },
+    /// The file cannot be read.
+    #[error("cannot read {}: {source}", .path.display())]
+    Unreadable {
+        /// The configuration file.
+        path: PathBuf,
+        /// The error from the operating system.
+        source: std::io::Error,
+    },
+    /// The file is not valid TOML, or a key is missing, unknown or of the wrong type.
     #[error("{}: {message}", .path.display())]
-    Malformed { path: PathBuf, message: String },
+    Malformed {
+        /// The configuration file.
+        path: PathBuf,
+        /// The parser's description of the error.
+        message: String,
+    },
+    /// A `HALTGATE_…` environment variable is invalid.
     #[error(transparent)]
     Variable(#[from] env::InvalidVariable),
+    /// A value is out of range or conflicts with another setting.
     #[error("{key}: {message}")]
-    Invalid { key: &'static str, message: String },
+    Invalid {
+        /// The key or section, such as `limits.cache_mib`.
+        key: &'static str,
+        /// The requirement that the value violates.
+        message: String,
+    },
+}
+
+impl ConfigError {
+    pub(crate) fn invalid(key: &'static str, message: impl ToString) -> Self {
+        let message = message.to_string();
+        Self::Invalid { key, message }
+    }
 }
 
 impl Config {
-    /// Reads the file, lays `HALTGATE_…` variables over it, and checks the whole.
+    /// Reads the file, applies the `HALTGATE_…` environment variables and validates the result.
     ///
     /// # Errors
-    /// Anything that is missing, unknown, of the wrong type, or does not fit together.
+    /// Fails if the file cannot be read, or if a setting is missing, unknown, of the wrong type or
+    /// inconsistent with another one.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Unreadable {
             path: path.to_owned(),
             source,
         })?;
-        let folder = path.parent().unwrap_or(Path::new(""));
-        Self::parse(&text, path, folder, std::env::vars())
+        let base_dir = path.parent().unwrap_or(Path::new(""));
+        Self::parse(&text, path, base_dir, std::env::vars())
     }
 
-    /// The same of a text and variables that are given.
+    /// Parses a configuration from `text` and `variables`. `path` appears in error messages, and
+    /// relative paths are resolved against `base_dir`.
     pub fn parse(
         text: &str,
         path: &Path,
-        folder: &Path,
+        base_dir: &Path,
         variables: impl Iterator<Item = (String, String)>,
     ) -> Result<Self, ConfigError> {
         let malformed = |error: toml::de::Error| ConfigError::Malformed {
@@ -354,7 +444,8 @@ impl Config {
             message: error.to_string().trim_end().to_owned(),
         };
         let mut table: toml::Table = text.parse().map_err(malformed)?;
-        // With variables laid over it, an error can no longer show its line: look at the file by itself first.
+        // Errors from a modified table have no line numbers, so parse the original text if no
+        // variable applies.
         let overlaid = env::overlay(&mut table, &SECTIONS, variables)?;
         let mut config: Self = if overlaid {
             table.try_into()
@@ -362,13 +453,13 @@ impl Config {
             toml::from_str(text)
         }
         .map_err(malformed)?;
-        config.place(folder);
+        config.resolve_paths(base_dir);
         config.check()?;
         Ok(config)
     }
 
-    /// Makes the paths relative to the file's folder.
-    fn place(&mut self, folder: &Path) {
+    /// Resolves relative paths against the directory of the configuration file.
+    fn resolve_paths(&mut self, base_dir: &Path) {
         let TlsSection {
             ca, cert, key, crl, ..
         } = &mut self.tls;
@@ -379,94 +470,88 @@ impl Config {
             .chain(self.audit.signing_key.as_mut())
             .chain(self.console.oidc.iter_mut().flat_map(OidcSection::files))
         {
-            *path = folder.join(&*path);
+            *path = base_dir.join(&*path);
         }
-        self.channel.iter_mut().for_each(|channel| channel.place(folder));
+        self.channel.iter_mut().for_each(|channel| channel.place(base_dir));
     }
 
     fn check(&self) -> Result<(), ConfigError> {
-        /// A row reads: what must hold, of which key, and that in words.
-        macro_rules! bounds {
-            ($($holds:expr, $key:literal $message:literal;)*) => {$(
-                if !$holds {
-                    return Err(ConfigError::Invalid { key: $key, message: $message.to_owned() });
+        /// Each row has a condition that must hold, the key that it concerns and the error message.
+        macro_rules! require {
+            ($($condition:expr, $key:literal $message:literal;)*) => {$(
+                if !$condition {
+                    return Err(ConfigError::invalid($key, $message));
                 }
             )*};
         }
         let (limits, raft, domain) = (&self.limits, &self.raft, &self.tls.trust_domain);
-        let (members, own) = (&self.cluster.members, self.node.id);
+        let (members, own_id) = (&self.cluster.members, self.node.id);
         let ids: BTreeSet<u32> = members.iter().map(|entry| entry.id).collect();
-        let rooms = [limits.in_flight, limits.stream_in_flight, limits.connections];
+        let capacities = [limits.in_flight, limits.stream_in_flight, limits.connections];
         let TimingSection {
             heartbeat_ms,
             election_min_ms,
             election_max_ms,
         } = self.timing;
-        bounds! {
-            (own > 0), "node.id" "must be 1 or more";
-            (!domain.is_empty() && !domain.contains('/')), "tls.trust_domain" "must be a name without a slash";
-            (ids.len() == members.len() && !ids.contains(&0)), "cluster.members" "ids must be different and 1 or more";
-            (ids.is_empty() || ids.contains(&own)), "cluster.members" "must list this node too";
+        require! {
+            (own_id > 0), "node.id" "must be at least 1";
+            (!domain.is_empty() && !domain.contains('/')), "tls.trust_domain" "must not be empty or contain a slash";
+            (ids.len() == members.len() && !ids.contains(&0)), "cluster.members" "IDs must be unique and at least 1";
+            (ids.is_empty() || ids.contains(&own_id)), "cluster.members" "must include this node's node.id";
             (!self.cluster.bootstrap || !ids.is_empty()),
-                "cluster.bootstrap" "needs cluster.members: who is to form the cluster?";
+                "cluster.bootstrap" "requires cluster.members to list the initial members";
             (heartbeat_ms > 0 && heartbeat_ms.saturating_mul(2) <= election_min_ms),
-                "timing.heartbeat_ms" "must be above 0 and at most half of timing.election_min_ms";
-            (election_min_ms < election_max_ms), "timing.election_max_ms" "must be above timing.election_min_ms";
+                "timing.heartbeat_ms" "must be greater than 0 and at most half of timing.election_min_ms";
+            (election_min_ms < election_max_ms), "timing.election_max_ms" "must be greater than timing.election_min_ms";
             (election_min_ms.saturating_sub(election_max_ms / 2) > heartbeat_ms),
-                "timing.election_max_ms" "half of it and timing.heartbeat_ms must be below timing.election_min_ms";
+                "timing.election_max_ms" "half of this value plus timing.heartbeat_ms must be less than timing.election_min_ms";
             (raft.snapshot_every > 0 && raft.retained_entries >= 100),
-                "raft" "snapshot_every must be above 0, retained_entries at least 100";
-            (raft.log_mib > 0 && raft.log_hours > 0), "raft" "log_mib and log_hours must be 1 or more";
-            !rooms.contains(&0), "limits" "in_flight, stream_in_flight and connections must be 1 or more";
-            (16..=1 << 20).contains(&limits.cache_mib), "limits.cache_mib" "must be 16 to 1,048,576";
-            (limits.streams >= PRE_EXEC_STREAM_WEIGHT), "limits.streams" "must be 16 or more: a PreExecStream counts as so many";
-            (1_024..=4 * 1024 * 1024).contains(&limits.message_bytes), "limits.message_bytes" "must be 1 KiB to 4 MiB";
+                "raft" "snapshot_every must be at least 1, and retained_entries must be at least 100";
+            (raft.log_mib > 0 && raft.log_hours > 0), "raft" "log_mib and log_hours must be at least 1";
+            !capacities.contains(&0), "limits" "in_flight, stream_in_flight and connections must be at least 1";
+            (16..=1 << 20).contains(&limits.cache_mib), "limits.cache_mib" "must be between 16 and 1,048,576";
+            (limits.streams >= PRE_EXEC_STREAM_WEIGHT), "limits.streams" "must be at least 16, because one PreExecStream counts as 16 streams";
+            (1_024..=4 * 1024 * 1024).contains(&limits.message_bytes), "limits.message_bytes" "must be between 1 KiB and 4 MiB";
             (1_024..=limits.message_bytes).contains(&limits.pre_exec_bytes),
-                "limits.pre_exec_bytes" "must be 1 KiB to limits.message_bytes";
+                "limits.pre_exec_bytes" "must be between 1 KiB and limits.message_bytes";
             (limits.deadline_ms > 0 && limits.deadline_ms <= limits.deadline_max_ms),
-                "limits.deadline_ms" "must be above 0 and at most limits.deadline_max_ms";
+                "limits.deadline_ms" "must be greater than 0 and at most limits.deadline_max_ms";
             self.traces.endpoint.as_ref().is_none_or(|endpoint| endpoint.starts_with("http://")),
-                "traces.endpoint" "must begin with http://: a collector on this machine, say";
+                "traces.endpoint" "must start with http://; TLS is not supported, so use a local collector";
             self.console.url.as_ref().is_none_or(|url| url.starts_with("https://") && !url.ends_with('/')),
-                "console.url" "must begin with https:// and end without a slash";
-            (0.0..=1.0).contains(&self.traces.ratio), "traces.ratio" "must be 0.0 to 1.0";
+                "console.url" "must start with https:// and must not end with a slash";
+            (0.0..=1.0).contains(&self.traces.ratio), "traces.ratio" "must be between 0.0 and 1.0";
         }
         if let Some(oidc) = &self.console.oidc {
             let ClaimNames {
                 organization, role, ..
             } = &oidc.claims;
-            bounds! {
+            require! {
                 (oidc.issuer.starts_with("https://") || oidc.allow_private_addresses && oidc.issuer.starts_with("http://")),
-                    "console.oidc.issuer" "must begin with https://";
-                !oidc.client_id.is_empty(), "console.oidc.client_id" "is empty: what does the provider call you?";
-                oidc.scopes.split(' ').any(|scope| scope == "openid"), "console.oidc.scopes" "must have openid";
+                    "console.oidc.issuer" "must start with https://";
+                !oidc.client_id.is_empty(), "console.oidc.client_id" "must be the client ID that is registered with the identity provider";
+                oidc.scopes.split(' ').any(|scope| scope == "openid"), "console.oidc.scopes" "must include openid";
                 (organization.is_some() == role.is_some()),
-                    "console.oidc.claims" "needs organization and role, or neither: console.oidc.role_mappings names those of the whole cluster";
+                    "console.oidc.claims" "must name both organization and role, or neither; use console.oidc.role_mappings for cluster-wide roles";
                 (role.is_some() || !oidc.role_mappings.is_empty()),
-                    "console.oidc" "lets nobody in: name the claims organization and role, or role_mappings";
+                    "console.oidc" "no user could sign in; set claims.organization and claims.role, or add role_mappings";
                 oidc.role_mappings.iter().all(ClaimMapping::is_valid),
-                    "console.oidc.role_mappings" "each identity must be as on a person's certificate, such as org/acme/approver/ada, or have * as its name";
+                    "console.oidc.role_mappings" "each identity must be a user path such as org/acme/approver/ada, in which only the name may be *";
             }
         }
-        channels::ChannelConfig::check(&self.channel).map_err(|wrong| ConfigError::Invalid {
-            key: "channel",
-            message: wrong.to_string(),
-        })?;
+        channels::ChannelConfig::check(&self.channel).map_err(|error| ConfigError::invalid("channel", error))?;
         self.default_guard().map(drop)
     }
 
-    /// The guard that a cluster begins with.
+    /// Returns the default guard of a new cluster.
     pub fn default_guard(&self) -> Result<Guard, ConfigError> {
-        self.guard.to_guard().map_err(|invalid| ConfigError::Invalid {
-            key: "guard",
-            message: invalid.to_string(),
-        })
+        self.guard.to_guard().map_err(|error| ConfigError::invalid("guard", error))
     }
 
-    /// This node as others are told of it.
+    /// Returns this node's member record, with the addresses that it advertises.
     pub fn member(&self) -> Member {
         let entry = self.cluster.members.iter().find(|entry| entry.id == self.node.id);
-        let told = |advertised: &Option<String>, listed: Option<&String>, listening: SocketAddr| {
+        let address = |advertised: &Option<String>, listed: Option<&String>, listening: SocketAddr| {
             let listed = listed.filter(|address| !address.is_empty());
             advertised
                 .as_ref()
@@ -477,17 +562,17 @@ impl Config {
         let listen = &self.listen;
         Member {
             name: self.node.id.to_string(),
-            peer: told(
+            peer: address(
                 &listen.advertise_peer,
                 entry.map(|entry| &entry.peer),
                 listen.peer,
             ),
-            client: told(
+            client: address(
                 &listen.advertise_grpc,
                 entry.map(|entry| &entry.grpc),
                 listen.grpc,
             ),
-            http: told(
+            http: address(
                 &listen.advertise_http,
                 entry.map(|entry| &entry.http),
                 listen.http,
@@ -495,18 +580,18 @@ impl Config {
         }
     }
 
-    /// Where browsers find the console; nothing where there is none.
+    /// Returns the base URL of the console, or `None` if this node does not serve it.
     pub fn console_url(&self) -> Option<String> {
         let port = self.listen.https.filter(|_| self.console.enabled)?.port();
-        let of_node = || {
+        let default_url = || {
             let client = self.member().client;
             let host = client.rsplit_once(':').map_or(client.as_str(), |(host, _)| host);
             format!("https://{host}:{port}")
         };
-        Some(self.console.url.clone().unwrap_or_else(of_node))
+        Some(self.console.url.clone().unwrap_or_else(default_url))
     }
 
-    /// The members that form the cluster; this node alone where none are listed.
+    /// Returns this node followed by the other configured members.
     pub fn members(&self) -> Vec<Member> {
         let listed = self
             .cluster
@@ -517,12 +602,14 @@ impl Config {
         std::iter::once(self.member()).chain(listed).collect()
     }
 
-    /// Whether this is the node that forms the cluster by itself: one has to, and only one.
+    /// Returns whether this node bootstraps the cluster automatically. Exactly one of the members
+    /// does.
     pub fn is_bootstrap_node(&self) -> bool {
         self.cluster.bootstrap
             && self.cluster.members.iter().map(|entry| entry.id).min() == Some(self.node.id)
     }
 
+    /// Returns the path of the audit signing key.
     pub fn signing_key(&self) -> PathBuf {
         self.audit
             .signing_key
@@ -530,6 +617,7 @@ impl Config {
             .unwrap_or_else(|| self.node.data_dir.join("audit.key"))
     }
 
+    /// Returns the Raft settings from `[timing]` and `[raft]`.
     pub fn raft_options(&self) -> cluster::Options {
         cluster::Options {
             heartbeat: Duration::from_millis(self.timing.heartbeat_ms),
@@ -544,6 +632,24 @@ impl Config {
     }
 }
 
+impl ConsoleSection {
+    /// Returns the host of the OIDC identity provider, if one is configured.
+    pub fn provider(&self) -> Option<&str> {
+        self.oidc.as_ref().map(OidcSection::host)
+    }
+}
+
+impl OidcSection {
+    /// Returns the host and port of the issuer URL.
+    pub fn host(&self) -> &str {
+        let (_, rest) = self.issuer.split_once("://").unwrap_or_default();
+        rest.split('/').next().unwrap_or_default()
+    }
+
+    fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        self.client_secret_file.iter_mut().chain(&mut self.ca)
+    }
+}
 impl MemberEntry {
     fn member(&self) -> Member {
         Member {

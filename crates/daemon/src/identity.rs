@@ -1,4 +1,19 @@
-//! Who calls: the URI names in a client's certificate, and nothing else.
+//! Caller identities, parsed from the SPIFFE URIs in client certificates.
+//!
+//! An identity comes only from the URI subject alternative names (SANs) of a verified certificate.
+//! The subject and all other fields are ignored. A URI has the form `spiffe://DOMAIN/PATH`, where
+//! the path is one of the following:
+//!
+//! | Path | Identity |
+//! |---|---|
+//! | `org/ORG/agent/NAME` | an agent |
+//! | `org/ORG/sidecar/NAME` | a sidecar; further `agent` URIs list the agents that it may act as |
+//! | `org/ORG/ROLE/NAME` | a user of one organization |
+//! | `cluster/ROLE/NAME` | a cluster-wide user |
+//! | `node/ID` | a cluster node |
+//!
+//! The parser is strict so that no two components can interpret a certificate differently. API keys
+//! and console sessions use the same paths.
 
 pub(crate) mod api_key;
 pub(crate) mod caller;
@@ -11,40 +26,55 @@ use machine::command::{AgentPattern, Principal};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// Most agents that one sidecar's certificate may list: they travel with each of its calls.
+/// The maximum number of agents in a sidecar certificate. The list is copied into each command that
+/// the sidecar sends.
 pub const SIDECAR_AGENTS_MAX: usize = 64;
 
-/// A verified caller (docs/internals/specification.md 3).
+/// An authenticated caller (docs/internals/specification.md, section 3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Identity {
+    /// An agent, identified by its organization and its name.
     Agent(OrganizationId, AgentId),
-    /// Speaks for the agents that its certificate lists.
+    /// A proxy that may act as the agents listed in its certificate.
     Sidecar {
+        /// The organization of the sidecar and of all its agents.
         organization: OrganizationId,
+        /// The sidecar's own name, which does not authorize it to act as any agent.
         name: AgentId,
+        /// The agents that it may act as.
         agents: Vec<AgentPattern>,
     },
-    /// A person or a service; without an organization it acts on the whole cluster.
+    /// A human user or a service account with an administrative role.
     User {
+        /// The organization that the role is limited to, or `None` for a cluster-wide role.
         organization: Option<OrganizationId>,
+        /// The role that determines which RPCs the user may call.
         role: Role,
+        /// The user name.
         name: AgentId,
     },
-    /// A peer.
+    /// A cluster node, identified by its `node.id`.
     Node(u32),
 }
 
+/// The role of a user. [`crate::auth::rbac`] maps roles to RPCs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
+    /// Approves or rejects pending calls.
     Approver,
+    /// Engages the kill switch and performs routine operations.
     Operator,
+    /// Reads the audit log.
     Auditor,
+    /// Releases halts and manages credentials, in addition to everything that an operator may do.
     Admin,
 }
 
 impl Role {
+    /// Every role.
     pub const ALL: [Self; 4] = [Self::Approver, Self::Operator, Self::Auditor, Self::Admin];
 
+    /// Returns the name of the role as it appears in a SPIFFE URI.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Approver => "approver",
@@ -54,49 +84,60 @@ impl Role {
         }
     }
 
-    fn parse(word: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|role| role.as_str() == word)
+    fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|role| role.as_str() == name)
     }
 }
 
-/// Why a certificate names nobody here.
+/// The reason why a caller has no valid identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    #[error("show a client certificate, or a key: `Authorization: Bearer hg_…`")]
+    /// The caller presented neither a certificate nor an API key.
+    #[error("authentication required: present a client certificate or an API key (`Authorization: Bearer hg_…`)")]
     Missing,
-    #[error("the certificate cannot be read")]
+    /// The certificate or one of its SANs is malformed.
+    #[error("cannot parse the certificate")]
     Unreadable,
-    #[error("the certificate has no URI name: it needs one like spiffe://DOMAIN/org/ORG/agent/AGENT")]
+    /// The certificate has no URI SAN.
+    #[error("the certificate has no URI SAN; it needs one such as spiffe://DOMAIN/org/ORG/agent/AGENT")]
     NoUri,
-    #[error("a URI name of the certificate is none of this system: {0}")]
+    /// A URI does not follow the identity grammar. The value names the violated rule.
+    #[error("invalid identity: {0}")]
     InvalidUri(&'static str),
-    #[error("the certificate names more than one identity")]
+    /// The URIs do not add up to exactly one identity.
+    #[error("the certificate contains more than one identity")]
     Ambiguous,
+    /// A sidecar lists more than [`SIDECAR_AGENTS_MAX`] agents.
     #[error("the certificate lists more than {SIDECAR_AGENTS_MAX} agents")]
     TooManyAgents,
 }
 
-/// One URI name, read by itself.
+/// One parsed SPIFFE URI. A sidecar certificate contains several.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Name {
+    /// `org/ORG/agent/NAME`.
     Agent(OrganizationId, AgentId),
-    /// `agt-*`: only in a sidecar's certificate.
+    /// `org/ORG/agent/PREFIX*`, which is valid only in a sidecar certificate.
     Agents(OrganizationId, String),
+    /// `org/ORG/sidecar/NAME`.
     Sidecar(OrganizationId, AgentId),
+    /// `org/ORG/ROLE/NAME` or `cluster/ROLE/NAME`.
     User(Option<OrganizationId>, Role, AgentId),
+    /// `node/ID`.
     Node(u32),
 }
 
-/// Reads one URI name: exactly the grammar of docs/internals/specification.md 3, nothing escaped, nothing left over.
+/// Parses one SPIFFE URI (docs/internals/specification.md, section 3).
 ///
 /// # Errors
-/// Anything else, another trust domain included.
+/// Fails if the URI belongs to another trust domain or does not match the grammar exactly.
+/// Percent-encoding and trailing path segments are rejected.
 pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, IdentityError> {
     let path = uri
         .strip_prefix("spiffe://")
         .and_then(|rest| rest.strip_prefix(trust_domain))
         .and_then(|rest| rest.strip_prefix('/'))
-        .ok_or(IdentityError::InvalidUri("it is not of this trust domain"))?;
+        .ok_or(IdentityError::InvalidUri("the URI is not in this cluster's trust domain"))?;
     let mut parts = path.split('/');
     let mut next = || parts.next().unwrap_or_default();
     let name = match (next(), next(), next(), next()) {
@@ -110,34 +151,36 @@ pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, IdentityError> {
             Name::Sidecar(organization_id(organization)?, agent_id(name)?)
         }
         ("org", organization, role, name) => {
-            let role = Role::parse(role).ok_or(IdentityError::InvalidUri("it has an unknown role"))?;
+            let role = Role::parse(role).ok_or(IdentityError::InvalidUri("unknown role"))?;
             Name::User(Some(organization_id(organization)?), role, agent_id(name)?)
         }
         ("cluster", role, name, "") if path.ends_with(name) => {
-            let role = Role::parse(role).ok_or(IdentityError::InvalidUri("it has an unknown role"))?;
+            let role = Role::parse(role).ok_or(IdentityError::InvalidUri("unknown role"))?;
             Name::User(None, role, agent_id(name)?)
         }
         ("node", id, "", "") if path.ends_with(id) => Name::Node(node_id(id)?),
-        _ => return Err(IdentityError::InvalidUri("its path is not one of those that are known")),
+        _ => return Err(IdentityError::InvalidUri("the path must be org/ORG/ROLE/NAME, cluster/ROLE/NAME or node/ID")),
     };
     match parts.next() {
         None => Ok(name),
-        Some(_) => Err(IdentityError::InvalidUri("its path goes on")),
+        Some(_) => Err(IdentityError::InvalidUri("the path has too many segments")),
     }
 }
 
 impl Identity {
-    /// Reads the identity of a certificate whose chain was verified.
+    /// Extracts the identity from a DER certificate. The caller must already have verified its
+    /// chain.
     ///
     /// # Errors
-    /// The certificate names nobody, several, or somebody of another trust domain.
+    /// Fails if the certificate is malformed or does not contain exactly one identity of this trust
+    /// domain.
     pub fn from_certificate(trust_domain: &str, der: &[u8]) -> Result<Self, IdentityError> {
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| IdentityError::Unreadable)?;
         let names = certificate
             .subject_alternative_name()
             .map_err(|_| IdentityError::Unreadable)?;
         let names = || names.iter().flat_map(|names| &names.value.general_names);
-        // A name that cannot be read might name somebody else.
+        // A malformed SAN could contain a second identity.
         if names().any(|name| matches!(name, GeneralName::Invalid(..))) {
             return Err(IdentityError::Unreadable);
         }
@@ -148,7 +191,7 @@ impl Identity {
         Self::from_uris(trust_domain, uris)
     }
 
-    /// Reads the identity of a certificate's URI names.
+    /// Builds an identity from all URI SANs of a certificate.
     pub fn from_uris<'a>(trust_domain: &str, uris: impl Iterator<Item = &'a str>) -> Result<Self, IdentityError> {
         let names = uris
             .map(|uri| parse_uri(trust_domain, uri))
@@ -163,15 +206,16 @@ impl Identity {
             }),
             [Name::Node(id)] => Ok(Self::Node(*id)),
             [Name::Agents(..)] => Err(IdentityError::InvalidUri(
-                "a pattern of agents needs a sidecar's name beside it",
+                "an agent pattern is valid only together with a sidecar identity",
             )),
             names => Self::sidecar(names),
         }
     }
 
-    /// Whom a key is for: a path as certificates have it, and the agents of a sidecar.
+    /// Parses the holder of a new API key from its identity path and, for a sidecar, its agent
+    /// patterns.
     pub fn for_api_key(path: &str, agents: &[String]) -> Result<Self, IdentityError> {
-        // Read as a certificate's names are, so that both are one grammar.
+        // Build URIs with a placeholder domain so that API keys and certificates share one parser.
         const DOMAIN: &str = "key";
         let organization = path.split('/').nth(1).unwrap_or_default();
         let agents = agents
@@ -180,22 +224,22 @@ impl Identity {
         let names: Vec<String> = agents.chain([format!("spiffe://{DOMAIN}/{path}")]).collect();
         match Self::from_uris(DOMAIN, names.iter().map(String::as_str))? {
             Self::User { .. } | Self::Node(_) => Err(IdentityError::InvalidUri(
-                "a key speaks for an agent, or for a sidecar and its agents",
+                "an API key can be issued only to an agent or a sidecar",
             )),
             holder => Ok(holder),
         }
     }
 
-    /// A person, by the path that certificates have.
+    /// Parses the identity path of a user, such as `org/acme/approver/ada`.
     pub fn parse_user(path: &str) -> Result<Self, IdentityError> {
         const DOMAIN: &str = "console";
         match Self::from_uris(DOMAIN, [&*format!("spiffe://{DOMAIN}/{path}")].into_iter())? {
-            person @ Self::User { .. } => Ok(person),
-            _ => Err(IdentityError::InvalidUri("the console is for people")),
+            user @ Self::User { .. } => Ok(user),
+            _ => Err(IdentityError::InvalidUri("expected a user, not an agent, a sidecar or a node")),
         }
     }
 
-    /// The same as the cluster has kept it.
+    /// Rebuilds the identity of an API key's holder from its stored form.
     pub fn from_holder(holder: &Principal) -> Result<Self, IdentityError> {
         match Self::for_api_key(&holder.name, &[])? {
             Self::Sidecar {
@@ -209,7 +253,8 @@ impl Identity {
         }
     }
 
-    /// One sidecar and the agents it speaks for, all of one organization.
+    /// Builds a sidecar identity from exactly one sidecar URI and the agent URIs of the same
+    /// organization.
     fn sidecar(names: &[Name]) -> Result<Self, IdentityError> {
         let mut found = None;
         for name in names {
@@ -243,7 +288,7 @@ impl Identity {
         })
     }
 
-    /// The organization it is bound to; none for cluster-wide roles and for nodes.
+    /// Returns the identity's organization, or `None` for cluster-wide users and nodes.
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
             Self::Agent(organization, _) | Self::Sidecar { organization, .. } => Some(organization),
@@ -252,7 +297,7 @@ impl Identity {
         }
     }
 
-    /// What goes into commands, and so into the log.
+    /// Converts the identity to the form that is stored in Raft commands.
     pub fn principal(&self) -> Principal {
         Principal {
             name: self.to_string(),
@@ -268,7 +313,7 @@ impl Identity {
     }
 }
 
-/// Writes the certificate's path: `org/acme/agent/bot-1`, `cluster/admin/root`, `node/1`.
+/// Formats the identity path, such as `org/acme/agent/bot-1`, `cluster/admin/root` or `node/1`.
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -295,17 +340,17 @@ impl fmt::Display for Identity {
 
 fn organization_id(text: &str) -> Result<OrganizationId, IdentityError> {
     if text.eq_ignore_ascii_case(cluster::PROBE_ORGANIZATION) {
-        return Err(IdentityError::InvalidUri("its organization is reserved for drills"));
+        return Err(IdentityError::InvalidUri("this organization is reserved for kill switch drills"));
     }
     OrganizationId::parse(text).map_err(|error| IdentityError::InvalidUri(error.rule))
 }
 
-/// Agents, sidecars and people are named alike.
+/// Parses the name of an agent, a sidecar or a user. All three have the same syntax.
 fn agent_id(text: &str) -> Result<AgentId, IdentityError> {
     AgentId::parse(text).map_err(|error| IdentityError::InvalidUri(error.rule))
 }
 
-/// A pattern is the beginning of a name and one `*`; `*` alone is every agent.
+/// Returns the prefix of a pattern of the form `PREFIX*`. The pattern `*` matches every agent.
 fn prefix(text: &str) -> Result<String, IdentityError> {
     let prefix = text.strip_suffix('*').unwrap_or(text);
     if !prefix.is_empty() {
@@ -317,7 +362,7 @@ fn prefix(text: &str) -> Result<String, IdentityError> {
 fn node_id(text: &str) -> Result<u32, IdentityError> {
     match text.parse::<u32>() {
         Ok(id) if id > 0 && id.to_string() == text => Ok(id),
-        Ok(_) | Err(_) => Err(IdentityError::InvalidUri("a node id is a number from 1")),
+        Ok(_) | Err(_) => Err(IdentityError::InvalidUri("a node ID must be a positive integer without leading zeros")),
     }
 }
 
@@ -327,7 +372,7 @@ mod tests {
     use decision::{AgentId, OrganizationId};
 
     #[test]
-    fn each_form_of_the_grammar_is_read_and_written_alike() {
+    fn identity_paths_round_trip() {
         let rows = [
             "org/acme/agent/bot-1",
             "org/acme/sidecar/s.1",
@@ -351,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_not_exactly_the_grammar_is_nobody() {
+    fn malformed_uris_are_rejected() {
         let long = "a".repeat(65);
         let rows = [
             "",
@@ -414,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sidecar_speaks_for_what_it_lists_in_its_organization() {
+    fn sidecar_may_act_only_as_listed_agents() {
         let read = |paths: &[&str]| {
             let uris: Vec<String> = paths
                 .iter()
@@ -438,11 +483,11 @@ mod tests {
             ("globex", "bot-1", false),
             ("globex", "agt-1", false),
         ];
-        for (organization, agent, speaks) in rows {
+        for (organization, agent, allowed) in rows {
             let organization = OrganizationId::parse(organization).unwrap();
             assert_eq!(
                 principal.speaks_for(&organization, &AgentId::parse(agent).unwrap()),
-                speaks,
+                allowed,
                 "{agent}"
             );
         }
@@ -453,17 +498,17 @@ mod tests {
             &OrganizationId::parse("acme").unwrap(),
             &AgentId::parse("any").unwrap()
         ));
-        // Its own name is no agent's, and with nothing listed it speaks for nobody.
+        // The sidecar's own name does not count as an agent.
         let none = read(&["org/acme/sidecar/s"]).unwrap().principal();
         assert!(none.agents.is_empty());
     }
 
-    /// One that cannot be read might name somebody else.
+    /// A malformed SAN could contain a second identity.
     #[test]
-    fn a_name_that_cannot_be_read_spoils_those_beside_it() {
+    fn malformed_san_invalidates_certificate() {
         let own = b"spiffe://haltgate/org/acme/agent/bot-1";
         let identity = |names: &[&[u8]]| {
-            // Each is a URI: tag 6 of a GeneralName.
+            // 0x86 is the DER tag of a URI in a GeneralName.
             let tagged = |tag: u8, bytes: &[u8]| [&[tag, u8::try_from(bytes.len()).unwrap()], bytes].concat();
             let names: Vec<u8> = names.iter().flat_map(|name| tagged(0x86, name)).collect();
             let mut params = rcgen::CertificateParams::default();
@@ -477,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_one_identity_or_none() {
+    fn certificate_must_contain_exactly_one_identity() {
         let rows: [(&[&str], IdentityError); 8] = [
             (&[], IdentityError::NoUri),
             (&["org/acme/agent/a", "org/acme/agent/b"], IdentityError::Ambiguous),
@@ -488,7 +533,7 @@ mod tests {
             (&["org/acme/sidecar/s", "node/1"], IdentityError::Ambiguous),
             (
                 &["org/acme/agent/agt-*"],
-                IdentityError::InvalidUri("a pattern of agents needs a sidecar's name beside it"),
+                IdentityError::InvalidUri("an agent pattern is valid only together with a sidecar identity"),
             ),
         ];
         for (paths, expected) in rows {
@@ -503,7 +548,7 @@ mod tests {
         many.extend((0..65).map(|number| format!("spiffe://haltgate/org/acme/agent/a{number}")));
         let read = Identity::from_uris("haltgate", many.iter().map(String::as_str));
         assert_eq!(read, Err(IdentityError::TooManyAgents));
-        // One that is not ours spoils the rest.
+        // A single foreign URI invalidates the certificate.
         let mixed = ["spiffe://haltgate/org/acme/agent/a", "https://example.org/"];
         assert!(Identity::from_uris("haltgate", mixed.into_iter()).is_err());
         assert_eq!(

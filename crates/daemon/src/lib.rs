@@ -1,20 +1,25 @@
-//! One node as a process: configuration, certificates, roles, services, probes and metrics.
+//! The Haltgate server, which runs one node of a cluster.
 //!
-//! ```text
-//!   run ─ config ─ tls ─► accept, serve ──► layer ──► entry ──► service, road ──► door ──► cluster
-//!           │                │                │         └ admit: identity, role, deadline    └ order: a command, its reply
-//!           │                │                └ room, metrics, details of errors
-//!           │                └ identity: whom the certificate names
-//!           └ find or form the cluster · readiness · observe · http
-//! ```
+//! This crate connects the replicated state machine (the `cluster` crate) to the network. It loads
+//! the [`Config`], opens the listeners, authenticates and authorizes callers, enforces resource
+//! limits and serves the gRPC and HTTP APIs. [`run`] is the entry point.
 //!
-//! 1. `accept` verifies a certificate and reads the identity in it (`identity`); nothing else gives one.
-//! 2. `entry` has a function for every RPC, made from the table in `wire::rpc`. `admit` lets its request in, by the
-//!    roles of that table; the request is then an `Ask`, and nothing else makes one.
-//! 3. A `service` has `wire` read the message, proposes or reads through the `door`, and has `wire` write the answer.
-//!    A call takes the `road`.
-//! 4. Before an ALLOW leaves, `road` looks at the halts once more.
-//! 5. Whatever fails leaves as a status with a detail, and never as a verdict.
+//! # The path of a request
+//!
+//! 1. `net` accepts the connection, verifies the client certificate and extracts its SPIFFE
+//!    [`identity`]. For HTTP requests, `http` can instead authenticate an API key or a console
+//!    token. It then forwards the request to the gRPC services in process.
+//! 2. `grpc::middleware` applies timeouts and memory limits and records metrics.
+//! 3. `grpc::dispatch` asks [`auth`] to authorize the request. The result is a `RequestContext`,
+//!    which every handler requires.
+//! 4. The handler in `grpc::service` parses the message with the `wire` crate. It then proposes a
+//!    command or reads the replicated state through `state`. PreExec requests go through
+//!    `pipeline`.
+//! 5. Before it sends an ALLOW, `pipeline` checks the kill switch again.
+//!
+//! The server fails closed: a failure at any step produces an error status and never a verdict.
+
+#![deny(missing_docs)]
 
 pub mod auth;
 pub mod config;
@@ -37,6 +42,8 @@ pub use http::probes::LimitedListener;
 pub use identity::api_key::ConsoleToken;
 pub use pipeline::offline::Offline;
 pub use restore::restore;
-pub use server::{Addresses, RunError, Running, check, run};
+#[cfg(feature = "testing")]
+pub use server::{Addresses, Running};
+pub use server::{RunError, check, run};
 pub use state::emergency_stop;
 pub use tasks::signing_key::load_or_create as signing_seed;

@@ -1,3 +1,15 @@
+//! Resource limits that protect a node against denial of service (DoS) and noisy neighbors.
+//!
+//! - `token_bucket` is a keyed rate limiter, and `admin_rate` applies it to the admin requests of
+//!   tenants.
+//! - `request_body` and `response_body` bound the memory that slow senders and slow readers can
+//!   occupy.
+//! - `fair_scheduler` shares CPU time between tenants.
+//! - `load_shed` rejects calls early when the cluster is persistently overloaded.
+//!
+//! Limits apply per node. A request that exceeds one fails with an error, so it never results in an
+//! ALLOW.
+
 pub(crate) mod admin_rate;
 pub(crate) mod fair_scheduler;
 pub(crate) mod load_shed;

@@ -1,4 +1,5 @@
-//! A new cluster from a backup, in the data directory of a node that does not run (docs/internals/specification.md 24).
+//! Creates a new cluster from a backup, in the data directory of a stopped node
+//! (docs/internals/specification.md, section 24).
 
 use std::time::Duration;
 
@@ -18,32 +19,34 @@ use crate::config::Config;
 use crate::server::{RunError, create_private_dir};
 use crate::tasks::signing_key;
 
-/// How long a member's machine may take to show that its node runs.
-const LISTENS: Duration = Duration::from_secs(2);
+/// The timeout of the connection attempt that checks whether a member is still running.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Makes the node's data directory; gives the new cluster's id. `revoked` are marks of certificates.
+/// Restores `backup` into the node's data directory and returns the ID of the new cluster. The
+/// identities and certificates in `revoked` are revoked as part of the restore.
 ///
 /// # Errors
-/// A member runs, the directory is not empty, or the disk fails.
+/// Fails if a member is still running, if the data directory is not empty, or if the disk fails.
 pub async fn restore(
     config: &Config,
     backup: &Backup,
     justification: String,
     revoked: &[String],
 ) -> Result<String, RunError> {
-    let refused = |reason: &dyn std::fmt::Display| StoreError::Restore(reason.to_string());
-    admin::justification(&justification).map_err(|invalid| refused(&invalid))?;
-    // Two clusters would each spend the same budgets, and each have a kill switch.
+    let restore_error = |reason: &dyn std::fmt::Display| StoreError::Restore(reason.to_string());
+    admin::justification(&justification).map_err(|invalid| restore_error(&invalid))?;
+    // Prevent split brain: two clusters would each spend the same budgets and have separate kill
+    // switches.
     for member in config.members() {
-        if let Ok(Ok(_)) = tokio::time::timeout(LISTENS, TcpStream::connect(&member.peer)).await {
+        if let Ok(Ok(_)) = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(&member.peer)).await {
             let reason = format!(
-                "node {member} runs, and the old cluster must not go on beside the new one: stop every node. A single node \
-                 that lost its data needs no restore, it comes back with an empty directory"
+                "node {member} is still running; stop every node of the old cluster before restoring. If only one node \
+                 lost its data, do not restore: start that node with an empty data directory"
             );
-            return Err(refused(&reason).into());
+            return Err(restore_error(&reason).into());
         }
     }
-    let authorities = signing_cas::initial(config).map_err(|reason| refused(&reason))?;
+    let authorities = signing_cas::initial(config).map_err(|reason| restore_error(&reason))?;
     umask(Mode::RWXG | Mode::RWXO);
     create_private_dir(&config.node.data_dir);
     let restoring = Restoring::begin(&config.node.data_dir)?;
@@ -52,16 +55,17 @@ pub async fn restore(
     SystemEntropy.fill(&mut random);
     let chain_id = audit::crypto::signer::chain_id(&random, &public);
     let member = config.member();
-    // No certificate has this name, and what it does no organization's admin undoes.
+    // No certificate can have this name. It is cluster-wide, so organization admins cannot undo
+    // these revocations.
     let by = Principal::of_cluster(format!("cluster/restore/node-{}", member.name));
-    let revocations = revoked.iter().enumerate().map(|(number, mark)| {
-        let order = proto::IdentitiesRevokeRequest {
+    let revocations = revoked.iter().enumerate().map(|(number, key)| {
+        let request = proto::IdentitiesRevokeRequest {
             request_id: format!("{chain_id}-{number}"),
-            identity: mark.clone(),
+            identity: key.clone(),
             reason: justification.clone(),
             two_person: false,
         };
-        admin::revoke(&order, by.clone()).map_err(|invalid| refused(&invalid))
+        admin::revoke(&request, by.clone()).map_err(|invalid| restore_error(&invalid))
     });
     let restore = Restore {
         revocations: revocations.collect::<Result<_, _>>()?,

@@ -1,4 +1,8 @@
-//! A node from its first file to its last answer.
+//! Starts and stops a node.
+//!
+//! [`Running::start`] opens the store, binds the listeners, starts Raft and spawns the servers and
+//! background tasks. [`run`] adds signal handling. If Raft, a listener or an essential task ends
+//! unexpectedly, the whole node exits instead of continuing to serve requests without it.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::net::SocketAddr;
@@ -24,7 +28,7 @@ use tower::Layer as _;
 use tower::util::BoxCloneSyncService;
 
 use crate::auth::revocation::RevocationChecker;
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, LimitsSection};
 use crate::grpc::dispatch;
 use crate::grpc::middleware::GrpcLayer;
 use crate::grpc::service::cluster::bootstrap_config;
@@ -43,84 +47,109 @@ use crate::telemetry::metrics::{Metrics, Port};
 use crate::telemetry::{logging, otlp};
 use crate::tls::{Tls, TlsConnector, TlsError};
 
-/// Ports that hold connections: clients' two, the socket, the peers'.
-const PORTS: usize = 4;
-/// How long a node that stops tries to hand its leadership on.
-const HAND_OVER: Duration = Duration::from_secs(3);
-/// How long requests under way may take to end.
-const FINISH: Duration = Duration::from_secs(10);
-/// How long the members may take to answer the one that forms the cluster, before it begins again.
-const FORM: Duration = Duration::from_secs(30);
-/// The pause before a node without a cluster looks for one again.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
-/// Bytes that a client may send ahead of what was read, on one request and on one connection. Larger messages come in
-/// several windows. HTTP/2 gives a connection up once small frames that nobody has read yet take half of its window, 256 bytes
-/// each: so many requests may begin at once.
+/// The number of listeners to which `limits.connections` applies: gRPC, HTTPS, the Unix socket and
+/// the peer port.
+const LISTENERS: usize = 4;
+/// The timeout for transferring leadership during shutdown. It also applies to closing peer
+/// connections and flushing traces.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time that in-flight requests have to finish during shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of one attempt to bootstrap the cluster.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay between attempts to rejoin or bootstrap the cluster.
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// A connection limit that is sufficient for most deployments. Reducing the default limit to at
+/// least this value is not a warning.
+const CONNECTIONS_SUFFICIENT: usize = 256;
+/// The HTTP/2 flow control window of one request in bytes. Larger messages need several windows.
 const STREAM_WINDOW: u32 = 64 << 10;
+/// The flow control window of one connection. The HTTP/2 library closes a connection once small
+/// unread frames, counted as 256 bytes each, fill half of the window. This size lets the maximum
+/// number of requests start at once.
 const CONNECTION_WINDOW: u32 = STREAMS_MAX * 512;
 
-/// Why a node did not start, or had to stop.
+/// The reason why a node failed to start or had to exit.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    #[error("{0}")]
-    Log(String),
+    /// A certificate or TLS key cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
+    /// The audit signing key cannot be used.
     #[error(transparent)]
     Key(#[from] KeyError),
+    /// The data directory cannot be opened or restored.
     #[error(transparent)]
     Store(#[from] store::StoreError),
+    /// Raft failed to start.
     #[error(transparent)]
     Start(#[from] cluster::StartError),
-    #[error("{what} cannot be bound: {source}")]
-    Bind { what: String, source: std::io::Error },
-    #[error("{0}")]
-    Internal(String),
-    /// Raft ended by itself: nothing may go on answering beside it.
-    #[error("Raft has ended: {0}")]
+    /// A listener cannot be bound.
+    #[error("cannot bind {listener}: {source}")]
+    Bind {
+        /// The configuration key and the address.
+        listener: String,
+        /// The error from the operating system.
+        source: std::io::Error,
+    },
+    /// The node could not set up its signal handlers, threads, metrics or gRPC reflection.
+    #[error("cannot start the node: {0}")]
+    Internal(Box<dyn std::error::Error + Send + Sync>),
+    /// Raft or an essential task stopped. The process must exit so that it serves no stale state.
+    #[error("Raft has stopped: {0}")]
     Ended(String),
 }
 
-/// A node that listens.
+fn internal(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> RunError {
+    RunError::Internal(error.into())
+}
+
+/// A running node.
 #[derive(Debug)]
 pub struct Running {
     node: Node,
     state: Arc<ServerState>,
     addresses: Addresses,
     draining: watch::Sender<bool>,
-    /// Ends the peers' port, after everything else.
+    /// Closes the peer port, which must stay open until Raft has shut down.
     closing: watch::Sender<bool>,
-    /// Servers of the clients' and of the HTTP port.
+    /// The servers of the gRPC port, the HTTPS port and the Unix socket.
     servers: JoinSet<()>,
-    calls: AgentRuntime,
+    agent_runtime: AgentRuntime,
     peers: JoinSet<()>,
-    chores: JoinSet<()>,
+    tasks: JoinSet<()>,
     traces: Option<SdkTracerProvider>,
 }
 
-/// Where a node listens: the configured addresses, with the ports that port 0 became.
+/// The addresses on which a node listens. A configured port 0 is replaced by the assigned port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Addresses {
+    /// The address of `listen.grpc`.
     pub grpc: SocketAddr,
+    /// The address of `listen.https`, if it is configured.
     pub https: Option<SocketAddr>,
+    /// The address of `listen.peer`.
     pub peer: SocketAddr,
+    /// The address of `listen.http`.
     pub http: SocketAddr,
 }
 
-/// Runs a node in the foreground: says so when it listens, drains on SIGTERM or SIGINT.
+/// Runs a node until it receives SIGTERM or SIGINT, and then shuts it down gracefully.
+/// `on_listening` is called once all listeners are bound.
 ///
 /// # Errors
-/// It did not start, or Raft ended.
-pub async fn run(config: Config, listens: impl FnOnce()) -> Result<(), RunError> {
-    // What this process writes is nobody else's to read.
+/// Fails if the node cannot start or if Raft stops unexpectedly.
+pub async fn run(config: Config, on_listening: impl FnOnce()) -> Result<(), RunError> {
+    // Files that this process creates must be private to its user.
     umask(Mode::RWXG | Mode::RWXO);
-    let listened =
+    let signals =
         signal(SignalKind::terminate()).and_then(|term| Ok((term, signal(SignalKind::interrupt())?)));
-    let (mut term, mut interrupt) = listened.map_err(|error| RunError::Internal(error.to_string()))?;
+    let (mut term, mut interrupt) = signals.map_err(internal)?;
     let running = Running::start(config).await?;
-    listens();
+    on_listening();
     tokio::select! {
         reason = running.ended() => return Err(RunError::Ended(reason)),
         _ = term.recv() => tracing::info!("SIGTERM: draining"),
@@ -130,41 +159,45 @@ pub async fn run(config: Config, listens: impl FnOnce()) -> Result<(), RunError>
     Ok(())
 }
 
-/// Says whether a node could start with these settings, as far as files tell.
+/// Checks the log settings and the files that the configuration refers to, without starting the
+/// node.
 ///
 /// # Errors
-/// Certificates that are missing or do not fit, or a level that is none.
+/// Fails if `log.level` is invalid, or if a certificate, key or secret file cannot be used.
 pub fn check(config: &Config) -> Result<(), RunError> {
-    logging::init(&config.log).map_err(RunError::Log)?;
+    logging::init(&config.log)?;
     Tls::load(&config.tls, config.node.id)?;
-    config.console.oidc.as_ref().map(oidc::way).transpose()?;
+    config.console.oidc.as_ref().map(oidc::http_client).transpose()?;
     config.channel.iter().try_for_each(slack::check)?;
     Ok(())
 }
 
 impl Running {
-    /// Starts a node; it listens when this returns, and joins or forms its cluster afterwards.
+    /// Starts a node. When this returns, the node is listening, and it joins or bootstraps its
+    /// cluster in the background.
     ///
     /// # Errors
-    /// A file, a port or the data directory cannot be used.
+    /// Fails if a file, a port or the data directory cannot be used.
     pub async fn start(mut config: Config) -> Result<Self, RunError> {
-        logging::init(&config.log).map_err(RunError::Log)?;
+        logging::init(&config.log)?;
         config.channel.iter().try_for_each(slack::check)?;
         let limits = &mut config.limits;
-        limits.connections = connections(limits.connections, raise_file_limit());
-        let traces = otlp::init(&config.traces, config.node.id).map_err(RunError::Internal)?;
-        let metrics = Metrics::new().map_err(|error| RunError::Internal(error.to_string()))?;
+        limits.connections = connection_limit(limits.connections, raise_file_limit());
+        let traces = otlp::init(&config.traces, config.node.id)?;
+        let metrics = Metrics::new().map_err(internal)?;
         let tls = Arc::new(Tls::load(&config.tls, config.node.id)?);
         metrics.certificate_expiry_seconds.set(tls.not_after());
         create_private_dir(&config.node.data_dir);
-        // The store first: it knows by what is in the directory whether it is new.
+        // Open the store before creating the signing key, because the store detects a new directory
+        // by its contents.
         let options = store::Options {
             room_wanted: config.node.min_free_disk_mib.map(|mib| u64::from(mib) << 20),
             ..store::Options::with_cache(config.limits.cache_mib << 20)
         };
         let store = Store::open(&config.node.data_dir, options)?;
         let signer = signing_key::load_or_renew(&config.signing_key(), &store.reader.keys()?)?;
-        // Bound before Raft starts: nobody is told of a node that cannot listen.
+        // Bind before Raft starts, so that a node that cannot listen never announces itself to its
+        // peers.
         let [clients, peers, http] = [
             bind("listen.grpc", config.listen.grpc)?,
             bind("listen.peer", config.listen.peer)?,
@@ -192,15 +225,15 @@ impl Running {
             signer,
         })
         .await?;
-        let (draining, drains) = watch::channel(false);
-        let (closing, closes) = watch::channel(false);
-        let trust = Arc::new(RevocationChecker::new(node.clone(), Arc::clone(&tls)));
+        let (draining, draining_rx) = watch::channel(false);
+        let (closing, closing_rx) = watch::channel(false);
+        let revocation = Arc::new(RevocationChecker::new(node.clone(), Arc::clone(&tls)));
         let state = Arc::new(ServerState::new(
             node.clone(),
             config,
             metrics.clone(),
-            drains,
-            trust,
+            draining_rx,
+            revocation,
         ));
         let mut running = Self {
             node,
@@ -209,16 +242,16 @@ impl Running {
             draining,
             closing,
             servers: JoinSet::new(),
-            calls: AgentRuntime::start().map_err(|error| RunError::Internal(error.to_string()))?,
+            agent_runtime: AgentRuntime::start().map_err(internal)?,
             peers: JoinSet::new(),
-            chores: JoinSet::new(),
+            tasks: JoinSet::new(),
             traces,
         };
-        running.serve_peers(peers, &tls, closes);
-        let paths = running.serve_clients(clients, &tls)?;
-        running.serve_json(paths, json, local, &tls);
-        running.serve_http(http);
-        running.begin_chores(tls);
+        running.serve_peers(peers, &tls, closing_rx);
+        let http_routes = running.serve_clients(clients, &tls)?;
+        running.serve_http_api(http_routes, json, local, &tls);
+        running.serve_probes(http);
+        running.spawn_tasks(tls);
         tracing::info!(
             node = running.state.config.node.id,
             name = running.state.config.node.name,
@@ -231,52 +264,56 @@ impl Running {
         Ok(running)
     }
 
+    /// Returns the addresses on which the node listens.
+    #[cfg(feature = "testing")]
     pub fn addresses(&self) -> Addresses {
         self.addresses
     }
 
-    /// Why the node cannot decide now; nothing where it can.
+    /// Returns the reasons why the node is not ready. The list is empty if it is ready.
+    #[cfg(feature = "testing")]
     pub fn readiness_failures(&self) -> Vec<String> {
-        self.state.readiness_failures()
+        self.state.health.readiness_failures.lock().clone()
     }
 
-    /// Waits until Raft has ended by itself, and says why. The process must end then.
+    /// Waits until Raft stops unexpectedly and returns the reason. The process must then exit.
     pub async fn ended(&self) -> String {
         self.node.stopped().await
     }
 
-    /// Takes no more work, hands leadership on, lets what is under way end, and ends.
+    /// Shuts down gracefully: stops accepting requests, transfers leadership and waits for
+    /// in-flight requests.
     pub async fn stop(mut self) {
         self.draining.send_replace(true);
         if self.node.status().is_leader()
-            && let Err(error) = self.node.transfer_leader(None, HAND_OVER).await
+            && let Err(error) = self.node.transfer_leader(None, TRANSFER_TIMEOUT).await
         {
-            tracing::info!(%error, "leadership was not handed on");
+            tracing::info!(%error, "could not transfer leadership before shutdown");
         }
-        if tokio::time::timeout(FINISH, all_of(&mut self.servers))
+        if tokio::time::timeout(DRAIN_TIMEOUT, join_all(&mut self.servers))
             .await
             .is_err()
         {
-            tracing::warn!("some requests did not end in time");
+            tracing::warn!("some requests were still in flight when the shutdown timeout expired");
         }
         self.node.shutdown().await;
         self.closing.send_replace(true);
-        if tokio::time::timeout(HAND_OVER, all_of(&mut self.peers))
+        if tokio::time::timeout(TRANSFER_TIMEOUT, join_all(&mut self.peers))
             .await
             .is_err()
         {
-            tracing::debug!("some peers did not hang up in time");
+            tracing::debug!("some peer connections were still open when the shutdown timeout expired");
         }
-        self.chores.shutdown().await;
-        self.calls.shutdown(FINISH).await;
+        self.tasks.shutdown().await;
+        self.agent_runtime.shutdown(DRAIN_TIMEOUT).await;
         if let Some(traces) = self.traces.take() {
-            let sent = tokio::task::spawn_blocking(move || traces.shutdown_with_timeout(HAND_OVER)).await;
-            tracing::debug!(?sent, "the last traces");
+            let sent = tokio::task::spawn_blocking(move || traces.shutdown_with_timeout(TRANSFER_TIMEOUT)).await;
+            tracing::debug!(?sent, "flushed the remaining traces");
         }
         tracing::info!("stopped");
     }
 
-    fn serve_peers(&mut self, listener: TcpListener, tls: &Arc<Tls>, closes: watch::Receiver<bool>) {
+    fn serve_peers(&mut self, listener: TcpListener, tls: &Arc<Tls>, closing_rx: watch::Receiver<bool>) {
         let max = self.state.config.limits.connections;
         let incoming = incoming(
             listener,
@@ -286,15 +323,15 @@ impl Running {
             self.state.metrics.clone(),
             max,
         );
-        let only = InterceptorLayer::new(peers_only(Arc::clone(&self.state)));
-        let service = only.layer(Routes::new(self.node.peer_service()).prepare());
-        let trust = Arc::clone(&self.state.admission.revocation);
-        let serving = serve(incoming, http2(), service, trust, closes.clone());
+        let interceptor = InterceptorLayer::new(peers_only(Arc::clone(&self.state)));
+        let service = interceptor.layer(Routes::new(self.node.peer_service()).prepare());
+        let revocation = Arc::clone(&self.state.admission.revocation);
+        let serving = serve(incoming, http2(), service, revocation, closing_rx.clone());
         self.peers
-            .spawn(served(&self.node, "the peers' port", serving, closes));
+            .spawn(supervise(&self.node, "the peer port", serving, closing_rx));
     }
 
-    /// Serves gRPC. Gives the same as HTTP and JSON.
+    /// Serves the gRPC port. Returns the HTTP routes, which call the same services.
     fn serve_clients(&mut self, listener: TcpListener, tls: &Arc<Tls>) -> Result<Router, RunError> {
         let state = &self.state;
         let limits = &state.config.limits;
@@ -306,20 +343,20 @@ impl Running {
             state.metrics.clone(),
             limits.connections,
         );
-        let reflected = wire::proto::reflected().map_err(|error| RunError::Internal(error.to_string()))?;
+        let reflected = wire::proto::reflected().map_err(internal)?;
         let reflection = tonic_reflection::server::Builder::configure()
             .register_file_descriptor_set(reflected.clone())
             .build_v1()
-            .map_err(|error| RunError::Internal(error.to_string()))?;
-        // Tools of some age ask for the reflection's alpha.
+            .map_err(internal)?;
+        // Older tools support only the v1alpha reflection service.
         let reflection_alpha = tonic_reflection::server::Builder::configure()
             .register_file_descriptor_set(reflected)
             .build_v1alpha()
-            .map_err(|error| RunError::Internal(error.to_string()))?;
+            .map_err(internal)?;
         let (reporter, health) = tonic_health::server::health_reporter();
-        let around = GrpcLayer::new(
+        let middleware = GrpcLayer::new(
             state.metrics.clone(),
-            Arc::clone(&state.pace),
+            Arc::clone(&state.limits.admin),
             self.traces.is_some(),
         );
         let mut routes = RoutesBuilder::default();
@@ -328,70 +365,70 @@ impl Running {
             .add_service(reflection)
             .add_service(reflection_alpha);
         dispatch::add_all(&mut routes, state);
-        let service = around.layer(routes.routes().prepare());
+        let service = middleware.layer(routes.routes().prepare());
         let mut http = http2();
         http.http2()
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         let serving = |incoming: mpsc::Receiver<Connection>| {
-            let (draining, trust) = (self.draining.subscribe(), Arc::clone(&state.admission.revocation));
-            let serving = serve(incoming, http.clone(), service.clone(), trust, draining.clone());
-            served(&self.node, "the clients' port", serving, draining)
+            let (draining, revocation) = (self.draining.subscribe(), Arc::clone(&state.admission.revocation));
+            let serving = serve(incoming, http.clone(), service.clone(), revocation, draining.clone());
+            supervise(&self.node, "the gRPC port", serving, draining)
         };
         let (agents, others) = listener::split_agent_connections(incoming);
-        let (of_agents, of_others) = (serving(agents), serving(others));
-        self.servers.spawn_on(of_agents, self.calls.handle());
-        self.servers.spawn(of_others);
-        let paths = router::routes(state, BoxCloneSyncService::new(service))?;
+        let (agent_server, other_server) = (serving(agents), serving(others));
+        self.servers.spawn_on(agent_server, self.agent_runtime.handle());
+        self.servers.spawn(other_server);
+        let http_routes = router::routes(state, BoxCloneSyncService::new(service))?;
         let (state, draining) = (Arc::clone(state), self.draining.subscribe());
-        self.begin("readiness", async move {
+        self.spawn_task("readiness", async move {
             readiness::run(&state, &reporter, draining).await;
         });
-        Ok(paths)
+        Ok(http_routes)
     }
 
-    /// Serves HTTP and JSON where a port or a socket is set for it.
-    fn serve_json(
+    /// Serves the HTTP routes on the HTTPS port and the Unix socket, if they are configured.
+    fn serve_http_api(
         &mut self,
-        paths: Router,
+        http_routes: Router,
         https: Option<TcpListener>,
         socket: Option<UnixListener>,
         tls: &Arc<Tls>,
     ) {
-        let trust = &self.state.admission.revocation;
+        let revocation = &self.state.admission.revocation;
         let (metrics, max) = (&self.state.metrics, self.state.config.limits.connections);
         if let Some(listener) = https {
-            let (tls, trusted) = (Arc::clone(tls), Arc::clone(trust));
-            let incoming = listener::incoming(listener, Port::Https, tls, trusted, metrics.clone(), max);
+            let (tls, checker) = (Arc::clone(tls), Arc::clone(revocation));
+            let incoming = listener::incoming(listener, Port::Https, tls, checker, metrics.clone(), max);
             let draining = self.draining.subscribe();
             let serving = serve(
                 incoming,
                 http1(),
-                paths.clone(),
-                Arc::clone(trust),
+                http_routes.clone(),
+                Arc::clone(revocation),
                 draining.clone(),
             );
-            let serving = served(&self.node, "the HTTPS port", serving, draining);
-            self.servers.spawn_on(serving, self.calls.handle());
+            let serving = supervise(&self.node, "the HTTPS port", serving, draining);
+            self.servers.spawn_on(serving, self.agent_runtime.handle());
         }
         if let Some(listener) = socket {
             let incoming = unix::incoming(listener, metrics.clone(), max);
             let draining = self.draining.subscribe();
-            let serving = serve(incoming, http1(), paths, Arc::clone(trust), draining.clone());
-            let serving = served(&self.node, "the socket", serving, draining);
-            self.servers.spawn_on(serving, self.calls.handle());
+            let serving = serve(incoming, http1(), http_routes, Arc::clone(revocation), draining.clone());
+            let serving = supervise(&self.node, "the Unix socket", serving, draining);
+            self.servers.spawn_on(serving, self.agent_runtime.handle());
         }
     }
 
-    fn serve_http(&mut self, listener: TcpListener) {
+    fn serve_probes(&mut self, listener: TcpListener) {
         let routes = router(Arc::clone(&self.state));
-        // Probes are answered to the end: a node that drains says so.
+        // This server ignores draining, so that probes can report that the node is stopping.
         let serving = async move {
             if let Err(error) = axum::serve(LimitedListener::new(listener), routes).await {
-                tracing::warn!(%error, "the HTTP port");
+                tracing::warn!(%error, "the HTTP port for probes and metrics failed");
             }
         };
-        self.chores.spawn(served(
+        self.tasks.spawn(supervise(
             &self.node,
             "the HTTP port",
             serving,
@@ -399,81 +436,82 @@ impl Running {
         ));
     }
 
-    /// Runs what the node cannot do without until it stops.
-    fn begin(&mut self, name: &'static str, chore: impl Future<Output = ()> + Send + 'static) {
-        self.chores.spawn(self.node.supervise(name, chore));
+    /// Spawns a background task that the node requires. If the task panics, the node exits.
+    fn spawn_task(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(self.node.supervise(name, task));
     }
 
-    fn begin_chores(&mut self, tls: Arc<Tls>) {
+    fn spawn_tasks(&mut self, tls: Arc<Tls>) {
         let state = Arc::clone(&self.state);
         let metrics = state.metrics.clone();
-        self.begin("the watch over certificates", async move {
+        self.spawn_task("the certificate reloader", async move {
             tls.run_reload_loop(&metrics).await;
         });
         let emergency = Arc::clone(&state.emergency);
-        self.begin("the emergency stop", emergency.listen());
-        let counting = Arc::clone(&state);
-        self.begin("metrics", async move {
-            metrics_collector::run(&counting).await
+        self.spawn_task("the emergency stop", emergency.listen());
+        let collector = Arc::clone(&state);
+        self.spawn_task("metrics", async move {
+            metrics_collector::run(&collector).await
         });
         let signing = Arc::clone(&state);
-        self.begin("the watch over the signing key", async move {
-            signing_key::run_renewal_loop(&signing).await;
+        self.spawn_task("the signing key renewal task", async move {
+            signing_key::run_renewal_loop(&signing.node, &signing.config.signing_key()).await;
         });
         for channel in &state.channels {
-            self.chores.spawn(Arc::clone(channel).tell(self.node.clone()));
+            self.tasks.spawn(Arc::clone(channel).tell(self.node.clone()));
         }
-        self.begin(
-            "the way into the cluster",
+        self.spawn_task(
+            "the cluster discovery task",
             async move { find_cluster(&state).await },
         );
     }
 }
 
-/// Serves a port until the node stops. One that closes by itself leaves the node without it: the node ends, too.
-fn served<F: Future<Output = ()> + Send + 'static>(
+/// Runs the server of a port. If it ends before shutdown has started, the node exits.
+fn supervise<F: Future<Output = ()> + Send + 'static>(
     node: &Node,
     port: &'static str,
     serving: F,
-    stops: watch::Receiver<bool>,
+    stopping: watch::Receiver<bool>,
 ) -> impl Future<Output = ()> + Send + 'static + use<F> {
-    let ending = node.clone();
+    let handle = node.clone();
     node.supervise(port, async move {
         serving.await;
-        if !*stops.borrow() {
-            ending.fail(format!("{port} closed"));
+        if !*stopping.borrow() {
+            handle.fail(format!("{port} closed"));
         }
     })
 }
 
-/// Comes back to the cluster that this node was a member of, or forms the one that it is to form.
+/// Rejoins the cluster of which this node was a member, or bootstraps a new one if the
+/// configuration says so. Retries until the node is a member.
 async fn find_cluster(state: &ServerState) {
     let members = state.config.members();
-    let mut complained = String::new();
+    let mut last_error = String::new();
     loop {
         let failed = match state.node.rejoin(&members).await {
             Ok(Rejoined::Member) => return,
-            Ok(Rejoined::NoCluster) if state.config.is_bootstrap_node() => form(state, members.clone()).await,
+            Ok(Rejoined::NoCluster) if state.config.is_bootstrap_node() => bootstrap(state, members.clone()).await,
             Ok(Rejoined::NoCluster) => None,
             Err(error) => Some(error.to_string()),
         };
         if let Some(reason) = failed
-            && reason != complained
+            && reason != last_error
         {
-            tracing::info!(reason, "no cluster yet");
-            complained = reason;
+            tracing::info!(reason, "waiting to join a cluster");
+            last_error = reason;
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
     }
 }
 
-/// Forms the cluster; says why it could not.
-async fn form(state: &ServerState, members: Vec<store::Member>) -> Option<String> {
+/// Tries to bootstrap the cluster. Returns the reason if that fails.
+async fn bootstrap(state: &ServerState, members: Vec<store::Member>) -> Option<String> {
     let by = Principal::of_cluster(format!("node/{}", state.config.node.id));
-    match bootstrap_config(state, by, members) {
-        Ok(founding) => state
+    match bootstrap_config(&state.config, by, members) {
+        Ok(config) => state
             .node
-            .bootstrap(founding, FORM)
+            .bootstrap(config, BOOTSTRAP_TIMEOUT)
             .await
             .err()
             .map(|error| error.to_string()),
@@ -481,7 +519,7 @@ async fn form(state: &ServerState, members: Vec<store::Member>) -> Option<String
     }
 }
 
-/// Lets nodes in, and tells the peer service which.
+/// Returns an interceptor that admits only nodes and passes their identity to the peer service.
 fn peers_only(state: Arc<ServerState>) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone {
     move |mut request| {
         let caller = request.extensions().get::<Arc<Caller>>().cloned();
@@ -490,32 +528,33 @@ fn peers_only(state: Arc<ServerState>) -> impl Fn(Request<()>) -> Result<Request
             Ok(_) | Err(_) => None,
         });
         let Some((caller, id)) = node else {
-            let reason = "this port is for nodes";
+            let reason = "the peer port accepts only node certificates";
             return Err(wire::RpcError::new(wire::Code::PermissionDenied, reason).to_status());
         };
         let state = Arc::clone(&state);
-        let counts = move || match state.admission.authenticate(&caller) {
+        let authenticate = move || match state.admission.authenticate(&caller) {
             Ok(_) => Ok(()),
             Err(failure) => Err(failure.to_status()),
         };
-        counts()?;
-        let identity = PeerIdentity::new(id.to_string(), counts);
+        authenticate()?;
+        let identity = PeerIdentity::new(id.to_string(), authenticate);
         request.extensions_mut().insert(identity);
         Ok(request)
     }
 }
 
-/// Makes the data directory, readable by its owner alone; one that was made wider is narrowed, where it is ours.
+/// Creates the data directory with mode 0700, or restricts an existing one to that mode.
 pub(crate) fn create_private_dir(data_dir: &Path) {
     const OWNER: u32 = 0o700;
-    // Whatever is in the way the store meets next, and says.
-    let _there = DirBuilder::new().recursive(true).mode(OWNER).create(data_dir);
+    // If this fails, opening the store reports the error.
+    let _created = DirBuilder::new().recursive(true).mode(OWNER).create(data_dir);
     if let Err(error) = fs::set_permissions(data_dir, Permissions::from_mode(OWNER)) {
-        tracing::warn!(%error, data_dir = %data_dir.display(), "others may read the data directory");
+        tracing::warn!(%error, data_dir = %data_dir.display(), "cannot restrict the permissions of the data directory; other users may be able to read it");
     }
 }
 
-/// A connection is a file: as many as the system lets this process have, not the few it gives every process. Gives the number.
+/// Raises the soft limit on open files to the hard limit, because each connection needs a file
+/// descriptor. Returns the resulting limit, or `None` if it is unlimited.
 fn raise_file_limit() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
@@ -528,49 +567,53 @@ fn raise_file_limit() -> Option<u64> {
     match setrlimit(Resource::Nofile, all) {
         Ok(()) => maximum,
         Err(error) => {
-            tracing::warn!(%error, ?current, "the limit of open files stays as it is");
+            tracing::warn!(%error, ?current, "cannot raise the limit on open files");
             current
         }
     }
 }
 
-/// The connections that each port may have. Where all of them and their handshakes would take more than half of the files, the
-/// other half being the store's and the other nodes', there are fewer: a process without a file left hears no operator.
-fn connections(wanted: usize, files: Option<u64>) -> usize {
+/// Returns the connection limit of each port, reduced so that connections and handshakes use at
+/// most half of the file descriptors. The other half is for the store and for peers. A process
+/// without free descriptors could not accept an operator's connection.
+fn connection_limit(wanted: usize, files: Option<u64>) -> usize {
     let Some(files) = files.and_then(|files| usize::try_from(files).ok()) else {
         return wanted;
     };
-    let each = files / 2 / PORTS;
+    let each = files / 2 / LISTENERS;
     let possible = (each / 2)
         .max(each.saturating_sub(crate::net::handshake_limit::HANDSHAKES_MAX))
         .max(16);
-    if possible < wanted {
+    let is_default = wanted == LimitsSection::default().connections;
+    if possible < wanted && is_default && possible >= CONNECTIONS_SUFFICIENT {
+        tracing::info!(files, connections = possible, "adjusted limits.connections to the limit on open files");
+    } else if possible < wanted {
         tracing::warn!(
             files,
             possible,
             wanted,
-            "each port has fewer connections than limits.connections: this process may open few files"
+            "limits.connections was reduced because the limit on open files is too low; raise it with `ulimit -n` or LimitNOFILE"
         );
     }
     possible.min(wanted)
 }
 
 fn bind(key: &str, address: SocketAddr) -> Result<TcpListener, RunError> {
-    let what = format!("{key} {address}");
-    listener::listen(address).map_err(|source| RunError::Bind { what, source })
+    let listener = format!("{key} {address}");
+    crate::net::listener::listen(address).map_err(|source| RunError::Bind { listener, source })
 }
 
 async fn bind_socket(path: Option<&Path>) -> Result<Option<UnixListener>, RunError> {
     let Some(path) = path else { return Ok(None) };
-    let what = format!("listen.socket {}", path.display());
+    let listener = format!("listen.socket {}", path.display());
     let bound = unix::bind(path).await;
-    bound.map(Some).map_err(|source| RunError::Bind { what, source })
+    bound.map(Some).map_err(|source| RunError::Bind { listener, source })
 }
 
 fn bound(listener: &TcpListener, configured: SocketAddr) -> SocketAddr {
     listener.local_addr().unwrap_or(configured)
 }
 
-async fn all_of(tasks: &mut JoinSet<()>) {
+async fn join_all(tasks: &mut JoinSet<()>) {
     while tasks.join_next().await.is_some() {}
 }

@@ -1,4 +1,9 @@
-//! TLS 1.3 with certificates on both sides, re-read when their files change.
+//! Mutual TLS 1.3 for client and peer connections.
+//!
+//! The node polls its certificate, key, CA and certificate revocation list (CRL) files and reloads
+//! them when they change, so rotation needs no restart. If the new files are invalid, it keeps the
+//! last valid ones. Each reload increments a generation counter, which makes open connections
+//! verify their certificate chains again.
 
 pub(crate) mod chain_limit;
 
@@ -8,9 +13,10 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use audit::signed_command::{marks, serial_mark};
 use cluster::{Connecting, Connector, Io};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -33,51 +39,54 @@ use crate::config::TlsSection;
 use crate::identity::Identity;
 use crate::telemetry::metrics::{Metrics, Port};
 
-/// How often the files are looked at: a fifth of the 10 s within which new handshakes use a new pair.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// How long a connection to a peer may take, handshake included.
-const CONNECT: Duration = Duration::from_secs(3);
-const ALPN: &[u8] = b"h2";
-const HTTP1: &[u8] = b"http/1.1";
+/// How often the files are checked for changes. New handshakes must use a new certificate within 10
+/// seconds.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// The timeout for connecting to a peer, including the handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const ALPN_HTTP2: &[u8] = b"h2";
+const ALPN_HTTP1: &[u8] = b"http/1.1";
 
-/// The node's certificate and the authorities it trusts: the last good ones.
+/// The node's current certificate and trusted CAs.
 #[derive(Debug)]
 pub struct Tls {
     section: TlsSection,
     node_id: u32,
     current: watch::Sender<Arc<Material>>,
-    /// By what certificates are revoked: peers show theirs, too.
+    /// The revocation keys that the cluster has revoked. They also apply to peer certificates.
     revoked: Mutex<Arc<BTreeSet<String>>>,
-    /// By what each peer can be revoked, as of the certificate that it showed last.
-    shown: Arc<Mutex<Shown>>,
-    /// Counts the readings that were taken over, and the peers that were revoked.
+    /// The revocation keys of the certificate that each peer last presented.
+    peer_keys: Arc<Mutex<PeerKeys>>,
+    /// Incremented when the files are reloaded or a peer is revoked.
     generation: AtomicU64,
 }
 
-type Shown = BTreeMap<String, Vec<String>>;
+type PeerKeys = BTreeMap<String, Vec<String>>;
 
-/// What one reading of the files gave.
+/// The TLS configuration built from one version of the files.
 struct Material {
     server: Arc<ServerConfig>,
-    /// The same, where a certificate may be left out.
+    /// The configuration of the HTTPS port, on which client certificates are optional.
     https: Arc<ServerConfig>,
-    callers: Arc<dyn ClientCertVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
     roots: Arc<RootCertStore>,
-    /// The serial numbers on the authorities' lists: of certificates that are not shown again, as a browser's is not.
-    listed: BTreeSet<String>,
+    /// The serial numbers in the CRLs. They are checked for console sessions, which do not present
+    /// their certificate again.
+    crl_serials: BTreeSet<String>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    /// End of the certificate's validity, seconds since the epoch.
+    /// The expiry time of the node's certificate in Unix seconds.
     not_after: i64,
 }
 
+/// The reason why a certificate, key or CRL file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("{}: {source}", .path.display())]
+    #[error("cannot read {}: {source}", .path.display())]
     Unreadable { path: PathBuf, source: io::Error },
     #[error("{}: {message}", .path.display())]
     Malformed { path: PathBuf, message: String },
-    #[error("{}: the certificate is {found}, this node needs spiffe://{trust_domain}/node/{node_id}", .path.display())]
+    #[error("{}: the certificate identifies {found}, but this node requires spiffe://{trust_domain}/node/{node_id}", .path.display())]
     OtherNode {
         path: PathBuf,
         found: String,
@@ -87,10 +96,11 @@ pub enum TlsError {
 }
 
 impl Tls {
-    /// Reads the files; the certificate must be this node's.
+    /// Loads the files named in `[tls]`.
     ///
     /// # Errors
-    /// A file that is missing or malformed, a key of another certificate, a certificate of somebody else.
+    /// Fails if a file is missing or malformed, if the key does not match the certificate, or if
+    /// the certificate does not identify this node.
     pub fn load(section: &TlsSection, node_id: u32) -> Result<Self, TlsError> {
         let material = Material::read(section, node_id)?;
         Ok(Self {
@@ -98,7 +108,7 @@ impl Tls {
             node_id,
             current: watch::Sender::new(Arc::new(material)),
             revoked: Mutex::default(),
-            shown: Arc::default(),
+            peer_keys: Arc::default(),
             generation: AtomicU64::new(0),
         })
     }
@@ -107,7 +117,7 @@ impl Tls {
         &self.section.trust_domain
     }
 
-    /// What a new handshake at a port uses.
+    /// Returns the configuration for a new handshake on `port`.
     pub fn server(&self, port: Port) -> Arc<ServerConfig> {
         let current = self.current.borrow();
         Arc::clone(match port {
@@ -116,21 +126,23 @@ impl Tls {
         })
     }
 
-    /// Takes what the cluster has revoked: no connection to such a node is made, and none that is open is used any more.
-    pub fn set_revoked(&self, marks: &Arc<BTreeSet<String>>) {
-        let mut revoked = self.revoked.lock().unwrap_or_else(PoisonError::into_inner);
-        let shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
-        // Tenants revoke, too: that is nothing to peers.
-        let is_of_peer = marks
+    /// Updates the set of revoked keys. The node opens no new connections to a revoked peer and
+    /// stops using existing ones.
+    pub fn set_revoked(&self, keys: &Arc<BTreeSet<String>>) {
+        let mut revoked = self.revoked.lock();
+        let peer_keys = self.peer_keys.lock();
+        // Tenants can also revoke identities. That must not force the peers to reconnect.
+        let affects_peer = keys
             .difference(&revoked)
-            .any(|mark| shown.values().flatten().any(|own| own == mark));
-        revoked.clone_from(marks);
-        if is_of_peer {
+            .any(|key| peer_keys.values().flatten().any(|own| own == key));
+        revoked.clone_from(keys);
+        if affects_peer {
             self.generation.fetch_add(1, Ordering::AcqRel);
         }
     }
 
-    /// By what a node can be revoked; its name alone where it has shown no certificate here.
+    /// Returns the keys by which a node can be revoked. If that node has not presented a
+    /// certificate to this one, the only key is its identity path.
     pub fn node_revocation_keys(&self, node: &str) -> Vec<String> {
         let mut known = if node == self.node_id.to_string() {
             self.current
@@ -140,49 +152,50 @@ impl Tls {
                 .map(|own| marks(own))
                 .unwrap_or_default()
         } else {
-            let shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
-            shown.get(node).cloned().unwrap_or_default()
+            let peer_keys = self.peer_keys.lock();
+            peer_keys.get(node).cloned().unwrap_or_default()
         };
         known.push(format!("node/{node}"));
         known
     }
 
-    /// Changes with the files, and where a peer is revoked: what was verified under another count has to be verified again.
+    /// Returns the current generation. A chain that was verified in another generation must be
+    /// verified again.
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Says whether a caller's chain leads to an authority that is trusted now.
+    /// Returns whether a client's certificate chain is valid under the current CAs and CRLs.
     pub fn trusts(&self, chain: &[CertificateDer<'static>]) -> bool {
-        let Some((own, intermediates)) = chain.split_first() else {
+        let Some((leaf, intermediates)) = chain.split_first() else {
             return false;
         };
-        let verifier = Arc::clone(&self.current.borrow().callers);
+        let verifier = Arc::clone(&self.current.borrow().client_verifier);
         verifier
-            .verify_client_cert(own, intermediates, UnixTime::now())
+            .verify_client_cert(leaf, intermediates, UnixTime::now())
             .is_ok()
     }
 
-    /// Whether an authority's list has one of these marks.
-    pub fn crl_contains(&self, marks: &[String]) -> bool {
+    /// Returns whether a CRL lists any of the revocation keys.
+    pub fn crl_contains(&self, keys: &[String]) -> bool {
         let current = self.current.borrow();
-        marks.iter().any(|mark| current.listed.contains(mark))
+        keys.iter().any(|key| current.crl_serials.contains(key))
     }
 
-    /// End of the certificate's validity, seconds since the epoch.
+    /// Returns the expiry time of the node's certificate in Unix seconds.
     pub fn not_after(&self) -> i64 {
         self.current.borrow().not_after
     }
 
-    /// Looks at the files every two seconds, without end. A pair that cannot be used is left alone.
+    /// Polls the files forever and reloads them when they change. Invalid files are ignored.
     pub async fn run_reload_loop(&self, metrics: &Metrics) {
-        let mut read = fingerprint(&self.section);
-        let mut complained = String::new();
+        let mut loaded = fingerprint(&self.section);
+        let mut last_error = String::new();
         loop {
             metrics.certificate_expiry_seconds.set(self.not_after());
-            tokio::time::sleep(LOOK_EVERY).await;
-            let now = fingerprint(&self.section);
-            if now == read {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            let latest = fingerprint(&self.section);
+            if latest == loaded {
                 continue;
             }
             match Material::read(&self.section, self.node_id) {
@@ -193,36 +206,37 @@ impl Tls {
                         .certificate_reloads_total
                         .with_label_values(&["used"])
                         .inc();
-                    tracing::info!("certificates were read again");
-                    read = now;
-                    complained.clear();
+                    tracing::info!("reloaded the TLS certificates");
+                    loaded = latest;
+                    last_error.clear();
                 }
-                // Looked at again in two seconds: it may be half-written.
+                // The files may be only partly written, so the next poll tries again.
                 Err(error) => {
                     metrics
                         .certificate_reloads_total
                         .with_label_values(&["ignored"])
                         .inc();
                     let error = error.to_string();
-                    if error != complained {
-                        tracing::warn!(error, "new certificates cannot be used: the last good ones stay");
-                        complained = error;
+                    if error != last_error {
+                        tracing::warn!(error, "cannot load the new TLS certificates; keeping the previous ones");
+                        last_error = error;
                     }
                 }
             }
         }
     }
 
-    /// What a connection to one peer uses: it shows this node's certificate and takes that peer's only.
+    /// Returns a client configuration that presents this node's certificate and accepts only the
+    /// certificate of `peer`.
     fn client(&self, peer: &str) -> Result<ClientConfig, rustls::Error> {
         let material = Arc::clone(&self.current.borrow());
         let verifier = PeerVerifier {
             roots: Arc::clone(&material.roots),
-            callers: Arc::clone(&material.callers),
+            client_verifier: Arc::clone(&material.client_verifier),
             provider: provider(),
             trust_domain: self.section.trust_domain.clone(),
-            revoked: Arc::clone(&self.revoked.lock().unwrap_or_else(PoisonError::into_inner)),
-            shown: Arc::clone(&self.shown),
+            revoked: Arc::clone(&self.revoked.lock()),
+            peer_keys: Arc::clone(&self.peer_keys),
             peer: peer.to_owned(),
         };
         let mut config = ClientConfig::builder_with_provider(provider())
@@ -230,7 +244,7 @@ impl Tls {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_auth_cert(material.chain.clone(), material.key.clone_key())?;
-        config.alpn_protocols = vec![ALPN.to_vec()];
+        config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
         config.enable_sni = false;
         config.resumption = Resumption::disabled();
         Ok(config)
@@ -255,12 +269,12 @@ impl Material {
         check_owner_only(key_file)?;
         let key =
             PrivateKeyDer::from_pem_slice(&bytes(key_file)?).map_err(|error| malformed(key_file)(&error))?;
-        let (own, intermediates) = chain
+        let (leaf, intermediates) = chain
             .split_first()
-            .ok_or_else(|| malformed(cert)(&"holds no certificate"))?;
+            .ok_or_else(|| malformed(cert)(&"the file contains no certificate"))?;
         wire::cert_chain_limit::check(intermediates).map_err(|error| malformed(cert)(&error))?;
         let identity =
-            Identity::from_certificate(trust_domain, own).map_err(|error| malformed(cert)(&error))?;
+            Identity::from_certificate(trust_domain, leaf).map_err(|error| malformed(cert)(&error))?;
         if identity != Identity::Node(node_id) {
             return Err(TlsError::OtherNode {
                 path: cert.clone(),
@@ -269,22 +283,23 @@ impl Material {
                 node_id,
             });
         }
-        let revoked = crl.as_deref().map_or(Ok(Vec::new()), lists)?;
+        let revoked = crl.as_deref().map_or(Ok(Vec::new()), read_crls)?;
         let verifying = || WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
-        let unlisted = verifying().build().map_err(|error| malformed(ca)(&error))?;
-        let listed = || {
+        let without_crls = verifying().build().map_err(|error| malformed(ca)(&error))?;
+        let with_crls = || {
             verifying()
                 .with_crls(revoked.clone())
                 .allow_unknown_revocation_status()
         };
-        let verifier = listed().build().map(chain_limit::wrap);
+        let verifier = with_crls().build().map(chain_limit::wrap);
         let verifier = verifier.map_err(|error| malformed(ca)(&error))?;
-        let optional = listed().allow_unauthenticated().build().map(chain_limit::wrap);
+        let optional = with_crls().allow_unauthenticated().build().map(chain_limit::wrap);
         let optional = optional.map_err(|error| malformed(ca)(&error))?;
-        // A list that this node's own certificate does not pass would part it from the others.
-        let passes = |by: &dyn ClientCertVerifier| by.verify_client_cert(own, intermediates, UnixTime::now());
+        // Reject a CRL under which this node's own certificate is invalid, because it would isolate
+        // the node from its peers.
+        let passes = |by: &dyn ClientCertVerifier| by.verify_client_cert(leaf, intermediates, UnixTime::now());
         if let Some(crl) = crl
-            && passes(&*unlisted).is_ok()
+            && passes(&*without_crls).is_ok()
         {
             passes(&*verifier).map_err(|error| malformed(crl)(&error))?;
         }
@@ -296,18 +311,19 @@ impl Material {
                 .with_single_cert(chain.clone(), key.clone_key())
                 .map_err(|error| malformed(key_file)(&error))?;
             server.alpn_protocols = vec![alpn.to_vec()];
-            // A resumed session would outlive the certificate that opened it.
+            // Session resumption is disabled, because a resumed session could outlive its
+            // certificate.
             server.send_tls13_tickets = 0;
             server.session_storage = Arc::new(NoServerSessionStorage {});
             Ok::<_, TlsError>(Arc::new(server))
         };
-        let not_after = not_after(own).ok_or_else(|| malformed(cert)(&"has no end of validity"))?;
+        let not_after = not_after(leaf).ok_or_else(|| malformed(cert)(&"the certificate has no expiry time"))?;
         Ok(Self {
-            server: serving(&verifier, ALPN)?,
-            https: serving(&optional, HTTP1)?,
-            callers: verifier,
+            server: serving(&verifier, ALPN_HTTP2)?,
+            https: serving(&optional, ALPN_HTTP1)?,
+            client_verifier: verifier,
             roots,
-            listed: revoked.iter().flat_map(|list| serials(list)).collect(),
+            crl_serials: revoked.iter().flat_map(|list| serials(list)).collect(),
             chain,
             key,
             not_after,
@@ -322,13 +338,14 @@ fn malformed(path: &Path) -> impl Fn(&dyn std::fmt::Display) -> TlsError + '_ {
     }
 }
 
-/// The authorities' revocation lists. Half-written, or not PEM: nobody must come back by it.
-fn lists(crl: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    let lists = CertificateRevocationListDer::pem_slice_iter(&bytes(crl)?).collect::<Result<Vec<_>, _>>();
-    let lists = lists.map_err(|error| malformed(crl)(&error))?;
-    match lists.is_empty() {
-        true => Err(malformed(crl)(&"holds no revocation list")),
-        false => Ok(lists),
+/// Reads the CRLs. An empty, truncated or non-PEM file is an error, because accepting it would
+/// reinstate revoked certificates.
+fn read_crls(crl: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+    let crls = CertificateRevocationListDer::pem_slice_iter(&bytes(crl)?).collect::<Result<Vec<_>, _>>();
+    let crls = crls.map_err(|error| malformed(crl)(&error))?;
+    match crls.is_empty() {
+        true => Err(malformed(crl)(&"the file contains no certificate revocation list")),
+        false => Ok(crls),
     }
 }
 
@@ -338,7 +355,7 @@ fn serials(list: &[u8]) -> Vec<String> {
         let certificates = list.iter_revoked_certificates();
         certificates.map(|one| serial_mark(one.raw_serial())).collect()
     });
-    // The verifier of connections has read the same list.
+    // The client certificate verifier has already parsed this CRL successfully.
     revoked.unwrap_or_default()
 }
 
@@ -350,30 +367,31 @@ impl std::fmt::Debug for Material {
     }
 }
 
-/// Reads the end of a certificate's validity, seconds since the epoch.
+/// Returns the expiry time of a DER certificate in Unix seconds.
 pub(crate) fn not_after(der: &[u8]) -> Option<i64> {
     X509Certificate::from_der(der)
         .ok()
         .map(|(_, certificate)| certificate.validity().not_after.timestamp())
 }
 
-/// Whether a certificate says that its holder may serve; one that says nothing of uses does not.
+/// Returns whether a certificate's extended key usage explicitly allows server authentication.
 pub(crate) fn allows_server_auth(der: &[u8]) -> bool {
     let Ok((_, certificate)) = X509Certificate::from_der(der) else {
         return false;
     };
-    let uses = certificate.extended_key_usage().ok().flatten();
-    uses.is_some_and(|uses| uses.value.server_auth || uses.value.any)
+    let usages = certificate.extended_key_usage().ok().flatten();
+    usages.is_some_and(|usages| usages.value.server_auth || usages.value.any)
 }
 
-/// Seconds since the epoch by this machine's clock, which certificates are judged by.
+/// Returns the system time in Unix seconds. Certificate validity uses this clock, not log time.
 pub(crate) fn unix_now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// Without the key exchange over P-384: it costs six times as much, and anybody could ask for it. Every client of TLS 1.3 has
-/// P-256 (RFC 8446, 9.1).
+/// Returns the crypto provider without P-384 key exchange. P-384 needs six times as much CPU time,
+/// and unauthenticated clients could select it for a denial-of-service attack. Every TLS 1.3 client
+/// supports P-256 (RFC 8446, section 9.1).
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         kx_groups: vec![ring::kx_group::X25519, ring::kx_group::SECP256R1],
@@ -388,22 +406,24 @@ fn bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
     })
 }
 
-/// Refuses a key that every user of the machine can read or replace. A group may: Kubernetes gives a volume one.
+/// Rejects a secret file that other users can access. Group access is allowed, because Kubernetes
+/// assigns a group to mounted volumes.
 pub(crate) fn check_owner_only(key: &Path) -> Result<(), TlsError> {
     const OTHERS: u32 = 0o007;
-    let about = fs::metadata(key).map_err(|source| TlsError::Unreadable {
+    let metadata = fs::metadata(key).map_err(|source| TlsError::Unreadable {
         path: key.to_owned(),
         source,
     })?;
-    if about.mode() & OTHERS == 0 {
+    if metadata.mode() & OTHERS == 0 {
         return Ok(());
     }
     Err(TlsError::Malformed {
         path: key.to_owned(),
-        message: "every user of this machine can read or replace the key: chmod 600".to_owned(),
+        message: "the file is accessible to all users of this machine; restrict it with `chmod 600`".to_owned(),
     })
 }
 
+/// Reads all certificates from a PEM file, which must contain at least one.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let malformed = |message: String| TlsError::Malformed {
         path: path.to_owned(),
@@ -413,20 +433,21 @@ pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Tl
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| malformed(error.to_string()))?;
     if found.is_empty() {
-        return Err(malformed("holds no certificate".to_owned()));
+        return Err(malformed("the file contains no certificate".to_owned()));
     }
     Ok(found)
 }
 
-/// Tells one state of the files from another, links followed: Kubernetes swaps a link.
+/// Returns metadata that changes when any of the files changes. It follows symbolic links, because
+/// Kubernetes updates a secret by replacing a link.
 fn fingerprint(section: &TlsSection) -> Vec<Option<FileState>> {
     let files = [&section.ca, &section.cert, &section.key];
     let state = |path: &PathBuf| {
-        let about = fs::metadata(path).ok()?;
+        let metadata = fs::metadata(path).ok()?;
         Some(FileState {
-            inode: (about.dev(), about.ino()),
-            modified: (about.mtime(), about.mtime_nsec()),
-            length: about.len(),
+            inode: (metadata.dev(), metadata.ino()),
+            modified: (metadata.mtime(), metadata.mtime_nsec()),
+            length: metadata.len(),
         })
     };
     files.into_iter().chain(&section.crl).map(state).collect()
@@ -439,17 +460,17 @@ struct FileState {
     length: u64,
 }
 
-/// Takes exactly one peer: a certificate of our authorities with that node's name in it.
+/// Accepts only a certificate that a trusted CA issued to the expected peer.
 #[derive(Debug)]
 struct PeerVerifier {
     roots: Arc<RootCertStore>,
-    /// A node is a caller, too; this knows who was revoked.
-    callers: Arc<dyn ClientCertVerifier>,
+    /// The client certificate verifier, which also applies the CRLs and the chain length limit.
+    client_verifier: Arc<dyn ClientCertVerifier>,
     provider: Arc<CryptoProvider>,
     trust_domain: String,
     revoked: Arc<BTreeSet<String>>,
-    shown: Arc<Mutex<Shown>>,
-    /// The node's id, as its member is named.
+    peer_keys: Arc<Mutex<PeerKeys>>,
+    /// The expected node ID, in the form of a member name.
     peer: String,
 }
 
@@ -462,8 +483,8 @@ impl ServerCertVerifier for PeerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        // First: it looks at the chain's length.
-        self.callers.verify_client_cert(end_entity, intermediates, now)?;
+        // This must run first, because it limits the length of the chain.
+        self.client_verifier.verify_client_cert(end_entity, intermediates, now)?;
         verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(end_entity)?,
             &self.roots,
@@ -479,8 +500,8 @@ impl ServerCertVerifier for PeerVerifier {
         }
         match identity {
             Ok(Identity::Node(id)) if id.to_string() == self.peer => {
-                let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
-                shown.insert(self.peer.clone(), marks);
+                let mut peer_keys = self.peer_keys.lock();
+                peer_keys.insert(self.peer.clone(), marks);
                 Ok(ServerCertVerified::assertion())
             }
             Ok(_) | Err(_) => Err(CertificateError::NotValidForName.into()),
@@ -531,7 +552,8 @@ impl Connector for TlsConnector {
         let address = peer.peer.clone();
         Box::pin(async move {
             let config = config.map_err(io::Error::other)?;
-            // Never sent and never compared: the verifier knows the peer.
+            // This name is a placeholder. SNI is disabled, and the verifier checks the SPIFFE ID
+            // instead.
             let name = ServerName::try_from("peer").map_err(io::Error::other)?;
             let connecting = async {
                 let tcp = TcpStream::connect(&address).await?;
@@ -540,7 +562,7 @@ impl Connector for TlsConnector {
                     .connect(name, tcp)
                     .await
             };
-            match tokio::time::timeout(CONNECT, connecting).await {
+            match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
                 Ok(connected) => connected.map(|stream| -> Box<dyn Io> { Box::new(stream) }),
                 Err(_elapsed) => Err(io::ErrorKind::TimedOut.into()),
             }
@@ -560,9 +582,9 @@ mod tests {
 
     use super::*;
 
-    struct Authority(Certificate, Issuer<'static, KeyPair>);
+    struct TestCa(Certificate, Issuer<'static, KeyPair>);
 
-    impl Authority {
+    impl TestCa {
         fn new() -> Self {
             let key = KeyPair::generate().unwrap();
             let mut params = CertificateParams::default();
@@ -580,19 +602,19 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_the_node_that_was_called_and_nobody_else() {
-        let (authority, foreign) = (Authority::new(), Authority::new());
+    fn peer_verifier_accepts_only_expected_node() {
+        let (authority, foreign) = (TestCa::new(), TestCa::new());
         let mut roots = RootCertStore::empty();
         roots.add(authority.0.der().clone()).unwrap();
         let roots = Arc::new(roots);
-        let callers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
         let verifier = PeerVerifier {
             roots,
-            callers: callers.build().unwrap(),
+            client_verifier: client_verifier.build().unwrap(),
             provider: provider(),
             trust_domain: "haltgate".to_owned(),
             revoked: Arc::new(BTreeSet::from(["node/4".to_owned()])),
-            shown: Arc::default(),
+            peer_keys: Arc::default(),
             peer: "2".to_owned(),
         };
         let rows = [
@@ -603,30 +625,30 @@ mod tests {
             (&foreign, "node/2", false),
         ];
         let name = ServerName::try_from("peer").unwrap();
-        let of_revoked = PeerVerifier {
+        let revoked_verifier = PeerVerifier {
             roots: Arc::clone(&verifier.roots),
-            callers: Arc::clone(&verifier.callers),
+            client_verifier: Arc::clone(&verifier.client_verifier),
             provider: provider(),
             trust_domain: verifier.trust_domain.clone(),
             revoked: Arc::clone(&verifier.revoked),
-            shown: Arc::default(),
+            peer_keys: Arc::default(),
             peer: "4".to_owned(),
         };
         let (revoked, _) = authority.issue("node/4");
-        let refused = of_revoked.verify_server_cert(revoked.der(), &[], &name, &[], UnixTime::now());
+        let refused = revoked_verifier.verify_server_cert(revoked.der(), &[], &name, &[], UnixTime::now());
         assert_eq!(refused.unwrap_err(), CertificateError::Revoked.into());
-        for (by, path, taken) in rows {
+        for (by, path, accepted) in rows {
             let (cert, _) = by.issue(path);
             let verified = verifier.verify_server_cert(cert.der(), &[], &name, &[], UnixTime::now());
-            assert_eq!(verified.is_ok(), taken, "{path}: {verified:?}");
+            assert_eq!(verified.is_ok(), accepted, "{path}: {verified:?}");
         }
     }
 
     #[test]
-    fn a_certificate_that_may_serve_is_told_from_others() {
-        let issued = |uses: &[ExtendedKeyUsagePurpose]| {
+    fn server_auth_usage_is_detected() {
+        let issued = |usages: &[ExtendedKeyUsagePurpose]| {
             let mut params = CertificateParams::default();
-            params.extended_key_usages = uses.to_vec();
+            params.extended_key_usages = usages.to_vec();
             let key = KeyPair::generate().unwrap();
             params.self_signed(&key).unwrap().der().clone()
         };
@@ -641,10 +663,10 @@ mod tests {
     }
 
     #[test]
-    fn files_that_cannot_be_trusted_are_refused() {
-        let dir = std::env::temp_dir().join(format!("haltgate-tls-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
-        let authority = Authority::new();
+    fn insecure_or_malformed_files_are_rejected() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        let authority = TestCa::new();
         let (cert, key) = authority.issue("node/1");
         let section = TlsSection {
             ca: dir.join("ca.pem"),
@@ -656,7 +678,7 @@ mod tests {
         fs::write(&section.ca, authority.0.pem()).unwrap();
         fs::write(&section.cert, cert.pem()).unwrap();
         fs::write(&section.key, key.serialize_pem()).unwrap();
-        for (mode, taken) in [
+        for (mode, accepted) in [
             (0o600, true),
             (0o640, true),
             (0o644, false),
@@ -664,17 +686,17 @@ mod tests {
             (0o666, false),
         ] {
             fs::set_permissions(&section.key, fs::Permissions::from_mode(mode)).unwrap();
-            assert_eq!(Tls::load(&section, 1).is_ok(), taken, "{mode:o}");
+            assert_eq!(Tls::load(&section, 1).is_ok(), accepted, "{mode:o}");
         }
         fs::set_permissions(&section.key, fs::Permissions::from_mode(0o600)).unwrap();
-        for (further, taken) in [(5, false), (4, true)] {
-            fs::write(&section.cert, cert.pem() + &authority.0.pem().repeat(further)).unwrap();
-            assert_eq!(Tls::load(&section, 1).is_ok(), taken, "{further}");
+        for (intermediates, accepted) in [(5, false), (4, true)] {
+            fs::write(&section.cert, cert.pem() + &authority.0.pem().repeat(intermediates)).unwrap();
+            assert_eq!(Tls::load(&section, 1).is_ok(), accepted, "{intermediates}");
         }
         let tls = Tls::load(&section, 1).unwrap();
-        let chain = |further| [vec![cert.der().clone()], vec![authority.0.der().clone(); further]].concat();
+        let chain = |intermediates| [vec![cert.der().clone()], vec![authority.0.der().clone(); intermediates]].concat();
         assert!(tls.trusts(&chain(4)) && !tls.trusts(&chain(5)));
-        // Nobody who was revoked comes back by a file that is half-written, or none of ours.
+        // An empty, truncated or non-PEM CRL must not reinstate revoked certificates.
         let listed = TlsSection {
             crl: Some(dir.join("revoked.pem")),
             ..section
@@ -683,6 +705,5 @@ mod tests {
             fs::write(dir.join("revoked.pem"), text).unwrap();
             assert!(Tls::load(&listed, 1).is_err(), "{text:?}");
         }
-        fs::remove_dir_all(&dir).unwrap();
     }
 }

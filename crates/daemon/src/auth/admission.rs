@@ -1,4 +1,8 @@
-//! Who is let in: a request's certificate must name somebody whose role has the RPC, and reach what it is about.
+//! Authenticates and authorizes each request before it reaches a handler.
+//!
+//! A request is admitted if its credential is still valid and the caller's role permits the RPC.
+//! Once a handler has parsed the message, it also checks that the target is within the caller's
+//! organization. Authorization failures are counted in the metrics and recorded in the audit log.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,8 +24,8 @@ use crate::identity::Identity;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::telemetry::metrics::Metrics;
 
-/// One request that was let in: who asks what, and until when an answer is of use. Only `Admission::admit` makes
-/// one.
+/// An admitted request. Only [`Admission`] can create one, so a handler that takes it cannot run
+/// without authorization.
 #[derive(Debug, Clone)]
 pub struct RequestContext {
     pub identity: Identity,
@@ -29,19 +33,19 @@ pub struct RequestContext {
     pub rpc: Rpc,
     pub arrived: Instant,
     deadline: Instant,
-    /// Of an agent's call: its place among those under way.
+    /// The in-flight permit of an agent request.
     pub permit: Option<Arc<Permit>>,
-    /// Of a person's order.
+    /// The user's signature, if the request is a signed admin command.
     pub signature: Option<Box<Signature>>,
 }
 
 impl RequestContext {
-    /// The time that is left.
+    /// Returns the time until the deadline.
     pub fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// The same with new time, for what has to be undone whoever still waits.
+    /// Sets a new deadline, for work that must finish even after the original deadline.
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self {
             deadline: Instant::now() + timeout,
@@ -49,7 +53,7 @@ impl RequestContext {
         }
     }
 
-    /// The same once it is answered: its place is another's.
+    /// Releases the in-flight permit and resets `arrived` once the response has been computed.
     pub fn completed(self) -> Self {
         Self {
             arrived: Instant::now(),
@@ -58,7 +62,8 @@ impl RequestContext {
         }
     }
 
-    /// The same with the signature that came along, which is by the certificate of its connection. `apply` judges it.
+    /// Attaches the command signature from the request metadata, together with the connection's
+    /// certificate chain. The state machine verifies the signature when it applies the command.
     pub fn with_signature(self, metadata: &MetadataMap) -> Result<Self, RpcError> {
         let (Identity::User { .. }, PresentedCredential::Certificate { chain, .. }) =
             (&self.identity, &self.caller.credential)
@@ -68,7 +73,8 @@ impl RequestContext {
         let Some((at, bytes)) = wire::admin::signed_command::attached(metadata)? else {
             return Ok(self);
         };
-        // What lies beyond proves nothing, and would only fill the log.
+        // Certificates beyond the size limit cannot be used for verification and would only enlarge
+        // the log.
         let mut left = CHAIN_BYTES_MAX;
         let certificates = chain.iter().map_while(|der| {
             left = left.checked_sub(der.len())?;
@@ -85,6 +91,7 @@ impl RequestContext {
         })
     }
 
+    /// Returns the caller in the form that is stored in Raft commands.
     pub fn principal(&self) -> Principal {
         let credential = match &self.caller.credential {
             PresentedCredential::ApiKey(id) | PresentedCredential::Console(id, _) => Some(id.clone()),
@@ -100,22 +107,22 @@ impl RequestContext {
     }
 }
 
-/// What letting in needs.
+/// The access checks and concurrency quotas of a node.
 pub struct Admission {
     pub node: Node,
     pub metrics: Metrics,
     pub failures: Arc<AuthFailureLog>,
     pub revocation: Arc<RevocationChecker>,
-    /// Agents' calls under way. Operators never wait for it.
+    /// In-flight agent requests. Admin requests are exempt, so agents cannot delay them.
     pub in_flight: Arc<QuotaPool>,
-    /// Bytes of questions that wait in streams.
+    /// Bytes of requests that are buffered in `PreExecStream` calls.
     pub stream_buffer: Arc<QuotaPool>,
-    /// Answers that are streams.
+    /// Open response streams.
     pub streams: Arc<QuotaPool>,
 }
 
 impl Admission {
-    /// Takes a request in.
+    /// Authorizes a request and, for an agent RPC, acquires an in-flight permit.
     pub fn admit(
         &self,
         caller: Option<&Arc<Caller>>,
@@ -123,17 +130,19 @@ impl Admission {
         timeout: Duration,
     ) -> Result<RequestContext, RpcError> {
         let caller = caller.ok_or_else(|| {
-            self.unauthenticated("certificate", "the connection shows no certificate".to_owned())
+            self.unauthenticated("certificate", "the connection has no client certificate".to_owned())
         })?;
         let mut ctx = self.authorize(caller, rpc, timeout)?;
-        // Taken by a message that is whole: who only begins one keeps nobody out.
+        // The permit is acquired only after the whole message has arrived, so slow senders cannot
+        // exhaust the pool.
         if rpc.is_agents() {
             ctx.permit = Some(Arc::new(self.acquire(&self.in_flight, caller, 1)?));
         }
         Ok(ctx)
     }
 
-    /// Looks at who asks, each time: a stream may outlive its certificate.
+    /// Authenticates the caller and checks its role. Streams call this for each message, because
+    /// they can outlive their certificate.
     pub fn authorize(
         &self,
         caller: &Arc<Caller>,
@@ -155,82 +164,83 @@ impl Admission {
         Ok(ctx)
     }
 
-    /// Whom a connection's certificate names, while it counts.
+    /// Returns the caller's identity if its credential has neither expired nor been revoked.
     pub fn authenticate<'c>(&self, caller: &'c Caller) -> Result<&'c Identity, RpcError> {
         let identity = caller.identity.as_ref();
-        let shown = match caller.credential {
+        let kind = match caller.credential {
             PresentedCredential::ApiKey(_) => "key",
             PresentedCredential::Console(..) | PresentedCredential::Oidc => "console",
             PresentedCredential::Certificate { .. } | PresentedCredential::Absent => "certificate",
         };
-        let identity = identity.map_err(|reason| self.unauthenticated(shown, reason.to_string()))?;
+        let identity = identity.map_err(|reason| self.unauthenticated(kind, reason.to_string()))?;
         self.revocation
             .check(caller)
-            .map_err(|reason| self.unauthenticated(shown, reason))?;
+            .map_err(|error| self.unauthenticated(kind, error.to_string()))?;
         Ok(identity)
     }
 
-    /// Places in a room; its share of it, where the room is short.
-    pub fn acquire(&self, room: &Arc<QuotaPool>, caller: &Caller, places: usize) -> Result<Permit, RpcError> {
-        room.take(&caller.quota_key, places).ok_or_else(|| {
+    /// Acquires `amount` units of a quota pool, or fails if the caller's share is exhausted.
+    pub fn acquire(&self, pool: &Arc<QuotaPool>, caller: &Caller, amount: usize) -> Result<Permit, RpcError> {
+        pool.take(&caller.quota_key, amount).ok_or_else(|| {
             self.metrics
                 .unavailable_total
                 .with_label_values(&["in_flight"])
                 .inc();
-            let reason = "this identity or organization has as much under way on this node as it may";
+            let reason = "too many concurrent requests from this identity or organization on this node; retry later";
             RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(50)
         })
     }
 
-    /// Refuses whoever cannot be told, by what was `shown`.
-    pub fn unauthenticated(&self, shown: &'static str, reason: String) -> RpcError {
-        let refused = &self.metrics.auth_failures_total;
-        refused.with_label_values(&[shown]).inc();
+    /// Counts an authentication failure for the kind of credential and returns its error.
+    pub fn unauthenticated(&self, kind: &'static str, reason: String) -> RpcError {
+        let counter = &self.metrics.auth_failures_total;
+        counter.with_label_values(&[kind]).inc();
         RpcError::new(Code::Unauthenticated, reason)
     }
 
-    /// Makes sure that the role reaches what the message is about.
+    /// Checks that the caller's role permits this RPC on `target`.
     pub fn check_role(&self, ctx: &RequestContext, target: Target<'_>) -> Result<(), RpcError> {
         if permits(&ctx.identity, ctx.rpc, target) {
             return Ok(());
         }
-        let reason = format!("{} may not do this: {}", ctx.identity, describe_allowed(ctx.rpc));
+        let reason = format!("permission denied for {}: {}", ctx.identity, describe_allowed(ctx.rpc));
         Err(self.deny(ctx, "role", reason))
     }
 
-    /// Refuses an identity, and has it recorded.
+    /// Counts an authorization failure, records it in the audit log and returns its error.
     pub fn deny(&self, ctx: &RequestContext, kind: &'static str, reason: String) -> RpcError {
-        let refused = &self.metrics.auth_failures_total;
-        refused.with_label_values(&[kind]).inc();
+        let counter = &self.metrics.auth_failures_total;
+        counter.with_label_values(&[kind]).inc();
         self.failures
             .record(&self.node, ctx.principal(), ctx.rpc, reason.clone());
         RpcError::new(Code::PermissionDenied, reason)
     }
 
-    /// Refuses what is another organization's, and answers `absent`, as if it were not there: nobody learns what others
-    /// have. The record says what was asked for.
+    /// Denies access to another organization's resource and returns `absent`, the error for a
+    /// resource that does not exist. This prevents cross-tenant enumeration. The audit log records
+    /// the real reason.
     pub fn deny_as_not_found(
         &self,
         ctx: &RequestContext,
-        what: &str,
+        resource: &str,
         absent: impl Into<RpcError>,
     ) -> RpcError {
-        self.deny(ctx, "organization", format!("this identity may not see {what}"));
+        self.deny(ctx, "organization", format!("this identity may not access {resource}"));
         absent.into()
     }
 
-    /// Makes sure that the caller speaks for a session that was read.
+    /// Checks that the caller may act as the agent that owns the session.
     pub fn check_may_act_on(
         &self,
         ctx: &RequestContext,
         id: &SessionId,
         session: &Session,
     ) -> Result<(), RpcError> {
-        let by = ctx.principal();
-        if by.speaks_for(&session.organization, &session.agent) {
+        let principal = ctx.principal();
+        if principal.speaks_for(&session.organization, &session.agent) {
             return Ok(());
         }
-        if !by.reaches(&session.organization) {
+        if !principal.reaches(&session.organization) {
             return Err(self.deny_as_not_found(ctx, &format!("session/{id}"), Refusal::SessionNotFound));
         }
         let reason = format!("this identity may not act on session/{id}");

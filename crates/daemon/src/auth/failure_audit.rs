@@ -1,133 +1,138 @@
-//! The record of refused identities. The first refusal of an identity is recorded at once; what follows within a second is
-//! counted by what it was about and recorded then, so that a flood neither fills the log nor hides behind a decoy.
+//! Records authorization failures in the audit log.
+//!
+//! The first failure of an identity is recorded immediately. Further failures within the next
+//! second are aggregated by RPC and reason, and recorded afterward. A flood of denied requests
+//! therefore cannot fill the log, and an attacker cannot hide one attempt behind a decoy.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use cluster::{Node, Priority};
 use machine::Command;
 use machine::command::{Principal, RecordAuthFailure};
 use wire::rpc::Rpc;
 
-/// How long an entry about a refused identity may take to be recorded.
-const RECORD: Duration = Duration::from_secs(2);
-/// How long refusals are counted before they are recorded.
-const GATHER: Duration = Duration::from_secs(1);
-/// Identities whose refusals are counted at once.
+/// The timeout for committing one audit entry.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long failures are aggregated before they are recorded.
+const AGGREGATION_WINDOW: Duration = Duration::from_secs(1);
+/// The maximum number of identities whose failures are aggregated at the same time.
 const IDENTITIES_MAX: usize = 4_096;
-/// Things that one identity was refused, each with an entry of its own.
-const NAMED_MAX: usize = 32;
+/// The maximum number of distinct failures of one identity that get their own entry in one window.
+const DISTINCT_MAX: usize = 32;
 
-/// What was refused, to whom, since its first refusal was recorded.
+/// The failures that have not been recorded yet, by identity.
 #[derive(Default)]
 pub struct AuthFailureLog(Mutex<HashMap<String, FailureCounts>>);
 
-/// How often an identity was refused what.
+/// The failures of one identity in the current window.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct FailureCounts {
-    named: BTreeMap<Refused, u64>,
-    /// Refusals of what is not named any more.
+    distinct: BTreeMap<Failure, u64>,
+    /// The number of failures that did not fit into `distinct`.
     others: u64,
 }
 
-/// An RPC, and why it was refused.
-type Refused = (&'static str, String);
+/// The path of an RPC and the reason why it was denied.
+type Failure = (&'static str, String);
 
 impl AuthFailureLog {
-    /// Has a refusal recorded: now, or counted with those of its second.
-    pub fn record(self: &Arc<Self>, node: &Node, by: Principal, rpc: Rpc, why: String) {
-        let refused = (rpc.path(), why);
+    /// Records a failure, either immediately or at the end of the identity's current window.
+    pub fn record(self: &Arc<Self>, node: &Node, by: Principal, rpc: Rpc, reason: String) {
+        let failure = (rpc.path(), reason);
         let name = by.name.clone();
         {
-            let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(gathered) = recent.get_mut(&name) {
-                gathered.add(refused);
+            let mut recent = self.0.lock();
+            if let Some(counts) = recent.get_mut(&name) {
+                counts.add(failure);
                 return;
             }
             if recent.len() >= IDENTITIES_MAX {
-                tracing::warn!(%name, "more identities are refused at once than can be recorded");
+                tracing::warn!(%name, "authorization failure not audited: too many identities are being denied at once");
                 return;
             }
             recent.insert(name.clone(), FailureCounts::default());
         }
-        let (refusals, node) = (Arc::clone(self), node.clone());
+        let (log, node) = (Arc::clone(self), node.clone());
         tokio::spawn(async move {
-            propose(&node, &by, refused).await;
-            tokio::time::sleep(GATHER).await;
-            let gathered = {
-                let mut recent = refusals.0.lock().unwrap_or_else(PoisonError::into_inner);
+            propose(&node, &by, failure).await;
+            tokio::time::sleep(AGGREGATION_WINDOW).await;
+            let counts = {
+                let mut recent = log.0.lock();
                 recent.remove(&name).unwrap_or_default()
             };
-            for refused in gathered.told() {
-                propose(&node, &by, refused).await;
+            for failure in counts.entries() {
+                propose(&node, &by, failure).await;
             }
         });
     }
 }
 
 impl FailureCounts {
-    fn add(&mut self, refused: Refused) {
-        if let Some(times) = self.named.get_mut(&refused) {
+    fn add(&mut self, failure: Failure) {
+        if let Some(times) = self.distinct.get_mut(&failure) {
             *times = times.saturating_add(1);
-        } else if self.named.len() < NAMED_MAX {
-            self.named.insert(refused, 1);
+        } else if self.distinct.len() < DISTINCT_MAX {
+            self.distinct.insert(failure, 1);
         } else {
             self.others = self.others.saturating_add(1);
         }
     }
 
-    /// One entry for each thing, the last with the count of what has none.
-    fn told(self) -> Vec<Refused> {
-        let last = self.named.len().saturating_sub(1);
-        let named = self.named.into_iter().enumerate();
-        let told = named.map(|(place, ((rpc, why), times))| {
-            let others = if place == last { self.others } else { 0 };
-            let again = match times.saturating_sub(1) {
+    /// Returns one entry for each distinct failure. The last entry also includes the overflow
+    /// count.
+    fn entries(self) -> Vec<Failure> {
+        let last = self.distinct.len().saturating_sub(1);
+        let distinct = self.distinct.into_iter().enumerate();
+        let entries = distinct.map(|(index, ((rpc, reason), times))| {
+            let others = if index == last { self.others } else { 0 };
+            let repeats = match times.saturating_sub(1) {
                 0 => String::new(),
-                more => format!(" (and {more} more of this)"),
+                more => format!(" (and {more} more like this)"),
             };
             let others = match others {
                 0 => String::new(),
-                others => format!(" (and {others} more of others)"),
+                others => format!(" (and {others} other failures)"),
             };
-            (rpc, format!("{why}{again}{others}"))
+            (rpc, format!("{reason}{repeats}{others}"))
         });
-        told.collect()
+        entries.collect()
     }
 }
 
-async fn propose(node: &Node, by: &Principal, (rpc, why): Refused) {
-    let refused = RecordAuthFailure {
+async fn propose(node: &Node, by: &Principal, (rpc, reason): Failure) {
+    let failure = RecordAuthFailure {
         by: by.clone(),
         rpc: rpc.to_owned(),
-        why,
+        why: reason,
     };
-    let recorded = node.propose(Command::Refused(refused), Priority::Call, RECORD);
+    let recorded = node.propose(Command::Refused(failure), Priority::Call, RECORD_TIMEOUT);
     if let Err(error) = recorded.await {
-        tracing::warn!(%error, "a refused identity could not be recorded");
+        tracing::warn!(%error, "cannot record an authorization failure in the audit log");
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{FailureCounts, NAMED_MAX};
+    use super::{FailureCounts, DISTINCT_MAX};
 
     #[test]
-    fn each_thing_is_named_and_all_are_counted() {
-        let mut gathered = FailureCounts::default();
-        let what = |number: usize| ("Get", format!("session/{number}"));
+    fn failures_are_aggregated_and_overflow_is_counted() {
+        let mut counts = FailureCounts::default();
+        let failure = |number: usize| ("Get", format!("session/{number}"));
         for _ in 0..42 {
-            gathered.add(what(0));
+            counts.add(failure(0));
         }
-        for number in 1..NAMED_MAX + 5 {
-            gathered.add(what(number));
+        for number in 1..DISTINCT_MAX + 5 {
+            counts.add(failure(number));
         }
-        let told: Vec<String> = gathered.told().into_iter().map(|(_, why)| why).collect();
-        assert_eq!(told.len(), NAMED_MAX);
-        assert_eq!(told[0], "session/0 (and 41 more of this)");
-        assert_eq!(told[1], "session/1");
-        assert_eq!(told[NAMED_MAX - 1], "session/9 (and 5 more of others)");
-        assert_eq!(FailureCounts::default().told(), []);
+        let entries: Vec<String> = counts.entries().into_iter().map(|(_, reason)| reason).collect();
+        assert_eq!(entries.len(), DISTINCT_MAX);
+        assert_eq!(entries[0], "session/0 (and 41 more like this)");
+        assert_eq!(entries[1], "session/1");
+        assert_eq!(entries[DISTINCT_MAX - 1], "session/9 (and 5 other failures)");
+        assert_eq!(FailureCounts::default().entries(), []);
     }
 }

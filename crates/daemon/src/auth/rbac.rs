@@ -1,5 +1,8 @@
-//! Who may call what. The table of RPCs (`wire::rpc`) names one of the rows below for each; whatever a row does not name
-//! is refused.
+//! Role-based access control (RBAC).
+//!
+//! The RPC table in `wire::rpc` assigns one of the role sets in this module to each RPC. Access is
+//! denied by default: a role that is not in the set cannot call the RPC. Identities that belong to
+//! an organization can additionally access only that organization's resources (tenant isolation).
 
 use cluster::Priority;
 use decision::OrganizationId;
@@ -9,25 +12,27 @@ use wire::rpc::Rpc;
 
 use crate::identity::{Identity, Role};
 
-/// What a call is about, as far as its message says.
+/// The resource that a request acts on, as far as the message reveals it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target<'a> {
-    /// The whole cluster: global halts, the default guard, membership.
+    /// The whole cluster, such as a global halt, the default guard or the membership.
     Cluster,
-    /// Something inside one organization.
+    /// A resource of one organization.
     Organization(&'a OrganizationId),
-    /// Something whose organization only the state knows; the state machine compares it.
+    /// A resource whose organization is known only from the replicated state. The state machine or
+    /// the handler checks the organization later.
     InState,
 }
 
-/// Says whether an identity may make this call about this target (docs/internals/specification.md 3).
+/// Returns whether `identity` may call `rpc` on `target` (docs/internals/specification.md, section
+/// 3).
 pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
     let AllowedRoles {
         agents,
         organization,
         cluster,
         nodes,
-    } = row(rpc);
+    } = allowed_roles(rpc);
     let inside = |own: &OrganizationId| match target {
         Target::Cluster => false,
         Target::Organization(named) => named == own,
@@ -52,9 +57,9 @@ pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
     }
 }
 
-/// Says in words who may, to somebody who may not.
+/// Describes the roles that may call `rpc`, for use in error messages.
 pub fn describe_allowed(rpc: Rpc) -> String {
-    let row = row(rpc);
+    let row = allowed_roles(rpc);
     let roles = |roles: &[Role]| {
         roles
             .iter()
@@ -62,21 +67,20 @@ pub fn describe_allowed(rpc: Rpc) -> String {
             .collect::<Vec<_>>()
             .join(", ")
     };
-    let mut may = Vec::new();
+    let mut allowed = Vec::new();
     if row.agents {
-        may.push("agents and sidecars for their own".to_owned());
+        allowed.push("an agent or sidecar (own sessions only)".to_owned());
     }
     if !row.organization.is_empty() {
-        may.push(format!("{} of the organization", roles(row.organization)));
+        allowed.push(format!("an organization role ({})", roles(row.organization)));
     }
     if !row.cluster.is_empty() {
-        may.push(format!("{} of the cluster", roles(row.cluster)));
+        allowed.push(format!("a cluster-wide role ({})", roles(row.cluster)));
     }
-    format!("it is for {}", may.join("; "))
+    format!("this operation requires {}", allowed.join(" or "))
 }
 
-/// Who may make a call: agents and sidecars for their own sessions, roles of the organization, cluster-wide roles,
-/// and nodes.
+/// The callers that may use an RPC. Agents and sidecars are limited to their own sessions.
 struct AllowedRoles {
     agents: bool,
     organization: &'static [Role],
@@ -86,101 +90,102 @@ struct AllowedRoles {
 
 use Role::{Admin, Approver, Auditor, Operator};
 
-const NOBODY: AllowedRoles = AllowedRoles {
+const DENY_ALL: AllowedRoles = AllowedRoles {
     agents: false,
     organization: &[],
     cluster: &[],
     nodes: false,
 };
-/// Agents' own calls: nobody else may ask in their name.
+/// Agent RPCs. Users cannot call them on an agent's behalf.
 const AGENTS: AllowedRoles = AllowedRoles {
     agents: true,
-    ..NOBODY
+    ..DENY_ALL
 };
-/// Any operator may stop.
+/// Operations that every operator may perform, such as engaging a halt.
 const OPERATE: AllowedRoles = AllowedRoles {
     organization: &[Operator, Admin],
     cluster: &[Operator, Admin],
-    ..NOBODY
+    ..DENY_ALL
 };
-/// Letting go on, and taking trust away, needs more than stopping.
+/// Releasing a halt and revoking trust require more privilege than engaging a halt.
 const RELEASE: AllowedRoles = AllowedRoles {
     organization: &[Admin],
     cluster: &[Admin],
-    ..NOBODY
+    ..DENY_ALL
 };
-/// Nobody else decides for a person who was asked.
+/// Only approvers may decide approval requests. Admins are excluded for separation of duties.
 const APPROVE: AllowedRoles = AllowedRoles {
     organization: &[Approver],
     cluster: &[Approver],
-    ..NOBODY
+    ..DENY_ALL
 };
 const READ: AllowedRoles = AllowedRoles {
     organization: &[Operator, Approver, Auditor, Admin],
     cluster: &[Operator, Approver, Auditor, Admin],
-    ..NOBODY
+    ..DENY_ALL
 };
 const AUDIT: AllowedRoles = AllowedRoles {
     organization: &[Auditor],
     cluster: &[Auditor, Admin],
-    ..NOBODY
+    ..DENY_ALL
 };
-/// Who reads all that every organization did.
+/// Reading the data of all organizations.
 const CLUSTER_AUDIT: AllowedRoles = AllowedRoles {
     cluster: &[Auditor, Admin],
-    ..NOBODY
+    ..DENY_ALL
 };
 const CLUSTER_READ: AllowedRoles = AllowedRoles {
     cluster: &[Operator, Auditor, Admin],
-    ..NOBODY
+    ..DENY_ALL
 };
 const CLUSTER_OPERATE: AllowedRoles = AllowedRoles {
     cluster: &[Operator, Admin],
-    ..NOBODY
+    ..DENY_ALL
 };
-/// What weakens the record, or who is believed.
+/// Operations that could weaken the audit log or change which credentials are trusted.
 const CLUSTER_ADMIN: AllowedRoles = AllowedRoles {
     cluster: &[Admin],
-    ..NOBODY
+    ..DENY_ALL
 };
-/// A node may form the cluster that its own configuration lists, as it does by itself with `bootstrap`.
+/// A node may also initialize the cluster that its own configuration describes, as it does with
+/// `cluster.bootstrap`.
 const CLUSTER_INIT: AllowedRoles = AllowedRoles {
     cluster: &[Admin],
     nodes: true,
-    ..NOBODY
+    ..DENY_ALL
 };
 
-macro_rules! read {
-    ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $urgency:ident {
-        $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $who:ident $kind:ident $(($stream:ident))?)*
+macro_rules! role_table {
+    ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $priority:ident {
+        $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident $(($stream:ident))?)*
     })*) => {
-        const fn row(rpc: Rpc) -> AllowedRoles {
-            match rpc { $($(Rpc::$rpc => $who,)*)* }
+        const fn allowed_roles(rpc: Rpc) -> AllowedRoles {
+            match rpc { $($(Rpc::$rpc => $roles,)*)* }
         }
 
-        /// Which queue the commands of an RPC wait in.
-        pub const fn urgency(rpc: Rpc) -> Priority {
-            match rpc { $($(Rpc::$rpc => Priority::$urgency,)*)* }
+        /// Returns the priority with which the commands of an RPC are proposed.
+        pub const fn priority(rpc: Rpc) -> Priority {
+            match rpc { $($(Rpc::$rpc => Priority::$priority,)*)* }
         }
     };
 }
 
-wire::rpcs!(read);
+wire::rpcs!(role_table);
 
-/// Where a halt reaches.
+/// Returns the target of a request about a halt scope.
 pub fn scope_target(scope: &Scope) -> Target<'_> {
     match scope {
         Scope::Global => Target::Cluster,
-        scope => within(scope.organization()),
+        scope => organization_target(scope.organization()),
     }
 }
 
-/// Whose an account is.
+/// Returns the target of a request about a budget account.
 pub fn account_target(account: &AccountId) -> Target<'_> {
-    within(account.organization())
+    organization_target(account.organization())
 }
 
-/// Whose agents a key speaks for.
+/// Returns the target of a request that issues an API key to `holder`.
 pub fn holder_target(holder: &Principal) -> Target<'_> {
     holder
         .organization
@@ -188,17 +193,19 @@ pub fn holder_target(holder: &Principal) -> Target<'_> {
         .map_or(Target::Cluster, Target::Organization)
 }
 
-/// Whose a guard is to change.
+/// Returns the target of a request that changes a guard. Only cluster-wide roles may change guards
+/// that belong to no organization.
 pub fn guard_write_target(scope: &GuardScope) -> Target<'_> {
     scope.organization().map_or(Target::Cluster, Target::Organization)
 }
 
-/// Whose a guard is to look at: the default one is in force for everyone.
+/// Returns the target of a request that reads a guard. Every organization may read the default
+/// guard, because it applies to all of them.
 pub fn guard_read_target(scope: &GuardScope) -> Target<'_> {
-    within(scope.organization())
+    organization_target(scope.organization())
 }
 
-fn within(organization: Option<&OrganizationId>) -> Target<'_> {
+fn organization_target(organization: Option<&OrganizationId>) -> Target<'_> {
     organization.map_or(Target::InState, Target::Organization)
 }
 
@@ -224,7 +231,8 @@ mod tests {
         "node/1",
     ];
 
-    /// The rows of SPEC 3: RPCs, who may in the own organization, who may in all.
+    /// Returns the rows of the role table in section 3 of the specification: the RPCs, the
+    /// organization roles and the cluster-wide roles.
     fn specified() -> Vec<[String; 3]> {
         let spec = std::fs::read_to_string(concat!(
             env!("CARGO_MANIFEST_DIR"),
@@ -248,7 +256,8 @@ mod tests {
             .collect()
     }
 
-    /// Says whether a row's first cell names an RPC: `Halts.Engage`, `Halts.Engage/Release`, or of agents' own `Redeem`.
+    /// Returns whether a table cell names an RPC, in the form `Halts.Engage`,
+    /// `Halts.Engage/Release` or, for agent RPCs, `Redeem`.
     fn names(cell: &str, service: &str, method: &str) -> bool {
         cell.split('`').any(|named| match named.split_once('.') {
             Some((of, methods)) => of == service && methods.split('/').any(|one| one == method),
@@ -256,14 +265,14 @@ mod tests {
         })
     }
 
-    /// Says whether a cell names a role, before what it says of its reach.
+    /// Returns whether a table cell names a role. Remarks after a colon or semicolon are ignored.
     fn has(cell: &str, role: &str) -> bool {
         let roles = cell.split([':', ';']).next().unwrap_or_default();
         roles.split(|c: char| !c.is_alphabetic()).any(|word| word == role)
     }
 
     #[test]
-    fn every_rpc_is_for_those_whom_the_specification_names() {
+    fn role_table_matches_specification() {
         let (own, other) = (
             OrganizationId::parse("acme").unwrap(),
             OrganizationId::parse("globex").unwrap(),
@@ -279,7 +288,7 @@ mod tests {
                     rows.iter()
                         .find(|row| row[0].split('`').any(|named| named == service))
                 });
-            let [_, inside, everywhere] = row.unwrap_or_else(|| panic!("SPEC 3 does not name {rpc:?}"));
+            let [_, inside, everywhere] = row.unwrap_or_else(|| panic!("section 3 of the specification does not list {rpc:?}"));
             for caller in CALLERS {
                 let identity =
                     Identity::from_uris("haltgate", [&*format!("spiffe://haltgate/{caller}")].into_iter());
@@ -303,11 +312,12 @@ mod tests {
         }
     }
 
-    /// `apply` believes no node, and asks for the role again.
+    /// The state machine does not trust the proposing node and checks the role again, so the two
+    /// tables must agree.
     #[test]
-    fn who_may_sign_an_order_is_who_may_call_its_rpc() {
-        for verb in CommandKind::ALL {
-            let rpc = match verb {
+    fn signing_roles_match_rpc_roles() {
+        for kind in CommandKind::ALL {
+            let rpc = match kind {
                 CommandKind::Release => Rpc::HaltsRelease,
                 CommandKind::SetBudget | CommandKind::SetMeter | CommandKind::RemoveMeter => Rpc::BudgetsSet,
                 CommandKind::Grant => Rpc::BudgetsGrant,
@@ -331,16 +341,16 @@ mod tests {
                 let identity =
                     Identity::from_uris("x", [&*format!("spiffe://x/{caller}")].into_iter()).unwrap();
                 assert_eq!(
-                    verb.is_for(caller),
+                    kind.is_for(caller),
                     permits(&identity, rpc, Target::InState),
-                    "{caller} {verb}"
+                    "{caller} {kind}"
                 );
             }
         }
     }
 
     #[test]
-    fn every_role_is_one_of_the_callers() {
+    fn test_callers_cover_every_role() {
         for role in Role::ALL {
             assert!(
                 CALLERS.iter().any(|caller| caller.contains(role.as_str())),

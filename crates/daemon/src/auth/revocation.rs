@@ -1,10 +1,14 @@
-//! Whether a caller whose handshake was good still counts. A connection and its streams may outlive the certificate that
-//! opened them, its authority, or the trust in whoever holds it: so this is asked for each request and each event.
+//! Checks that a caller's credential is still valid.
+//!
+//! A connection or stream can outlive the certificate that opened it. The certificate may expire or
+//! be revoked, or its CA may be removed. The TLS handshake is therefore not sufficient, and the
+//! node repeats this check for every request and every streamed event.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use cluster::Node;
 use decision::CredentialId;
 use machine::query;
@@ -14,24 +18,40 @@ use store::Bug;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::tls::{Tls, unix_now};
 
-/// What callers are judged by, besides their handshake.
+/// Checks callers against expiry times, the current CAs and the cluster's revocation list.
 pub struct RevocationChecker {
     node: Node,
     tls: Arc<Tls>,
     revoked: Mutex<Revoked>,
 }
 
-/// The marks of revoked certificates, as of a halt epoch: each revocation raises it.
+/// The cached revocation list. Every revocation increments the halt epoch, which invalidates the
+/// cache.
 #[derive(Default)]
 struct Revoked {
-    as_of: Option<u64>,
-    marks: Arc<BTreeSet<String>>,
+    halt_epoch: Option<u64>,
+    keys: Arc<BTreeSet<String>>,
 }
 
-impl std::fmt::Debug for RevocationChecker {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Trust").finish_non_exhaustive()
-    }
+/// The reason why a credential is no longer accepted.
+#[derive(Debug, thiserror::Error)]
+pub enum CredentialError {
+    #[error("the client certificate of this connection has expired; reconnect with a new one")]
+    CertificateExpired,
+    #[error("the client certificate is no longer trusted: its CA was removed or has revoked it")]
+    CertificateUntrusted,
+    #[error("the API key has expired or was revoked; create a new one with `haltgate api-key issue`")]
+    ApiKeyEnded,
+    #[error("this console session has ended; sign in again")]
+    ConsoleSessionEnded,
+    #[error("the certificate that opened this console session was revoked")]
+    ConsoleCertificateRevoked,
+    #[error("this identity was revoked (the revocation matches {0})")]
+    Revoked(String),
+    #[error(transparent)]
+    Store(#[from] store::StoreError),
+    #[error(transparent)]
+    State(#[from] machine::row::Fault),
 }
 
 impl RevocationChecker {
@@ -43,88 +63,82 @@ impl RevocationChecker {
         }
     }
 
-    /// Refuses a caller whose certificate has ended, was revoked, or comes from an authority that is trusted no more.
+    /// Checks the caller's credential.
     ///
     /// # Errors
-    /// Why it does not count, for whoever holds it.
-    pub fn check(&self, caller: &Caller) -> Result<(), String> {
+    /// Fails if the credential has expired, was revoked or was issued by a CA that is no longer
+    /// trusted. It also fails if the replicated state cannot be read (fail closed).
+    pub fn check(&self, caller: &Caller) -> Result<(), CredentialError> {
         match &caller.credential {
             PresentedCredential::Absent | PresentedCredential::Oidc => {}
             PresentedCredential::Certificate {
                 not_after,
                 chain,
                 verified_at,
-            } => self.vouched(*not_after, chain, verified_at)?,
-            PresentedCredential::ApiKey(id) => {
-                let reason = "this key was revoked, or its time is over: `haltgate api-key issue` makes another";
-                self.holds(id, reason)?;
-            }
+            } => self.check_certificate(*not_after, chain, verified_at)?,
+            PresentedCredential::ApiKey(id) => self.check_exists(id, CredentialError::ApiKeyEnded)?,
             PresentedCredential::Console(id, _) => {
-                self.holds(id, "this browser session has ended: sign in again")?;
+                self.check_exists(id, CredentialError::ConsoleSessionEnded)?;
                 if self.tls.crl_contains(&caller.revocation_keys) {
-                    return Err("the certificate that opened this browser session was revoked".to_owned());
+                    return Err(CredentialError::ConsoleCertificateRevoked);
                 }
             }
         }
         let revoked = self.revoked()?;
-        match caller.revocation_keys.iter().find(|mark| revoked.contains(*mark)) {
-            Some(mark) => Err(format!("this identity was revoked, by {mark}")),
+        match caller.revocation_keys.iter().find(|key| revoked.contains(*key)) {
+            Some(key) => Err(CredentialError::Revoked(key.clone())),
             None => Ok(()),
         }
     }
 
-    fn vouched(
+    fn check_certificate(
         &self,
         not_after: i64,
         chain: &[CertificateDer<'static>],
         verified_at: &AtomicU64,
-    ) -> Result<(), String> {
+    ) -> Result<(), CredentialError> {
         if not_after < unix_now() && !Bug::StreamNotAskedAgain.is_planted() {
-            return Err("the certificate of this connection has expired: connect again".to_owned());
+            return Err(CredentialError::CertificateExpired);
         }
         let generation = self.tls.generation();
         if verified_at.load(Ordering::Acquire) != generation {
             if !self.tls.trusts(chain) {
-                return Err("no trusted authority vouches for this certificate any more".to_owned());
+                return Err(CredentialError::CertificateUntrusted);
             }
             verified_at.store(generation, Ordering::Release);
         }
         Ok(())
     }
 
-    fn holds(&self, id: &CredentialId, otherwise: &str) -> Result<(), String> {
-        let read = self.node.reader().at(|view| query::credential(view, id));
-        let found = read.map_err(|error| error.to_string())?;
-        match found.map_err(|fault| fault.to_string())? {
-            Some(_) => Ok(()),
-            None => Err(otherwise.to_owned()),
-        }
+    fn check_exists(&self, id: &CredentialId, otherwise: CredentialError) -> Result<(), CredentialError> {
+        let credential = self.node.reader().at(|view| query::credential(view, id))??;
+        credential.map(drop).ok_or(otherwise)
     }
 
-    /// When this node's own certificate ends, seconds since the epoch.
+    /// Returns the expiry time of this node's certificate in Unix seconds.
     pub fn own_not_after(&self) -> i64 {
         self.tls.not_after()
     }
 
-    /// By what a node can be revoked, as far as this one has seen its certificate.
+    /// Returns the keys by which a node can be revoked, as far as this node has seen its
+    /// certificate.
     pub fn node_revocation_keys(&self, node: &str) -> Vec<String> {
         self.tls.node_revocation_keys(node)
     }
 
-    /// The marks as this node has applied them. Where they cannot be read, nobody counts.
-    fn revoked(&self) -> Result<Arc<BTreeSet<String>>, String> {
+    /// Returns the revocation list that this node has applied, and passes changes on to the TLS
+    /// layer.
+    fn revoked(&self) -> Result<Arc<BTreeSet<String>>, CredentialError> {
         let epoch = self.node.progress().halt_epoch;
-        let mut known = self.revoked.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.as_of != Some(epoch) {
-            let read = self.node.reader().at(|view| query::revoked_marks(view));
-            let marks = read.map_err(|error| error.to_string())?;
-            let marks = Arc::new(marks.map_err(|fault| fault.to_string())?);
-            self.tls.set_revoked(&marks);
-            *known = Revoked {
-                as_of: Some(epoch),
-                marks,
+        let mut cache = self.revoked.lock();
+        if cache.halt_epoch != Some(epoch) {
+            let keys = Arc::new(self.node.reader().at(|view| query::revoked_marks(view))??);
+            self.tls.set_revoked(&keys);
+            *cache = Revoked {
+                halt_epoch: Some(epoch),
+                keys,
             };
         }
-        Ok(Arc::clone(&known.marks))
+        Ok(Arc::clone(&cache.keys))
     }
 }

@@ -1,15 +1,19 @@
-//! Whose people sign orders (docs/internals/specification.md 23), as this node's files have it. The cluster's own row is what counts.
+//! Reads the command-signing CAs from this node's configuration (docs/internals/specification.md,
+//! section 23).
+//!
+//! The configuration is used only to bootstrap or restore a cluster. Afterward, the replicated
+//! trust store is authoritative.
 
 use std::collections::BTreeSet;
 
 use audit::signed_command::TrustStore;
 
-use crate::config::Config;
+use crate::config::{Config, ConfigError};
 use crate::tls::read_certificates;
 
-/// Those that a cluster begins with that this node founds, or restores.
-pub fn initial(config: &Config) -> Result<TrustStore, String> {
-    let known = read_certificates(&config.tls.ca).map_err(|error| error.to_string())?;
+/// Returns the trust store for a cluster that this node bootstraps or restores.
+pub fn initial(config: &Config) -> Result<TrustStore, ConfigError> {
+    let known = read_certificates(&config.tls.ca).map_err(|error| ConfigError::invalid("tls.ca", error))?;
     let authorities = TrustStore {
         trust_domain: config.tls.trust_domain.clone(),
         certificates: known.iter().map(|der| der.to_vec().into()).collect(),
@@ -17,13 +21,15 @@ pub fn initial(config: &Config) -> Result<TrustStore, String> {
         signing_exempt: config.cluster.signing_exempt.clone(),
     };
     let checked = authorities.check_form().map(|()| authorities);
-    checked.map_err(|reason| format!("tls.ca, cluster.signing_exempt: {reason}"))
+    checked.map_err(|error| ConfigError::invalid("tls.ca or cluster.signing_exempt", error))
 }
 
-/// Where they do, people of one authority come in and can only stop, or a node may order for those of one that is gone.
-pub fn differs_from(config: &Config, row: &TrustStore) -> bool {
+/// Returns whether `tls.ca` and the replicated trust store contain different CAs. If they do, the
+/// users of an added CA can connect but can only stop agents, or signatures from a removed CA are
+/// still accepted.
+pub fn differs_from(config: &Config, replicated: &TrustStore) -> bool {
     read_certificates(&config.tls.ca).is_ok_and(|known| {
         BTreeSet::from_iter(known.iter().map(|der| &der[..]))
-            != BTreeSet::from_iter(row.certificates.iter().map(|der| &der[..]))
+            != BTreeSet::from_iter(replicated.certificates.iter().map(|der| &der[..]))
     })
 }

@@ -1,27 +1,27 @@
-//! Settings from the environment: `HALTGATE_<SECTION>_<KEY>`.
+//! Overrides settings with environment variables of the form `HALTGATE_<SECTION>_<KEY>`.
 
 use toml::{Table, Value};
 
 const PREFIX: &str = "HALTGATE_";
 
-/// A section's name; its keys, and whether each is text.
+/// The name of a section and its keys. The flag is true for keys whose value is plain text.
 pub(crate) type Keys = (&'static str, &'static [(&'static str, bool)]);
 
-/// The section whose keys are the protocol's.
+/// The section whose keys are defined by the `GuardConfig` protobuf message.
 pub(crate) const GUARD: &str = "guard";
 
-/// A variable that cannot be a setting.
+/// An environment variable with an unknown key or an invalid value.
 #[derive(Debug, thiserror::Error)]
-#[error("the variable {variable}: {message}")]
+#[error("environment variable {variable}: {message}")]
 pub struct InvalidVariable {
     variable: String,
     message: String,
 }
 
-/// Lays the variables over the table; says whether there was any.
+/// Applies the variables to `table`. Returns whether any variable applied.
 ///
 /// # Errors
-/// A variable of a section that has no such key, or a value that TOML cannot read.
+/// Fails if a variable names an unknown key of a known section, or if its value is not valid TOML.
 pub(crate) fn overlay(
     table: &mut Table,
     sections: &[Keys],
@@ -32,15 +32,16 @@ pub(crate) fn overlay(
         let Some(name) = variable.strip_prefix(PREFIX).map(str::to_ascii_lowercase) else {
             continue;
         };
-        // Variables of other names are the command line's, unless they begin with a section's name: then they are a typo.
-        let of_section = |(section, keys): &Keys| {
+        // A variable that names no section belongs to the CLI and is ignored. An unknown key in a
+        // known section is a typo.
+        let match_section = |(section, keys): &Keys| {
             let key = name.strip_prefix(&section.replace('.', "_"))?.strip_prefix('_')?;
             Some((*section, *keys, key))
         };
-        let Some((section, keys, key)) = sections.iter().find_map(of_section) else {
+        let Some((section, keys, key)) = sections.iter().find_map(match_section) else {
             continue;
         };
-        let wrong = |message: String| InvalidVariable {
+        let invalid = |message: String| InvalidVariable {
             variable: variable.clone(),
             message,
         };
@@ -54,15 +55,15 @@ pub(crate) fn overlay(
         let value = match is_text {
             Some(true) => Value::String(text),
             Some(false) => {
-                literal(&text).ok_or_else(|| wrong(format!("{section}.{key} cannot be {text:?}")))?
+                literal(&text).ok_or_else(|| invalid(format!("{text:?} is not a valid value for {section}.{key}")))?
             }
-            None => return Err(wrong(format!("there is no setting {section}.{key}"))),
+            None => return Err(invalid(format!("unknown setting {section}.{key}"))),
         };
         let mut keys = &mut *table;
         for part in section.split('.') {
             let entry = keys.entry(part).or_insert_with(|| Value::Table(Table::new()));
             let Value::Table(inner) = entry else {
-                return Err(wrong(format!("{section} is not a section in the file")));
+                return Err(invalid(format!("{section} is not a table in the configuration file")));
             };
             keys = inner;
         }
@@ -72,7 +73,7 @@ pub(crate) fn overlay(
     Ok(overlaid)
 }
 
-/// A number, a bool, a list or a table on one line, as in the file.
+/// Parses a single TOML value, such as a number, a Boolean, an array or an inline table.
 fn literal(text: &str) -> Option<Value> {
     let line: Table = format!("value = {text}").parse().ok()?;
     match line.len() {

@@ -1,4 +1,4 @@
-//! `[guard]`: a guard as a file has it, in the protocol's names; money in dollars.
+//! The `[guard]` section. It uses the field names of `GuardConfig`, with amounts in US dollars.
 
 use machine::Guard;
 use serde::Deserialize;
@@ -6,7 +6,7 @@ use wire::ValidationError;
 use wire::guard_config::{guard, shipped};
 use wire::proto::shackle::v1::GuardConfig;
 
-/// What a cluster's default guard is when it is formed. Absent keys are those of the shipped guard.
+/// The default guard of a new cluster. Omitted keys have their built-in defaults.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(transparent)]
 pub struct GuardSection(pub GuardConfig);
@@ -18,18 +18,18 @@ impl Default for GuardSection {
 }
 
 impl GuardSection {
-    /// Reads the guard, by the same rules as one that comes over the wire.
+    /// Validates the guard in the same way as one that is received through the API.
     pub fn to_guard(&self) -> Result<Guard, ValidationError> {
         if self.0.version != 0 {
             return Err(ValidationError::new(
                 "version",
-                "is counted by the cluster: leave it out",
+                "is assigned by the cluster; remove it",
             ));
         }
         if !self.0.parent_guard_id.is_empty() {
             return Err(ValidationError::new(
                 "parent_guard_id",
-                "the default guard is of no organization: leave it out",
+                "cannot be set, because the default guard belongs to no organization; remove it",
             ));
         }
         guard(&self.0)

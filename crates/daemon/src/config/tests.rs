@@ -5,7 +5,7 @@ use decision::NanoUsd;
 
 use super::{Config, ConfigError, SECTIONS};
 
-const SMALLEST: &str = r#"
+const MINIMAL: &str = r#"
 [node]
 id = 1
 data_dir = "data"
@@ -29,8 +29,8 @@ fn read(text: &str, variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
 }
 
 #[test]
-fn the_smallest_file_has_every_default() {
-    let config = read(SMALLEST, &[]).unwrap();
+fn minimal_file_uses_defaults() {
+    let config = read(MINIMAL, &[]).unwrap();
     assert_eq!(config.node.data_dir, Path::new("/etc/haltgate/data"));
     assert_eq!(config.tls.cert, Path::new("/etc/node.pem"));
     assert_eq!(config.signing_key(), Path::new("/etc/haltgate/data/audit.key"));
@@ -43,115 +43,115 @@ fn the_smallest_file_has_every_default() {
 }
 
 #[test]
-fn what_is_unknown_missing_or_senseless_is_an_error_that_names_it() {
+fn errors_name_the_invalid_key() {
     let members = "\n[cluster]\nmembers = [{ id = 1, peer = \"a:1\", grpc = \"a:2\" }, { id = 2, peer = \"b:1\", grpc = \"b:2\" }]";
     let rows = [
         (String::new(), "node"),
-        (SMALLEST.replace("id = 1", ""), "id"),
-        (SMALLEST.replace("id = 1", "id = 0"), "node.id"),
-        (SMALLEST.replace("id = 1", "id = -1"), "id"),
-        (SMALLEST.replace("id = 1", "id = \"one\""), "id"),
-        (SMALLEST.replace("id = 1", "id = 1\nidd = 1"), "idd"),
-        (format!("{SMALLEST}\n[nodes]\nid = 1"), "nodes"),
+        (MINIMAL.replace("id = 1", ""), "id"),
+        (MINIMAL.replace("id = 1", "id = 0"), "node.id"),
+        (MINIMAL.replace("id = 1", "id = -1"), "id"),
+        (MINIMAL.replace("id = 1", "id = \"one\""), "id"),
+        (MINIMAL.replace("id = 1", "id = 1\nidd = 1"), "idd"),
+        (format!("{MINIMAL}\n[nodes]\nid = 1"), "nodes"),
         (
-            format!("{SMALLEST}\n[limits]\ncalls_per_second = 5"),
+            format!("{MINIMAL}\n[limits]\ncalls_per_second = 5"),
             "calls_per_second",
         ),
-        (format!("{SMALLEST}\n[limits]\nin_flight = 0"), "limits"),
-        (format!("{SMALLEST}\n[limits]\nstreams = 15"), "limits.streams"),
+        (format!("{MINIMAL}\n[limits]\nin_flight = 0"), "limits"),
+        (format!("{MINIMAL}\n[limits]\nstreams = 15"), "limits.streams"),
         (
-            format!("{SMALLEST}\n[limits]\nmessage_bytes = 10"),
+            format!("{MINIMAL}\n[limits]\nmessage_bytes = 10"),
             "limits.message_bytes",
         ),
         (
-            format!("{SMALLEST}\n[limits]\npre_exec_bytes = 2000000"),
+            format!("{MINIMAL}\n[limits]\npre_exec_bytes = 2000000"),
             "limits.pre_exec_bytes",
         ),
         (
-            format!("{SMALLEST}\n[limits]\ndeadline_ms = 0"),
+            format!("{MINIMAL}\n[limits]\ndeadline_ms = 0"),
             "limits.deadline_ms",
         ),
-        (format!("{SMALLEST}\n[traces]\nratio = nan"), "traces.ratio"),
+        (format!("{MINIMAL}\n[traces]\nratio = nan"), "traces.ratio"),
         (
-            format!("{SMALLEST}\n[traces]\nendpoint = \"https://a:4317\""),
+            format!("{MINIMAL}\n[traces]\nendpoint = \"https://a:4317\""),
             "traces.endpoint",
         ),
-        (format!("{SMALLEST}\n[listen]\ngrpc = \"localhost:9000\""), "grpc"),
+        (format!("{MINIMAL}\n[listen]\ngrpc = \"localhost:9000\""), "grpc"),
         (
-            format!("{SMALLEST}\n[listen]\nhttps = \"localhost:8443\""),
+            format!("{MINIMAL}\n[listen]\nhttps = \"localhost:8443\""),
             "https",
         ),
-        (format!("{SMALLEST}\n[tls]\nca = \"x\""), "tls"),
+        (format!("{MINIMAL}\n[tls]\nca = \"x\""), "tls"),
         (
-            SMALLEST.replace("[tls]", "[tls]\ntrust_domain = \"a/b\""),
+            MINIMAL.replace("[tls]", "[tls]\ntrust_domain = \"a/b\""),
             "tls.trust_domain",
         ),
         (
-            format!("{SMALLEST}\n[cluster]\nbootstrap = true"),
+            format!("{MINIMAL}\n[cluster]\nbootstrap = true"),
             "cluster.bootstrap",
         ),
         (
-            format!("{SMALLEST}{members}").replace("id = 2", "id = 1"),
+            format!("{MINIMAL}{members}").replace("id = 2", "id = 1"),
             "cluster.members",
         ),
         (
-            format!("{SMALLEST}{members}").replace("{ id = 1,", "{ id = 3,"),
+            format!("{MINIMAL}{members}").replace("{ id = 1,", "{ id = 3,"),
             "cluster.members",
         ),
         (
-            format!("{SMALLEST}{members}").replace("grpc = \"a:2\"", "grpc = \"a:2\", role = \"x\""),
+            format!("{MINIMAL}{members}").replace("grpc = \"a:2\"", "grpc = \"a:2\", role = \"x\""),
             "role",
         ),
         (
-            format!("{SMALLEST}\n[timing]\nheartbeat_ms = 0"),
+            format!("{MINIMAL}\n[timing]\nheartbeat_ms = 0"),
             "timing.heartbeat_ms",
         ),
         (
-            format!("{SMALLEST}\n[timing]\nheartbeat_ms = 600"),
+            format!("{MINIMAL}\n[timing]\nheartbeat_ms = 600"),
             "timing.heartbeat_ms",
         ),
         (
-            format!("{SMALLEST}\n[timing]\nelection_max_ms = 1000"),
+            format!("{MINIMAL}\n[timing]\nelection_max_ms = 1000"),
             "timing.election_max_ms",
         ),
-        (format!("{SMALLEST}\n[log]\nformat = \"xml\""), "format"),
-        (format!("{SMALLEST}\n[guard]\nbudget = 5.0"), "budget"),
-        (format!("{SMALLEST}\n[guard]\nbudget_usd = -1.0"), "budget_usd"),
-        (format!("{SMALLEST}\n[guard]\nbudget_usd = nan"), "budget_usd"),
-        (format!("{SMALLEST}\n[guard]\nbudget_usd = 1e-10"), "budget_usd"),
+        (format!("{MINIMAL}\n[log]\nformat = \"xml\""), "format"),
+        (format!("{MINIMAL}\n[guard]\nbudget = 5.0"), "budget"),
+        (format!("{MINIMAL}\n[guard]\nbudget_usd = -1.0"), "budget_usd"),
+        (format!("{MINIMAL}\n[guard]\nbudget_usd = nan"), "budget_usd"),
+        (format!("{MINIMAL}\n[guard]\nbudget_usd = 1e-10"), "budget_usd"),
         (
-            format!("{SMALLEST}\n[guard]\nhitl_mode = \"sometimes\""),
+            format!("{MINIMAL}\n[guard]\nhitl_mode = \"sometimes\""),
             "hitl_mode",
         ),
         (
-            format!("{SMALLEST}\n[guard]\nwindow_max_calls = 5"),
+            format!("{MINIMAL}\n[guard]\nwindow_max_calls = 5"),
             "window_duration_s",
         ),
         (
-            format!("{SMALLEST}\n[guard.breakers]\nstorm_calls = 5\nstorm_window = 65"),
+            format!("{MINIMAL}\n[guard.breakers]\nstorm_calls = 5\nstorm_window = 65"),
             "breakers.storm_window",
         ),
         (
-            format!("{SMALLEST}\n[[guard.rules]]\nid = \"error\""),
+            format!("{MINIMAL}\n[[guard.rules]]\nid = \"error\""),
             "rules[0].id",
         ),
-        (format!("{SMALLEST}\n[guard]\nversion = 1"), "version"),
+        (format!("{MINIMAL}\n[guard]\nversion = 1"), "version"),
         (
-            format!("{SMALLEST}\n[guard]\nparent_guard_id = \"root\""),
+            format!("{MINIMAL}\n[guard]\nparent_guard_id = \"root\""),
             "parent_guard_id",
         ),
-        (format!("{SMALLEST}\nnot toml"), "node.toml"),
+        (format!("{MINIMAL}\nnot toml"), "node.toml"),
     ];
-    for (text, word) in rows {
+    for (text, expected) in rows {
         let error = read(&text, &[]).map(drop).unwrap_err().to_string();
-        assert!(error.contains(word), "{word}: {error}\n{text}");
+        assert!(error.contains(expected), "{expected}: {error}\n{text}");
     }
 }
 
 #[test]
-fn variables_go_before_the_file() {
+fn environment_overrides_file() {
     let config = read(
-        SMALLEST,
+        MINIMAL,
         &[
             ("HALTGATE_NODE_ID", "7"),
             ("HALTGATE_NODE_NAME", "7"),
@@ -164,8 +164,8 @@ fn variables_go_before_the_file() {
             ("HALTGATE_GUARD_MODE", "observe"),
             ("HALTGATE_GUARD_ALLOWED_TOOLS", "[\"search\"]"),
             ("HALTGATE_GUARD_BREAKERS", "{ name_streak = 20 }"),
-            ("HALTGATE_ENDPOINTS", "the client's, not ours"),
-            ("HALTGATE_CA", "the client's, not ours"),
+            ("HALTGATE_ENDPOINTS", "a CLI setting"),
+            ("HALTGATE_CA", "a CLI setting"),
             ("PATH", "/bin"),
         ],
     )
@@ -180,43 +180,43 @@ fn variables_go_before_the_file() {
     assert_eq!(guard.budget, Some(NanoUsd::new(2_500_000_000)));
     assert_eq!(guard.mode, decision::facts::Mode::Observe);
     assert_eq!(guard.allowed_tools.map(|tools| tools.len()), Some(1));
-    let shipped = machine::Guard::default().breakers;
+    let defaults = machine::Guard::default().breakers;
     assert_eq!(
         (guard.breakers.name_streak, guard.breakers.storm),
-        (Some(20), shipped.storm)
+        (Some(20), defaults.storm)
     );
     let rows = [
         ("HALTGATE_NODE_IDD", "7", "HALTGATE_NODE_IDD"),
         ("HALTGATE_LIMITS_IN_FLIGHT", "many", "in_flight"),
         ("HALTGATE_NODE_ID", "0", "node.id"),
     ];
-    for (variable, value, word) in rows {
-        let error = read(SMALLEST, &[(variable, value)])
+    for (variable, value, expected) in rows {
+        let error = read(MINIMAL, &[(variable, value)])
             .map(drop)
             .unwrap_err()
             .to_string();
-        assert!(error.contains(word), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn whoever_signs_people_in_is_named_whole_or_not_at_all() {
-    const WHOLE: &str = r#"
+fn oidc_section_must_be_complete() {
+    const OIDC: &str = r#"
 [console.oidc]
 issuer = "https://id.example"
 client_id = "haltgate"
 client_secret_file = "oidc.secret"
 claims = { organization = "org", role = "role", name = "login" }
 "#;
-    let whole = read(&format!("{SMALLEST}{WHOLE}"), &[]).unwrap();
-    let oidc = whole.console.oidc.as_ref().unwrap();
+    let config = read(&format!("{MINIMAL}{OIDC}"), &[]).unwrap();
+    let oidc = config.console.oidc.as_ref().unwrap();
     assert_eq!(
         oidc.client_secret_file.as_deref(),
         Some(Path::new("/etc/haltgate/oidc.secret"))
     );
     assert_eq!(oidc.claims.name, "login");
-    assert!(whole.console.enabled);
-    assert!(read(SMALLEST, &[]).unwrap().console.oidc.is_none());
+    assert!(config.console.enabled);
+    assert!(read(MINIMAL, &[]).unwrap().console.oidc.is_none());
     let rows = [
         ("issuer = \"https://id.example\"", "", "issuer"),
         ("client_id = \"haltgate\"", "", "client_id"),
@@ -242,10 +242,10 @@ claims = { organization = "org", role = "role", name = "login" }
             "value",
         ),
     ];
-    for (old, new, word) in rows {
-        let text = format!("{SMALLEST}{}", WHOLE.replacen(old, new, 1));
+    for (old, new, expected) in rows {
+        let text = format!("{MINIMAL}{}", OIDC.replacen(old, new, 1));
         let error = read(&text, &[]).map(drop).unwrap_err().to_string();
-        assert!(error.contains(word), "{word}: {error}\n{text}");
+        assert!(error.contains(expected), "{expected}: {error}\n{text}");
     }
     let by_variables = [
         ("HALTGATE_CONSOLE_OIDC_ISSUER", "https://id.example"),
@@ -256,25 +256,25 @@ claims = { organization = "org", role = "role", name = "login" }
         ),
         ("HALTGATE_CONSOLE_ENABLED", "false"),
     ];
-    let config = read(SMALLEST, &by_variables).unwrap();
+    let config = read(MINIMAL, &by_variables).unwrap();
     let oidc = config.console.oidc.unwrap();
     assert_eq!((oidc.client_id.as_str(), oidc.claims.name.as_str()), ("7", "sub"));
     assert!(!config.console.enabled);
-    let wrong = read(SMALLEST, &[("HALTGATE_CONSOLE_OIDC_CLIENTID", "x")]).map(drop);
+    let misspelled = read(MINIMAL, &[("HALTGATE_CONSOLE_OIDC_CLIENTID", "x")]).map(drop);
     assert!(
-        wrong
+        misspelled
             .unwrap_err()
             .to_string()
-            .contains("no setting console.oidc.clientid")
+            .contains("unknown setting console.oidc.clientid")
     );
 }
 
 #[test]
-fn the_listed_node_with_the_lowest_id_founds() {
+fn lowest_listed_id_bootstraps() {
     let text = |id: u32| {
         format!(
             "{}\n[cluster]\nbootstrap = true\nmembers = [{{ id = 2, peer = \"b:1\", grpc = \"b:2\", http = \"b:3\" }}, {{ id = 3, peer = \"c:1\", grpc = \"c:2\" }}]",
-            SMALLEST.replace("id = 1", &format!("id = {id}"))
+            MINIMAL.replace("id = 1", &format!("id = {id}"))
         )
     };
     let second = read(&text(2), &[]).unwrap();
@@ -298,13 +298,13 @@ fn the_listed_node_with_the_lowest_id_founds() {
 }
 
 #[test]
-fn every_key_is_documented_and_every_documented_key_exists() {
+fn configuration_reference_lists_every_key() {
     let document = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../docs/reference/configuration.md"
     );
     let document = std::fs::read_to_string(document).unwrap();
-    // The first cell of a table's row, in backquotes.
+    // Each key is the first cell of a table row, in backquotes.
     let rows = document.lines().filter_map(|line| line.strip_prefix("| `"));
     let described: BTreeSet<String> = rows
         .map(|row| row.split('`').next().unwrap().to_owned())

@@ -1,6 +1,8 @@
-//! Around every gRPC request: its message comes whole and soon or not at all, time and status are measured, errors that
-//! gRPC makes by itself get a detail, and whoever makes hardly anything but errors waits for them. Answers are counted
-//! until they are read.
+//! The Tower middleware that wraps every gRPC request.
+//!
+//! It limits the memory that request and response bodies use, enforces a timeout, and records
+//! metrics and traces. It adds Haltgate's error detail to the errors that tonic generates itself.
+//! It also delays the responses of a client that causes too many errors (tarpitting).
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,41 +31,42 @@ use crate::limits::token_bucket::RateLimiter;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::otlp;
 
-/// The longest that a call takes from its headers to its answer, its message included, where its client grants no less. Streams
-/// answer at once.
-const CALL_MAX: Duration = Duration::from_secs(30);
+/// The longest time from a request's headers to the response headers, including the time to receive
+/// the message. A shorter client timeout takes precedence. Streams send their response headers
+/// immediately.
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
-/// Errors a second that one identity is told; more wait for their turn. No honest one makes as many, and telling them
-/// takes the processors from everybody else.
-const ERRORS_MAX: u32 = 100;
+/// The client errors per second that one identity receives without delay. Legitimate clients stay
+/// far below this rate, and unlimited error responses would take CPU time from other callers.
+const ERRORS_PER_SECOND: u32 = 100;
 
-/// Requests a second of one identity that may be traced: a caller says itself which shall be, and the spans of all wait in one
-/// short queue.
-const TRACED_MAX: u32 = 100;
+/// The requests per second of one identity that may be traced. Callers choose which requests are
+/// sampled, and all spans share one short export queue.
+const TRACES_PER_SECOND: u32 = 100;
 
-/// Puts `Outer` around the services of the clients' port.
+/// The layer that wraps the gRPC services in [`GrpcMiddleware`].
 #[derive(Debug, Clone)]
 pub struct GrpcLayer {
     metrics: Metrics,
-    /// Where requests are traced: how many of each identity.
+    /// The rate limit for traced requests, or `None` if tracing is disabled.
     traces: Option<Arc<RateLimiter<QuotaKey>>>,
-    /// Room for the bytes of messages that have not come to their end.
+    /// The memory for incomplete request messages.
     incoming: Arc<QuotaPool>,
-    /// And for those of answers that nobody has read.
+    /// The memory for unsent responses.
     outgoing: Arc<QuotaPool>,
     errors: Arc<RateLimiter<QuotaKey>>,
-    pace: Arc<AdminRateLimiter>,
+    admin_rate: Arc<AdminRateLimiter>,
 }
 
 impl GrpcLayer {
-    pub fn new(metrics: Metrics, pace: Arc<AdminRateLimiter>, traces: bool) -> Self {
+    pub fn new(metrics: Metrics, admin_rate: Arc<AdminRateLimiter>, traces: bool) -> Self {
         Self {
             metrics,
-            traces: traces.then(|| Arc::new(RateLimiter::new(TRACED_MAX))),
+            traces: traces.then(|| Arc::new(RateLimiter::new(TRACES_PER_SECOND))),
             incoming: QuotaPool::new(INCOMING_BYTES_MAX),
             outgoing: QuotaPool::new(OUTGOING_BYTES_MAX),
-            errors: Arc::new(RateLimiter::new(ERRORS_MAX)),
-            pace,
+            errors: Arc::new(RateLimiter::new(ERRORS_PER_SECOND)),
+            admin_rate,
         }
     }
 }
@@ -74,7 +77,7 @@ impl<S> Layer<S> for GrpcLayer {
     fn layer(&self, inner: S) -> GrpcMiddleware<S> {
         GrpcMiddleware {
             inner,
-            around: self.clone(),
+            layer: self.clone(),
         }
     }
 }
@@ -82,7 +85,7 @@ impl<S> Layer<S> for GrpcLayer {
 #[derive(Debug, Clone)]
 pub struct GrpcMiddleware<S> {
     inner: S,
-    around: GrpcLayer,
+    layer: GrpcLayer,
 }
 
 impl<S> Service<Request<Body>> for GrpcMiddleware<S>
@@ -106,34 +109,34 @@ where
             incoming,
             outgoing,
             errors,
-            pace,
-        } = self.around.clone();
+            admin_rate,
+        } = self.layer.clone();
         let path = request.uri().path().to_owned();
         let caller = request.extensions().get::<Arc<Caller>>().cloned();
-        let who = caller.as_ref().map(|caller| caller.quota_key.clone());
+        let quota_key = caller.as_ref().map(|caller| caller.quota_key.clone());
         let request = match caller {
-            Some(caller) => request.map(|body| counted(body, &path, &caller, incoming, pace, &metrics)),
+            Some(caller) => request.map(|body| limit_body(body, &path, &caller, incoming, admin_rate, &metrics)),
             None => request,
         };
-        let granted = grpc_timeout(request.headers()).map_or(CALL_MAX, |granted| granted.min(CALL_MAX));
-        let begun = Instant::now();
-        let may_be_traced = |traces: Arc<RateLimiter<QuotaKey>>| traces.take(who.clone()?, begun).ok();
+        let timeout = grpc_timeout(request.headers()).map_or(REQUEST_TIMEOUT_MAX, |timeout| timeout.min(REQUEST_TIMEOUT_MAX));
+        let started = Instant::now();
+        let may_be_traced = |traces: Arc<RateLimiter<QuotaKey>>| traces.take(quota_key.clone()?, started).ok();
         let span = traces
             .and_then(may_be_traced)
-            .map(|()| otlp::start_span(named(&path), request.headers()));
-        let answering = self.inner.call(request);
-        let answering = match &span {
-            Some(span) => Either::Left(answering.with_context(span.clone())),
-            None => Either::Right(answering),
+            .map(|()| otlp::start_span(rpc_label(&path), request.headers()));
+        let future = self.inner.call(request);
+        let future = match &span {
+            Some(span) => Either::Left(future.with_context(span.clone())),
+            None => Either::Right(future),
         };
         Box::pin(async move {
-            // A call whose message does not come to its end holds a place for so long and no longer.
-            let mut response = match tokio::time::timeout(granted, answering).await {
-                Ok(answered) => answered?,
+            // The timeout also bounds how long a slow sender can hold resources.
+            let mut response = match tokio::time::timeout(timeout, future).await {
+                Ok(result) => result?,
                 Err(_elapsed) => {
                     let failure = RpcError::new(
                         Code::DaemonUnavailable,
-                        "the call did not come to its end in time",
+                        "request timed out",
                     );
                     failure.to_status().into_http()
                 }
@@ -145,61 +148,65 @@ where
             {
                 response = with_detail(status).into_http();
             }
-            let rpc = named(&path);
+            let rpc = rpc_label(&path);
             metrics
                 .rpc_seconds
                 .with_label_values(&[rpc])
-                .observe(begun.elapsed().as_secs_f64());
+                .observe(started.elapsed().as_secs_f64());
             let grpc = Status::from_header_map(response.headers()).map_or(Grpc::Ok, |status| status.code());
-            metrics.rpc_total.with_label_values(&[rpc, word(grpc)]).inc();
+            metrics.rpc_total.with_label_values(&[rpc, status_label(grpc)]).inc();
             if let Some(span) = span {
                 otlp::end_span(&span, grpc);
             }
-            let Some(who) = who else { return Ok(response) };
-            if is_callers_own(grpc) {
-                let turn = errors.reserve(who.clone(), Instant::now());
-                // It still comes in the time that a caller grants, who may hold silence against the node.
-                tokio::time::sleep(turn.min(granted.saturating_sub(begun.elapsed()) / 2)).await;
+            let Some(quota_key) = quota_key else { return Ok(response) };
+            if is_client_error(grpc) {
+                let delay = errors.reserve(quota_key.clone(), Instant::now());
+                // Respond before the client's deadline, because a client may treat a timeout as a
+                // node failure.
+                tokio::time::sleep(delay.min(timeout.saturating_sub(started.elapsed()) / 2)).await;
             }
-            let place = response.extensions_mut().remove::<Option<Arc<Permit>>>();
+            let permit = response.extensions_mut().remove::<Option<Arc<Permit>>>();
             Ok(
                 response
-                    .map(|body| Body::new(LimitedResponseBody::new(body, outgoing, who, place.flatten()))),
+                    .map(|body| Body::new(LimitedResponseBody::new(body, outgoing, quota_key, permit.flatten()))),
             )
         })
     }
 }
 
-fn counted(
+/// Applies the memory limits to a request body, and the byte rate limit if the caller is a tenant
+/// user.
+fn limit_body(
     body: Body,
     path: &str,
     caller: &Caller,
-    room: Arc<QuotaPool>,
-    pace: Arc<AdminRateLimiter>,
+    pool: Arc<QuotaPool>,
+    admin_rate: Arc<AdminRateLimiter>,
     metrics: &Metrics,
 ) -> Body {
     let rpc = Rpc::at(path);
-    // A stream of questions may pause as long as it likes between two of them.
-    let whole = rpc != Some(Rpc::PreExecStream);
-    let mut body = LimitedRequestBody::new(body, room, caller.quota_key.clone(), whole);
+    // A stream may be idle between its messages for any length of time.
+    let is_unary = rpc != Some(Rpc::PreExecStream);
+    let mut body = LimitedRequestBody::new(body, pool, caller.quota_key.clone(), is_unary);
     if let Ok(Identity::User {
-        organization: Some(of),
+        organization: Some(organization),
         ..
     }) = &caller.identity
         && rpc.is_some()
     {
-        let (person, of) = (caller.quota_key.name(), of.clone());
-        let refused = metrics.rate_limited_total.clone();
+        let (user, organization) = (caller.quota_key.name(), organization.clone());
+        let rejected = metrics.rate_limited_total.clone();
         body.check_length(move |bytes| {
-            let heard = pace.check_message(&person, &of, bytes, Instant::now());
-            heard.inspect_err(|_| refused.with_label_values(&["bytes"]).inc())
+            let result = admin_rate.check_message(&user, &organization, bytes, Instant::now());
+            result.inspect_err(|_| rejected.with_label_values(&["bytes"]).inc())
         });
     }
     Body::new(body)
 }
 
-/// Says whether an error would come again however often one asks. What the cluster lacks for the moment is told at once.
-const fn is_callers_own(grpc: Grpc) -> bool {
+/// Returns whether a status is the client's fault, so that a retry would fail again. Transient
+/// errors are never delayed.
+const fn is_client_error(grpc: Grpc) -> bool {
     matches!(
         grpc,
         Grpc::InvalidArgument
@@ -214,13 +221,14 @@ fn has_detail(headers: &HeaderMap) -> bool {
     headers.contains_key(METADATA_KEY)
 }
 
-/// Gives an error that gRPC's own code made the detail that ours have, and the code of the specification.
+/// Adds Haltgate's error detail to a status that tonic generated, and maps it to the code in the
+/// specification.
 pub fn with_detail(status: &Status) -> Status {
     let undecodable = status.code() == Grpc::Internal && status.message().contains("failed to decode");
     let failure = match status.code() {
         Grpc::Internal if undecodable => RpcError::new(Code::InvalidRequest, status.message()),
         Grpc::OutOfRange => RpcError::new(Code::MessageTooLarge, status.message()),
-        // Its status stays: probes and tools know it.
+        // Keep the status code, because probes and tools rely on it.
         other => {
             let failure = RpcError::new(without_detail(other), status.message());
             let mut status = status.clone();
@@ -232,12 +240,13 @@ pub fn with_detail(status: &Status) -> Status {
     failure.to_status()
 }
 
-/// An RPC as metrics name it: one of ours, or `other`.
-fn named(route: &str) -> &'static str {
+/// Returns the metric label of a path. Unknown paths share the label `other` to bound the
+/// cardinality.
+fn rpc_label(route: &str) -> &'static str {
     Rpc::at(route).map_or("other", Rpc::path)
 }
 
-const fn word(grpc: Grpc) -> &'static str {
+const fn status_label(grpc: Grpc) -> &'static str {
     match grpc {
         Grpc::Ok => "OK",
         Grpc::Cancelled => "CANCELLED",
@@ -261,12 +270,12 @@ const fn word(grpc: Grpc) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use super::{named, with_detail};
+    use super::{rpc_label, with_detail};
     use tonic::{Code as Grpc, Status};
     use wire::{Code, RpcError};
 
     #[test]
-    fn errors_of_grpc_itself_get_a_detail() {
+    fn tonic_errors_get_error_detail() {
         let rows = [
             (
                 Status::out_of_range("too large"),
@@ -298,12 +307,12 @@ mod tests {
     }
 
     #[test]
-    fn paths_of_others_are_not_labels() {
+    fn unknown_paths_share_one_label() {
         assert_eq!(
-            named("/shackle.v1.ShackleDaemon/PreExec"),
+            rpc_label("/shackle.v1.ShackleDaemon/PreExec"),
             "shackle.v1.ShackleDaemon/PreExec"
         );
-        assert_eq!(named("/grpc.health.v1.Health/Check"), "other");
-        assert_eq!(named("/anything"), "other");
+        assert_eq!(rpc_label("/grpc.health.v1.Health/Check"), "other");
+        assert_eq!(rpc_label("/anything"), "other");
     }
 }

@@ -1,5 +1,8 @@
-//! The gRPC services: one function an RPC, called by its entry (`entry`). Each has a request that was let in
-//! (`admit`), reads the message (`wire`), has it decided or reads the state (`door`), and writes the answer (`wire`).
+//! The RPC handlers, with one module for each service and one function for each RPC.
+//!
+//! A handler receives a request that has already been admitted. It parses the message with the
+//! `wire` crate, proposes a command or reads the state, and builds the response. The `.proto` files
+//! document the behavior of each RPC.
 
 pub mod agent;
 mod agent_watch;
@@ -17,5 +20,6 @@ mod tickets;
 
 use tonic::Status;
 
-/// Streams end with the statuses that unary RPCs have.
+/// The response of a server-streaming RPC. A stream reports errors with the same statuses as a
+/// unary RPC.
 pub type Streamed<T> = std::pin::Pin<Box<dyn tokio_stream::Stream<Item = Result<T, Status>> + Send>>;

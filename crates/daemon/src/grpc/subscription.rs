@@ -1,4 +1,8 @@
-//! Following what this node applies: streams wake on events, and look for themselves where they may have missed some.
+//! Delivers state machine events to streaming RPCs.
+//!
+//! Events are only wake-up signals, and a slow subscriber can miss some. A stream therefore also
+//! reads the state again periodically and after any gap. It ends if the node has no leader, because
+//! it could then miss a halt without noticing.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,28 +17,29 @@ use crate::auth::admission::RequestContext;
 use crate::identity::caller::Caller;
 use crate::state::ServerState;
 
-/// Messages that wait for a slow reader.
+/// The number of messages that a stream buffers for a slow client.
 pub const SEND_BUFFER_MAX: usize = 64;
-/// How often a stream makes sure that it is still told, and may be.
+/// How often an idle stream checks the leader and the caller's credential. It is also how long a
+/// stream tolerates the absence of a leader.
 pub const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
-/// How often whoever follows looks for himself, should he have missed something.
+/// How often a stream reads the state again in case it has missed an event.
 pub const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
-/// One stream's view of what happens.
+/// One stream's subscription to the events that this node applies.
 pub struct Subscription {
     events: broadcast::Receiver<Arc<Vec<Event>>>,
     draining: watch::Receiver<bool>,
-    leave: StreamLiveness,
-    /// When it was given something last.
-    looked: Instant,
+    liveness: StreamLiveness,
+    /// The time when `next` last returned.
+    last_wakeup: Instant,
 }
 
-/// Whether a stream may go on.
+/// Decides whether a long-lived stream may continue.
 pub struct StreamLiveness {
     state: Arc<ServerState>,
     caller: Arc<Caller>,
-    /// Since when no leader is known here: what is stopped meanwhile nobody hears of.
-    cut_off: Option<Instant>,
+    /// The time since which this node has known no leader.
+    leaderless_since: Option<Instant>,
 }
 
 impl StreamLiveness {
@@ -42,52 +47,57 @@ impl StreamLiveness {
         Self {
             state: Arc::clone(state),
             caller: Arc::clone(caller),
-            cut_off: None,
+            leaderless_since: None,
         }
     }
 
-    /// Refuses to go on where this node hears nothing, or the caller no longer counts.
+    /// Fails if the node has had no leader for too long, or if the caller's credential is no longer
+    /// valid.
     pub fn check(&mut self) -> Result<(), Status> {
         if self.state.node.status().leader.is_some() {
-            self.cut_off = None;
-        } else if self.cut_off.get_or_insert_with(Instant::now).elapsed() >= LIVENESS_INTERVAL {
-            let reason = "this node hears of no leader, nor of what is stopped meanwhile: follow another";
+            self.leaderless_since = None;
+        } else if self.leaderless_since.get_or_insert_with(Instant::now).elapsed() >= LIVENESS_INTERVAL {
+            let reason = "this node has no leader and could miss halts; reconnect to another node";
             return Err(RpcError::new(Code::DaemonUnavailable, reason).to_status());
         }
-        let counts = self.state.admission.authenticate(&self.caller);
-        counts.map_err(|failure| self.state.status(failure))?;
+        let authenticated = self.state.admission.authenticate(&self.caller);
+        authenticated.map_err(|failure| self.state.cluster.status(failure))?;
         Ok(())
     }
 }
 
 impl Subscription {
-    /// From now on, for as long as the caller counts.
+    /// Subscribes to all events from now on.
     pub fn new(state: &Arc<ServerState>, ctx: &RequestContext) -> Self {
         Self {
             events: state.node.reader().followed(),
-            draining: state.draining.clone(),
-            leave: StreamLiveness::new(state, &ctx.caller),
-            looked: Instant::now(),
+            draining: state.health.draining.clone(),
+            liveness: StreamLiveness::new(state, &ctx.caller),
+            last_wakeup: Instant::now(),
         }
     }
 
-    /// What happened next; nothing, where the state has to be looked at again. The status with which the stream
-    /// ends, where the node stops, the reader is gone, or its certificate no longer counts.
-    pub async fn next<T>(&mut self, to: &mpsc::Sender<T>) -> Result<Option<Arc<Vec<Event>>>, Status> {
+    /// Waits for the next batch of events. Returns `None` if the stream must read the state again.
+    ///
+    /// # Errors
+    /// Returns the stream's final status if the node is stopping, the client has disconnected or
+    /// the liveness check fails.
+    pub async fn next<T>(&mut self, sender: &mpsc::Sender<T>) -> Result<Option<Arc<Vec<Event>>>, Status> {
         loop {
-            let happened = self.happened(to).await?;
-            self.leave.check()?;
-            if happened.is_some() || self.looked.elapsed() >= RESYNC_INTERVAL {
-                self.looked = Instant::now();
-                return Ok(happened.flatten());
+            let received = self.receive(sender).await?;
+            self.liveness.check()?;
+            if received.is_some() || self.last_wakeup.elapsed() >= RESYNC_INTERVAL {
+                self.last_wakeup = Instant::now();
+                return Ok(received.flatten());
             }
         }
     }
 
-    /// None where nothing happened for a while.
-    async fn happened<T>(&mut self, to: &mpsc::Sender<T>) -> Result<Option<Option<Arc<Vec<Event>>>>, Status> {
+    /// Returns `None` if nothing happened within [`LIVENESS_INTERVAL`], and `Some(None)` if events
+    /// may have been missed.
+    async fn receive<T>(&mut self, sender: &mpsc::Sender<T>) -> Result<Option<Option<Arc<Vec<Event>>>>, Status> {
         let stopping =
-            || RpcError::new(Code::DaemonUnavailable, "this node is stopping: follow another").to_status();
+            || RpcError::new(Code::DaemonUnavailable, "this node is stopping; reconnect to another node").to_status();
         tokio::select! {
             events = self.events.recv() => match events {
                 Ok(events) if events.is_empty() => Ok(Some(None)),
@@ -97,7 +107,7 @@ impl Subscription {
             },
             () = tokio::time::sleep(LIVENESS_INTERVAL) => Ok(None),
             _ = self.draining.wait_for(|draining| *draining) => Err(stopping()),
-            () = to.closed() => Err(Status::cancelled("the reader is gone")),
+            () = sender.closed() => Err(Status::cancelled("the client disconnected")),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Probes and metrics: no identity is asked, no content is given.
+//! The unauthenticated HTTP port for Kubernetes probes and Prometheus metrics. It exposes no tenant
+//! data.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,7 +22,7 @@ use crate::identity::quota_key;
 use crate::state::ServerState;
 use crate::state::emergency_stop;
 
-/// The routes of the HTTP port.
+/// Returns the routes of `listen.http`.
 pub fn router(state: Arc<ServerState>) -> Router {
     Router::new()
         .route("/livez", get(livez))
@@ -30,39 +31,37 @@ pub fn router(state: Arc<ServerState>) -> Router {
         .with_state(state)
 }
 
-/// The process lives as long as Raft does.
+/// The liveness probe, which succeeds as long as Raft is running.
 async fn livez(State(state): State<Arc<ServerState>>) -> Response {
     match state.node.status().stopped {
         None => (StatusCode::OK, "ok\n").into_response(),
         Some(reason) => (
             StatusCode::SERVICE_UNAVAILABLE,
-            format!("Raft has ended: {reason}\n"),
+            format!("Raft has stopped: {reason}\n"),
         )
             .into_response(),
     }
 }
 
-/// It can decide, or says what is in the way, one line each.
+/// The readiness probe. If the node is not ready, the body has one line for each reason.
 async fn readyz(State(state): State<Arc<ServerState>>) -> Response {
-    let mut obstacles = state.readiness_failures();
-    // What was pulled by hand is not looked for: it holds from this moment on.
-    if state.emergency.is_engaged() && obstacles.is_empty() {
-        obstacles.push(emergency_stop::ENGAGED_MESSAGE.to_owned());
+    let mut lines = state.health.readiness_failures.lock().clone();
+    // Report the emergency stop immediately instead of after the next readiness check.
+    if state.emergency.is_engaged() && lines.is_empty() {
+        lines.push(emergency_stop::ENGAGED_MESSAGE.to_owned());
     }
-    let status = match obstacles.is_empty() {
+    let status = match lines.is_empty() {
         true => {
-            obstacles.push("ready".to_owned());
+            lines.push("ready".to_owned());
             StatusCode::OK
         }
         false => StatusCode::SERVICE_UNAVAILABLE,
     };
-    // Until it is done, the members of before and of after decide together.
+    // During joint consensus, decisions need a quorum of both the old and the new members.
     if state.node.status().membership_changing {
-        obstacles.push("a change of members is under way".to_owned());
+        lines.push("a membership change is in progress".to_owned());
     }
-    let mut lines = obstacles.join("\n");
-    lines.push('\n');
-    (status, lines).into_response()
+    (status, lines.join("\n") + "\n").into_response()
 }
 
 async fn metrics(State(state): State<Arc<ServerState>>) -> Response {
@@ -73,25 +72,28 @@ async fn metrics(State(state): State<Arc<ServerState>>) -> Response {
     }
 }
 
-/// Connections of the HTTP port at once: probes and a few scrapers. Anyone may open one, so they are few, one address has
-/// a share of them, and each lives for a bounded time.
+/// The connection limit, which is enough for probes and a few scrapers. Clients are
+/// unauthenticated, so each address gets only a share.
 const CONNECTIONS_MAX: usize = 64;
-const CONNECTION_MAX: Duration = Duration::from_secs(10);
-/// How long a connection may say nothing at first: a probe speaks at once.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// The lifetime of a connection after its first bytes.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(10);
+/// The time that a client has to send its first bytes. Probes send their request immediately.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A listener that keeps few connections, none for long.
+/// A TCP listener that limits the number and the lifetime of its connections, to defend against
+/// slowloris attacks.
 #[derive(Debug)]
 pub struct LimitedListener {
     listener: TcpListener,
-    places: Arc<QuotaPool>,
+    pool: Arc<QuotaPool>,
 }
 
 impl LimitedListener {
+    /// Wraps a bound listener.
     pub fn new(listener: TcpListener) -> Self {
         Self {
             listener,
-            places: QuotaPool::new(CONNECTIONS_MAX),
+            pool: QuotaPool::new(CONNECTIONS_MAX),
         }
     }
 }
@@ -103,17 +105,18 @@ impl axum::serve::Listener for LimitedListener {
     async fn accept(&mut self) -> (DeadlineStream, SocketAddr) {
         loop {
             let (stream, address) = axum::serve::Listener::accept(&mut self.listener).await;
-            // Without a place it is closed: whoever came first and says nothing is gone a second later.
-            let Some(place) = self.places.take(&quota_key::for_address(address.ip()), 1) else {
+            // Close the connection if there is no permit. Idle connections release theirs within a
+            // second.
+            let Some(permit) = self.pool.take(&quota_key::for_address(address.ip()), 1) else {
                 continue;
             };
-            let brief = DeadlineStream {
+            let limited = DeadlineStream {
                 stream,
-                ends: Box::pin(tokio::time::sleep(SILENCE_MAX)),
-                has_spoken: false,
-                _place: place,
+                deadline: Box::pin(tokio::time::sleep(FIRST_BYTE_TIMEOUT)),
+                has_sent: false,
+                _permit: permit,
             };
-            return (brief, address);
+            return (limited, address);
         }
     }
 
@@ -122,13 +125,13 @@ impl axum::serve::Listener for LimitedListener {
     }
 }
 
-/// A connection that ends when its time is up.
+/// A connection whose reads and writes fail after a deadline.
 #[derive(Debug)]
 pub struct DeadlineStream {
     stream: TcpStream,
-    ends: Pin<Box<Sleep>>,
-    has_spoken: bool,
-    _place: Permit,
+    deadline: Pin<Box<Sleep>>,
+    has_sent: bool,
+    _permit: Permit,
 }
 
 impl AsyncRead for DeadlineStream {
@@ -137,13 +140,13 @@ impl AsyncRead for DeadlineStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.ends.as_mut().poll(cx).is_ready() {
+        if self.deadline.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if read.is_ready() && !self.has_spoken {
-            self.has_spoken = true;
-            self.ends.as_mut().reset(Instant::now() + CONNECTION_MAX);
+        if read.is_ready() && !self.has_sent {
+            self.has_sent = true;
+            self.deadline.as_mut().reset(Instant::now() + CONNECTION_LIFETIME);
         }
         read
     }
@@ -151,7 +154,7 @@ impl AsyncRead for DeadlineStream {
 
 impl AsyncWrite for DeadlineStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        if self.ends.as_mut().poll(cx).is_ready() {
+        if self.deadline.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         Pin::new(&mut self.stream).poll_write(cx, buf)

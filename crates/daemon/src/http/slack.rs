@@ -1,4 +1,9 @@
-//! Buttons in Slack (docs/how-to/send-notifications.md): whoever presses one decides by the same RPC as in the console, under the same rules.
+//! The endpoint for the approve and reject buttons in Slack messages
+//! (docs/how-to/send-notifications.md).
+//!
+//! Each request is authenticated by Slack's HMAC signature, whose timestamp prevents replay
+//! attacks. The channel configuration maps the Slack user to a Haltgate user. The decision then
+//! goes through the same RPC and the same checks as one from the console.
 
 use std::sync::Arc;
 
@@ -15,83 +20,81 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::{Code, RpcError};
 
 use crate::config::ConfigError;
-use crate::http::router::HttpState;
+use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::Identity;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::quota_key;
 use crate::tls::{check_owner_only, unix_now};
 
-/// What Slack posts about one press has some KiB.
-const PRESS_BYTES_MAX: usize = 64 * 1024;
+/// The size limit of a request. Slack's payloads have a few KiB.
+const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 
-type Buttons = (Arc<HttpState>, RpcClient);
+type SlackState = (Arc<HttpState>, RpcClient);
 
-/// Says whether a channel can be used, as far as its files and its people tell.
+/// Validates the files and the user mapping of a notification channel.
 ///
 /// # Errors
-/// What it has wrong.
+/// Fails if a file cannot be used or if a mapped identity is not a user.
 pub fn check(channel: &ChannelConfig) -> Result<(), ConfigError> {
-    let wrong = |reason: String| ConfigError::Invalid {
-        key: "channel",
-        message: format!("{}: {reason}", channel.name),
-    };
-    channel.check_files().map_err(wrong)?;
+    let invalid = |reason: String| ConfigError::invalid("channel", format!("{}: {reason}", channel.name));
+    channel.check_files().map_err(|error| invalid(error.to_string()))?;
     if let Transport::Slack(slack) = &channel.to
         && let Some(decide) = &slack.decide
     {
-        // Whoever reads it decides in the name of any of these people.
-        check_owner_only(&decide.signing_secret).map_err(|error| wrong(error.to_string()))?;
-        for person in decide.users.values() {
-            Identity::parse_user(person).map_err(|reason| wrong(format!("users: {person}: {reason}")))?;
+        // The signing secret allows its holder to decide as any of the mapped users.
+        check_owner_only(&decide.signing_secret).map_err(|error| invalid(error.to_string()))?;
+        for user in decide.users.values() {
+            Identity::parse_user(user).map_err(|error| invalid(format!("decide.users: {user}: {error}")))?;
         }
     }
     Ok(())
 }
 
-/// The path that a Slack app posts to, where one may decide.
+/// Returns the route for Slack interactions, if any channel allows decisions.
 pub fn routes(http: &Arc<HttpState>, cluster: RpcClient) -> Router {
     let decides = |channel: &Arc<Channel>| channel.slack().is_some_and(|slack| slack.decide.is_some());
     match http.state.channels.iter().any(decides) {
         true => Router::new()
-            .route("/slack", post(press))
+            .route("/slack", post(handle_click))
             .with_state((Arc::clone(http), cluster)),
         false => Router::new(),
     }
 }
 
-/// Slack waits three seconds for an answer: what comes of it is said in the message.
-async fn press(State((http, cluster)): State<Buttons>, request: Request) -> Response {
+/// Handles a button click. Slack waits only three seconds for the response, so the decision runs in
+/// the background and reports its result in Slack.
+async fn handle_click(State((http, cluster)): State<SlackState>, request: Request) -> Response {
     let Some(connection) = request.extensions().get::<Arc<Caller>>().cloned() else {
-        return Problem(RpcError::new(Code::Internal, "a request of no connection")).into_response();
+        return Problem(RpcError::new(Code::Internal, NO_CALLER)).into_response();
     };
     let (parts, body) = http.limit_body(request, Arc::clone(&connection)).into_parts();
-    let body = to_bytes(body, PRESS_BYTES_MAX).await.unwrap_or_default();
-    let said = |name| {
+    let body = to_bytes(body, PAYLOAD_BYTES_MAX).await.unwrap_or_default();
+    let header = |name| {
         parts
             .headers
             .get(name)
             .and_then(|value| value.to_str().ok())
             .unwrap_or_default()
     };
-    let (at, signature) = (said("x-slack-request-timestamp"), said("x-slack-signature"));
+    let (at, signature) = (header("x-slack-request-timestamp"), header("x-slack-signature"));
     let now = u64::try_from(unix_now()).unwrap_or(0);
-    let of_channel = |channel: &Arc<Channel>| {
+    let verify = |channel: &Arc<Channel>| {
         let pressed = channel.slack()?.pressed(at, signature, &body, now)?;
         Some((Arc::clone(channel), pressed))
     };
-    let Some((channel, pressed)) = http.state.channels.iter().find_map(of_channel) else {
-        let reason = "no channel's signing secret vouches for this, or it is older than five minutes";
+    let Some((channel, pressed)) = http.state.channels.iter().find_map(verify) else {
+        let reason = "invalid Slack signature: it matches no channel's signing secret, or the request is more than five minutes old";
         return Problem(http.state.admission.unauthenticated("slack", reason.to_owned())).into_response();
     };
-    let people = http.user_runtime.clone();
-    people.spawn(async move {
+    let runtime = http.user_runtime.clone();
+    runtime.spawn(async move {
         let decided = decide(&cluster, &connection, parts, &pressed).await;
-        let said = match &decided {
-            Ok(said) => said,
+        let text = match &decided {
+            Ok(text) => text,
             Err(failure) => &failure.message,
         };
         if let Some(slack) = channel.slack() {
-            slack.answer(&pressed, said, decided.is_ok()).await;
+            slack.answer(&pressed, text, decided.is_ok()).await;
         }
     });
     StatusCode::OK.into_response()
@@ -105,7 +108,7 @@ async fn decide(
 ) -> Result<String, RpcError> {
     let person = pressed.person.as_ref().ok_or_else(|| {
         let reason = format!(
-            "the channel's settings name no person for the Slack user {}",
+            "the Slack user {} is not mapped to a Haltgate user; add the user to the channel's decide.users",
             pressed.user
         );
         RpcError::new(Code::PermissionDenied, reason)
@@ -119,40 +122,41 @@ async fn decide(
         revocation_keys: vec![person.clone()],
         identity: Ok(identity),
     }));
-    let Ok(asked) = RequestMeta::from_request_parts(&mut parts, &()).await;
-    let (decision, done) = match pressed.decision.as_str() {
+    let Ok(meta) = RequestMeta::from_request_parts(&mut parts, &()).await;
+    let (decision, summary) = match pressed.decision.as_str() {
         "approve" => (
             admin::ApprovalDecision::Approve,
-            "approved this call. It runs once, when its agent asks again.",
+            "approved this call. It will run once when the agent retries it.",
         ),
-        _ => (admin::ApprovalDecision::Reject, "rejected this call. It does not run."),
+        _ => (admin::ApprovalDecision::Reject, "rejected this call. It will not run."),
     };
-    let order = admin::ApprovalsDecideRequest {
+    let request = admin::ApprovalsDecideRequest {
         request_id: pressed.request.clone(),
         approval_id: pressed.approval.clone(),
         decision: decision.into(),
         info_digest: pressed.shown.clone(),
-        note: "by a button in Slack".to_owned(),
+        note: "decided with a button in Slack".to_owned(),
         ..admin::ApprovalsDecideRequest::default()
     };
-    let before = decision_of(cluster, &asked, &pressed.approval).await;
-    cluster.ask(&asked, order).await?;
-    // The RPC lets a ruling pass that was given before, by whomever: the message names who gave it.
-    let after = decision_of(cluster, &asked, &pressed.approval).await;
+    let before = last_decision(cluster, &meta, &pressed.approval).await;
+    cluster.ask(&meta, request).await?;
+    // The RPC also succeeds if the same decision was already made. Compare the states so that the
+    // message names the right user.
+    let after = last_decision(cluster, &meta, &pressed.approval).await;
     match &after {
         Some((by, _)) if by != person || after == before => {
-            let reason = format!("{by} has decided about approval {} already", pressed.approval);
+            let reason = format!("approval {} was already decided by {by}", pressed.approval);
             Err(RpcError::new(Code::RequestConflict, reason))
         }
-        _ => Ok(format!("{person} {done}")),
+        _ => Ok(format!("{person} {summary}")),
     }
 }
 
-/// Who decided last, and when.
-async fn decision_of(cluster: &RpcClient, asked: &RequestMeta, approval: &str) -> Option<(String, i64)> {
+/// Returns the user who last decided an approval request, and the time of that decision.
+async fn last_decision(cluster: &RpcClient, meta: &RequestMeta, approval: &str) -> Option<(String, i64)> {
     let request = admin::ApprovalsGetRequest {
         approval_id: approval.to_owned(),
     };
-    let found = cluster.ask(asked, request).await.ok()?.approval?;
+    let found = cluster.ask(meta, request).await.ok()?.approval?;
     Some((found.decided_by, found.decided_at_ns))
 }

@@ -1,5 +1,8 @@
-//! What callers show who have no certificate: agents a key, `hg_<id>_<secret>`, whose prefix lets scanners find it where it
-//! leaked; browsers what their cookie has.
+//! Bearer credentials for callers that have no client certificate.
+//!
+//! Agents use an API key of the form `hg_<id>_<secret>`. The fixed prefix lets secret scanners find
+//! leaked keys. Browsers use a console token, which is stored in a cookie. The cluster stores only
+//! the SHA-256 digest of each secret.
 
 use std::fmt;
 
@@ -7,14 +10,17 @@ use cluster::{Entropy as _, SystemEntropy};
 use decision::{CredentialId, Digest};
 
 const PREFIX: &str = "hg_";
-const LETTERS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-/// Letters of 128 and of 256 random bits.
-const ID: usize = 22;
-const SECRET: usize = 43;
-/// Letters of a digest that name a browser's session: 128 bits, and all of them are compared.
-const PASS_ID: usize = 32;
+const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+/// The number of base62 characters that encode 128 random bits.
+const ID_LENGTH: usize = 22;
+/// The number of base62 characters that encode 256 random bits.
+const SECRET_LENGTH: usize = 43;
+/// The number of hexadecimal digits (128 bits) of a token's digest that identify a console session.
+/// Authentication compares the full digest.
+const SESSION_ID_LENGTH: usize = 32;
 
-/// A key as its holder has it. It is never printed but to whoever issued it.
+/// An API key, including its secret. The secret is revealed only once, to the user who issues the
+/// key, and `Debug` omits it.
 pub struct ApiKey {
     pub id: CredentialId,
     secret: String,
@@ -31,20 +37,20 @@ impl fmt::Debug for ApiKey {
 impl ApiKey {
     pub fn generate() -> Self {
         loop {
-            // No text of letters and digits is refused.
-            if let Ok(id) = CredentialId::parse(&letters(ID)) {
+            // Parsing cannot fail, because every alphanumeric string of this length is a valid ID.
+            if let Ok(id) = CredentialId::parse(&random_base62(ID_LENGTH)) {
                 return Self {
                     id,
-                    secret: letters(SECRET),
+                    secret: random_base62(SECRET_LENGTH),
                 };
             }
         }
     }
 
-    /// Reads what a caller shows; none where it is no key.
+    /// Parses a key that a caller presented. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (id, secret) = text.strip_prefix(PREFIX)?.split_once('_')?;
-        let is_secret = secret.len() == SECRET && secret.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        let is_secret = secret.len() == SECRET_LENGTH && secret.bytes().all(|byte| byte.is_ascii_alphanumeric());
         Some(Self {
             id: CredentialId::parse(id).ok()?,
             secret: secret.to_owned(),
@@ -52,17 +58,18 @@ impl ApiKey {
         .filter(|_| is_secret)
     }
 
+    /// Returns the complete key, including the secret.
     pub fn expose(&self) -> String {
         format!("{PREFIX}{}_{}", self.id, self.secret)
     }
 
-    /// What the cluster keeps of it.
+    /// Returns the digest of the secret, which is the form that the cluster stores.
     pub fn digest(&self) -> Digest {
         Digest::of(self.secret.as_bytes())
     }
 }
 
-/// What opens the console: 256 random bits, whose SHA-256 says which session it is.
+/// The 256-bit random secret of a console login link or browser session.
 pub struct ConsoleToken {
     id: CredentialId,
     secret: String,
@@ -70,56 +77,59 @@ pub struct ConsoleToken {
 
 impl fmt::Debug for ConsoleToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pass")
+        f.debug_struct("ConsoleToken")
             .field("id", &self.id)
             .finish_non_exhaustive()
     }
 }
 
 impl ConsoleToken {
+    /// Generates a random token.
     pub fn generate() -> Self {
         loop {
-            if let Some(pass) = Self::parse(&letters(SECRET)) {
-                return pass;
+            if let Some(token) = Self::parse(&random_base62(SECRET_LENGTH)) {
+                return token;
             }
         }
     }
 
-    /// Reads what a link or a cookie has; none where it is nothing of ours.
+    /// Parses a token from a login link or a cookie. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
-        let is_secret = text.len() == SECRET && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        let is_secret = text.len() == SECRET_LENGTH && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
         let digest = Digest::of(text.as_bytes()).to_string();
-        let id = CredentialId::parse(digest.get(..PASS_ID)?).ok()?;
+        let id = CredentialId::parse(digest.get(..SESSION_ID_LENGTH)?).ok()?;
         is_secret.then(|| Self {
             id,
             secret: text.to_owned(),
         })
     }
 
+    /// Returns the ID of the console session, which is derived from the digest.
     pub fn id(&self) -> &CredentialId {
         &self.id
     }
 
+    /// Returns the secret that the browser presents.
     pub fn secret(&self) -> &str {
         &self.secret
     }
 
-    /// What the cluster keeps of it.
+    /// Returns the digest of the secret, which is the form that the cluster stores.
     pub fn digest(&self) -> Digest {
         Digest::of(self.secret.as_bytes())
     }
 }
 
-/// So many letters, each as likely as any other.
-fn letters(count: usize) -> String {
+/// Returns `count` uniformly random base62 characters.
+fn random_base62(count: usize) -> String {
     let mut text = String::with_capacity(count);
     while text.len() < count {
-        let mut drawn = [0; 64];
-        SystemEntropy.fill(&mut drawn);
-        // Four times all letters are 248: higher numbers would make some likelier.
-        let fair = drawn.iter().filter(|byte| **byte < 248);
-        let letter = |byte: &u8| LETTERS.get(usize::from(byte % 62)).copied().map(char::from);
-        text.extend(fair.filter_map(letter).take(count - text.len()));
+        let mut random = [0; 64];
+        SystemEntropy.fill(&mut random);
+        // Rejection sampling avoids modulo bias: 248 is the largest multiple of 62 in a byte.
+        let unbiased = random.iter().filter(|byte| **byte < 248);
+        let letter = |byte: &u8| BASE62.get(usize::from(byte % 62)).copied().map(char::from);
+        text.extend(unbiased.filter_map(letter).take(count - text.len()));
     }
     text
 }
@@ -129,23 +139,23 @@ mod tests {
     use super::ApiKey;
 
     #[test]
-    fn a_key_reads_back_and_tells_nothing_by_its_way() {
+    fn api_key_round_trips_and_debug_omits_secret() {
         let key = ApiKey::generate();
-        let shown = key.expose();
-        assert_eq!(shown.len(), 3 + 22 + 1 + 43);
-        let read = ApiKey::parse(&shown).unwrap();
+        let text = key.expose();
+        assert_eq!(text.len(), 3 + 22 + 1 + 43);
+        let read = ApiKey::parse(&text).unwrap();
         assert_eq!((&read.id, read.digest()), (&key.id, key.digest()));
         assert_ne!(ApiKey::generate().digest(), key.digest());
-        assert!(!format!("{key:?}").contains(&shown[26..]));
-        for wrong in [
+        assert!(!format!("{key:?}").contains(&text[26..]));
+        for malformed in [
             "",
             "hg_",
             "hg_a_b",
-            &shown[..68],
-            &format!("{shown}a"),
-            &shown.replace("hg_", "sk_"),
+            &text[..68],
+            &format!("{text}a"),
+            &text.replace("hg_", "sk_"),
         ] {
-            assert!(ApiKey::parse(wrong).is_none(), "{wrong}");
+            assert!(ApiKey::parse(malformed).is_none(), "{malformed}");
         }
     }
 }

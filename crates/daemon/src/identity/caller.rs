@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection.
+//! The client of a connection or request, and the credential that it presented.
 
 use std::net::IpAddr;
 use std::sync::atomic::AtomicU64;
@@ -10,35 +10,38 @@ use rustls_pki_types::CertificateDer;
 
 use crate::identity::{Identity, IdentityError};
 
-/// In the extensions of each request.
+/// The client that sent a request. It is stored in the request's extensions.
 #[derive(Debug)]
 pub struct Caller {
     pub identity: Result<Identity, IdentityError>,
     pub address: IpAddr,
-    /// Whose share it takes of everything that many share.
+    /// The key under which the caller's use of shared resources is counted.
     pub quota_key: QuotaKey,
     pub credential: PresentedCredential,
-    /// Everything that it can be revoked by.
+    /// All identifiers by which the caller can be revoked: its identity path and, for a
+    /// certificate, the serial number and the public key hash.
     pub revocation_keys: Vec<String>,
 }
 
-/// What says who it is.
+/// The credential that establishes a caller's identity.
 #[derive(Debug)]
 pub enum PresentedCredential {
     Absent,
-    /// Whoever signs people in has just named them (`oidc`): they get a link, and nothing else.
+    /// The OIDC identity provider has just authenticated the user. This is used only to create a
+    /// console login link.
     Oidc,
     Certificate {
-        /// End of its validity, seconds since the epoch: a connection does not outlive it.
+        /// The expiry time in Unix seconds. Open connections are rejected after it.
         not_after: i64,
-        /// Its own first.
+        /// The certificate chain, leaf first.
         chain: Vec<CertificateDer<'static>>,
-        /// Under which reading of the authorities ([`Tls::generation`]) the chain was found good last.
+        /// The TLS generation (`Tls::generation`) in which the chain was last verified.
         verified_at: AtomicU64,
     },
-    /// Asked for each order, too, at its place in the log.
+    /// An API key. The state machine checks it again when it applies each command.
     ApiKey(CredentialId),
-    /// The same of a person's session in a browser, or of the link that opens one; and the key that follows from what it showed.
+    /// A console session or login link, which is checked like an API key, and the command-signing
+    /// key derived from its token.
     Console(CredentialId, Box<Signer>),
 }
 

@@ -1,4 +1,4 @@
-//! Whose share of a room something takes: an identity's and its organization's, or an address's that has no name yet.
+//! Maps a caller to the key under which its resource usage is counted.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -6,6 +6,8 @@ use cluster::QuotaKey;
 
 use crate::identity::Identity;
 
+/// Returns the key of an authenticated caller, which counts against both its identity and its
+/// organization.
 pub fn for_identity(identity: &Identity) -> QuotaKey {
     QuotaKey::new(
         identity.organization().map(|id| id.as_str()),
@@ -13,13 +15,14 @@ pub fn for_identity(identity: &Identity) -> QuotaKey {
     )
 }
 
-/// Whoever has one address of a network has them all: the first 64 bits of IPv6, an address of IPv4.
+/// Returns the key of an unauthenticated client: its IPv4 address or its IPv6 /64 prefix. A client
+/// usually controls a whole /64, so individual IPv6 addresses would let it evade the quota.
 pub fn for_address(address: IpAddr) -> QuotaKey {
     let network = match address {
         IpAddr::V4(_) => address,
-        IpAddr::V6(six) => match six.to_ipv4_mapped() {
-            Some(four) => four.into(),
-            None => Ipv6Addr::from(u128::from(six) & !u128::from(u64::MAX)).into(),
+        IpAddr::V6(v6) => match v6.to_ipv4_mapped() {
+            Some(v4) => v4.into(),
+            None => Ipv6Addr::from(u128::from(v6) & !u128::from(u64::MAX)).into(),
         },
     };
     QuotaKey::new(None, &network.to_string())

@@ -1,15 +1,20 @@
-//! Nobody has all of a runtime's threads. A runtime takes its tasks as they come, so whoever has a thousand that are ready
-//! would be served a thousand times before the next. Each caller's tasks have a queue of their own instead, which all threads
-//! but one serve: others at that port wait for a few of its steps, not for all.
+//! Fair sharing of CPU time between tenants.
 //!
-//! This is no rate: a fleet under one certificate is served as fast as those threads can.
+//! Tokio polls ready tasks in arrival order, so a caller with a thousand ready tasks would be
+//! served a thousand times before the next caller. This module gives each caller its own queue,
+//! which may occupy all worker threads but one. Other callers on the same port then wait for a few
+//! polls instead of the whole backlog.
+//!
+//! This is not a rate limit. A fleet of agents that shares one certificate is served as fast as
+//! those threads allow.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 
+use parking_lot::Mutex;
 use cluster::QuotaKey;
 use futures::task::AtomicWaker;
 use tokio::runtime::Handle;
@@ -25,41 +30,43 @@ tokio::task_local! {
 /// The queues of one port.
 #[derive(Debug)]
 pub struct FairQueues {
-    /// How many steps of one queue run at once.
+    /// The number of tasks of one queue that may be polled at the same time.
     threads: usize,
-    named: Mutex<Named>,
+    map: Mutex<QueueMap>,
 }
 
 #[derive(Debug, Default)]
-struct Named {
+struct QueueMap {
     queues: HashMap<Arc<str>, Arc<Semaphore>>,
-    /// With so many, those that nobody uses are forgotten.
-    swept_at: usize,
+    /// Unused queues are removed when the map reaches this size.
+    sweep_threshold: usize,
 }
 
-/// An identity's, then its organization's. The default is none: nothing waits.
+/// The semaphores of an identity and of its organization, in that order. The default value has none
+/// and never waits.
 #[derive(Debug, Clone, Default)]
 pub struct FairQueue(Vec<Arc<Semaphore>>);
 
-/// Lets a task take one step out of its turn.
+/// Allows a task to be polled once without waiting in its queue.
 #[derive(Debug, Default)]
 struct Bypass {
-    is_given: AtomicBool,
+    is_granted: AtomicBool,
     task: AtomicWaker,
 }
 
 impl FairQueues {
-    /// For tasks of the runtime that this is called on.
+    /// Creates the queues for the current Tokio runtime.
     pub fn new() -> Self {
         let all = Handle::current().metrics().num_workers();
         Self {
             threads: all.saturating_sub(1).max(1),
-            named: Mutex::default(),
+            map: Mutex::default(),
         }
     }
 
-    /// Nodes and cluster-wide roles have none. A tenant's people have each their own, and none together: a halt does not wait
-    /// for colleagues' long lists.
+    /// Returns the queue of a caller. Nodes and cluster-wide users never wait. Tenant users have
+    /// individual queues and no organization queue, so a halt does not wait for another user's
+    /// expensive requests.
     pub fn for_caller(&self, caller: &Caller) -> FairQueue {
         match &caller.identity {
             Ok(identity) if identity.organization().is_none() => FairQueue::default(),
@@ -68,14 +75,14 @@ impl FairQueues {
         }
     }
 
-    pub fn for_key(&self, who: &QuotaKey) -> FairQueue {
-        let mut named = self.named.lock().unwrap_or_else(PoisonError::into_inner);
-        if named.queues.len() >= named.swept_at {
-            named.queues.retain(|_, queue| Arc::strong_count(queue) > 1);
-            named.swept_at = named.queues.len().saturating_mul(2);
+    pub fn for_key(&self, key: &QuotaKey) -> FairQueue {
+        let mut map = self.map.lock();
+        if map.queues.len() >= map.sweep_threshold {
+            map.queues.retain(|_, queue| Arc::strong_count(queue) > 1);
+            map.sweep_threshold = map.queues.len().saturating_mul(2);
         }
-        let queues = who.names().map(|name| {
-            let queue = named.queues.entry(Arc::clone(name));
+        let queues = key.names().map(|name| {
+            let queue = map.queues.entry(Arc::clone(name));
             Arc::clone(queue.or_insert_with(|| Arc::new(Semaphore::new(self.threads))))
         });
         FairQueue(queues.collect())
@@ -83,41 +90,44 @@ impl FairQueues {
 }
 
 impl FairQueue {
-    /// Does the work, each step in its turn. What waits for a socket, a timer or the leader has no turn meanwhile.
+    /// Wraps `work` so that each poll waits for a slot in the queue. A future that waits for I/O, a
+    /// timer or the leader occupies no slot.
     ///
-    /// INVARIANT: this is polled whenever its task is woken. A turn that is not taken is missed by all behind it.
+    /// INVARIANT: the returned future must be polled whenever its task is woken. Otherwise it keeps
+    /// a granted slot and blocks the tasks behind it.
     pub fn run<F: Future>(self, work: F) -> impl Future<Output = F::Output> + use<F> {
         let mut queues = Vec::from_iter(self.0.iter().cloned().map(PollSemaphore::new));
-        let (mut turns, pass) = (Vec::new(), Arc::<Bypass>::default());
-        let mut work = Box::pin(CURRENT.scope((self, Arc::clone(&pass)), work));
+        let (mut slots, bypass) = (Vec::new(), Arc::<Bypass>::default());
+        let mut work = Box::pin(CURRENT.scope((self, Arc::clone(&bypass)), work));
         poll_fn(move |context| {
-            // Its identity's turn is kept while it waits for its organization's: so colleagues alternate there.
-            while let Some(queue) = queues.get_mut(turns.len())
-                && let Poll::Ready(turn) = queue.poll_acquire(context)
+            // The identity's slot is held while waiting for the organization's slot, so the
+            // identities of one organization take turns.
+            while let Some(queue) = queues.get_mut(slots.len())
+                && let Poll::Ready(slot) = queue.poll_acquire(context)
             {
-                turns.push(turn);
+                slots.push(slot);
             }
-            let has_turn = turns.len() == queues.len();
-            pass.task.register(context.waker());
-            if !pass.is_given.swap(false, Ordering::AcqRel) && !has_turn {
+            let has_slot = slots.len() == queues.len();
+            bypass.task.register(context.waker());
+            if !bypass.is_granted.swap(false, Ordering::AcqRel) && !has_slot {
                 return Poll::Pending;
             }
-            let stepped = work.as_mut().poll(context);
-            if has_turn {
-                turns.clear();
+            let polled = work.as_mut().poll(context);
+            if has_slot {
+                slots.clear();
             }
-            stepped
+            polled
         })
     }
 }
 
-/// The queue of the task that asks, where it has one, and that task's pass.
+/// Returns the queue and the bypass of the current task, if it has a queue.
 fn current() -> Option<(FairQueue, Arc<Bypass>)> {
     let current = CURRENT.try_with(Clone::clone).ok();
     current.filter(|(queue, _)| !queue.0.is_empty())
 }
 
-/// Begins a task in the queue of the one that calls this.
+/// Spawns a task in the same queue as the current task.
 pub fn spawn(work: impl Future<Output: Send> + Send + 'static) {
     match current() {
         Some((queue, _)) => tokio::spawn(queue.run(work)),
@@ -125,10 +135,10 @@ pub fn spawn(work: impl Future<Output: Send> + Send + 'static) {
     };
 }
 
-/// Has HTTP/2 begin a connection's requests in that connection's queue.
+/// An executor that runs the HTTP/2 requests of a connection in that connection's queue.
 ///
-/// INVARIANT: each step of a request gives its connection a pass. The connection writes what the request has answered, and an
-/// ALLOW that was compared with the kill switch must not wait for another turn.
+/// INVARIANT: each poll of a request grants the connection task a bypass. That task writes the
+/// response, and an ALLOW must not wait in the queue after its final kill switch check.
 #[derive(Debug, Clone, Copy)]
 pub struct FairExecutor;
 
@@ -139,10 +149,10 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for FairEx
         };
         let mut request = Box::pin(request);
         spawn(poll_fn(move |context| {
-            let stepped = request.as_mut().poll(context);
-            connection.is_given.store(true, Ordering::Release);
+            let polled = request.as_mut().poll(context);
+            connection.is_granted.store(true, Ordering::Release);
             connection.task.wake();
-            stepped
+            polled
         }));
     }
 }
@@ -159,20 +169,20 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
-    fn who(organization: &str, identity: &str) -> QuotaKey {
+    fn key(organization: &str, identity: &str) -> QuotaKey {
         QuotaKey::new(Some(organization), &format!("{organization}/{identity}"))
     }
 
-    /// Each of eve's steps keeps its thread until the test is over.
+    /// Each of Eve's tasks blocks its thread until the test ends.
     #[test]
-    fn whoever_has_work_for_all_threads_leaves_one() {
-        // Threads, and under how many names she comes.
+    fn busy_tenant_leaves_one_thread_free() {
+        // The number of worker threads and the number of identities that Eve uses.
         for (threads, names) in [(2, 1), (2, 16), (4, 1), (4, 16)] {
             let runtime = Builder::new_multi_thread().worker_threads(threads).build();
             let runtime = runtime.unwrap();
-            let _on_it = runtime.enter();
+            let _guard = runtime.enter();
             let queues = FairQueues::new();
             let (begun, begins) = mpsc::channel();
             let (over, is_over) = mpsc::channel::<()>();
@@ -180,81 +190,81 @@ mod tests {
             for number in 0..16 {
                 let (begun, is_over) = (begun.clone(), Arc::clone(&is_over));
                 let step = async move {
-                    let _heard = begun.send("eve");
-                    let _over = is_over.lock().unwrap().recv();
+                    let _sent = begun.send("eve");
+                    let _over = is_over.lock().recv();
                 };
-                let eve = queues.for_key(&who("acme", &format!("eve-{}", number % names)));
-                // As a connection begins its requests.
+                let eve = queues.for_key(&key("acme", &format!("eve-{}", number % names)));
+                // Spawn the task in the way that a connection spawns its requests.
                 tokio::spawn(eve.run(async { FairExecutor.execute(step) }));
             }
             for _ in 1..threads {
-                assert_eq!(begins.recv_timeout(SOON), Ok("eve"), "she has all but one");
+                assert_eq!(begins.recv_timeout(TIMEOUT), Ok("eve"), "Eve gets all threads but one");
             }
-            let ada = queues.for_key(&who("globex", "ada"));
+            let ada = queues.for_key(&key("globex", "ada"));
             tokio::spawn(ada.run(async move { begun.send("ada") }));
-            assert_eq!(begins.recv_timeout(SOON), Ok("ada"), "{threads} threads");
+            assert_eq!(begins.recv_timeout(TIMEOUT), Ok("ada"), "{threads} threads");
             drop(over);
         }
     }
 
     #[tokio::test]
-    async fn a_colleague_waits_for_one_step_of_who_has_many() {
+    async fn identities_of_one_organization_take_turns() {
         let queues = FairQueues::new();
-        let (eve, bob) = (queues.for_key(&who("acme", "eve")), queues.for_key(&who("acme", "bob")));
-        let under_way = Arc::clone(&eve.0[1]).try_acquire_owned().unwrap();
+        let (eve, bob) = (queues.for_key(&key("acme", "eve")), queues.for_key(&key("acme", "bob")));
+        let slot = Arc::clone(&eve.0[1]).try_acquire_owned().unwrap();
         let (done, order) = mpsc::channel();
-        let comers = [("eve", &eve), ("eve", &eve), ("eve", &eve), ("bob", &bob)];
-        let tasks = comers.map(|(name, queue)| {
+        let arrivals = [("eve", &eve), ("eve", &eve), ("eve", &eve), ("bob", &bob)];
+        let tasks = arrivals.map(|(name, queue)| {
             let done = done.clone();
             let mut step = Box::pin(queue.clone().run(async move { done.send(name) }));
             assert!(step.as_mut().now_or_never().is_none(), "{name} waits");
             tokio::spawn(step)
         });
-        drop(under_way);
+        drop(slot);
         futures::future::join_all(tasks).await;
         assert_eq!(Vec::from_iter(order.try_iter()), ["eve", "bob", "eve", "eve"]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_is_written_without_another_turn() {
-        let fleet = FairQueues::new().for_key(&who("acme", "fleet"));
+    async fn response_is_written_without_queueing_again() {
+        let fleet = FairQueues::new().for_key(&key("acme", "fleet"));
         let mut backlog = Box::pin(Arc::clone(&fleet.0[0]).acquire_owned());
         let (answer, answered) = oneshot::channel();
         let connection = fleet.run(async {
             FairExecutor.execute(async move {
-                // Who comes next takes the turn, and keeps it.
+                // The next waiter acquires the slot and never releases it.
                 assert!(backlog.as_mut().now_or_never().is_none());
                 drop(answer.send(backlog));
             });
             answered.await.is_ok()
         });
-        // Not in a timeout's own task: that would look at it once more.
-        let written = tokio::time::timeout(SOON, tokio::spawn(connection)).await;
+        // Use a separate task, because the timeout would poll the future once more on expiry.
+        let written = tokio::time::timeout(TIMEOUT, tokio::spawn(connection)).await;
         assert!(written.unwrap().unwrap());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_is_aborted_or_panics_keeps_no_turn() {
-        let eve = FairQueues::new().for_key(&who("acme", "eve"));
-        let under_way = Arc::clone(&eve.0[1]).try_acquire_owned().unwrap();
+    async fn idle_aborted_and_panicked_tasks_release_slots() {
+        let eve = FairQueues::new().for_key(&key("acme", "eve"));
+        let slot = Arc::clone(&eve.0[1]).try_acquire_owned().unwrap();
         let (_never, waits) = oneshot::channel::<()>();
         let aborted = tokio::spawn(eve.clone().run(async {}));
         tokio::spawn(eve.clone().run(waits));
         tokio::spawn(eve.clone().run(async { panic!("on purpose") }));
         tokio::task::yield_now().await;
         aborted.abort();
-        drop(under_way);
-        assert!(tokio::time::timeout(SOON, eve.run(async {})).await.is_ok());
+        drop(slot);
+        assert!(tokio::time::timeout(TIMEOUT, eve.run(async {})).await.is_ok());
     }
 
     #[tokio::test]
-    async fn queues_that_nobody_uses_are_forgotten() {
+    async fn unused_queues_are_removed() {
         let queues = FairQueues::new();
-        let used = queues.for_key(&who("acme", "ada"));
+        let used = queues.for_key(&key("acme", "ada"));
         for number in 0..10_000 {
-            queues.for_key(&who(&format!("org-{number}"), "eve"));
-            assert!(queues.named.lock().unwrap().queues.len() <= 8);
+            queues.for_key(&key(&format!("org-{number}"), "eve"));
+            assert!(queues.map.lock().queues.len() <= 8);
         }
-        assert!(Arc::ptr_eq(&used.0[0], &queues.for_key(&who("acme", "ada")).0[0]));
+        assert!(Arc::ptr_eq(&used.0[0], &queues.for_key(&key("acme", "ada")).0[0]));
     }
 }

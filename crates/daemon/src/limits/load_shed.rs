@@ -1,125 +1,130 @@
-//! Load shedding. Where more calls come than the cluster decides, a queue only makes all of them late. By Little's law they wait
-//! longer than a span where more are under way than were decided in the last one. Once that has lasted, what is beyond is refused
-//! at the door. A burst or one slow fsync is over before, and waits in the queues.
+//! Load shedding for unary PreExec calls.
 //!
-//! The leader serves organizations in turn, so each has a queue, and is overloaded, by itself.
+//! If calls arrive faster than the cluster decides them, queueing only makes all of them late. The
+//! shedder divides time into windows of `limits.overload_wait_ms`. By Little's law, a call waits
+//! longer than one window if more calls are in flight than were decided in the previous window.
+//! When that condition persists for several windows, the excess calls are rejected immediately. A
+//! burst or a single slow fsync ends sooner and is absorbed by the queues.
+//!
+//! The leader serves organizations round-robin, so each organization has its own queue and is shed
+//! independently.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use decision::OrganizationId;
 
-/// Spans that a queue stands before anybody is refused.
-const STANDING_SPANS: u32 = 5;
-/// So many may always wait: at each of three nodes they fill a log entry, and a smaller one is synced no sooner.
-const UNSHED_CALLS: usize = 96;
+/// The number of consecutive overloaded windows after which shedding starts.
+const OVERLOADED_WINDOWS_MIN: u32 = 5;
+/// The number of in-flight calls that is always allowed. On three nodes, this many calls fill one
+/// log entry, and a smaller entry would not be synced any faster.
+const IN_FLIGHT_FLOOR: usize = 96;
 
 type Queues = HashMap<Option<OrganizationId>, Queue>;
 
-/// The single calls that wait for their verdicts at this node.
+/// Tracks the unary calls that are waiting for a verdict on this node.
 #[derive(Debug)]
 pub struct LoadShedder {
-    /// What a call may wait; zero: nobody is refused.
-    span: Duration,
-    /// Of those who have calls under way, or whose last ones were shed.
+    /// The target for the waiting time of a call. Zero disables shedding.
+    window: Duration,
+    /// The organizations that have calls in flight or were recently shed.
     queues: Mutex<Queues>,
 }
 
 #[derive(Debug)]
 struct Queue {
-    under_way: usize,
+    in_flight: usize,
     by_identity: HashMap<Arc<str>, usize>,
-    /// As many as the span before decided.
+    /// The in-flight limit, which is the number of calls decided in the previous window.
     max: usize,
-    /// For how many spans it has been too long.
-    stood: u32,
-    began: Instant,
-    span: WindowStats,
+    /// The number of consecutive windows in which the limit was exceeded.
+    overloaded_windows: u32,
+    window_start: Instant,
+    stats: WindowStats,
 }
 
 #[derive(Debug, Default)]
 struct WindowStats {
     decided: usize,
-    /// Decided, or given up.
+    /// Whether any call was decided or abandoned.
     any_ended: bool,
-    any_beyond: bool,
+    limit_exceeded: bool,
 }
 
-/// One call under way, until this is dropped.
+/// Counts one call as in flight until it is dropped.
 #[derive(Debug)]
 pub struct InFlightGuard<'o> {
-    overload: &'o LoadShedder,
+    shedder: &'o LoadShedder,
     organization: Option<OrganizationId>,
     identity: Arc<str>,
     is_decided: bool,
 }
 
 impl LoadShedder {
-    pub fn new(span: Duration) -> Self {
+    pub fn new(window: Duration) -> Self {
         let queues = Mutex::default();
-        Self { span, queues }
+        Self { window, queues }
     }
 
-    /// None for a call that is one too many. Who has fewer under way than its organization's others is let in.
+    /// Admits a call, or returns `None` if it must be shed. An identity with fewer calls in flight
+    /// than the average of its organization is always admitted.
     pub fn enter(
         &self,
         organization: Option<&OrganizationId>,
         identity: Arc<str>,
         now: Instant,
     ) -> Option<InFlightGuard<'_>> {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         let queue = queues
             .entry(organization.cloned())
-            .or_insert_with(|| Queue::at(now));
-        queue.move_on(self.span, now);
-        if queue.under_way >= queue.max {
-            queue.span.any_beyond = true;
+            .or_insert_with(|| Queue::new(now));
+        queue.advance(self.window, now);
+        if queue.in_flight >= queue.max {
+            queue.stats.limit_exceeded = true;
             let own = queue.by_identity.get(&identity).map_or(1, |own| own + 1);
-            if queue.stood >= STANDING_SPANS && own >= queue.under_way / queue.by_identity.len().max(1) {
+            if queue.overloaded_windows >= OVERLOADED_WINDOWS_MIN && own >= queue.in_flight / queue.by_identity.len().max(1) {
                 return None;
             }
         }
-        queue.under_way += 1;
+        queue.in_flight += 1;
         *queue.by_identity.entry(Arc::clone(&identity)).or_default() += 1;
         Some(InFlightGuard {
-            overload: self,
+            shedder: self,
             organization: organization.cloned(),
             identity,
             is_decided: false,
         })
     }
-
-    fn lock(&self) -> MutexGuard<'_, Queues> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Queue {
-    fn at(began: Instant) -> Self {
+    fn new(window_start: Instant) -> Self {
         Self {
-            under_way: 0,
+            in_flight: 0,
             by_identity: HashMap::new(),
-            max: UNSHED_CALLS,
-            stood: 0,
-            began,
-            span: WindowStats::default(),
+            max: IN_FLIGHT_FLOOR,
+            overloaded_windows: 0,
+            window_start,
+            stats: WindowStats::default(),
         }
     }
 
-    /// Begins the next span where this one is over. One in which no call ended does not count.
-    fn move_on(&mut self, span: Duration, now: Instant) {
-        let lasted = now.duration_since(self.began);
-        if span.is_zero() || lasted < span {
+    /// Starts the next window if the current one is over. A window in which no call ended does not
+    /// count as overloaded.
+    fn advance(&mut self, window: Duration, now: Instant) {
+        let elapsed = now.duration_since(self.window_start);
+        if window.is_zero() || elapsed < window {
             return;
         }
-        let over = std::mem::take(&mut self.span);
-        self.stood = match over.any_beyond && lasted < span.saturating_mul(STANDING_SPANS) {
-            true => self.stood.saturating_add(u32::from(over.any_ended)),
+        let finished = std::mem::take(&mut self.stats);
+        self.overloaded_windows = match finished.limit_exceeded && elapsed < window.saturating_mul(OVERLOADED_WINDOWS_MIN) {
+            true => self.overloaded_windows.saturating_add(u32::from(finished.any_ended)),
             false => 0,
         };
-        self.max = over.decided.max(UNSHED_CALLS);
-        self.began = now;
+        self.max = finished.decided.max(IN_FLIGHT_FLOOR);
+        self.window_start = now;
     }
 }
 
@@ -131,19 +136,20 @@ impl InFlightGuard<'_> {
 
 impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        let mut queues = self.overload.lock();
+        let mut queues = self.shedder.queues.lock();
         let Some(queue) = queues.get_mut(&self.organization) else {
             return;
         };
-        queue.under_way -= 1;
-        queue.span.any_ended = true;
-        queue.span.decided += usize::from(self.is_decided);
+        queue.in_flight -= 1;
+        queue.stats.any_ended = true;
+        queue.stats.decided += usize::from(self.is_decided);
         match queue.by_identity.get_mut(&self.identity) {
             Some(own) if *own > 1 => *own -= 1,
             _ => drop(queue.by_identity.remove(&self.identity)),
         }
-        // One entry may answer all that a flood was let in with.
-        if queue.under_way == 0 && queue.stood < STANDING_SPANS {
+        // Keep the state of an overloaded queue even if it is empty, because one log entry can
+        // decide all admitted calls at once.
+        if queue.in_flight == 0 && queue.overloaded_windows < OVERLOADED_WINDOWS_MIN {
             queues.remove(&self.organization);
         }
     }
@@ -158,73 +164,74 @@ mod tests {
 
     use super::LoadShedder;
 
-    /// Ten seconds of one organization, in milliseconds.
+    /// Ten seconds of simulated load from one organization. Times are in milliseconds.
     struct Load {
-        span: u64,
+        window: u64,
         identities: u64,
-        gives_up_after: u64,
-        come: fn(u64) -> usize,
+        timeout: u64,
+        arrivals: fn(u64) -> usize,
         decided: fn(u64) -> usize,
     }
 
     const FLOOD: Load = Load {
-        span: 100,
+        window: 100,
         identities: 1,
-        gives_up_after: 2_000,
-        come: |_| 20,
+        timeout: 2_000,
+        arrivals: |_| 20,
         decided: |_| 2,
     };
 
-    /// Gives when the last call was refused and, of the last second, the verdicts and the longest wait.
+    /// Returns the time of the last rejection, and the number of verdicts and the longest wait in
+    /// the final second.
     fn run(load: &Load) -> (Option<u64>, usize, u64) {
-        let (start, overload) = (Instant::now(), LoadShedder::new(Duration::from_millis(load.span)));
+        let (start, shedder) = (Instant::now(), LoadShedder::new(Duration::from_millis(load.window)));
         let [acme, globex] = ["acme", "globex"].map(|name| OrganizationId::parse(name).ok());
-        let (mut queue, mut refused, mut waits) = (VecDeque::new(), None, Vec::new());
+        let (mut queue, mut rejected, mut waits) = (VecDeque::new(), None, Vec::new());
         let mut identities = (0..load.identities).cycle();
         for ms in 0..10_000 {
             let now = start + Duration::from_millis(ms);
-            // Other bounds hold beyond a thousand.
-            for identity in identities.by_ref().take((load.come)(ms).min(1_024 - queue.len())) {
-                match overload.enter(acme.as_ref(), identity.to_string().into(), now) {
+            // Other limits keep the queue from growing beyond 1,024 calls.
+            for identity in identities.by_ref().take((load.arrivals)(ms).min(1_024 - queue.len())) {
+                match shedder.enter(acme.as_ref(), identity.to_string().into(), now) {
                     Some(waiting) => queue.push_back((ms, waiting)),
-                    None => refused = Some(ms),
+                    None => rejected = Some(ms),
                 }
             }
-            overload
+            shedder
                 .enter(globex.as_ref(), "tenant".into(), now)
                 .unwrap()
                 .mark_decided();
-            if load.identities == 1 && refused == Some(ms) {
-                assert!(overload.enter(acme.as_ref(), "neighbour".into(), now).is_some());
+            if load.identities == 1 && rejected == Some(ms) {
+                assert!(shedder.enter(acme.as_ref(), "neighbour".into(), now).is_some());
             }
-            queue.retain(|(asked, _)| ms - asked < load.gives_up_after);
-            for (asked, waiting) in queue.drain(..(load.decided)(ms).min(queue.len())) {
+            queue.retain(|(arrived, _)| ms - arrived < load.timeout);
+            for (arrived, waiting) in queue.drain(..(load.decided)(ms).min(queue.len())) {
                 waiting.mark_decided();
-                waits.extend((ms >= 9_000).then_some(ms - asked));
+                waits.extend((ms >= 9_000).then_some(ms - arrived));
             }
         }
-        (refused, waits.len(), waits.into_iter().max().unwrap_or(0))
+        (rejected, waits.len(), waits.into_iter().max().unwrap_or(0))
     }
 
     #[test]
-    fn of_ten_times_too_many_as_many_are_decided_and_in_time() {
-        for (identities, gives_up_after) in [(1, 2_000), (30, 2_000), (5_000, 2_000), (1, 80)] {
-            let (refused, decided, longest) = run(&Load {
+    fn tenfold_overload_keeps_throughput_and_latency() {
+        for (identities, timeout) in [(1, 2_000), (30, 2_000), (5_000, 2_000), (1, 80)] {
+            let (rejected, decided, longest) = run(&Load {
                 identities,
-                gives_up_after,
+                timeout,
                 ..FLOOD
             });
             assert!(
-                refused > Some(9_900) && decided == 2_000 && longest <= 120,
-                "{identities}, {gives_up_after}: {refused:?}, {decided}, {longest}"
+                rejected > Some(9_900) && decided == 2_000 && longest <= 120,
+                "{identities}, {timeout}: {rejected:?}, {decided}, {longest}"
             );
         }
-        let (refused, _, longest) = run(&Load { span: 0, ..FLOOD });
-        assert!(refused.is_none() && longest > 500, "switched off: {longest}");
+        let (rejected, _, longest) = run(&Load { window: 0, ..FLOOD });
+        assert!(rejected.is_none() && longest > 500, "shedding is disabled: {longest}");
     }
 
     #[test]
-    fn what_passes_by_itself_has_nobody_refused() {
+    fn transient_overload_is_not_shed() {
         let bursts = |ms| {
             if ms % 2_000 == 0 {
                 500
@@ -238,14 +245,14 @@ mod tests {
             (
                 "bursts",
                 Load {
-                    come: bursts,
+                    arrivals: bursts,
                     ..FLOOD
                 },
             ),
             (
                 "an election",
                 Load {
-                    come: |_| 1,
+                    arrivals: |_| 1,
                     decided: election,
                     ..FLOOD
                 },
@@ -253,7 +260,7 @@ mod tests {
             (
                 "bursts on a slow disk",
                 Load {
-                    come: bursts,
+                    arrivals: bursts,
                     decided: slow_disk,
                     ..FLOOD
                 },
@@ -262,13 +269,13 @@ mod tests {
         for (name, load) in rows {
             assert_eq!(run(&load).0, None, "{name}");
         }
-        let come = |ms| match ms {
+        let arrivals = |ms| match ms {
             0..3_000 => 20,
             4_000 => 1_000,
             _ => 0,
         };
         assert_eq!(
-            run(&Load { come, ..FLOOD }).0,
+            run(&Load { arrivals, ..FLOOD }).0,
             Some(2_999),
             "a burst after a flood"
         );

@@ -1,5 +1,9 @@
-//! A message on its way in: in memory until it is whole, so its bytes are taken from a room that all callers share, and
-//! it has seconds to come. Of a stream that holds for each of its messages, however long it rests between them.
+//! Memory and time limits for request bodies.
+//!
+//! A message stays in memory until it is complete. Its bytes are therefore charged to a quota pool
+//! that all callers share, and it must arrive within a few seconds. This defends against slow POST
+//! (slowloris) and memory exhaustion attacks. On a stream, the limits apply to each message, and
+//! the stream may be idle between messages for any length of time.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,33 +18,34 @@ use tonic::body::Body;
 use tonic::codegen::Bytes;
 use wire::{Code, RpcError};
 
-/// Bytes of unfinished messages that a node keeps: 256 of the largest, or thousands of calls.
+/// The memory for incomplete messages. It fits 256 messages of the default maximum size, or
+/// thousands of typical calls.
 pub const INCOMING_BYTES_MAX: usize = 256 << 20;
-/// The same of whole questions that wait in streams.
+/// The memory for complete requests that are buffered in `PreExecStream` calls.
 pub const STREAM_BUFFER_BYTES_MAX: usize = 64 << 20;
-/// How long a message may take from its headers to its last byte.
-const MESSAGE: Duration = Duration::from_secs(5);
+/// The time that a message may take from its headers to its last byte.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The body of a request, counted as it comes.
+/// A request body that charges its bytes to the caller's quota as they arrive.
 pub struct LimitedRequestBody {
     body: Body,
-    room: Arc<QuotaPool>,
-    who: QuotaKey,
-    /// Given back with the message.
-    taken: Vec<Permit>,
-    /// When what has begun has to be whole.
-    ends: Option<Pin<Box<Sleep>>>,
-    /// Of a stream: the message that comes.
-    coming: Option<FrameProgress>,
-    /// Where its length counts.
-    single: Option<UnaryLengthCheck>,
+    pool: Arc<QuotaPool>,
+    quota_key: QuotaKey,
+    /// The quota of the current message, which is released with the message.
+    permits: Vec<Permit>,
+    /// The time by which the current message must be complete.
+    deadline: Option<Pin<Box<Sleep>>>,
+    /// The progress of the current message, for streams only.
+    progress: Option<FrameProgress>,
+    /// An optional check of the message's declared length.
+    unary: Option<UnaryLengthCheck>,
 }
 
-/// A body of one message, which may be refused by the length that it announces.
+/// Checks the declared length of a unary request and rejects any further message.
 struct UnaryLengthCheck {
-    /// Until the head is whole.
+    /// Runs once, when the frame header is complete.
     check: Option<LengthCheck>,
-    head: Vec<u8>,
+    header: Vec<u8>,
     bytes: usize,
 }
 
@@ -49,86 +54,89 @@ type LengthCheck = Box<dyn FnOnce(usize) -> Result<(), RpcError> + Send>;
 impl UnaryLengthCheck {
     fn take(&mut self, data: &[u8]) -> Result<(), RpcError> {
         self.bytes = self.bytes.saturating_add(data.len());
-        self.head
-            .extend(data.iter().take(HEAD.saturating_sub(self.head.len())));
-        let Some(length) = length(&self.head) else {
+        self.header
+            .extend(data.iter().take(HEADER_BYTES.saturating_sub(self.header.len())));
+        let Some(length) = length(&self.header) else {
             return Ok(());
         };
-        // gRPC's own code would decode every further one.
-        if self.bytes > length.saturating_add(HEAD) {
-            return Err(RpcError::new(Code::InvalidRequest, "this call takes one message"));
+        // tonic would decode every additional message, which would bypass the length check.
+        if self.bytes > length.saturating_add(HEADER_BYTES) {
+            return Err(RpcError::new(Code::InvalidRequest, "this RPC accepts only one message"));
         }
         self.check.take().map_or(Ok(()), |check| check(length))
     }
 }
 
-/// How far one message of a stream has come: gRPC sends a flag and the length before each.
+/// Tracks message boundaries in a gRPC stream. Each message starts with a frame header that
+/// contains a flag byte and a four-byte length.
 #[derive(Debug, Default)]
 struct FrameProgress {
-    head: Vec<u8>,
-    left: usize,
+    header: Vec<u8>,
+    remaining: usize,
 }
 
-const HEAD: usize = 5;
+const HEADER_BYTES: usize = 5;
 
-/// None while the head is not whole.
-fn length(head: &[u8]) -> Option<usize> {
-    let &[_, a, b, c, d] = head else { return None };
+/// Returns the message length in a frame header, or `None` if the header is incomplete.
+fn length(header: &[u8]) -> Option<usize> {
+    let &[_, a, b, c, d] = header else { return None };
     Some(usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX))
 }
 
 impl FrameProgress {
-    /// Takes in what came; gives how much of it belongs to a message that is not whole, and whether one has become so.
+    /// Consumes a chunk. Returns how many of its bytes belong to an incomplete message, and whether
+    /// it completed a message.
     fn take(&mut self, mut data: &[u8]) -> (usize, bool) {
-        let (mut begun, mut ended) = (0_usize, false);
+        let (mut partial, mut ended) = (0_usize, false);
         while !data.is_empty() {
-            let wanted = match self.left {
-                0 => HEAD.saturating_sub(self.head.len()),
-                left => left,
+            let wanted = match self.remaining {
+                0 => HEADER_BYTES.saturating_sub(self.header.len()),
+                remaining => remaining,
             };
             let (part, rest) = data.split_at(data.len().min(wanted));
             data = rest;
-            begun = begun.saturating_add(part.len());
-            if self.left > 0 {
-                self.left = self.left.saturating_sub(part.len());
+            partial = partial.saturating_add(part.len());
+            if self.remaining > 0 {
+                self.remaining = self.remaining.saturating_sub(part.len());
             } else {
-                self.head.extend_from_slice(part);
-                let Some(length) = length(&self.head) else {
+                self.header.extend_from_slice(part);
+                let Some(length) = length(&self.header) else {
                     break;
                 };
-                self.left = length;
-                self.head.clear();
+                self.remaining = length;
+                self.header.clear();
             }
-            if self.left == 0 {
-                (begun, ended) = (0, true);
+            if self.remaining == 0 {
+                (partial, ended) = (0, true);
             }
         }
-        (begun, ended)
+        (partial, ended)
     }
 
-    fn is_under_way(&self) -> bool {
-        self.left > 0 || !self.head.is_empty()
+    fn is_partial(&self) -> bool {
+        self.remaining > 0 || !self.header.is_empty()
     }
 }
 
 impl LimitedRequestBody {
-    pub fn new(body: Body, room: Arc<QuotaPool>, who: QuotaKey, whole: bool) -> Self {
+    pub fn new(body: Body, pool: Arc<QuotaPool>, quota_key: QuotaKey, is_unary: bool) -> Self {
         Self {
             body,
-            room,
-            who,
-            taken: Vec::new(),
-            ends: whole.then(|| Box::pin(tokio::time::sleep(MESSAGE))),
-            coming: (!whole).then(FrameProgress::default),
-            single: None,
+            pool,
+            quota_key,
+            permits: Vec::new(),
+            deadline: is_unary.then(|| Box::pin(tokio::time::sleep(MESSAGE_TIMEOUT))),
+            progress: (!is_unary).then(FrameProgress::default),
+            unary: None,
         }
     }
 
-    /// Takes one message only, and has it refused by the length that it announces, before any more of it is read.
+    /// Restricts the body to one message, and passes its declared length to `check` before the rest
+    /// is read.
     pub fn check_length(&mut self, check: impl FnOnce(usize) -> Result<(), RpcError> + Send + 'static) {
-        self.single = Some(UnaryLengthCheck {
+        self.unary = Some(UnaryLengthCheck {
             check: Some(Box::new(check)),
-            head: Vec::new(),
+            header: Vec::new(),
             bytes: 0,
         });
     }
@@ -147,13 +155,13 @@ impl http_body::Body for LimitedRequestBody {
             Poll::Ready(Some(Ok(frame))) => frame,
             Poll::Ready(other) => return Poll::Ready(other),
             Poll::Pending => {
-                if this.coming.as_ref().is_some_and(FrameProgress::is_under_way) {
-                    this.ends
-                        .get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE)));
+                if this.progress.as_ref().is_some_and(FrameProgress::is_partial) {
+                    this.deadline
+                        .get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE_TIMEOUT)));
                 }
-                let ends = this.ends.as_mut();
-                if ends.is_some_and(|ends| ends.as_mut().poll(cx).is_ready()) {
-                    let reason = "the message did not come to its end in time";
+                let deadline = this.deadline.as_mut();
+                if deadline.is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) {
+                    let reason = "timed out while receiving the request body";
                     return Poll::Ready(Some(Err(RpcError::new(Code::DaemonUnavailable, reason).to_status())));
                 }
                 return Poll::Pending;
@@ -162,26 +170,27 @@ impl http_body::Body for LimitedRequestBody {
         let Some(data) = frame.data_ref() else {
             return Poll::Ready(Some(Ok(frame)));
         };
-        if let Some(Err(failure)) = this.single.as_mut().map(|single| single.take(data)) {
+        if let Some(Err(failure)) = this.unary.as_mut().map(|unary| unary.take(data)) {
             return Poll::Ready(Some(Err(failure.to_status())));
         }
         let mut bytes = data.len();
-        if let Some(coming) = &mut this.coming {
+        if let Some(progress) = &mut this.progress {
             let ended;
-            (bytes, ended) = coming.take(data);
+            (bytes, ended) = progress.take(data);
             if ended {
-                // It is decided, and gone: the next one has its own time.
-                this.taken.clear();
-                this.ends = None;
+                // The completed message no longer counts against the quota, and the next one gets
+                // its own timeout.
+                this.permits.clear();
+                this.deadline = None;
             }
         }
         if bytes > 0 {
-            let Some(place) = this.room.take(&this.who, bytes) else {
-                let reason = "too much is on its way to this node from this identity or organization";
+            let Some(permit) = this.pool.take(&this.quota_key, bytes) else {
+                let reason = "too much incomplete request data from this identity or organization on this node; retry later";
                 let failure = RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(50);
                 return Poll::Ready(Some(Err(failure.to_status())));
             };
-            this.taken.push(place);
+            this.permits.push(permit);
         }
         Poll::Ready(Some(Ok(frame)))
     }
@@ -201,10 +210,10 @@ mod tests {
 
     use super::*;
 
-    /// A message that never comes to its end.
-    struct Half(Option<Bytes>);
+    /// A body that sends one chunk and then stalls.
+    struct Stalled(Option<Bytes>);
 
-    impl http_body::Body for Half {
+    impl http_body::Body for Stalled {
         type Data = Bytes;
         type Error = Status;
 
@@ -219,13 +228,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_sends_half_messages_leaves_others_room() {
+    async fn stalled_sender_cannot_exhaust_pool() {
         const LARGE: usize = 1 << 20;
-        let room = QuotaPool::new(16 * LARGE);
-        let begins = |who: &str| {
-            let body = Body::new(Half(Some(vec![7; LARGE].into())));
+        let pool = QuotaPool::new(16 * LARGE);
+        let start = |quota_key: &str| {
+            let body = Body::new(Stalled(Some(vec![7; LARGE].into())));
             let mut message =
-                LimitedRequestBody::new(body, Arc::clone(&room), QuotaKey::new(Some("acme"), who), true);
+                LimitedRequestBody::new(body, Arc::clone(&pool), QuotaKey::new(Some("acme"), quota_key), true);
             let mut cx = Context::from_waker(std::task::Waker::noop());
             matches!(
                 Pin::new(&mut message).poll_frame(&mut cx),
@@ -233,45 +242,45 @@ mod tests {
             )
             .then_some(message)
         };
-        let kept: Vec<LimitedRequestBody> = (0..16).filter_map(|_| begins("a")).collect();
-        assert_eq!(kept.len(), 8, "half of the room, for one alone");
-        assert!(begins("b").is_some());
+        let kept: Vec<LimitedRequestBody> = (0..16).filter_map(|_| start("a")).collect();
+        assert_eq!(kept.len(), 8, "one identity gets half of the pool");
+        assert!(start("b").is_some());
         drop(kept);
-        assert_eq!(room.taken(), 0);
+        assert_eq!(pool.taken(), 0);
     }
 
     #[tokio::test]
-    async fn a_length_is_checked_in_whatever_pieces_it_comes_and_nothing_follows() {
+    async fn length_is_checked_across_chunks_and_extra_data_is_rejected() {
         for piece in [1, 2, 5, 9] {
             let mut message =
                 LimitedRequestBody::new(Body::empty(), QuotaPool::new(1), QuotaKey::new(None, "a"), true);
             message.check_length(|length| Err(RpcError::new(Code::DaemonUnavailable, length.to_string())));
-            let mut single = message.single.unwrap();
+            let mut unary = message.unary.unwrap();
             let pieces = [0, 0, 0, 0, 4, 7, 7, 7, 7].chunks(piece).chain([[0].as_slice()]);
-            let said = Vec::from_iter(pieces.filter_map(|data| Some(single.take(data).err()?.message)));
-            assert_eq!(said, ["4", "this call takes one message"], "pieces of {piece}");
+            let errors = Vec::from_iter(pieces.filter_map(|data| Some(unary.take(data).err()?.message)));
+            assert_eq!(errors, ["4", "this RPC accepts only one message"], "pieces of {piece}");
         }
     }
 
     #[test]
-    fn a_message_is_whole_at_its_last_byte() {
+    fn message_boundaries_are_tracked_across_chunks() {
         let message = |length: u8| [vec![0, 0, 0, 0, length], vec![7; usize::from(length)]].concat();
         let all = [message(3), message(0), message(200)].concat();
         for piece in [1, 2, 5, 7, 400] {
-            let (mut coming, mut ended) = (FrameProgress::default(), 0);
+            let (mut progress, mut ended) = (FrameProgress::default(), 0);
             for part in all.chunks(piece) {
-                let (begun, one_ended) = coming.take(part);
-                assert!(begun <= part.len());
+                let (partial, one_ended) = progress.take(part);
+                assert!(partial <= part.len());
                 ended += usize::from(one_ended);
             }
             assert!(
-                !coming.is_under_way() && (1..=3).contains(&ended),
+                !progress.is_partial() && (1..=3).contains(&ended),
                 "pieces of {piece}"
             );
         }
-        let mut coming = FrameProgress::default();
-        // The first message, and two bytes of the next one's head.
-        assert_eq!(coming.take(&all[..10]), (2, true));
-        assert!(coming.is_under_way());
+        let mut progress = FrameProgress::default();
+        // The chunk contains the first message and two bytes of the next frame header.
+        assert_eq!(progress.take(&all[..10]), (2, true));
+        assert!(progress.is_partial());
     }
 }

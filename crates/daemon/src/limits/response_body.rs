@@ -1,5 +1,8 @@
-//! An answer on its way out: its bytes, and the place of its call or stream, are taken until HTTP/2 has sent them. Whoever reads
-//! nothing fills no more of a node's memory than its share.
+//! Memory limits for responses that the client has not read yet.
+//!
+//! A response holds its bytes in a quota pool, and the permit of its call or stream, until HTTP/2
+//! has sent it. A client that stops reading (a slow read attack) therefore occupies no more than
+//! its share of the node's memory.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,25 +16,25 @@ use tonic::codegen::Bytes;
 use tonic::codegen::http::HeaderMap;
 use wire::{Code, RpcError};
 
-/// Bytes of answers that a node keeps for their readers: sixteen of the largest lists.
+/// The memory for unsent responses. It fits sixteen of the largest list responses.
 pub const OUTGOING_BYTES_MAX: usize = 256 << 20;
-/// Smaller pieces are bounded by those places.
-const COUNTED: usize = 4 << 10;
+/// Chunks up to this size are not charged, because the call and stream permits already bound them.
+const EXEMPT_CHUNK_BYTES: usize = 4 << 10;
 
-/// The body of an answer, counted as it goes.
+/// A response body that charges its bytes to the caller's quota until they are sent.
 pub struct LimitedResponseBody {
     body: Body,
-    room: Arc<QuotaPool>,
-    who: QuotaKey,
-    /// Of its call or stream, among those under way.
-    place: Option<Arc<Permit>>,
+    pool: Arc<QuotaPool>,
+    quota_key: QuotaKey,
+    /// The permit of the call or stream.
+    permit: Option<Arc<Permit>>,
 }
 
-/// A piece that HTTP/2 keeps whole until its reader has taken the end of it, with all that it takes meanwhile.
+/// A chunk and its permits. HTTP/2 drops it after it has sent the last byte.
 struct Unsent {
     bytes: Bytes,
-    _taken: Option<Permit>,
-    _place: Option<Arc<Permit>>,
+    _byte_permit: Option<Permit>,
+    _call_permit: Option<Arc<Permit>>,
 }
 
 impl AsRef<[u8]> for Unsent {
@@ -41,28 +44,28 @@ impl AsRef<[u8]> for Unsent {
 }
 
 impl LimitedResponseBody {
-    pub fn new(body: Body, room: Arc<QuotaPool>, who: QuotaKey, place: Option<Arc<Permit>>) -> Self {
+    pub fn new(body: Body, pool: Arc<QuotaPool>, quota_key: QuotaKey, permit: Option<Arc<Permit>>) -> Self {
         Self {
             body,
-            room,
-            who,
-            place,
+            pool,
+            quota_key,
+            permit,
         }
     }
 
-    /// The same bytes, counted until they are gone; none where there is no room for them.
-    fn count(&self, bytes: Bytes) -> Option<Bytes> {
-        let taken = match bytes.len() {
-            0..=COUNTED => None,
-            many => Some(self.room.take(&self.who, many)?),
+    /// Attaches the permits to a chunk. Returns `None` if the caller's quota is exhausted.
+    fn charge(&self, bytes: Bytes) -> Option<Bytes> {
+        let byte_permit = match bytes.len() {
+            0..=EXEMPT_CHUNK_BYTES => None,
+            length => Some(self.pool.take(&self.quota_key, length)?),
         };
-        if taken.is_none() && self.place.is_none() {
+        if byte_permit.is_none() && self.permit.is_none() {
             return Some(bytes);
         }
         Some(Bytes::from_owner(Unsent {
             bytes,
-            _taken: taken,
-            _place: self.place.clone(),
+            _byte_permit: byte_permit,
+            _call_permit: self.permit.clone(),
         }))
     }
 }
@@ -82,11 +85,11 @@ impl http_body::Body for LimitedResponseBody {
             Some(Err(error)) => return Poll::Ready(Some(Err(error))),
             None => return Poll::Ready(None),
         };
-        if let Some(counted) = self.count(data) {
-            return Poll::Ready(Some(Ok(Frame::data(counted))));
+        if let Some(charged) = self.charge(data) {
+            return Poll::Ready(Some(Ok(Frame::data(charged))));
         }
         self.body = Body::empty();
-        let reason = "this identity or organization leaves too much unread on this node";
+        let reason = "too much unread response data for this identity or organization on this node; read the open responses and retry";
         let failure = RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(50);
         let mut trailers = HeaderMap::new();
         failure.to_status().add_header(&mut trailers)?;
@@ -108,10 +111,10 @@ mod tests {
 
     use super::*;
 
-    /// Data, and then the trailers that every answer of gRPC ends with.
-    struct Answer(Vec<Frame<Bytes>>);
+    /// A body that yields the given frames in reverse order.
+    struct Frames(Vec<Frame<Bytes>>);
 
-    impl http_body::Body for Answer {
+    impl http_body::Body for Frames {
         type Data = Bytes;
         type Error = Status;
 
@@ -123,55 +126,55 @@ mod tests {
         }
     }
 
-    fn answer(room: &Arc<QuotaPool>, who: &str, bytes: usize) -> LimitedResponseBody {
+    fn response(pool: &Arc<QuotaPool>, quota_key: &str, bytes: usize) -> LimitedResponseBody {
         let frames = vec![
             Frame::trailers(HeaderMap::new()),
             Frame::data(vec![7; bytes].into()),
         ];
-        let who = QuotaKey::new(Some("acme"), who);
-        LimitedResponseBody::new(Body::new(Answer(frames)), Arc::clone(room), who, None)
+        let quota_key = QuotaKey::new(Some("acme"), quota_key);
+        LimitedResponseBody::new(Body::new(Frames(frames)), Arc::clone(pool), quota_key, None)
     }
 
-    fn next(answer: &mut LimitedResponseBody) -> Frame<Bytes> {
+    fn next(response: &mut LimitedResponseBody) -> Frame<Bytes> {
         let mut cx = Context::from_waker(std::task::Waker::noop());
-        match Pin::new(answer).poll_frame(&mut cx) {
+        match Pin::new(response).poll_frame(&mut cx) {
             Poll::Ready(Some(Ok(frame))) => frame,
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn who_reads_nothing_keeps_a_share_and_leaves_others_room() {
+    fn slow_reader_cannot_exhaust_pool() {
         const LARGE: usize = 1 << 20;
-        let room = QuotaPool::new(16 * LARGE);
-        let mut asked: Vec<LimitedResponseBody> = (0..16).map(|_| answer(&room, "a", LARGE)).collect();
-        let unread: Vec<Bytes> = asked
+        let pool = QuotaPool::new(16 * LARGE);
+        let mut responses: Vec<LimitedResponseBody> = (0..16).map(|_| response(&pool, "a", LARGE)).collect();
+        let unread: Vec<Bytes> = responses
             .iter_mut()
-            .filter_map(|answer| next(answer).into_data().ok())
+            .filter_map(|response| next(response).into_data().ok())
             .collect();
-        assert_eq!(unread.len(), 8, "half of the room, for one alone");
-        assert!(next(&mut answer(&room, "b", LARGE)).is_data());
-        // HTTP/2 asks for what follows long before it has sent what it has.
-        assert!(next(&mut asked[0]).is_trailers());
-        drop(asked.drain(..8));
-        assert_eq!(room.taken(), 8 * LARGE);
+        assert_eq!(unread.len(), 8, "one identity gets half of the pool");
+        assert!(next(&mut response(&pool, "b", LARGE)).is_data());
+        // HTTP/2 polls for the next frame long before it has sent the previous one.
+        assert!(next(&mut responses[0]).is_trailers());
+        drop(responses.drain(..8));
+        assert_eq!(pool.taken(), 8 * LARGE);
         drop(unread);
-        assert_eq!(room.taken(), 0);
-        // Without room the answer is an error, and nothing follows it.
-        let refused = &mut asked[0];
+        assert_eq!(pool.taken(), 0);
+        // A response that exceeded the quota ends with its error.
+        let refused = &mut responses[0];
         assert!(Pin::new(refused).is_end_stream());
-        assert!(next(&mut answer(&room, "a", LARGE)).is_data());
+        assert!(next(&mut response(&pool, "a", LARGE)).is_data());
     }
 
     #[test]
-    fn a_call_keeps_its_place_until_its_answer_is_sent() {
-        let (room, calls) = (QuotaPool::new(1), QuotaPool::new(1));
-        let who = QuotaKey::new(Some("acme"), "a");
-        let place = calls.take(&who, 1).map(Arc::new);
-        let body = Body::new(Answer(vec![Frame::data(Bytes::from_static(b"yes"))]));
-        let mut answer = LimitedResponseBody::new(body, room, who, place);
-        let sent = next(&mut answer).into_data().unwrap();
-        drop(answer);
+    fn call_permit_is_held_until_response_is_sent() {
+        let (pool, calls) = (QuotaPool::new(1), QuotaPool::new(1));
+        let quota_key = QuotaKey::new(Some("acme"), "a");
+        let permit = calls.take(&quota_key, 1).map(Arc::new);
+        let body = Body::new(Frames(vec![Frame::data(Bytes::from_static(b"yes"))]));
+        let mut response = LimitedResponseBody::new(body, pool, quota_key, permit);
+        let sent = next(&mut response).into_data().unwrap();
+        drop(response);
         assert_eq!(calls.taken(), 1);
         drop(sent);
         assert_eq!(calls.taken(), 0);

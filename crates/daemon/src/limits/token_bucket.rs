@@ -1,37 +1,40 @@
-//! How often someone may ask: token buckets, one a key; and what was found to be so lately. Both in maps that never grow past
-//! a bound.
+//! A keyed token bucket rate limiter, and a set with the same bounded storage.
+//!
+//! Callers control the keys, so both types evict unused keys instead of growing without limit.
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use wire::{Code, RpcError};
 
-/// Keys that are remembered at once, twice over: some megabytes. Older ones begin anew with a full bucket.
+/// The number of keys in each of the two generations, which amounts to a few megabytes. An evicted
+/// key starts again with a full bucket.
 const KEYS_MAX: usize = 65_536;
 
-/// Token buckets of one rate: a second's worth of tokens, refilled evenly.
+/// One token bucket per key. A bucket holds one second's worth of tokens and refills continuously.
 #[derive(Debug)]
 pub struct RateLimiter<K> {
-    /// Tokens a second; none switches the limit off.
+    /// Tokens per second, or `None` if the limit is disabled.
     rate: Option<u32>,
     keys_max: usize,
     buckets: Mutex<Generations<K, Bucket>>,
 }
 
-/// Keys of which something was found that stays so.
+/// A set that evicts old keys. It caches facts that never change, so an eviction only causes
+/// another lookup.
 #[derive(Debug)]
 pub struct BoundedSet<K>(Mutex<Generations<K, ()>>);
 
 impl<K: Hash + Eq> BoundedSet<K> {
     pub fn contains(&self, key: &K) -> bool {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         known.young.contains_key(key) || known.old.contains_key(key)
     }
 
     pub fn insert(&self, key: K) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         known.entry(key, KEYS_MAX, ());
     }
 }
@@ -42,7 +45,8 @@ impl<K> Default for BoundedSet<K> {
     }
 }
 
-/// Two maps: when the young one is full it becomes the old one, and what was old and unused is forgotten.
+/// An approximate LRU map. When `young` is full, it replaces `old`, which evicts the keys that were
+/// not used since the previous rotation.
 #[derive(Debug)]
 struct Generations<K, V> {
     young: HashMap<K, V>,
@@ -60,15 +64,16 @@ impl<K, V> Default for Generations<K, V> {
 
 #[derive(Debug, Clone, Copy)]
 struct Bucket {
-    /// In billionths of a token; below zero where `turn` or `spend` gave out what is not there yet.
+    /// The balance in billionths of a token. It is negative if `reserve` or `spend` overdrew the
+    /// bucket.
     tokens: i64,
-    filled: Instant,
+    refilled_at: Instant,
 }
 
 const TOKEN: i64 = 1_000_000_000;
 
 impl<K: Hash + Eq> RateLimiter<K> {
-    /// Takes tokens a second; 0 is no limit.
+    /// Creates a limiter. A rate of 0 disables it.
     pub fn new(per_second: u32) -> Self {
         Self::bounded(per_second, KEYS_MAX)
     }
@@ -81,12 +86,12 @@ impl<K: Hash + Eq> RateLimiter<K> {
         }
     }
 
-    /// Takes one token, or says after how long there will be one.
+    /// Takes one token, or returns the time until one is available.
     pub fn take(&self, key: K, now: Instant) -> Result<(), Duration> {
         self.with_bucket(key, now, |bucket, rate| {
             let left = bucket.tokens.saturating_sub(TOKEN);
             if left < 0 {
-                return Err(until_there(left, rate));
+                return Err(refill_time(left, rate));
             }
             bucket.tokens = left;
             Ok(())
@@ -94,7 +99,7 @@ impl<K: Hash + Eq> RateLimiter<K> {
         .unwrap_or(Ok(()))
     }
 
-    /// Takes one token as soon as there is one.
+    /// Waits until a token is available and takes it.
     pub async fn wait(&self, key: K)
     where
         K: Clone,
@@ -104,24 +109,24 @@ impl<K: Hash + Eq> RateLimiter<K> {
         }
     }
 
-    /// Takes one token, and says after how long it is there: whoever waits so long keeps to the rate. Nobody is told to
-    /// wait for more than a second.
+    /// Takes one token in advance and returns how long the caller must wait to respect the rate.
+    /// The wait is at most one second.
     pub fn reserve(&self, key: K, now: Instant) -> Duration {
         self.with_bucket(key, now, |bucket, rate| {
-            let least = i64::from(rate).saturating_mul(-TOKEN);
-            bucket.tokens = bucket.tokens.saturating_sub(TOKEN).max(least);
-            until_there(bucket.tokens, rate)
+            let floor = i64::from(rate).saturating_mul(-TOKEN);
+            bucket.tokens = bucket.tokens.saturating_sub(TOKEN).max(floor);
+            refill_time(bucket.tokens, rate)
         })
         .unwrap_or_default()
     }
 
-    /// How long it takes until all that was spent beyond the bucket has come in again.
+    /// Returns the time until an overdrawn bucket has refilled to zero.
     pub fn debt(&self, key: K, now: Instant) -> Duration {
-        let owed = self.with_bucket(key, now, |bucket, rate| until_there(bucket.tokens, rate));
+        let owed = self.with_bucket(key, now, |bucket, rate| refill_time(bucket.tokens, rate));
         owed.unwrap_or_default()
     }
 
-    /// Takes so many tokens, whether they are there or not.
+    /// Takes `tokens` tokens, even if that overdraws the bucket.
     pub fn spend(&self, key: K, tokens: usize, now: Instant) {
         let spent = i64::try_from(tokens).unwrap_or(i64::MAX).saturating_mul(TOKEN);
         self.with_bucket(key, now, |bucket, _| {
@@ -129,48 +134,48 @@ impl<K: Hash + Eq> RateLimiter<K> {
         });
     }
 
-    /// Hands out the key's bucket, filled up to now. None where there is no limit.
+    /// Refills the key's bucket and passes it to `f`. Returns `None` if the limit is disabled.
     fn with_bucket<T>(&self, key: K, now: Instant, f: impl FnOnce(&mut Bucket, u32) -> T) -> Option<T> {
         let rate = self.rate?;
         let full = i64::from(rate).saturating_mul(TOKEN);
         let fresh = Bucket {
             tokens: full,
-            filled: now,
+            refilled_at: now,
         };
-        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buckets = self.buckets.lock();
         let bucket = buckets.entry(key, self.keys_max, fresh);
-        let since = now.saturating_duration_since(bucket.filled).as_nanos();
+        let since = now.saturating_duration_since(bucket.refilled_at).as_nanos();
         let since = i64::try_from(since).unwrap_or(i64::MAX);
         bucket.tokens = bucket
             .tokens
             .saturating_add(since.saturating_mul(i64::from(rate)))
             .min(full);
-        bucket.filled = bucket.filled.max(now);
+        bucket.refilled_at = bucket.refilled_at.max(now);
         Some(f(bucket, rate))
     }
 
-    /// Keys that are remembered now.
+    /// Returns the number of stored keys.
     #[cfg(test)]
     fn keys(&self) -> usize {
-        let buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let buckets = self.buckets.lock();
         buckets.young.len() + buckets.old.len()
     }
 }
 
-/// What is said to whoever has reached a limit.
-pub fn rate_limited(name: &str, wait: Duration) -> RpcError {
-    let reason = format!("too often: the limit of {name} is reached");
+/// Returns the error for an exceeded rate limit. `subject` describes the limited requests.
+pub fn rate_limited(subject: &str, wait: Duration) -> RpcError {
+    let reason = format!("rate limit exceeded for {subject}");
     RpcError::new(Code::RateLimited, reason).retry_after_ms(retry_after_ms(wait))
 }
 
-/// The milliseconds after which a wait is over.
+/// Converts a wait to milliseconds, rounding up so that a retry is never early.
 pub fn retry_after_ms(wait: Duration) -> u64 {
     let whole = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
     whole.saturating_add(1)
 }
 
-/// After how long a bucket that lacks tokens has none too few.
-fn until_there(tokens: i64, rate: u32) -> Duration {
+/// Returns the time that a negative balance needs to refill to zero.
+fn refill_time(tokens: i64, rate: u32) -> Duration {
     let missing = tokens.min(0).unsigned_abs();
     Duration::from_nanos(missing.div_ceil(u64::from(rate)))
 }
@@ -191,7 +196,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     #[test]
-    fn a_second_holds_the_rate_and_no_more() {
+    fn bucket_allows_one_second_of_tokens() {
         let start = Instant::now();
         let limit = RateLimiter::new(10);
         for _ in 0..10 {
@@ -206,21 +211,21 @@ mod tests {
             limit.take("a", start + Duration::from_millis(100)),
             Err(Duration::from_millis(100))
         );
-        // However long it was idle, a bucket is never more than full.
+        // An idle bucket does not fill beyond its capacity.
         let much_later = start + Duration::from_secs(3600);
         let passed = (0..20).filter(|_| limit.take("a", much_later).is_ok()).count();
         assert_eq!(passed, 10);
     }
 
     #[test]
-    fn turns_keep_to_the_rate_and_wait_for_a_second_at_most() {
+    fn reservations_follow_rate_and_wait_at_most_one_second() {
         let start = Instant::now();
         let limit = RateLimiter::new(10);
-        let turns: Vec<u128> = (0..30).map(|_| limit.reserve("a", start).as_millis()).collect();
-        assert!(turns[..10].iter().all(|wait| *wait == 0), "{turns:?}");
-        let waits: Vec<u128> = (1..=10).map(|place| place * 100).collect();
-        assert_eq!(turns[10..20], waits);
-        assert!(turns[20..].iter().all(|wait| *wait == 1_000), "{turns:?}");
+        let delays: Vec<u128> = (0..30).map(|_| limit.reserve("a", start).as_millis()).collect();
+        assert!(delays[..10].iter().all(|wait| *wait == 0), "{delays:?}");
+        let waits: Vec<u128> = (1..=10).map(|position| position * 100).collect();
+        assert_eq!(delays[10..20], waits);
+        assert!(delays[20..].iter().all(|wait| *wait == 1_000), "{delays:?}");
         assert_eq!(
             limit.reserve("b", start),
             Duration::ZERO,
@@ -230,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_goes_back_gives_nothing() {
+    fn earlier_time_adds_no_tokens() {
         let start = Instant::now() + Duration::from_secs(10);
         let limit = RateLimiter::new(1);
         assert_eq!(limit.take("a", start), Ok(()));
@@ -239,14 +244,14 @@ mod tests {
     }
 
     #[test]
-    fn zero_is_no_limit() {
+    fn zero_rate_disables_limit() {
         let now = Instant::now();
         let limit = RateLimiter::new(0);
         assert!((0..10_000).all(|_| limit.take("a", now).is_ok()));
     }
 
     #[test]
-    fn a_flood_of_keys_pushes_out_only_those_that_are_not_used() {
+    fn key_flood_evicts_only_unused_keys() {
         let now = Instant::now();
         let limit = RateLimiter::bounded(1, 100);
         assert_eq!(limit.take(0, now), Ok(()));

@@ -1,26 +1,30 @@
-//! Threads of their own for agents' calls. However many calls wait there, Raft, the other nodes and operators
-//! share theirs with nobody, and the system's scheduler prefers them.
+//! A separate Tokio runtime for agent traffic (a bulkhead).
+//!
+//! Raft, peer connections and admin requests run on the main runtime, so no backlog of agent calls
+//! can occupy their threads. The agent threads also have a lower scheduling priority.
 
 use std::io;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// How nice the threads are to the node's others (`nice`): where there are too few cores for all, a halt gets
-/// three times the share of the calls it is to stop.
-const NICE: i32 = 5;
+/// The increase of the agent threads' `nice` value. When the CPU is saturated, a thread that
+/// processes a halt gets about three times the share of an agent thread.
+const NICE_INCREMENT: i32 = 5;
 
-/// The threads, until this is dropped.
+/// The runtime for agent traffic. Dropping it stops the threads.
 #[derive(Debug)]
 pub struct AgentRuntime(Option<Runtime>, Handle);
 
 impl AgentRuntime {
+    /// Starts the runtime.
+    ///
     /// # Errors
-    /// The system gives no more threads.
+    /// Fails if the operating system cannot create the threads.
     pub fn start() -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .thread_name("calls")
-            .on_thread_start(be_nice)
+            .on_thread_start(lower_priority)
             .enable_all()
             .build()?;
         let handle = runtime.handle().clone();
@@ -31,7 +35,8 @@ impl AgentRuntime {
         &self.1
     }
 
-    /// Ends their tasks, and waits for it. The last of those may close the store, which must not be while the process exits.
+    /// Cancels all tasks and waits for them. The last task may close the store, which must not
+    /// happen while the process is exiting.
     pub async fn shutdown(&mut self, timeout: Duration) {
         if let Some(runtime) = self.0.take() {
             let _ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(timeout)).await;
@@ -39,18 +44,19 @@ impl AgentRuntime {
     }
 }
 
-fn be_nice() {
-    // None is the calling thread. Being nicer is never refused; if it were, only the preference is lost.
-    let nicer = rustix::process::getpriority_process(None)
-        .and_then(|own| rustix::process::setpriority_process(None, own.saturating_add(NICE)));
-    if let Err(error) = nicer {
-        tracing::debug!(%error, "calls have the priority of everything else");
+fn lower_priority() {
+    // `None` selects the calling thread. Raising the nice value needs no privilege, and a failure
+    // only loses the prioritization.
+    let result = rustix::process::getpriority_process(None)
+        .and_then(|current| rustix::process::setpriority_process(None, current.saturating_add(NICE_INCREMENT)));
+    if let Err(error) = result {
+        tracing::debug!(%error, "cannot lower the priority of an agent thread");
     }
 }
 
 impl Drop for AgentRuntime {
     fn drop(&mut self) {
-        // Never waits: it may be dropped by a task.
+        // This must not block, because it may run inside an asynchronous task.
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
@@ -64,7 +70,7 @@ mod tests {
     use super::{AgentRuntime, Duration};
 
     #[tokio::test]
-    async fn what_stalled_calls_hold_is_let_go_when_the_threads_have_ended() {
+    async fn shutdown_drops_stalled_tasks() {
         let (mut threads, store) = (AgentRuntime::start().unwrap(), Arc::new(()));
         for _ in 0..10_000 {
             let held = Arc::clone(&store);

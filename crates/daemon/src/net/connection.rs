@@ -1,4 +1,5 @@
-//! HTTP on verified connections, until the node stops or a connection's certificate no longer counts.
+//! Serves HTTP on accepted connections until the node stops or the client's certificate becomes
+//! invalid.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -22,51 +23,54 @@ use crate::auth::revocation::RevocationChecker;
 use crate::limits::fair_scheduler::{FairExecutor, FairQueues};
 use crate::net::listener::Connection;
 
-/// Idle connections are asked for a sign of life this often.
-const KEEPALIVE: Duration = Duration::from_secs(30);
-/// Requests of one connection under way.
+/// The interval between HTTP/2 keepalive pings.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// The maximum number of concurrent requests on one HTTP/2 connection.
 pub const STREAMS_MAX: u32 = 1_024;
-/// Bytes of one answer that wait to be sent: what a reader leaves there for ever, the node keeps for ever.
-const UNSENT: usize = 32 << 10;
-/// How often an open connection's certificate is looked at. Whoever was refused meanwhile was told why; at the second look
-/// the place is another's.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// The send buffer of one response. A client that never reads occupies this much memory
+/// indefinitely.
+const SEND_BUFFER_BYTES: usize = 32 << 10;
+/// How often the credential of an open connection is checked. The connection is closed after two
+/// consecutive failures, so the client first has time to receive an error that explains why.
+const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a connection of HTTP/1.1 may take to bring a request's headers, the time between two requests included.
-const HEADERS: Duration = Duration::from_secs(30);
-/// Largest headers, bytes.
-const HEADERS_MAX: usize = 16 << 10;
+/// The time that an HTTP/1.1 client has to send the headers of a request, including idle time
+/// between requests. This defends against slowloris attacks.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum size of HTTP/1.1 request headers.
+const HEADER_BYTES_MAX: usize = 16 << 10;
 
-/// What a port speaks.
+/// The HTTP protocol settings of a port.
 pub type Http = auto::Builder<FairExecutor>;
 
-/// HTTP/1.1, for whoever speaks no gRPC.
+/// Returns the HTTP/1.1 settings for the HTTP API and the console.
 pub fn http1() -> Http {
     let mut http = auto::Builder::new(FairExecutor).http1_only();
     http.http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADERS)
-        .max_buf_size(HEADERS_MAX);
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(HEADER_BYTES_MAX);
     http
 }
 
-/// HTTP/2, as gRPC has it.
+/// Returns the HTTP/2 settings for gRPC.
 pub fn http2() -> Http {
     let mut http = auto::Builder::new(FairExecutor).http2_only();
     http.http2()
         .timer(TokioTimer::new())
-        .keep_alive_interval(KEEPALIVE)
+        .keep_alive_interval(KEEPALIVE_INTERVAL)
         .max_concurrent_streams(STREAMS_MAX)
-        .max_send_buf_size(UNSENT);
+        .max_send_buf_size(SEND_BUFFER_BYTES);
     http
 }
 
-/// Serves what comes in. When the node drains, requests under way end and no more are taken.
+/// Serves each incoming connection. When the node starts draining, this stops accepting requests
+/// and waits for those in flight.
 pub async fn serve<I, S, B>(
     mut incoming: mpsc::Receiver<Connection<I>>,
     http: Http,
     service: S,
-    trust: Arc<RevocationChecker>,
+    revocation: Arc<RevocationChecker>,
     mut draining: watch::Receiver<bool>,
 ) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -84,23 +88,24 @@ pub async fn serve<I, S, B>(
         let Some(connection) = connection else { break };
         let (http, service) = (http.clone(), service.clone());
         let queue = queues.for_caller(&connection.caller);
-        let talk = converse(connection, http, service, Arc::clone(&trust), draining.clone());
-        open.spawn(queue.run(talk));
+        let serving = serve_connection(connection, http, service, Arc::clone(&revocation), draining.clone());
+        open.spawn(queue.run(serving));
     }
     drop(incoming);
-    // A port that died ends its node: nobody waits for who may stay for ever.
+    // The listener failed, so the node must exit. Do not wait for connections that may stay open
+    // forever.
     if !*draining.borrow() {
         return;
     }
     while open.join_next().await.is_some() {}
 }
 
-/// One connection to its end.
-async fn converse<I, S, B>(
+/// Serves one connection until it closes.
+async fn serve_connection<I, S, B>(
     connection: Connection<I>,
     http: Http,
     service: S,
-    trust: Arc<RevocationChecker>,
+    revocation: Arc<RevocationChecker>,
     mut draining: watch::Receiver<bool>,
 ) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -108,33 +113,33 @@ async fn converse<I, S, B>(
     S::Future: Send,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
-    let Connection { stream, caller, permit: held } = connection;
-    let answer = |mut request: Request<Incoming>| {
+    let Connection { stream, caller, permit } = connection;
+    let handle = |mut request: Request<Incoming>| {
         request.extensions_mut().insert(Arc::clone(&caller));
         service.clone().oneshot(request.map(Body::new))
     };
-    let mut talk = pin!(http.serve_connection(TokioIo::new(stream), service_fn(answer)));
-    let (mut is_refused, mut is_draining) = (false, false);
+    let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service_fn(handle)));
+    let (mut was_invalid, mut is_draining) = (false, false);
     loop {
         tokio::select! {
-            ended = &mut talk => {
+            ended = &mut serving => {
                 if let Err(error) = ended {
-                    tracing::debug!(%error, peer = %caller.address, "a connection broke");
+                    tracing::debug!(%error, peer = %caller.address, "connection failed");
                 }
                 break;
             }
             _ = draining.wait_for(|draining| *draining), if !is_draining => {
                 is_draining = true;
-                talk.as_mut().graceful_shutdown();
+                serving.as_mut().graceful_shutdown();
             }
-            () = tokio::time::sleep(LOOK_EVERY) => {
-                let counts = trust.check(&caller).is_ok();
-                if is_refused && !counts {
+            () = tokio::time::sleep(REVOCATION_CHECK_INTERVAL) => {
+                let is_valid = revocation.check(&caller).is_ok();
+                if was_invalid && !is_valid {
                     break;
                 }
-                is_refused = !counts;
+                was_invalid = !is_valid;
             }
         }
     }
-    drop(held);
+    drop(permit);
 }

@@ -1,5 +1,8 @@
-//! TLS handshakes under way at a port. Nobody has a name yet, so all who come from one network, or through one proxy, share
-//! their room: whoever has stalled makes way for who comes next, who may be an operator.
+//! Limits concurrent TLS handshakes to defend against handshake floods.
+//!
+//! Clients are unauthenticated during the handshake, so the quota is shared by source network. An
+//! operator may be behind the same proxy as an attacker. When the quota is exhausted, a new
+//! handshake therefore evicts a stalled one instead of being rejected.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -14,118 +17,132 @@ use tokio::time::Instant;
 use crate::identity::quota_key;
 use crate::limits::fair_scheduler::{FairQueue, FairQueues};
 
-/// Those of one network may be as many as are left for all others. No more than a port has connections.
+/// The maximum number of concurrent handshakes on one port, unless its connection limit is lower.
+/// One network may use as many as remain free.
 pub const HANDSHAKES_MAX: usize = 512;
-/// How long one keeps its place, whoever comes, before its ClientHello: that follows the connection at once.
-const SILENT_KEPT: Duration = Duration::from_millis(10);
-/// And after the answer to it: a round trip over an ocean. Else a fleet that connects all at once would finish no handshake.
-/// Between the two it waits for this node, and has not stalled: else nobody would last until answered, where answers are slow.
-const ANSWERED_KEPT: Duration = Duration::from_millis(250);
+/// The time that a client has to send its ClientHello before it can be evicted. Real clients send
+/// it immediately after connecting.
+const CLIENT_HELLO_GRACE: Duration = Duration::from_millis(10);
+/// The time that a client has to reply to the ServerHello before it can be evicted. It allows for
+/// an intercontinental round trip; otherwise a fleet that connects all at once would complete no
+/// handshake.
+///
+/// A client that is waiting for the ServerHello does not count as stalled. Otherwise a slow node
+/// would evict every client before responding.
+const CLIENT_FINISHED_GRACE: Duration = Duration::from_millis(250);
 
+/// The handshakes in progress on one port.
 pub struct Handshakes {
-    room: Arc<QuotaPool>,
-    /// They share their threads with Raft.
+    pool: Arc<QuotaPool>,
+    /// The queues for the two phases of a handshake. Handshakes share their threads with Raft and
+    /// must not starve it.
     queues: [FairQueues; 2],
-    /// The oldest first.
-    under_way: VecDeque<PendingHandshake>,
+    /// Ordered from oldest to newest.
+    pending: VecDeque<PendingHandshake>,
 }
 
 struct PendingHandshake {
     network: QuotaKey,
-    began: Instant,
-    steps: Arc<HandshakeProgress>,
+    started: Instant,
+    progress: Arc<HandshakeProgress>,
     task: JoinHandle<()>,
 }
 
-/// How far a handshake has come.
+/// The phases that a handshake has completed.
 #[derive(Default)]
 struct HandshakeProgress {
-    has_greeted: AtomicBool,
-    answered: OnceLock<Instant>,
+    hello_received: AtomicBool,
+    responded: OnceLock<Instant>,
 }
 
-/// A handshake's place, until it is dropped.
+/// The right to perform one handshake. Dropping it releases the quota.
 pub struct HandshakePermit {
-    _place: Permit,
-    steps: Arc<HandshakeProgress>,
+    _permit: Permit,
+    progress: Arc<HandshakeProgress>,
     queues: [FairQueue; 2],
 }
 
 impl HandshakePermit {
-    /// Computes the answer to a whole ClientHello in its turn, which gives the rest of the handshake. That has a queue of its
-    /// own: in one, whoever has hung up would keep its place behind all answers, and an operator would wait until it counts as
-    /// stalled.
+    /// Runs `compute`, which processes a complete ClientHello, and then the future that it returns,
+    /// which completes the handshake.
+    ///
+    /// The two phases use separate queues. In a single queue, disconnected clients would hold their
+    /// permits behind all pending ClientHellos, and an operator's handshake could wait long enough
+    /// to count as stalled.
     pub async fn respond<F: Future>(&self, compute: impl FnOnce() -> F) -> F::Output {
-        let [answers, rests] = self.queues.clone();
-        self.steps.has_greeted.store(true, Ordering::Relaxed);
-        let rest = answers.run(futures::future::lazy(|_| compute())).await;
-        self.steps.answered.get_or_init(Instant::now);
-        rests.run(rest).await
+        let [hello_queue, finish_queue] = self.queues.clone();
+        self.progress.hello_received.store(true, Ordering::Relaxed);
+        let finish = hello_queue.run(futures::future::lazy(|_| compute())).await;
+        self.progress.responded.get_or_init(Instant::now);
+        finish_queue.run(finish).await
     }
 }
 
 impl Handshakes {
     pub fn new(connections: usize) -> Self {
         Self {
-            room: QuotaPool::new(connections.min(HANDSHAKES_MAX)),
+            pool: QuotaPool::new(connections.min(HANDSHAKES_MAX)),
             queues: [FairQueues::new(), FairQueues::new()],
-            under_way: VecDeque::new(),
+            pending: VecDeque::new(),
         }
     }
 
-    /// Runs a handshake where there is room for it, or can be made. Says whether that cost one its place: this or another.
-    pub async fn start<F>(&mut self, from: IpAddr, shake: impl FnOnce(HandshakePermit) -> F) -> bool
+    /// Starts a handshake if a permit is free or can be obtained by eviction. Returns whether a
+    /// handshake was dropped, either this one or an evicted one.
+    pub async fn start<F>(&mut self, from: IpAddr, handshake: impl FnOnce(HandshakePermit) -> F) -> bool
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.under_way.retain(|other| !other.task.is_finished());
+        self.pending.retain(|other| !other.task.is_finished());
         let network = quota_key::for_address(from);
-        let mut place = self.room.take(&network, 1);
-        let is_full = place.is_none();
-        if is_full && let Some(stalled) = self.stalled(&network) {
+        let mut permit = self.pool.take(&network, 1);
+        let is_full = permit.is_none();
+        if is_full && let Some(stalled) = self.take_stalled(&network) {
             stalled.task.abort();
             let _ended = stalled.task.await;
-            place = self.room.take(&network, 1);
+            permit = self.pool.take(&network, 1);
         }
-        if let Some(place) = place {
-            let steps = Arc::<HandshakeProgress>::default();
-            let task = tokio::spawn(shake(HandshakePermit {
-                _place: place,
-                steps: Arc::clone(&steps),
+        if let Some(permit) = permit {
+            let progress = Arc::<HandshakeProgress>::default();
+            let task = tokio::spawn(handshake(HandshakePermit {
+                _permit: permit,
+                progress: Arc::clone(&progress),
                 queues: self.queues.each_ref().map(|queues| queues.for_key(&network)),
             }));
-            self.under_way.push_back(PendingHandshake {
+            self.pending.push_back(PendingHandshake {
                 network,
-                began: Instant::now(),
-                steps,
+                started: Instant::now(),
+                progress,
                 task,
             });
         }
         is_full
     }
 
-    /// Who makes way: for a network that has no place, the oldest of all; else one of its own, a silent one first.
-    fn stalled(&mut self, network: &QuotaKey) -> Option<PendingHandshake> {
-        if !self.room.has(network) {
-            return self.under_way.pop_front();
+    /// Removes the handshake to evict. A network that has no permit evicts the oldest handshake of
+    /// any network. Otherwise it evicts one of its own stalled handshakes, preferably one without a
+    /// ClientHello.
+    fn take_stalled(&mut self, network: &QuotaKey) -> Option<PendingHandshake> {
+        if !self.pool.has(network) {
+            return self.pending.pop_front();
         }
         let now = Instant::now();
         let is_silent = |other: &PendingHandshake| {
-            other.began + SILENT_KEPT <= now && !other.steps.has_greeted.load(Ordering::Relaxed)
+            other.started + CLIENT_HELLO_GRACE <= now && !other.progress.hello_received.load(Ordering::Relaxed)
         };
         let is_late = |other: &PendingHandshake| {
             other
-                .steps
-                .answered
+                .progress
+                .responded
                 .get()
-                .is_some_and(|at| *at + ANSWERED_KEPT <= now)
+                .is_some_and(|at| *at + CLIENT_FINISHED_GRACE <= now)
         };
         let oldest = |has_stalled: &dyn Fn(&PendingHandshake) -> bool| {
-            let mut all = self.under_way.iter();
+            let mut all = self.pending.iter();
             all.position(|other| has_stalled(other) && other.network == *network)
         };
-        let place = oldest(&is_silent).or_else(|| oldest(&is_late))?;
-        self.under_way.remove(place)
+        let index = oldest(&is_silent).or_else(|| oldest(&is_late))?;
+        self.pending.remove(index)
     }
 }
 
@@ -137,72 +154,73 @@ mod tests {
 
     use super::{Duration, HANDSHAKES_MAX, Handshakes};
 
-    /// Begins one that never ends; gives whether it is still under way.
-    async fn stall(all: &mut Handshakes, from: &str, greets: bool) -> impl FnMut() -> bool + use<> {
+    /// Starts a handshake that never completes. The returned closure reports whether it is still
+    /// running.
+    async fn stall(all: &mut Handshakes, from: &str, sends_hello: bool) -> impl FnMut() -> bool + use<> {
         let (alive, mut watch) = oneshot::channel::<()>();
-        let shake = |shaking: super::HandshakePermit| async move {
+        let handshake = |permit: super::HandshakePermit| async move {
             let _alive = alive;
-            if greets {
-                shaking.respond(pending::<()>).await;
+            if sends_hello {
+                permit.respond(pending::<()>).await;
             }
             pending().await
         };
-        all.start(from.parse().unwrap(), shake).await;
+        all.start(from.parse().unwrap(), handshake).await;
         tokio::task::yield_now().await;
         move || watch.try_recv() == Err(TryRecvError::Empty)
     }
 
-    async fn holds(all: &mut Handshakes, from: &str, greets: bool) -> bool {
-        let mut is_under_way = stall(all, from, greets).await;
-        is_under_way()
+    async fn is_admitted(all: &mut Handshakes, from: &str, sends_hello: bool) -> bool {
+        let mut is_running = stall(all, from, sends_hello).await;
+        is_running()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_has_stalled_makes_way_for_the_next_of_its_network() {
+    async fn stalled_handshake_is_evicted_by_same_network() {
         let mut all = Handshakes::new(4_096);
-        // All addresses of one IPv6 network are one.
+        // All addresses of one IPv6 /64 share a quota.
         let mut far = stall(&mut all, "2001:db8::1", true).await;
         let mut silent = stall(&mut all, "2001:db8::2", false).await;
         for host in 2..HANDSHAKES_MAX / 2 {
-            assert!(holds(&mut all, &format!("2001:db8::{host:x}"), true).await);
+            assert!(is_admitted(&mut all, &format!("2001:db8::{host:x}"), true).await);
         }
         assert!(
-            !holds(&mut all, "2001:db8::3", true).await,
-            "nobody has stalled yet"
+            !is_admitted(&mut all, "2001:db8::3", true).await,
+            "no handshake has stalled yet"
         );
         tokio::time::advance(Duration::from_millis(10)).await;
-        assert!(holds(&mut all, "2001:db8::3", true).await);
+        assert!(is_admitted(&mut all, "2001:db8::3", true).await);
         assert!(!silent() && far());
         assert!(
-            !holds(&mut all, "2001:db8::3", true).await,
-            "who has greeted has a round trip"
+            !is_admitted(&mut all, "2001:db8::3", true).await,
+            "a client that sent its ClientHello gets one round trip"
         );
         tokio::time::advance(Duration::from_millis(240)).await;
-        assert!(holds(&mut all, "2001:db8::3", true).await);
+        assert!(is_admitted(&mut all, "2001:db8::3", true).await);
         assert!(!far());
         for other in ["2001:db8:0:1::1", "::ffff:192.0.2.1"] {
-            assert!(holds(&mut all, other, false).await, "{other}");
+            assert!(is_admitted(&mut all, other, false).await, "{other}");
         }
     }
 
     #[tokio::test]
-    async fn who_waits_for_its_answer_has_not_stalled() {
-        // One place for a network.
+    async fn handshake_waiting_for_server_is_not_evicted() {
+        // With two permits, one network can hold only one.
         let mut all = Handshakes::new(2);
         let (alive, mut watch) = oneshot::channel::<()>();
-        let (answered, is_answered) = oneshot::channel();
-        let shake = |shaking: super::HandshakePermit| async move {
+        let (responded, has_responded) = oneshot::channel();
+        let handshake = |permit: super::HandshakePermit| async move {
             let _alive = alive;
             let slowly = || {
-                std::thread::sleep(super::ANSWERED_KEPT);
-                answered.send(()).unwrap();
+                std::thread::sleep(super::CLIENT_FINISHED_GRACE);
+                responded.send(()).unwrap();
                 pending()
             };
-            shaking.respond(slowly).await
+            permit.respond(slowly).await
         };
-        all.start("192.0.2.1".parse().unwrap(), shake).await;
-        is_answered.await.unwrap();
-        assert!(!holds(&mut all, "192.0.2.1", true).await);
+        all.start("192.0.2.1".parse().unwrap(), handshake).await;
+        has_responded.await.unwrap();
+        assert!(!is_admitted(&mut all, "192.0.2.1", true).await);
         assert_eq!(watch.try_recv(), Err(TryRecvError::Empty));
     }
 }

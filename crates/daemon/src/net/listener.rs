@@ -1,4 +1,8 @@
-//! From a listening socket to verified connections.
+//! Accepts TCP connections, performs the TLS handshake and enforces connection limits.
+//!
+//! The connection limit of a port is divided between agents, tenant users and cluster-wide users.
+//! An operator can therefore connect and engage the kill switch even if agents have exhausted their
+//! share.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -22,21 +26,22 @@ use crate::net::handshake_limit::{HandshakePermit, Handshakes};
 use crate::telemetry::metrics::{Metrics, Port};
 use crate::tls::{Tls, allows_server_auth, not_after};
 
-/// How long a handshake may take: one that stalls holds a connection's place.
-const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Connections that wait to be served.
+/// The timeout of a TLS handshake, which holds a permit while it runs.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of accepted connections that wait to be served.
 pub const ACCEPT_QUEUE_MAX: usize = 1_024;
-/// Connections that the system keeps until they are accepted; Linux allows so many by default. Whoever finds them full hears
-/// nothing, and tries again after a second.
+/// The listen backlog, which equals the default maximum on Linux. If it is full, the kernel ignores
+/// new clients, and they retry after one second.
 const BACKLOG: u32 = 4_096;
-/// Of a port's places, in sixteenths, those that agents never take, and those of them that no tenant's people take:
-/// whoever has to stop everything comes in when all the others are full.
-const PEOPLE_SIXTEENTHS: usize = 2;
+/// The fraction of a port's connections, in sixteenths, that is reserved for tenant users.
+const USER_SIXTEENTHS: usize = 2;
+/// The fraction that is reserved for cluster-wide users and nodes, in sixteenths.
 const CLUSTER_SIXTEENTHS: usize = 1;
-/// The pause after a failed accept: out of file descriptors, it would spin.
+/// The delay after a failed `accept`. Without it, the loop would spin when the process runs out of
+/// file descriptors.
 pub const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A connection whose certificate was verified, where it has one.
+/// An accepted connection. Its client certificate, if any, has been verified.
 #[derive(Debug)]
 pub struct Connection<S = TlsStream<TcpStream>> {
     pub stream: S,
@@ -44,19 +49,19 @@ pub struct Connection<S = TlsStream<TcpStream>> {
     pub permit: ConnectionPermit,
 }
 
-/// What a connection takes as long as it is open.
+/// Counts a connection in its quota and in the metrics until it is dropped.
 #[derive(Debug)]
 pub struct ConnectionPermit {
-    _place: Permit,
-    _counted: GaugeGuard,
+    _permit: Permit,
+    _gauge: GaugeGuard,
 }
 
 impl ConnectionPermit {
-    /// `port`: the label under which it is counted.
-    pub fn new(place: Permit, metrics: &Metrics, port: &str) -> Self {
+    /// `port` is the metric label of the listener.
+    pub fn new(permit: Permit, metrics: &Metrics, port: &str) -> Self {
         Self {
-            _place: place,
-            _counted: GaugeGuard::one(metrics, port),
+            _permit: permit,
+            _gauge: GaugeGuard::new(metrics, port),
         }
     }
 }
@@ -66,43 +71,43 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
-    // A restart does not wait for the connections of before.
+    // Allow a restart while old connections are still in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }
 
-/// Takes connections until the receiver is dropped. Above `most` at once, further ones are closed: agents' first,
-/// a part of the places is kept from them.
+/// Accepts connections until the receiver is dropped. At most `max` are open at once, and
+/// connections beyond the caller's share are closed.
 pub fn incoming(
     listener: TcpListener,
     port: Port,
     tls: Arc<Tls>,
-    trust: Arc<RevocationChecker>,
+    revocation: Arc<RevocationChecker>,
     metrics: Metrics,
     max: usize,
 ) -> mpsc::Receiver<Connection> {
     let (sender, receiver) = mpsc::channel(ACCEPT_QUEUE_MAX);
     let acceptor = Arc::new(Acceptor {
-        places: ConnectionQuotas::new(port, max),
-        may_serve: BoundedSet::default(),
+        quotas: ConnectionQuotas::new(port, max),
+        warned: BoundedSet::default(),
         port,
         tls,
-        trust,
+        revocation,
         metrics,
     });
     tokio::spawn(acceptor.accept(listener, Handshakes::new(max), sender));
     receiver
 }
 
-/// One port, and what its connections are judged by.
+/// The accept loop of one port.
 struct Acceptor {
-    places: ConnectionQuotas,
-    /// Whose certificates were complained of.
-    may_serve: BoundedSet<String>,
+    quotas: ConnectionQuotas,
+    /// The identities for which the `serverAuth` warning has been logged.
+    warned: BoundedSet<String>,
     port: Port,
     tls: Arc<Tls>,
-    trust: Arc<RevocationChecker>,
+    revocation: Arc<RevocationChecker>,
     metrics: Metrics,
 }
 
@@ -127,121 +132,126 @@ impl Acceptor {
                 }
             };
             let (acceptor, sender) = (Arc::clone(&self), sender.clone());
-            let shake = |shaking| async move {
-                match acceptor.let_in(tcp, address, shaking).await {
-                    // Where the server is that far behind, the client connects again.
+            let handshake = |handshake_permit| async move {
+                match acceptor.establish(tcp, address, handshake_permit).await {
+                    // If the queue is full, drop the connection. The client will reconnect.
                     Ok(connection) => {
                         if sender.try_send(connection).is_err() {
-                            acceptor.failed("full");
+                            acceptor.count_failure("full");
                         }
                     }
-                    Err(reason) => acceptor.failed(reason),
+                    Err(reason) => acceptor.count_failure(reason),
                 }
             };
-            if handshakes.start(address.ip(), shake).await {
-                self.failed("full");
+            if handshakes.start(address.ip(), handshake).await {
+                self.count_failure("full");
             }
         }
     }
 
-    /// A verified connection in its place; or why there is none, in the metric's word.
-    async fn let_in(
+    /// Performs the handshake and acquires a connection permit. The error is the `reason` label of
+    /// the handshake failure metric.
+    async fn establish(
         &self,
         tcp: TcpStream,
         from: SocketAddr,
-        shaking: HandshakePermit,
+        handshake_permit: HandshakePermit,
     ) -> Result<Connection, &'static str> {
-        let shaken =
-            tokio::time::timeout(HANDSHAKE, shake(tcp, from.ip(), &self.tls, self.port, &shaking)).await;
-        drop(shaking);
-        let (stream, caller) = shaken.map_err(|_elapsed| "timeout")?.map_err(|error| {
-            tracing::debug!(%error, peer = %from, "no handshake");
+        let result =
+            tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(tcp, from.ip(), &self.tls, self.port, &handshake_permit)).await;
+        drop(handshake_permit);
+        let (stream, caller) = result.map_err(|_elapsed| "timeout")?.map_err(|error| {
+            tracing::debug!(%error, peer = %from, "TLS handshake failed");
             "tls"
         })?;
-        // A certificate that names nobody may ask nothing: it takes no place. Nor does one that was revoked.
-        let place = match (&caller.identity, &caller.credential) {
+        // A revoked certificate, or one without an identity, cannot call any RPC and gets no
+        // permit.
+        let permit = match (&caller.identity, &caller.credential) {
             (Ok(identity), _) => {
-                self.trust.check(&caller).map_err(|_| "revoked")?;
-                self.look_at_uses(identity, &caller.credential);
-                self.places.place(identity)
+                self.revocation.check(&caller).map_err(|_| "revoked")?;
+                self.warn_about_server_auth(identity, &caller.credential);
+                self.quotas.permit(identity)
             }
-            // Its requests bring keys.
+            // HTTPS clients without a certificate authenticate each request with a token.
             (Err(_), PresentedCredential::Absent) if self.port == Port::Https => {
-                self.places.agents.take(&caller.quota_key, 1)
+                self.quotas.agents.take(&caller.quota_key, 1)
             }
             (Err(_), _) => return Err("nameless"),
         };
-        let place = place.ok_or("full")?;
+        let permit = permit.ok_or("full")?;
         Ok(Connection {
             stream,
             caller,
-            permit: ConnectionPermit::new(place, &self.metrics, self.port.as_str()),
+            permit: ConnectionPermit::new(permit, &self.metrics, self.port.as_str()),
         })
     }
 
-    /// A client's certificate that may also serve could pose as a node to clients that do not look at names.
-    fn look_at_uses(&self, identity: &Identity, shown: &PresentedCredential) {
-        let PresentedCredential::Certificate { chain, .. } = shown else {
+    /// Warns once about a client certificate that also allows `serverAuth`. Its holder could
+    /// impersonate a node to clients that do not check the server's name.
+    fn warn_about_server_auth(&self, identity: &Identity, credential: &PresentedCredential) {
+        let PresentedCredential::Certificate { chain, .. } = credential else {
             return;
         };
         let name = identity.to_string();
         if matches!(identity, Identity::Node(_))
-            || !chain.first().is_some_and(|own| allows_server_auth(own))
-            || self.may_serve.contains(&name)
+            || !chain.first().is_some_and(|leaf| allows_server_auth(leaf))
+            || self.warned.contains(&name)
         {
             return;
         }
-        tracing::warn!(%name, "this client's certificate allows serverAuth, too: issue one for clientAuth alone");
-        self.may_serve.insert(name);
+        tracing::warn!(%name, "this client certificate also allows serverAuth; reissue it for clientAuth only");
+        self.warned.insert(name);
     }
 
-    fn failed(&self, reason: &str) {
+    fn count_failure(&self, reason: &str) {
         let failures = &self.metrics.handshake_failures_total;
         failures.with_label_values(&[self.port.as_str(), reason]).inc();
     }
 }
 
-/// The places of a port.
+/// The connection quotas of one port, by kind of caller.
 struct ConnectionQuotas {
     agents: Arc<QuotaPool>,
-    people: Arc<QuotaPool>,
-    /// Cluster-wide roles, and nodes.
+    users: Arc<QuotaPool>,
+    /// Cluster-wide users and nodes.
     cluster: Arc<QuotaPool>,
 }
 
 impl ConnectionQuotas {
     fn new(port: Port, max: usize) -> Self {
         let part = |sixteenths| (max / 16).saturating_mul(sixteenths).max(1);
-        let (people, cluster) = match port {
-            Port::Clients | Port::Https => (part(PEOPLE_SIXTEENTHS), part(CLUSTER_SIXTEENTHS)),
-            // Whoever is no node is turned away there.
+        let (users, cluster) = match port {
+            Port::Clients | Port::Https => (part(USER_SIXTEENTHS), part(CLUSTER_SIXTEENTHS)),
+            // The peer port rejects the requests of every identity that is not a node.
             Port::Peers => (1, max),
         };
         Self {
-            agents: QuotaPool::new(max.saturating_sub(people.saturating_add(cluster)).max(1)),
-            people: QuotaPool::new(people),
+            agents: QuotaPool::new(max.saturating_sub(users.saturating_add(cluster)).max(1)),
+            users: QuotaPool::new(users),
             cluster: QuotaPool::new(cluster),
         }
     }
 
-    /// A place for a connection; none where those of its kind, or its share of them, are taken.
-    fn place(&self, identity: &Identity) -> Option<Permit> {
-        let room = match identity {
+    /// Acquires a connection permit. Returns `None` if the identity's share of its pool is
+    /// exhausted.
+    fn permit(&self, identity: &Identity) -> Option<Permit> {
+        let pool = match identity {
             Identity::Agent(..) | Identity::Sidecar { .. } => &self.agents,
             Identity::User {
                 organization: Some(_),
                 ..
-            } => &self.people,
+            } => &self.users,
             Identity::User {
                 organization: None, ..
             }
             | Identity::Node(_) => &self.cluster,
         };
-        room.take(&quota_key::for_identity(identity), 1)
+        pool.take(&quota_key::for_identity(identity), 1)
     }
 }
 
-/// Parts agents' connections from everyone else's: each kind is served by threads of its own.
+/// Splits connections into those of agents and all others, so that each kind can run on its own
+/// runtime.
 pub fn split_agent_connections(
     mut incoming: mpsc::Receiver<Connection>,
 ) -> (mpsc::Receiver<Connection>, mpsc::Receiver<Connection>) {
@@ -254,7 +264,8 @@ pub fn split_agent_connections(
             } else {
                 &to_others
             };
-            // Never waits for one kind on account of the other: who finds no room connects again.
+            // Never block, because one full queue must not delay the other. A dropped client
+            // reconnects.
             if let Err(mpsc::error::TrySendError::Closed(_)) = to.try_send(connection) {
                 return;
             }
@@ -263,17 +274,18 @@ pub fn split_agent_connections(
     (agents, others)
 }
 
-async fn shake(
+/// Performs the TLS handshake and identifies the client.
+async fn handshake(
     tcp: TcpStream,
     address: IpAddr,
     tls: &Tls,
     port: Port,
-    shaking: &HandshakePermit,
+    handshake_permit: &HandshakePermit,
 ) -> io::Result<(TlsStream<TcpStream>, Arc<Caller>)> {
     tcp.set_nodelay(true)?;
-    let greeted = Box::pin(LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp)).await?;
+    let hello = Box::pin(LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp)).await?;
     let generation = tls.generation();
-    let stream = shaking.respond(|| greeted.into_stream(tls.server(port))).await?;
+    let stream = handshake_permit.respond(|| hello.into_stream(tls.server(port))).await?;
     let chain: Vec<CertificateDer<'static>> = stream
         .get_ref()
         .1
@@ -287,7 +299,7 @@ async fn shake(
         Some(certificate) => Identity::from_certificate(tls.trust_domain(), certificate),
         None => Err(IdentityError::Missing),
     };
-    let shown = match certificate {
+    let credential = match certificate {
         Some(certificate) => PresentedCredential::Certificate {
             not_after: not_after(certificate).unwrap_or(0),
             chain: chain.clone(),
@@ -295,10 +307,10 @@ async fn shake(
         },
         None => PresentedCredential::Absent,
     };
-    let mut marks = certificate
+    let mut revocation_keys = certificate
         .map(|certificate| audit::signed_command::marks(certificate))
         .unwrap_or_default();
-    marks.extend(identity.as_ref().ok().map(ToString::to_string));
+    revocation_keys.extend(identity.as_ref().ok().map(ToString::to_string));
     let caller = Arc::new(Caller {
         quota_key: match &identity {
             Ok(identity) => quota_key::for_identity(identity),
@@ -306,18 +318,18 @@ async fn shake(
         },
         identity,
         address,
-        credential: shown,
-        revocation_keys: marks,
+        credential,
+        revocation_keys,
     });
     Ok((stream, caller))
 }
 
-/// One open connection in the metric, for as long as it lives.
+/// Counts one open connection in the metrics until it is dropped.
 #[derive(Debug)]
 struct GaugeGuard(prometheus::IntGauge);
 
 impl GaugeGuard {
-    fn one(metrics: &Metrics, port: &str) -> Self {
+    fn new(metrics: &Metrics, port: &str) -> Self {
         let gauge = metrics.connections.with_label_values(&[port]);
         gauge.inc();
         Self(gauge)
@@ -335,30 +347,30 @@ mod tests {
     use super::{ConnectionQuotas, Port};
     use crate::identity::Identity;
 
-    fn somebody(path: &str) -> Identity {
+    fn identity(path: &str) -> Identity {
         Identity::from_uris("haltgate", [&*format!("spiffe://haltgate/{path}")].into_iter()).unwrap()
     }
 
     #[tokio::test]
-    async fn a_crowd_that_is_not_accepted_yet_is_not_left_without_a_word() {
+    async fn backlog_absorbs_connection_burst() {
         let listener = super::listen(([127, 0, 0, 1], 0).into()).unwrap();
         let address = listener.local_addr().unwrap();
-        let connect = |_| std::net::TcpStream::connect_timeout(&address, super::HANDSHAKE);
-        // tokio's own listener keeps 128.
+        let connect = |_| std::net::TcpStream::connect_timeout(&address, super::HANDSHAKE_TIMEOUT);
+        // Tokio's default backlog is only 128.
         assert!((0..300).map(connect).all(|stream| stream.is_ok()));
     }
 
     #[test]
-    fn whoever_takes_all_they_can_leaves_places_for_everybody_else() {
-        let acceptor = ConnectionQuotas::new(Port::Clients, 4_096);
+    fn greedy_tenant_cannot_exhaust_connections() {
+        let quotas = ConnectionQuotas::new(Port::Clients, 4_096);
         let mut taken = Vec::new();
         for greedy in ["agent/a", "sidecar/s", "auditor/a", "auditor/b", "admin/a"] {
-            let greedy = somebody(&format!("org/acme/{greedy}"));
-            taken.extend(std::iter::from_fn(|| acceptor.place(&greedy)));
+            let greedy = identity(&format!("org/acme/{greedy}"));
+            taken.extend(std::iter::from_fn(|| quotas.permit(&greedy)));
         }
         assert!(
             taken.len() > 2_048,
-            "a fleet under one certificate finds room: {}",
+            "a fleet with one certificate gets enough connections: {}",
             taken.len()
         );
         for next in [
@@ -368,7 +380,7 @@ mod tests {
             "cluster/admin/root",
             "node/2",
         ] {
-            assert!(acceptor.place(&somebody(next)).is_some(), "{next}");
+            assert!(quotas.permit(&identity(next)).is_some(), "{next}");
         }
     }
 }

@@ -1,4 +1,7 @@
-//! `listen.socket`: HTTP and JSON for callers on this machine, each with a key. What goes through it stays here: there is no TLS.
+//! The Unix socket listener (`listen.socket`), which serves the HTTP API to local clients.
+//!
+//! The traffic does not leave the machine, so it is not encrypted. Clients authenticate with API
+//! keys.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -16,32 +19,32 @@ use crate::identity::caller::{Caller, PresentedCredential};
 use crate::net::listener::{ACCEPT_RETRY_INTERVAL, Connection, ConnectionPermit, ACCEPT_QUEUE_MAX};
 use crate::telemetry::metrics::Metrics;
 
-/// As open as a port of this machine: a key says who asks.
-const EVERYBODY: u32 = 0o666;
-/// Its label among the ports.
-const PORT: &str = "socket";
+/// Every local user may connect, as with a TCP port. API keys provide the access control.
+const SOCKET_MODE: u32 = 0o666;
+/// The value of the `port` metric label.
+const PORT_LABEL: &str = "socket";
 
-/// Listens at a path. A socket that a node left there when it was killed is in nobody's way.
+/// Binds the socket, replacing a stale one that a killed process left behind.
 pub async fn bind(path: &Path) -> io::Result<UnixListener> {
     let is_socket = fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
-    // Somebody who is only slow to answer keeps it.
-    let is_left = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
-    if is_socket && UnixStream::connect(path).await.is_err_and(is_left) {
+    // Only a refused connection proves that the socket is stale. A slow server keeps it.
+    let is_stale = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+    if is_socket && UnixStream::connect(path).await.is_err_and(is_stale) {
         fs::remove_file(path)?;
     }
     let listener = UnixListener::bind(path)?;
-    fs::set_permissions(path, Permissions::from_mode(EVERYBODY))?;
+    fs::set_permissions(path, Permissions::from_mode(SOCKET_MODE))?;
     Ok(listener)
 }
 
-/// Takes connections until the receiver is dropped, `most` at once.
+/// Accepts connections until the receiver is dropped. At most `max` are open at once.
 pub fn incoming(
     listener: UnixListener,
     metrics: Metrics,
     max: usize,
 ) -> mpsc::Receiver<Connection<UnixStream>> {
     let (sender, receiver) = mpsc::channel(ACCEPT_QUEUE_MAX);
-    let places = QuotaPool::new(max);
+    let pool = QuotaPool::new(max);
     tokio::spawn(async move {
         loop {
             let accepted = tokio::select! {
@@ -52,7 +55,7 @@ pub fn incoming(
                 tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
                 continue;
             };
-            // Those whose user is not told are one.
+            // Clients whose user ID is unavailable share one quota.
             let user = stream.peer_cred().map_or(u32::MAX, |peer| peer.uid());
             let caller = Arc::new(Caller {
                 identity: Err(IdentityError::Missing),
@@ -61,15 +64,15 @@ pub fn incoming(
                 credential: PresentedCredential::Absent,
                 revocation_keys: Vec::new(),
             });
-            // Who finds no room connects again.
-            let room = places.take(&caller.quota_key, 1).zip(sender.try_reserve().ok());
-            let Some((place, next)) = room else {
+            // If there is no capacity, drop the connection. The client will reconnect.
+            let capacity = pool.take(&caller.quota_key, 1).zip(sender.try_reserve().ok());
+            let Some((permit, next)) = capacity else {
                 let failures = &metrics.handshake_failures_total;
-                failures.with_label_values(&[PORT, "full"]).inc();
+                failures.with_label_values(&[PORT_LABEL, "full"]).inc();
                 continue;
             };
-            let held = ConnectionPermit::new(place, &metrics, PORT);
-            next.send(Connection { stream, caller, permit: held });
+            let permit = ConnectionPermit::new(permit, &metrics, PORT_LABEL);
+            next.send(Connection { stream, caller, permit });
         }
     });
     receiver
@@ -82,10 +85,9 @@ mod tests {
     use super::bind;
 
     #[tokio::test]
-    async fn only_a_socket_that_nobody_serves_is_replaced() {
-        let dir = std::env::temp_dir().join(format!("haltgate-socket-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
-        let (file, socket) = (dir.join("file"), dir.join("socket"));
+    async fn bind_replaces_only_stale_sockets() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, socket) = (dir.path().join("file"), dir.path().join("socket"));
         std::fs::write(&file, "a key").unwrap();
         assert!(bind(&file).await.is_err());
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "a key");
@@ -94,6 +96,5 @@ mod tests {
         assert!(bind(&socket).await.is_err());
         drop(served);
         bind(&socket).await.unwrap();
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

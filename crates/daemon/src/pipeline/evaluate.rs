@@ -1,5 +1,8 @@
-//! What the rules of a session's guards say of a call, found where its arguments are; and calls that are only thought
-//! of.
+//! Evaluates policy rules and runs commands speculatively.
+//!
+//! Tool parameters never enter the Raft log. The node that receives a call therefore evaluates the
+//! rules that depend on them, and proposes only the resulting facts. Dry runs and drills apply
+//! commands to an in-memory overlay that is then discarded.
 
 use std::collections::BTreeMap;
 
@@ -17,101 +20,104 @@ use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::state::proposal::{PreExecOutcome, Proposal, parse_reply};
-use crate::state::{ServerState, log_index};
+use crate::state::ServerState;
+use crate::state::cluster_access::log_index;
+use crate::telemetry::metrics::Metrics;
 
-/// Decides over the state as it is and keeps nothing of it. Whatever comes out is answered as a DENY.
+/// Decides a call against the current state without changing it. The verdict is always DENY, and
+/// its reason contains the reason that a real call would get.
 pub async fn dry_run(
     state: &ServerState,
     ctx: &RequestContext,
-    question: &ParsedPreExec<'_>,
+    request: &ParsedPreExec<'_>,
 ) -> Result<VerdictReply, RpcError> {
-    let supposed = state.read(ctx, |view| {
+    let outcome = state.cluster.read(ctx, |view| {
         let next = |session: Session| session.highest_call.saturating_add(1);
-        let asked = &question.call;
+        let original = &request.call;
         let call = PreExec {
-            // The retry table answers what was asked, and this only wonders.
+            // A dry run must not return the stored reply of an earlier request.
             request: None,
-            call_number: match asked.call_number {
-                0 => view.session(&asked.session)?.map_or(1, next),
-                own => own,
+            call_number: match original.call_number {
+                0 => view.session(&original.session)?.map_or(1, next),
+                given => given,
             },
-            nonce: match asked.nonce {
+            nonce: match original.nonce {
                 0 => random_nonce(),
-                own => own,
+                given => given,
             },
-            rules: evaluate_rules(state, view, question)?,
-            ..asked.clone()
+            rules: evaluate_rules(&state.metrics, view, request)?,
+            ..original.clone()
         };
         apply_speculatively(&mut Overlay::over(view), log_index(view), call)
     });
-    let mut answer = expect_verdict(supposed.await??)?;
-    answer.verdict = Verdict::Deny;
-    answer.reason = Reason::DryRun(Box::new(answer.reason));
-    answer.approval_id = None;
-    answer.authorization = None;
-    // Nothing was recorded.
-    answer.place.sequence = 0;
-    Ok(answer)
+    let mut reply = expect_verdict(outcome.await??)?;
+    reply.verdict = Verdict::Deny;
+    reply.reason = Reason::DryRun(Box::new(reply.reason));
+    reply.approval_id = None;
+    reply.authorization = None;
+    // No audit entry was written.
+    reply.place.sequence = 0;
+    Ok(reply)
 }
 
-/// What was judged by the rules that were read with it is answered at once.
-pub fn expect_verdict(judged: PreExecOutcome) -> Result<VerdictReply, RpcError> {
-    judged.map_err(|_| {
-        let reason = "a call was judged by other rules than were read with it";
+/// Returns the verdict of a call that was evaluated and applied against the same state, so that its
+/// rules cannot be stale.
+pub fn expect_verdict(outcome: PreExecOutcome) -> Result<VerdictReply, RpcError> {
+    outcome.map_err(|_| {
+        let reason = "the policy rules changed during a speculative evaluation";
         RpcError::new(Code::Internal, reason)
     })
 }
 
-/// What the rules above the call's session say; none where there are none.
+/// Evaluates the policy rules of a parsed request and counts inspector panics in the metrics.
 pub fn evaluate_rules<R: Rows>(
-    state: &ServerState,
+    metrics: &Metrics,
     rows: &R,
-    question: &ParsedPreExec<'_>,
+    request: &ParsedPreExec<'_>,
 ) -> Result<Option<RuleFacts>, Fault> {
     let mut inspectors = Inspectors::default();
-    let found = evaluate_call(rows, &question.call, &question.looked_at, &mut inspectors);
-    state.metrics
-        .inspector_faults_total
-        .inc_by(inspectors.faults.into());
-    found
+    let facts = evaluate_call(rows, &request.call, &request.looked_at, &mut inspectors);
+    metrics.inspector_faults_total.inc_by(inspectors.faults.into());
+    facts
 }
 
-/// The same of a call whose arguments these are.
+/// Evaluates the policy rules on the session's guard path against the call's parameters. Returns
+/// `None` if there are no rules or the session does not exist.
 pub fn evaluate_call<R: Rows>(
     rows: &R,
     call: &PreExec,
-    looked_at: &RuleInput<'_>,
+    input: &RuleInput<'_>,
     inspectors: &mut Inspectors,
 ) -> Result<Option<RuleFacts>, Fault> {
     let Some(session) = rows.get::<Session>(&call.session)? else {
         return Ok(None);
     };
-    let tags = BTreeMap::from_iter(looked_at.tags.clone());
+    let tags = BTreeMap::from_iter(input.tags.clone());
     let path = GuardPath::of(rows, &session)?;
     Ok(evaluate::evaluate_arguments(
         &path,
         &session,
         call,
-        (&tags, looked_at.params.as_ref()),
+        (&tags, input.params.as_ref()),
         inspectors,
     ))
 }
 
-/// A nonce that no call has had.
+/// Returns a random nonzero nonce.
 pub fn random_nonce() -> u64 {
     SystemEntropy.number().max(1)
 }
 
-/// Carries an order out over the rows as they are. Whoever drops `working` keeps nothing of it.
-pub fn apply_speculatively<R: Rows, O: Proposal>(
-    working: &mut Overlay<'_, R>,
+/// Applies a command to an overlay. Dropping the overlay discards all changes.
+pub fn apply_speculatively<R: Rows, P: Proposal>(
+    overlay: &mut Overlay<'_, R>,
     index: u64,
-    order: O,
-) -> Result<Result<O::Answer, RpcError>, Fault> {
+    proposal: P,
+) -> Result<Result<P::Output, RpcError>, Fault> {
     let mut seed = [0; 16];
     SystemEntropy.fill(&mut seed);
-    let cluster = working.cluster()?.unwrap_or_default();
-    let command = match machine::version::suited(order.command(), cluster.version) {
+    let cluster = overlay.cluster()?.unwrap_or_default();
+    let command = match machine::version::suited(proposal.command(), cluster.version) {
         Ok(command) => command,
         Err(refusal) => return Ok(Err(refusal.into())),
     };
@@ -123,8 +129,8 @@ pub fn apply_speculatively<R: Rows, O: Proposal>(
         clock: None,
         commands: vec![command],
     };
-    // Under the leader at work: another one would begin with a period of grace.
+    // Use the current leader's term, because a new term would start a grace period.
     let term = cluster.led.map_or(0, |led| led.term);
-    let applied = machine::apply(working, Position { term, index }, &batch)?;
-    Ok(parse_reply::<O>(applied.replies.into_iter().next()))
+    let applied = machine::apply(overlay, Position { term, index }, &batch)?;
+    Ok(parse_reply::<P>(applied.replies.into_iter().next()))
 }

@@ -1,4 +1,4 @@
-//! One guard without a cluster: calls take the steps that they take in a node, over rows in memory.
+//! Evaluates a guard without a cluster, by running the real state machine on rows in memory.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::state::proposal::Proposal;
 
 static NO_ROWS: BTreeMap<Key, Row> = BTreeMap::new();
 
-/// A state machine in which time stands still.
+/// One session on an in-memory state machine whose clock does not advance.
 #[derive(Debug)]
 pub struct Offline {
     rows: Overlay<'static, BTreeMap<Key, Row>>,
@@ -25,12 +25,13 @@ pub struct Offline {
 }
 
 impl Offline {
-    /// Opens a session under a guard, which stands alone. Nobody answers questions here, so one holds up no other call.
+    /// Opens a session under a guard, ignoring the guard's parent. There are no approvers, so a
+    /// pending call does not block later calls.
     pub fn new(config: &proto::GuardConfig, organization: &str, agent: &str) -> Result<Self, RpcError> {
-        let named = |error: decision::InvalidId| ValidationError::new(error.kind, error.to_string());
+        let invalid = |error: decision::InvalidId| ValidationError::new(error.kind, error.to_string());
         let by = Principal::agent(
-            &OrganizationId::parse(organization).map_err(named)?,
-            &AgentId::parse(agent).map_err(named)?,
+            &OrganizationId::parse(organization).map_err(invalid)?,
+            &AgentId::parse(agent).map_err(invalid)?,
         );
         let init = Init {
             chain_id: "offline".to_owned(),
@@ -71,7 +72,8 @@ impl Offline {
         })
     }
 
-    /// Decides the session's next call; gives its signals too. What is allowed succeeds at once.
+    /// Decides the next call and returns the response and the inspectors' signals. An allowed call
+    /// is immediately reported as successful.
     pub fn decide(
         &mut self,
         call: proto::PreExecRequest,
@@ -95,21 +97,21 @@ impl Offline {
             .flat_map(|facts| &facts.inspected)
             .map(|inspected| inspected.signals)
             .collect();
-        let answer = expect_verdict(self.order(call)?)?;
-        if answer.verdict == Verdict::Allow {
+        let reply = expect_verdict(self.apply(call)?)?;
+        if reply.verdict == Verdict::Allow {
             let report = proto::PostExecNotification {
                 session_id,
                 call_number,
                 success: true,
                 ..Default::default()
             };
-            self.order(agent::post_exec(&report, self.by.clone())?)?;
+            self.apply(agent::post_exec(&report, self.by.clone())?)?;
         }
-        Ok((agent::pre_exec_response(&answer), signals))
+        Ok((agent::pre_exec_response(&reply), signals))
     }
 
-    fn order<O: Proposal>(&mut self, order: O) -> Result<O::Answer, RpcError> {
-        apply_speculatively(&mut self.rows, self.calls, order).map_err(internal)?
+    fn apply<P: Proposal>(&mut self, proposal: P) -> Result<P::Output, RpcError> {
+        apply_speculatively(&mut self.rows, self.calls, proposal).map_err(internal)?
     }
 }
 

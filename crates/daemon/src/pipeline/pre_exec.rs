@@ -1,10 +1,15 @@
-//! The road of a call, from whoever was admitted to the answer that leaves. Single calls, each question of a stream,
-//! and whatever asks in other ways later take it.
+//! Handles a PreExec request, from admission to the response.
+//!
+//! Unary calls, streamed calls and the HTTP API all use [`pre_exec`]. It parses the request,
+//! applies the rate limits, evaluates the policy rules and commits the call through Raft. A halt
+//! can be engaged between the commit and the response, which is a time-of-check to time-of-use
+//! (TOCTOU) race, so the kill switch is checked again immediately before an ALLOW is sent.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cluster::Unavailable;
+use cluster::{Node, Unavailable};
 use decision::{SessionId, Verdict};
 use machine::command::PreExec;
 use machine::query;
@@ -21,153 +26,157 @@ use crate::auth::admission::RequestContext;
 use crate::limits::load_shed::InFlightGuard;
 use crate::pipeline::evaluate;
 use crate::state::ServerState;
+use crate::state::cluster_access::ClusterAccess;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::otlp;
 
-/// How often one call is judged anew because its rules changed meanwhile: a guard is written by people, seldom.
+/// How many times a call is evaluated again because its policy rules changed concurrently. Guards
+/// change rarely, so a few attempts are enough.
 const MAX_REEVALUATIONS: usize = 4;
 
-/// Answers whether one call may run. An [`RequestContext`] is only had by being admitted; whatever fails is no verdict.
+/// Decides whether one tool call may run. Every failure is returned as an error, never as a
+/// verdict.
 pub async fn pre_exec(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::PreExecRequest,
 ) -> Result<proto::PreExecResponse, RpcError> {
     state.emergency.check()?;
-    let question = parse(state, ctx, &message)?;
-    limit(state, ctx, &question.call).await?;
-    let answer = if question.dry_run {
-        evaluate::dry_run(state, ctx, &question).await?
+    let request = parse(state.config.limits.pre_exec_bytes, ctx, &message)?;
+    state.limits.check_session(ctx, &request.call.session)?;
+    state.check_session_owner(ctx, &request.call.session).await?;
+    let reply = if request.dry_run {
+        evaluate::dry_run(state, ctx, &request).await?
     } else {
-        let waiting = shed(state, ctx)?;
-        let answer = decide(state, ctx, &question).await?;
-        waiting.into_iter().for_each(InFlightGuard::mark_decided);
-        let answer = recheck_halts(state, ctx, &question, answer).await?;
-        hold(state, ctx, &answer, &message.params_json).await;
-        answer
+        let in_flight = shed(state, ctx)?;
+        let reply = decide(state, ctx, &request).await?;
+        in_flight.into_iter().for_each(InFlightGuard::mark_decided);
+        let reply = recheck_halts(state, ctx, &request, reply).await?;
+        store_pending_params(&state.node, ctx, &reply, &message.params_json).await;
+        reply
     };
     let response = proto::PreExecResponse {
         request_id: message.request_id,
-        approval_expires_at_ns: expiry(state, ctx, &answer).await?,
-        ..sign(state, &answer)?
+        approval_expires_at_ns: approval_expiry(&state.cluster, ctx, &reply).await?,
+        ..signed_response(&state.cluster, &reply)?
     };
-    count(&state.metrics, &answer);
+    count(&state.metrics, &reply);
     otlp::record_verdict(&response);
     Ok(response)
 }
 
-/// Reads the message, once. Parameters stay here; the call has what the log may know of them.
+/// Checks the size of the message and parses it. The parameters stay on this node, and the
+/// resulting command contains only data that may be written to the log.
 fn parse<'m>(
-    state: &ServerState,
+    max: usize,
     ctx: &RequestContext,
     message: &'m proto::PreExecRequest,
 ) -> Result<ParsedPreExec<'m>, RpcError> {
-    let max = state.config.limits.pre_exec_bytes;
     if message.encoded_len() > max {
-        let reason = format!("a question may have {max} bytes: send the digest of larger parameters");
+        let reason = format!("the PreExec request exceeds {max} bytes; send the digest of the parameters instead");
         return Err(RpcError::new(Code::MessageTooLarge, reason));
     }
     Ok(wire::agent::pre_exec(message, ctx.principal())?)
 }
 
-/// Refuses what comes too often, or is about a session that is not the caller's.
-async fn limit(state: &ServerState, ctx: &RequestContext, call: &PreExec) -> Result<(), RpcError> {
-    let bucket = (ctx.caller.quota_key.name(), call.session.clone());
-    state.take(ctx, "calls", &state.calls, bucket)?;
-    state.check_session_owner(ctx, &call.session).await
-}
-
-/// Refuses a single call that would wait too long. A stream is slowed down instead.
+/// Applies load shedding to a unary call. Streams are slowed by backpressure instead.
 fn shed<'d>(state: &'d ServerState, ctx: &RequestContext) -> Result<Option<InFlightGuard<'d>>, RpcError> {
     if ctx.rpc == Rpc::PreExecStream {
         return Ok(None);
     }
-    let waiting = state
-        .overload
+    let in_flight = state
+        .limits
+        .shedder
         .enter(ctx.identity.organization(), ctx.caller.quota_key.name(), Instant::now());
-    waiting
+    in_flight
         .map(Some)
-        .ok_or_else(|| state.unavailable(&Unavailable::Overloaded))
+        .ok_or_else(|| state.cluster.unavailable(&Unavailable::Overloaded))
 }
 
-/// Judges the call by the rules above its session and has it decided, by those that are current at its place in the log.
+/// Evaluates the policy rules and commits the call, retrying if the rules changed in between.
 ///
-/// INVARIANT: rules that are no longer current decide nothing. The facts name what they were derived from, and the state
-/// machine sends back what is not current.
+/// INVARIANT: stale rules never decide a call. The facts identify the rules from which they were
+/// derived, and the state machine returns the call undecided if those are no longer current.
 async fn decide(
     state: &ServerState,
     ctx: &RequestContext,
-    question: &ParsedPreExec<'_>,
+    request: &ParsedPreExec<'_>,
 ) -> Result<VerdictReply, RpcError> {
-    let mut rules = if state.rules_are_used() {
-        // Rows of two positions may not fit together: then the call comes back as well.
-        evaluate::evaluate_rules(state, &state.node.reader().glance(), question).unwrap_or_default()
+    let mut rules = if state.rules_in_use.load(Ordering::Relaxed) {
+        // This cached read is not a consistent snapshot. The state machine returns inconsistent
+        // facts as stale.
+        evaluate::evaluate_rules(&state.metrics, &state.node.reader().glance(), request).unwrap_or_default()
     } else {
         None
     };
     for _ in 0..=MAX_REEVALUATIONS {
         let call = PreExec {
             rules,
-            ..question.call.clone()
+            ..request.call.clone()
         };
         match state.propose(ctx, call).await? {
-            Ok(answer) => return Ok(answer),
-            Err(place) => {
-                state.use_rules();
-                if !state.wait_applied(ctx, place.log_index).await {
+            Ok(reply) => return Ok(reply),
+            Err(position) => {
+                state.rules_in_use.store(true, Ordering::Relaxed);
+                if !state.cluster.wait_applied(ctx, position.log_index).await {
                     break;
                 }
-                rules = state.read_local(|view| evaluate::evaluate_rules(state, view, question))?;
+                rules = state.cluster.read_local(|view| evaluate::evaluate_rules(&state.metrics, view, request))?;
             }
         }
     }
     Err(RpcError::new(
         Code::DaemonUnavailable,
-        "the rules above this session change faster than the call can be judged",
+        "the policy rules of this session kept changing while the call was evaluated; retry the call",
     ))
 }
 
-/// The last look before an ALLOW leaves: a halt that this node has applied since must not be overtaken.
+/// Withholds an ALLOW if a halt was engaged after it was committed.
 ///
-/// INVARIANT: no ALLOW is sent for a scope that this node knows as halted.
+/// INVARIANT: a node never sends an ALLOW for a scope that it knows to be halted.
 async fn recheck_halts(
     state: &ServerState,
     ctx: &RequestContext,
-    question: &ParsedPreExec<'_>,
-    mut answer: VerdictReply,
+    request: &ParsedPreExec<'_>,
+    mut reply: VerdictReply,
 ) -> Result<VerdictReply, RpcError> {
-    // Asked again with its request id, the call gets the DENY that now holds, recorded as such.
-    for may_ask_again in [question.call.request.is_some(), false] {
-        if answer.verdict != Verdict::Allow {
-            return Ok(answer);
+    // A call with a request ID is proposed once more. It then gets a DENY, which is recorded in the
+    // audit log.
+    for may_retry in [request.call.request.is_some(), false] {
+        if reply.verdict != Verdict::Allow {
+            return Ok(reply);
         }
         state.emergency.check()?;
-        if !halted_since(state, ctx, &answer.session, answer.place.halt_epoch).await? {
-            return Ok(answer);
+        if !halted_since(state, ctx, &reply.session, reply.place.halt_epoch).await? {
+            return Ok(reply);
         }
         state.metrics.withheld_allows_total.inc();
-        if !may_ask_again {
+        if !may_retry {
             break;
         }
-        answer = decide(state, ctx, question).await?;
+        reply = decide(state, ctx, request).await?;
     }
     Err(halted_in_flight())
 }
 
-/// The same for an answer that had to wait before it was written: who asked may count no more, either.
+/// Revalidates a buffered ALLOW immediately before it is sent. Other verdicts always pass.
+///
+/// # Errors
+/// Fails if the emergency stop is engaged, if the caller's credential has expired or been revoked,
+/// or if the session was halted after the verdict was committed.
 pub async fn revalidate(
     state: &ServerState,
     ctx: &RequestContext,
-    answer: &proto::PreExecResponse,
+    response: &proto::PreExecResponse,
 ) -> Result<(), RpcError> {
-    if answer.verdict() != proto::Verdict::Allow {
+    if response.verdict() != proto::Verdict::Allow {
         return Ok(());
     }
     state.emergency.check()?;
     state.admission.authenticate(&ctx.caller)?;
     let session =
-        SessionId::parse(&answer.session_id).map_err(|_| RpcError::new(Code::Internal, "no session"))?;
-    match halted_since(state, ctx, &session, answer.halt_epoch).await? {
+        SessionId::parse(&response.session_id).map_err(|_| RpcError::new(Code::Internal, "the response has an invalid session ID"))?;
+    match halted_since(state, ctx, &session, response.halt_epoch).await? {
         false => Ok(()),
         true => {
             state.metrics.withheld_allows_total.inc();
@@ -176,12 +185,12 @@ pub async fn revalidate(
     }
 }
 
-/// How long after a request came this node relies on what it has applied. Whoever engages a halt waits longer than this for
-/// a node that is silent (`halts::CONFIRM`).
+/// How long after a request's arrival the node trusts its local state for the final halt check. A
+/// halt request waits longer than this for an unresponsive node (`halts::CONFIRM_TIMEOUT_MIN`).
 pub const LOCAL_STATE_MAX_AGE: Duration = Duration::from_millis(150);
 
-/// Says whether a halt that was engaged since an epoch stops a session: one that this node has applied, or, where it may have
-/// hung meanwhile, that the leader has.
+/// Returns whether a halt engaged after `epoch` stops the session. For an older request, the node
+/// may have been paused in the meantime, so it first catches up with the leader.
 pub async fn halted_since(
     state: &ServerState,
     ctx: &RequestContext,
@@ -189,14 +198,14 @@ pub async fn halted_since(
     epoch: u64,
 ) -> Result<bool, RpcError> {
     if ctx.arrived.elapsed() >= LOCAL_STATE_MAX_AGE {
-        state.read(ctx, |_| Ok(())).await?;
+        state.cluster.read(ctx, |_| Ok(())).await?;
     }
     if state.node.progress().halt_epoch <= epoch {
         return Ok(false);
     }
-    state.read_local(|view| match view.session(id)? {
+    state.cluster.read_local(|view| match view.session(id)? {
         Some(session) => Ok(query::halted(view, id, &session)?.is_some()),
-        // Gone already: whatever runs now runs unseen.
+        // The session no longer exists, so the call would run unmonitored.
         None => Ok(true),
     })
 }
@@ -204,59 +213,60 @@ pub async fn halted_since(
 pub fn halted_in_flight() -> RpcError {
     RpcError::new(
         Code::DaemonUnavailable,
-        "a halt was engaged while the answer was on its way: nothing may run",
+        "a halt was engaged while the response was in flight; the call must not run",
     )
 }
 
-/// Keeps the arguments of a call that now waits, beside the log, for its approvers to see. A call that is sent again
-/// brings them again where they were lost.
-async fn hold(state: &ServerState, ctx: &RequestContext, answer: &VerdictReply, params: &[u8]) {
-    let (Some(approval), Some(organization)) = (answer.approval_id.clone(), ctx.principal().organization)
+/// Stores the parameters of a pending call outside the Raft log, so that approvers can see them. If
+/// they were lost, a retry of the call stores them again.
+async fn store_pending_params(node: &Node, ctx: &RequestContext, reply: &VerdictReply, params: &[u8]) {
+    let (Some(approval), Some(organization)) = (reply.approval_id.clone(), ctx.principal().organization)
     else {
         return;
     };
-    if answer.verdict != Verdict::Hitl
+    if reply.verdict != Verdict::Hitl
         || params.is_empty()
-        || answer.replayed && state.node.pending_params().contains(&approval)
+        || reply.replayed && node.pending_params().contains(&approval)
     {
         return;
     }
-    state.node
+    node
         .pending_params().put(organization, approval, ParamsKind::Call, params.to_vec())
         .await;
 }
 
-/// Until when people can decide about a call that waits; 0 where none does.
-async fn expiry(state: &ServerState, ctx: &RequestContext, answer: &VerdictReply) -> Result<i64, RpcError> {
-    let Some(id) = answer
+/// Returns the expiry time of the call's approval request in Unix nanoseconds, or 0 if there is
+/// none.
+async fn approval_expiry(cluster: &ClusterAccess, ctx: &RequestContext, reply: &VerdictReply) -> Result<i64, RpcError> {
+    let Some(id) = reply
         .approval_id
         .as_ref()
-        .filter(|_| answer.verdict == Verdict::Hitl)
+        .filter(|_| reply.verdict == Verdict::Hitl)
     else {
         return Ok(0);
     };
-    state.wait_applied(ctx, answer.place.log_index).await;
-    let approval = state.read_local(|view| view.approval(id))?;
+    cluster.wait_applied(ctx, reply.place.log_index).await;
+    let approval = cluster.read_local(|view| view.approval(id))?;
     Ok(approval.map_or(0, |approval| wire::agent::nanoseconds(approval.expires_at)))
 }
 
-/// Writes the answer, with a signed ticket where an ALLOW has one.
-fn sign(state: &ServerState, answer: &VerdictReply) -> Result<proto::PreExecResponse, RpcError> {
-    let mut response = wire::agent::pre_exec_response(answer);
-    if let Some(allowed) = &answer.authorization {
-        let cluster = state.read_local(|view| view.cluster())?;
+/// Builds the response and signs the ticket of an ALLOW that has one.
+fn signed_response(access: &ClusterAccess, reply: &VerdictReply) -> Result<proto::PreExecResponse, RpcError> {
+    let mut response = wire::agent::pre_exec_response(reply);
+    if let Some(allowed) = &reply.authorization {
+        let cluster = access.read_local(|view| view.cluster())?;
         let chain_id = cluster.map(|cluster| cluster.chain_id).unwrap_or_default();
-        response.authorization = wire::agent::ticket::authorization(allowed, &chain_id, &state.node.signing_key().signer());
+        response.authorization = wire::agent::ticket::authorization(allowed, &chain_id, &access.node.signing_key().signer());
     }
     Ok(response)
 }
 
-fn count(metrics: &Metrics, answer: &VerdictReply) {
-    if answer.replayed {
+fn count(metrics: &Metrics, reply: &VerdictReply) {
+    if reply.replayed {
         metrics.replays_total.inc();
     }
     metrics
         .verdicts_total
-        .with_label_values(&[answer.verdict.as_str(), answer.reason.kind()])
+        .with_label_values(&[reply.verdict.as_str(), reply.reason.kind()])
         .inc();
 }

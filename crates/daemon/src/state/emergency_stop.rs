@@ -1,5 +1,8 @@
-//! The emergency stop of one node: whatever the cluster says, nothing leaves this node allowed. It needs no leader, no
-//! network and no certificate, and a file keeps it over a restart.
+//! The emergency stop, a kill switch for a single node.
+//!
+//! While it is engaged, the node sends no ALLOW, regardless of the cluster's state. It works
+//! without a leader, a network or a certificate: an operator on the same machine sends SIGUSR1 or
+//! uses a Unix socket in the data directory. A marker file preserves the stop across restarts.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, BufRead as _, BufReader, Write as _};
@@ -14,40 +17,44 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use wire::{Code, RpcError};
 
-/// Present while the stop is engaged.
-const FILE: &str = "EMERGENCY_STOP";
-/// What stands against readiness then.
-pub const ENGAGED_MESSAGE: &str = "the emergency stop of this node is engaged: `haltgate emergency-stop --lift --config FILE`";
-/// Where a node takes orders from this machine; of the service's user only.
+/// This file exists in the data directory while the stop is engaged.
+const MARKER_FILE: &str = "EMERGENCY_STOP";
+/// The readiness failure that the node reports while the stop is engaged.
+pub(crate) const ENGAGED_MESSAGE: &str =
+    "the emergency stop of this node is engaged; to lift it, run: `haltgate emergency-stop --lift --config FILE`";
+/// The control socket in the data directory. Only the user that runs the node can access it.
 const SOCKET: &str = "control.sock";
-/// How long one order may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout of one command on the control socket.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a running node is told.
+/// A command for the control socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ControlCommand {
+    /// Engages the stop.
     Stop,
+    /// Lifts the stop.
     Lift,
+    /// Reports whether the stop is engaged.
     Query,
 }
 
 impl ControlCommand {
-    const fn word(self) -> &'static str {
+    const fn as_str(self) -> &'static str {
         match self {
             Self::Stop => "stop",
             Self::Lift => "lift",
-            Self::Query => "tell",
+            Self::Query => "query",
         }
     }
 
-    fn parse(word: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         [Self::Stop, Self::Lift, Self::Query]
             .into_iter()
-            .find(|order| order.word() == word)
+            .find(|command| command.as_str() == text)
     }
 }
 
-/// The stop of a running node.
+/// The emergency stop of a running node.
 #[derive(Debug)]
 pub struct EmergencyStop {
     file: PathBuf,
@@ -55,44 +62,46 @@ pub struct EmergencyStop {
 }
 
 impl EmergencyStop {
-    /// As the last run left it.
+    /// Loads the state of the stop from the marker file.
     pub fn open(data_dir: &Path) -> Self {
-        let file = data_dir.join(FILE);
+        let file = data_dir.join(MARKER_FILE);
         Self {
             engaged: AtomicBool::new(file.exists()),
             file,
         }
     }
 
+    /// Returns whether the stop is engaged.
     pub fn is_engaged(&self) -> bool {
         self.engaged.load(Ordering::SeqCst)
     }
 
-    /// Refuses what would run.
+    /// Checks that the node may allow calls.
     ///
     /// # Errors
-    /// The stop is engaged.
+    /// Fails if the stop is engaged.
     pub fn check(&self) -> Result<(), RpcError> {
         if self.is_engaged() {
             return Err(RpcError::new(
                 Code::DaemonUnavailable,
-                "the emergency stop of this node is engaged: nothing may run",
+                "the emergency stop of this node is engaged, so no call is allowed",
             ));
         }
         Ok(())
     }
 
-    /// Carries an order out; says whether the stop is engaged now.
+    /// Executes a command and returns whether the stop is now engaged.
     ///
     /// # Errors
-    /// The file was not written: the stop holds, but would not survive a restart. Or it was not removed: it holds.
-    pub fn execute(&self, order: ControlCommand) -> io::Result<bool> {
-        match order {
+    /// Fails if the marker file cannot be written or removed. In both cases the stop is engaged,
+    /// but without the file it does not survive a restart.
+    pub fn execute(&self, command: ControlCommand) -> io::Result<bool> {
+        match command {
             ControlCommand::Stop => {
-                // First what counts, then what keeps it.
+                // Engage the stop before persisting it, so that a disk failure cannot prevent it.
                 self.engaged.store(true, Ordering::SeqCst);
-                tracing::error!("the emergency stop is engaged: this node allows nothing");
-                write_mark(&self.file)?;
+                tracing::error!("emergency stop engaged: this node allows no calls");
+                write_marker(&self.file)?;
             }
             ControlCommand::Lift => {
                 if self.file.exists() {
@@ -100,72 +109,73 @@ impl EmergencyStop {
                     sync_directory(&self.file)?;
                 }
                 self.engaged.store(false, Ordering::SeqCst);
-                tracing::warn!("the emergency stop is lifted");
+                tracing::warn!("emergency stop lifted");
             }
             ControlCommand::Query => {}
         }
         Ok(self.is_engaged())
     }
 
-    /// Listens for SIGUSR1, which stops, and for orders on the socket in the data directory.
+    /// Handles SIGUSR1, which engages the stop, and the commands on the control socket.
     pub async fn listen(self: Arc<Self>) {
         let socket = self.file.with_file_name(SOCKET);
-        tokio::join!(self.hear_signals(), self.hear_orders(&socket));
+        tokio::join!(self.handle_signals(), self.handle_commands(&socket));
     }
 
-    async fn hear_signals(&self) {
+    async fn handle_signals(&self) {
         let mut signals = match signal(SignalKind::user_defined1()) {
             Ok(signals) => signals,
-            Err(error) => return tracing::warn!(%error, "SIGUSR1 does not stop this node"),
+            Err(error) => return tracing::warn!(%error, "cannot handle SIGUSR1; the signal will not engage the emergency stop"),
         };
         while signals.recv().await.is_some() {
             if let Err(error) = self.execute(ControlCommand::Stop) {
-                tracing::error!(%error, "the emergency stop holds, but would not survive a restart");
+                tracing::error!(%error, "the emergency stop is engaged, but it could not be saved and will not survive a restart");
             }
         }
     }
 
-    async fn hear_orders(&self, socket: &Path) {
+    async fn handle_commands(&self, socket: &Path) {
         let listener = match bind(socket) {
             Ok(listener) => listener,
             Err(error) => {
-                return tracing::warn!(%error, socket = %socket.display(), "`haltgate emergency-stop` does not reach this node");
+                return tracing::warn!(%error, socket = %socket.display(), "cannot bind the control socket; `haltgate emergency-stop` cannot reach this node");
             }
         };
         loop {
             if let Ok((stream, _)) = listener.accept().await {
-                let heard = tokio::time::timeout(PATIENCE, self.answer(stream)).await;
-                if let Ok(Err(error)) = heard {
-                    tracing::warn!(%error, "an order was not carried out");
+                let handled = tokio::time::timeout(COMMAND_TIMEOUT, self.handle_connection(stream)).await;
+                if let Ok(Err(error)) = handled {
+                    tracing::warn!(%error, "cannot read a command from the control socket");
                 }
             }
         }
     }
 
-    async fn answer(&self, stream: UnixStream) -> io::Result<()> {
+    async fn handle_connection(&self, stream: UnixStream) -> io::Result<()> {
         let (from, mut to) = stream.into_split();
         let mut line = String::new();
         tokio::io::BufReader::new(tokio::io::AsyncReadExt::take(from, 64))
             .read_line(&mut line)
             .await?;
-        let said = match ControlCommand::parse(line.trim_end()) {
-            Some(order) => match self.execute(order) {
-                Ok(engaged) => told(engaged).to_owned(),
+        let reply = match ControlCommand::parse(line.trim_end()) {
+            Some(command) => match self.execute(command) {
+                Ok(engaged) => reply_line(engaged).to_owned(),
                 Err(error) => format!("error {error}\n"),
             },
-            None => "error no such order\n".to_owned(),
+            None => "error unknown command\n".to_owned(),
         };
-        // Whoever ordered it may not have waited: it is done all the same.
-        let _gone = to.write_all(said.as_bytes()).await;
+        // The command has taken effect even if the client has disconnected.
+        let _gone = to.write_all(reply.as_bytes()).await;
         Ok(())
     }
 }
 
-const fn told(engaged: bool) -> &'static str {
-    if engaged { "stopped\n" } else { "free\n" }
+const fn reply_line(engaged: bool) -> &'static str {
+    if engaged { "stopped\n" } else { "running\n" }
 }
 
-/// A socket of an earlier run is in the way; the data directory's lock says that it is not one of a running node.
+/// Binds the control socket. An existing socket must be stale, because this node holds the lock of
+/// the data directory.
 fn bind(socket: &Path) -> io::Result<UnixListener> {
     match fs::remove_file(socket) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -176,15 +186,15 @@ fn bind(socket: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-fn write_mark(file: &Path) -> io::Result<()> {
-    let mut mark = OpenOptions::new()
+fn write_marker(file: &Path) -> io::Result<()> {
+    let mut marker = OpenOptions::new()
         .create(true)
         .write(true)
         .truncate(true)
         .mode(0o600)
         .open(file)?;
-    mark.write_all(b"haltgate emergency-stop --lift removes this\n")?;
-    mark.sync_all()?;
+    marker.write_all(b"Remove this file with `haltgate emergency-stop --lift`.\n")?;
+    marker.sync_all()?;
     sync_directory(file)
 }
 
@@ -195,24 +205,25 @@ fn sync_directory(file: &Path) -> io::Result<()> {
     }
 }
 
-/// Gives an order to the node of a data directory. Where none runs, the file alone is changed: the next start finds it.
+/// Sends a command to the node that uses `data_dir`. If the node is not running, this changes the
+/// marker file, which the node reads when it starts.
 ///
-/// Says whether the stop is engaged, and whether a running node said so.
+/// Returns whether the stop is engaged and whether a running node confirmed it.
 ///
 /// # Errors
-/// The node did not carry it out, or the file could not be changed.
-pub fn send_command(data_dir: &Path, order: ControlCommand) -> io::Result<(bool, bool)> {
+/// Fails if the node reports an error or does not respond, or if the marker file cannot be changed.
+pub fn send_command(data_dir: &Path, command: ControlCommand) -> io::Result<(bool, bool)> {
     let socket = data_dir.join(SOCKET);
     match std::os::unix::net::UnixStream::connect(&socket) {
         Ok(mut stream) => {
-            stream.set_read_timeout(Some(PATIENCE))?;
-            stream.write_all(format!("{}\n", order.word()).as_bytes())?;
+            stream.set_read_timeout(Some(COMMAND_TIMEOUT))?;
+            stream.write_all(format!("{}\n", command.as_str()).as_bytes())?;
             let mut line = String::new();
             let read = BufReader::new(stream).read_line(&mut line);
-            read.map_err(|error| hangs(error, data_dir, order))?;
+            read.map_err(|error| explain_timeout(error, data_dir, command))?;
             match line.as_str() {
                 "stopped\n" => Ok((true, true)),
-                "free\n" => Ok((false, true)),
+                "running\n" => Ok((false, true)),
                 other => Err(io::Error::other(other.trim_end().to_owned())),
             }
         }
@@ -222,22 +233,23 @@ pub fn send_command(data_dir: &Path, order: ControlCommand) -> io::Result<(bool,
                 io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
             ) =>
         {
-            let engaged = EmergencyStop::open(data_dir).execute(order)?;
+            let engaged = EmergencyStop::open(data_dir).execute(command)?;
             Ok((engaged, false))
         }
         Err(error) => Err(error),
     }
 }
 
-/// Has orders for one data directory reach the node of another: one whose own is in memory.
+/// Links the control socket in `from` to the one in `to`. `haltgate dev --memory` uses this because
+/// its data is not in the configured directory.
 ///
 /// # Errors
-/// The directory cannot be written.
+/// Fails if `from` is not writable.
 pub fn redirect_socket(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(from)?;
     let socket = from.join(SOCKET);
     if std::os::unix::net::UnixStream::connect(&socket).is_ok() {
-        // A node runs there, and has the ports of this one.
+        // Another node is running there. It uses the same ports, so this node will fail to start.
         return Ok(());
     }
     match fs::remove_file(&socket) {
@@ -247,23 +259,24 @@ pub fn redirect_socket(from: &Path, to: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(to.join(SOCKET), socket)
 }
 
-/// A process that hangs obeys when it wakes. That it shall stop is kept beside it: it may be ended before.
-fn hangs(error: io::Error, data_dir: &Path, order: ControlCommand) -> io::Error {
+/// Explains a timeout of the control socket. A hung process executes the command when it resumes.
+/// It may be killed before that, so a stop is also written to the marker file.
+fn explain_timeout(error: io::Error, data_dir: &Path, command: ControlCommand) -> io::Error {
     if !matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
         return error;
     }
-    let words = match order {
-        ControlCommand::Query => "the node's process hangs: whether it is stopped shows when it wakes",
-        ControlCommand::Lift => "the node's process hangs, and goes on when it wakes",
-        ControlCommand::Stop => match write_mark(&data_dir.join(FILE)) {
+    let message = match command {
+        ControlCommand::Query => "the node process is not responding, so the state of its emergency stop is unknown",
+        ControlCommand::Lift => "the node process is not responding; it will lift the emergency stop when it resumes",
+        ControlCommand::Stop => match write_marker(&data_dir.join(MARKER_FILE)) {
             Ok(()) => {
-                "the node's process hangs, and stops when it wakes: end it (`kill -9`) to be sure, its next start finds it \
-                 stopped"
+                "the node process is not responding; it will engage the emergency stop when it resumes or restarts. To be \
+                 certain, terminate it with `kill -9`"
             }
             Err(error) => return error,
         },
     };
-    io::Error::new(io::ErrorKind::TimedOut, words)
+    io::Error::new(io::ErrorKind::TimedOut, message)
 }
 
 #[cfg(test)]
@@ -273,41 +286,41 @@ mod tests {
     use super::{ControlCommand, EmergencyStop, redirect_socket, send_command};
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn it_is_obeyed_at_once_and_kept() {
-        let dir = std::env::temp_dir().join(format!("haltgate-emergency-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
-        // No node runs: the file alone.
+    async fn commands_take_effect_immediately_and_persist() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().to_owned();
+        // Without a running node, only the marker file changes.
         assert_eq!(send_command(&dir, ControlCommand::Query).unwrap(), (false, false));
         assert_eq!(send_command(&dir, ControlCommand::Stop).unwrap(), (true, false));
         let emergency = Arc::new(EmergencyStop::open(&dir));
         assert!(emergency.is_engaged() && emergency.check().is_err());
 
         let listening = tokio::spawn(Arc::clone(&emergency).listen());
-        let orders = [
+        let commands = [
             (ControlCommand::Query, true),
             (ControlCommand::Lift, false),
             (ControlCommand::Query, false),
             (ControlCommand::Stop, true),
         ];
-        for (given, engaged) in orders {
-            let at = dir.clone();
-            let told = tokio::task::spawn_blocking(move || {
-                // Until the socket is there, the file would be changed behind the node's back.
-                while !at.join(super::SOCKET).exists() {
+        for (command, engaged) in commands {
+            let data_dir = dir.clone();
+            let result = tokio::task::spawn_blocking(move || {
+                // Before the socket exists, the command would change the file without notifying the
+                // node.
+                while !data_dir.join(super::SOCKET).exists() {
                     std::thread::yield_now();
                 }
-                send_command(&at, given)
+                send_command(&data_dir, command)
             });
-            assert_eq!(told.await.unwrap().unwrap(), (engaged, true), "{given:?}");
+            assert_eq!(result.await.unwrap().unwrap(), (engaged, true), "{command:?}");
             assert_eq!(emergency.is_engaged(), engaged);
-            assert_eq!(EmergencyStop::open(&dir).is_engaged(), engaged, "kept");
+            assert_eq!(EmergencyStop::open(&dir).is_engaged(), engaged, "the state is persisted");
         }
-        // By the directory that the node's file names, where its data is elsewhere.
-        let named = dir.join("named");
-        redirect_socket(&named, &dir).unwrap();
-        let told = tokio::task::spawn_blocking(move || send_command(&named, ControlCommand::Query));
-        assert_eq!(told.await.unwrap().unwrap(), (true, true));
+        // A redirected socket reaches the same node.
+        let alias = dir.join("named");
+        redirect_socket(&alias, &dir).unwrap();
+        let result = tokio::task::spawn_blocking(move || send_command(&alias, ControlCommand::Query));
+        assert_eq!(result.await.unwrap().unwrap(), (true, true));
         listening.abort();
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

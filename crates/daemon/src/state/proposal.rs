@@ -1,5 +1,7 @@
-//! What each command is about, and the one reply that belongs to it: nobody proposes a command for somebody without
-//! both.
+//! Associates each Raft command with its authorization target and its reply type.
+//!
+//! Handlers can propose only types that implement [`Proposal`], so they cannot skip the access
+//! check or misinterpret a reply.
 
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, Decide, EndConsole, EndSession, Engage, GrantBudget,
@@ -16,49 +18,50 @@ use wire::{Code, RpcError};
 
 use crate::auth::rbac::{Target, account_target, guard_write_target, holder_target, scope_target};
 
-/// A command that somebody gives.
+/// A command that is proposed on behalf of a caller.
 pub trait Proposal: Sized {
-    type Answer;
+    type Output;
 
-    /// What the caller's role has to reach.
+    /// Returns the resource that the caller must be allowed to access.
     fn target(&self) -> Target<'_>;
 
     fn command(self) -> Command;
 
-    /// The answer; none where the reply belongs to another command.
-    fn answer(reply: Reply) -> Option<Self::Answer>;
+    /// Extracts the result. Returns `None` if the reply belongs to another kind of command.
+    fn output(reply: Reply) -> Option<Self::Output>;
 }
 
-/// Reads the reply to an order.
-pub fn parse_reply<O: Proposal>(reply: Option<Reply>) -> Result<O::Answer, RpcError> {
+/// Converts the state machine's reply to the result of proposal `P`.
+pub fn parse_reply<P: Proposal>(reply: Option<Reply>) -> Result<P::Output, RpcError> {
     match reply {
         Some(Reply::Refused(refusal)) => Err(refusal.into()),
-        // A bug, and nothing was allowed.
-        reply => reply.and_then(O::answer).ok_or_else(|| {
+        // A mismatched reply is a bug. Fail closed.
+        reply => reply.and_then(P::output).ok_or_else(|| {
             RpcError::new(
                 Code::Internal,
-                "the cluster answered something else than was asked",
+                "the state machine's reply does not match the command",
             )
         }),
     }
 }
 
-/// A row reads: the order and its command, the replies to it and what the caller is told of them, what it is about.
-macro_rules! orders {
-    ($($order:ident => $command:ident { $($reply:pat => $value:expr),+ } -> $answer:ty, about $target:expr;)*) => {
-        $(impl Proposal for $order {
-            type Answer = $answer;
+/// Implements [`Proposal`]. Each row has the form `Type => Command { reply patterns } -> Output,
+/// target FUNCTION`.
+macro_rules! proposals {
+    ($($proposal:ident => $command:ident { $($reply:pat => $value:expr),+ } -> $output:ty, target $target:expr;)*) => {
+        $(impl Proposal for $proposal {
+            type Output = $output;
 
             fn target(&self) -> Target<'_> {
-                let of: fn(&Self) -> Target<'_> = $target;
-                of(self)
+                let target: fn(&Self) -> Target<'_> = $target;
+                target(self)
             }
 
             fn command(self) -> Command {
                 Command::$command(self)
             }
 
-            fn answer(reply: Reply) -> Option<$answer> {
+            fn output(reply: Reply) -> Option<$output> {
                 match reply {
                     $($reply => Some($value),)+
                     _ => None,
@@ -68,43 +71,45 @@ macro_rules! orders {
     };
 }
 
-// What is only named by its session or approval is the machine's to compare: `Target::InState`.
-orders! {
-    Register    => Register    { Reply::Registered(it) => *it } -> Registered, about |_| Target::InState;
-    PreExec     => PreExec     { Reply::Verdict(it) => Ok(it), Reply::Reevaluate(place) => Err(place) } -> PreExecOutcome,
-                                                                               about |_| Target::InState;
-    PostExec    => PostExec    { Reply::Settled(it) => it } -> Settled,        about |_| Target::InState;
-    EndSession  => EndSession  { Reply::Session(it, _) => it } -> SessionStatus, about |_| Target::InState;
-    Redeem      => Redeem      { Reply::Redeemed(it) => it } -> Redeemed,      about |_| Target::InState;
-    Decide      => Decide      { Reply::Approval(it) => it } -> ApprovalReply, about |_| Target::InState;
-    SessionAct  => Session     { Reply::Session(it, at) => (it, at) } -> (SessionStatus, CommitPosition),
-                                                                               about |_| Target::InState;
-    Engage      => Engage      { Reply::Halt(it) => it } -> HaltReply,         about |it| scope_target(&it.scope);
-    Release     => Release     { Reply::Halt(it) => it } -> HaltReply,         about |it| scope_target(&it.scope);
-    SetBudget   => SetBudget   { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| account_target(&it.account);
-    GrantBudget => GrantBudget { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| account_target(&it.account);
-    AdjustSpend     => AdjustSpend     { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| account_target(&it.account);
-    SetMeter    => SetMeter    { Reply::Account(it, at) => (it, at) } -> (Account, CommitPosition), about |it| account_target(&it.account);
-    AllocateBudget       => AllocateBudget       { Reply::Allocated(of, it, at) => (of, it, at) } -> (Account, Account, CommitPosition),
-        about |it| account_target(&it.account);
-    ReturnAllocation => ReturnAllocation { Reply::Returned(id, it, at) => (id, it, at) } -> (AccountId, Account, CommitPosition),
-        about |it| account_target(&it.account);
-    ResetLatch  => ResetLatch  { Reply::Done(it) => it } -> CommitPosition,             about |it| account_target(&it.scope);
-    ClearLabels => ClearLabels { Reply::Done(it) => it } -> CommitPosition,             about |_| Target::InState;
-    PutBundle   => PutBundle   { Reply::Bundle(it, at) => (it, at) } -> (Vec<u64>, CommitPosition), about |_| Target::InState;
-    RetireKey   => RetireKey   { Reply::Done(it) => it } -> CommitPosition,             about |_| Target::Cluster;
-    SetAuthorities => SetAuthorities { Reply::Done(it) => it } -> CommitPosition,       about |_| Target::Cluster;
-    SetRevocation  => SetRevocation  { Reply::Done(it) => (it, false), Reply::NeedsSecondApprover(it) => (it, true) } -> (CommitPosition, bool),
-                                                                               about |_| Target::InState;
-    IssueCredential  => IssueCredential  { Reply::Issued(it) => it } -> Issued, about |it| holder_target(&it.holder);
-    RevokeCredential => RevokeCredential { Reply::Done(it) => it } -> CommitPosition,    about |_| Target::InState;
-    OpenConsole => OpenConsole { Reply::Issued(it) => it } -> Issued,          about |_| Target::InState;
-    // A person's own is theirs whatever their reach; another's is the machine's to compare.
-    EndConsole  => EndConsole  { Reply::Done(it) => it } -> CommitPosition,             about |_| Target::InState;
-    PutGuard    => PutGuard    { Reply::Guard(it, at) => (*it, at) } -> (Guard, CommitPosition),
-                                                                               about |it| guard_write_target(&it.scope);
+// If a command names only a session or an approval, the state machine checks its organization
+// (`Target::InState`).
+proposals! {
+    Register    => Register    { Reply::Registered(value) => *value } -> Registered, target |_| Target::InState;
+    PreExec     => PreExec     { Reply::Verdict(value) => Ok(value), Reply::Reevaluate(at) => Err(at) } -> PreExecOutcome,
+                                                                               target |_| Target::InState;
+    PostExec    => PostExec    { Reply::Settled(value) => value } -> Settled,        target |_| Target::InState;
+    EndSession  => EndSession  { Reply::Session(value, _) => value } -> SessionStatus, target |_| Target::InState;
+    Redeem      => Redeem      { Reply::Redeemed(value) => value } -> Redeemed,      target |_| Target::InState;
+    Decide      => Decide      { Reply::Approval(value) => value } -> ApprovalReply, target |_| Target::InState;
+    SessionAct  => Session     { Reply::Session(value, at) => (value, at) } -> (SessionStatus, CommitPosition),
+                                                                               target |_| Target::InState;
+    Engage      => Engage      { Reply::Halt(value) => value } -> HaltReply,         target |command| scope_target(&command.scope);
+    Release     => Release     { Reply::Halt(value) => value } -> HaltReply,         target |command| scope_target(&command.scope);
+    SetBudget   => SetBudget   { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition), target |command| account_target(&command.account);
+    GrantBudget => GrantBudget { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition), target |command| account_target(&command.account);
+    AdjustSpend     => AdjustSpend     { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition), target |command| account_target(&command.account);
+    SetMeter    => SetMeter    { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition), target |command| account_target(&command.account);
+    AllocateBudget       => AllocateBudget       { Reply::Allocated(source, value, at) => (source, value, at) } -> (Account, Account, CommitPosition),
+        target |command| account_target(&command.account);
+    ReturnAllocation => ReturnAllocation { Reply::Returned(id, value, at) => (id, value, at) } -> (AccountId, Account, CommitPosition),
+        target |command| account_target(&command.account);
+    ResetLatch  => ResetLatch  { Reply::Done(value) => value } -> CommitPosition,             target |command| account_target(&command.scope);
+    ClearLabels => ClearLabels { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::InState;
+    PutBundle   => PutBundle   { Reply::Bundle(value, at) => (value, at) } -> (Vec<u64>, CommitPosition), target |_| Target::InState;
+    RetireKey   => RetireKey   { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::Cluster;
+    SetAuthorities => SetAuthorities { Reply::Done(value) => value } -> CommitPosition,       target |_| Target::Cluster;
+    SetRevocation  => SetRevocation  { Reply::Done(value) => (value, false), Reply::NeedsSecondApprover(value) => (value, true) } -> (CommitPosition, bool),
+                                                                               target |_| Target::InState;
+    IssueCredential  => IssueCredential  { Reply::Issued(value) => value } -> Issued, target |command| holder_target(&command.holder);
+    RevokeCredential => RevokeCredential { Reply::Done(value) => value } -> CommitPosition,    target |_| Target::InState;
+    OpenConsole => OpenConsole { Reply::Issued(value) => value } -> Issued,          target |_| Target::InState;
+    // Users may always end their own console sessions. The state machine checks access to those of
+    // other users.
+    EndConsole  => EndConsole  { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::InState;
+    PutGuard    => PutGuard    { Reply::Guard(value, at) => (*value, at) } -> (Guard, CommitPosition),
+                                                                               target |command| guard_write_target(&command.scope);
 }
 
-/// What came of a call; an error, where nothing was decided: the guards that are current as of this place are others
-/// than it was judged by.
+/// The verdict of a call, or the commit position at which its policy rules turned out to be stale.
+/// In that case nothing was decided, and the call must be evaluated again.
 pub type PreExecOutcome = Result<VerdictReply, CommitPosition>;

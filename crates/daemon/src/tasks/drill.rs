@@ -1,4 +1,8 @@
-//! Drills of the kill switch: over the whole cluster for operators, and of each node's own state before it is ready.
+//! Self-tests of the kill switch.
+//!
+//! [`drill`] tests the whole cluster at an operator's request: it halts a probe session and
+//! measures how long each node takes to deny a call. [`self_test`] runs the same steps on a
+//! discarded copy of the local state, and a node is not ready unless it passes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -19,29 +23,42 @@ use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::pipeline::evaluate::{apply_speculatively, evaluate_call, expect_verdict};
-use crate::state::{ServerState, node_id};
+use crate::state::ServerState;
+use crate::state::cluster_access::node_id;
 
 const AGENT: &str = "drill";
-const WHY: &str = "drill";
-/// How long a node has for its first DENY.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How long one question to a node may take.
-const QUESTION: Duration = Duration::from_secs(1);
-/// Nodes whose questions are told apart.
+const REASON: &str = "drill";
+/// The time within which each node must deny a call. It is also the timeout of the cleanup.
+const DRILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of one call to a node.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of nodes that get distinct call numbers.
 const NODES_MAX: u64 = 32;
-/// The pause between two questions to one node.
-const AGAIN: Duration = Duration::from_millis(20);
+/// The delay between two calls to the same node.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Runs the real path: a session of the reserved organization, an engagement, calls through every node, a release. It
-/// goes on to its end where the caller has gone.
+/// The reason why the local self-test did not pass.
+#[derive(Debug, thiserror::Error)]
+pub enum SelfTestError {
+    #[error("the cluster is still bootstrapping")]
+    NoCluster,
+    #[error("the kill switch self-test failed on this node: {0}")]
+    Failed(#[from] RpcError),
+    #[error(transparent)]
+    State(#[from] Fault),
+}
+
+/// Runs a drill through the real request path. It opens a session in the reserved probe
+/// organization, halts it, sends calls through every node and releases the halt. The drill runs in
+/// its own task, so it cleans up even if the caller disconnects.
 pub async fn drill(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     _: proto::HaltsDrillRequest,
 ) -> Result<proto::HaltsDrillResponse, RpcError> {
     let (state, ctx) = (Arc::clone(state), ctx.clone());
-    let whole = tokio::spawn(async move { run(&state, &ctx).await });
-    whole
+    let task = tokio::spawn(async move { run(&state, &ctx).await });
+    task
         .await
         .map_err(|error| RpcError::new(Code::Internal, error.to_string()))?
 }
@@ -49,19 +66,20 @@ pub async fn drill(
 async fn run(state: &Arc<ServerState>, ctx: &RequestContext) -> Result<proto::HaltsDrillResponse, RpcError> {
     let probe = probe()?;
     let session = state.propose(ctx, register(&probe)?).await?.session;
-    let begun = Instant::now();
-    // As one of the drill's organization: what a cluster-wide role engages, only its signature releases.
+    let started = Instant::now();
+    // Act as a member of the probe organization, because releasing a cluster-wide user's halt would
+    // require that user's signature.
     let by = Principal {
         organization: probe.organization.clone(),
         ..ctx.principal()
     };
     let (engaged, nodes) = tokio::join!(
         state.propose(ctx, engage(by, &session)?),
-        ask_nodes(state, &probe, &session, begun),
+        probe_nodes(state, &probe, &session, started),
     );
-    let engaged = engaged.map(|halt| (halt, begun.elapsed()));
-    // Whatever came out, and however late it is, nothing of it stays.
-    let ctx = &ctx.clone().with_timeout(PATIENCE);
+    let engaged = engaged.map(|halt| (halt, started.elapsed()));
+    // Clean up regardless of the outcome and of the request's deadline.
+    let ctx = &ctx.clone().with_timeout(DRILL_TIMEOUT);
     let released = state.propose(ctx, release(probe.clone(), &session)?).await;
     let ended = EndSession {
         by: probe.clone(),
@@ -71,7 +89,7 @@ async fn run(state: &Arc<ServerState>, ctx: &RequestContext) -> Result<proto::Ha
     let ((halt, engaged_after), _, nodes) = (engaged?, released?, nodes?);
     let passed = passed(&nodes);
     if passed {
-        state.drilled.send_replace(Some(Instant::now()));
+        *state.health.last_drill.lock() = Some(Instant::now());
     }
     Ok(proto::HaltsDrillResponse {
         passed,
@@ -81,132 +99,114 @@ async fn run(state: &Arc<ServerState>, ctx: &RequestContext) -> Result<proto::Ha
     })
 }
 
-/// Every node that answers has denied, and there is one.
+/// Returns whether at least one node, and every reachable node, denied the call.
 fn passed(nodes: &[proto::NodeDrill]) -> bool {
     let denied = |node: &proto::NodeDrill| node.denied_after_us > 0;
     nodes.iter().all(|node| !node.reachable || denied(node)) && nodes.iter().any(denied)
 }
 
-/// Asks every node side by side until it denies.
-async fn ask_nodes(
+/// Sends calls to all nodes concurrently until each of them denies one.
+async fn probe_nodes(
     state: &Arc<ServerState>,
     probe: &Principal,
     session: &SessionId,
-    begun: Instant,
+    started: Instant,
 ) -> Result<Vec<proto::NodeDrill>, RpcError> {
     let members = state.node.status().members;
-    let asking = members.into_iter().zip(1..).map(|(known, place)| async move {
-        let mut told = proto::NodeDrill {
+    let probes = members.into_iter().zip(1..).map(|(known, offset)| async move {
+        let mut result = proto::NodeDrill {
             node_id: node_id(&known.member),
             ..Default::default()
         };
-        // Numbers and nonces of its own for each node, so that no question is another's retry, and all in one window.
-        for number in (0..CALL_WINDOW / NODES_MAX).map(|round| round * NODES_MAX + place) {
-            if begun.elapsed() >= PATIENCE {
+        // Each node gets distinct call numbers and nonces within one call window, so no call looks
+        // like a retry of another.
+        for number in (0..CALL_WINDOW / NODES_MAX).map(|round| round * NODES_MAX + offset) {
+            if started.elapsed() >= DRILL_TIMEOUT {
                 break;
             }
             let call = call(probe, session, number)?;
-            let call = Command::PreExec(state.read_local(|view| judged(view, call))?);
-            let answer = state
+            let call = Command::PreExec(state.cluster.read_local(|view| with_rules(view, call))?);
+            let response = state
                 .node
-                .probe(known.raft_id, known.member.clone(), &call, QUESTION)
+                .probe(known.raft_id, known.member.clone(), &call, CALL_TIMEOUT)
                 .await;
-            told.reachable = answer.outcome.is_ok();
-            let reply = match answer.outcome {
+            result.reachable = response.outcome.is_ok();
+            let reply = match response.outcome {
                 Ok(Reply::Verdict(reply)) => reply,
-                // A guard was put meanwhile, or this node has not opened the session yet.
+                // A guard changed concurrently, or this node has not applied the new session yet.
                 Ok(Reply::Reevaluate(_)) => {
-                    told.answer = "the rules above the drill are others now".to_owned();
-                    tokio::time::sleep(AGAIN).await;
+                    result.answer = "the policy rules changed during the drill".to_owned();
+                    tokio::time::sleep(POLL_INTERVAL).await;
                     continue;
                 }
                 Ok(other) => {
-                    told.answer = format!("{other:?}");
+                    result.answer = format!("{other:?}");
                     break;
                 }
                 Err(reason) => {
-                    told.answer = reason.to_string();
-                    tokio::time::sleep(AGAIN).await;
+                    result.answer = reason.to_string();
+                    tokio::time::sleep(POLL_INTERVAL).await;
                     continue;
                 }
             };
-            told.answer = format!("{} {}", reply.verdict, reply.reason);
-            // A wider halt that is in force speaks before the drill's own.
+            result.answer = format!("{} {}", reply.verdict, reply.reason);
+            // Any halt counts, because an existing wider halt takes precedence over the drill's
+            // own.
             let denies = reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_));
-            // Its own state has it too, not only the leader's that decided.
-            if denies && answer.halt_epoch >= reply.place.halt_epoch {
-                told.denied_after_us = micros(begun.elapsed());
+            // The node itself must have applied the halt, not only the leader that decided the
+            // call.
+            if denies && response.halt_epoch >= reply.place.halt_epoch {
+                result.denied_after_us = micros(started.elapsed());
                 break;
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(told)
+        Ok(result)
     });
-    futures::future::join_all(asking).await.into_iter().collect()
+    futures::future::join_all(probes).await.into_iter().collect()
 }
 
-/// The same on this node's own state, of which nothing is kept: before a node is ready, its kill switch has to hold.
-pub fn self_test<R: Rows>(rows: &R) -> Result<Result<(), String>, Fault> {
-    if rows.cluster()?.is_none() {
-        return Ok(Err("the cluster is being formed".to_owned()));
-    }
-    Ok(halted_on(rows)?.map_err(|what| format!("the drill of this node's kill switch failed: {what}")))
-}
-
-fn halted_on<R: Rows>(rows: &R) -> Result<Result<(), RpcError>, Fault> {
-    let mut working = Overlay::over(rows);
-    let (probe, register) = match probe().and_then(|probe| Ok((probe.clone(), register(&probe)?))) {
-        Ok(named) => named,
-        Err(failure) => return Ok(Err(failure)),
-    };
-    let session = match apply_speculatively(&mut working, 0, register)? {
-        Ok(registered) => registered.session,
-        // A node that joins a drained cluster opens no session either.
-        Err(failure) if failure.code == Code::FailedPrecondition => return Ok(Ok(())),
-        Err(failure) => return Ok(Err(failure)),
+/// Checks on an overlay of the local state that a halted session is denied. No change is stored.
+pub fn self_test<R: Rows>(rows: &R) -> Result<(), SelfTestError> {
+    rows.cluster()?.ok_or(SelfTestError::NoCluster)?;
+    let mut overlay = Overlay::over(rows);
+    let probe = probe()?;
+    let session = match apply_speculatively(&mut overlay, 0, register(&probe)?)? {
+        // A cluster in drain mode refuses new sessions. That must not keep a node from becoming
+        // ready.
+        Err(failure) if failure.code == Code::FailedPrecondition => return Ok(()),
+        registered => registered?.session,
     };
     let root = Principal::of_cluster(format!("cluster/admin/{AGENT}"));
-    let (engage, question) = match (engage(root, &session), call(&probe, &session, 1)) {
-        (Ok(engage), Ok(question)) => (engage, question),
-        (Err(failure), _) | (_, Err(failure)) => return Ok(Err(failure)),
-    };
-    if let Err(failure) = apply_speculatively(&mut working, 0, engage)? {
-        return Ok(Err(failure));
+    apply_speculatively(&mut overlay, 0, engage(root, &session)?)??;
+    let call = with_rules(&overlay, call(&probe, &session, 1)?)?;
+    let reply = expect_verdict(apply_speculatively(&mut overlay, 0, call)??)?;
+    if reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_)) {
+        return Ok(());
     }
-    let question = judged(&working, question)?;
-    Ok(
-        match apply_speculatively(&mut working, 0, question)?.and_then(expect_verdict) {
-            Ok(reply) if reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_)) => {
-                Ok(())
-            }
-            Ok(reply) => Err(RpcError::new(
-                Code::Internal,
-                format!("a halted session was answered {} {}", reply.verdict, reply.reason),
-            )),
-            Err(failure) => Err(failure),
-        },
-    )
+    let reason = format!("a halted session got the verdict {} {}", reply.verdict, reply.reason);
+    Err(RpcError::new(Code::Internal, reason).into())
 }
 
 fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX).max(1)
 }
 
-/// What a name that is written in the program is not, is a bug.
-fn named<T, E: std::fmt::Display>(parsed: Result<T, E>) -> Result<T, RpcError> {
+/// Converts a failure to parse a hard-coded name, which would be a bug, to an internal error.
+fn constant<T, E: std::fmt::Display>(parsed: Result<T, E>) -> Result<T, RpcError> {
     parsed.map_err(|error| RpcError::new(Code::Internal, error.to_string()))
 }
 
 fn probe() -> Result<Principal, RpcError> {
-    let organization = named(OrganizationId::parse(PROBE_ORGANIZATION))?;
-    Ok(Principal::agent(&organization, &named(AgentId::parse(AGENT))?))
+    let organization = constant(OrganizationId::parse(PROBE_ORGANIZATION))?;
+    Ok(Principal::agent(&organization, &constant(AgentId::parse(AGENT))?))
 }
 
 fn register(probe: &Principal) -> Result<Register, RpcError> {
     Ok(Register {
         by: probe.clone(),
-        organization: named(OrganizationId::parse(PROBE_ORGANIZATION))?,
-        agent: named(AgentId::parse(AGENT))?,
+        organization: constant(OrganizationId::parse(PROBE_ORGANIZATION))?,
+        agent: constant(AgentId::parse(AGENT))?,
         resume: None,
         request: None,
         metadata: BTreeMap::new(),
@@ -221,7 +221,7 @@ fn engage(by: Principal, session: &SessionId) -> Result<Engage, RpcError> {
     Ok(Engage {
         by,
         scope: Scope::Session(session.clone()),
-        reason: WHY.to_owned(),
+        reason: REASON.to_owned(),
         incident_id: String::new(),
         request: request(session, "engage")?,
         mode: HaltMode::Halt,
@@ -234,7 +234,7 @@ fn release(by: Principal, session: &SessionId) -> Result<Release, RpcError> {
     Ok(Release {
         by,
         scope: Scope::Session(session.clone()),
-        justification: WHY.to_owned(),
+        justification: REASON.to_owned(),
         request: request(session, "release")?,
         incident_id: String::new(),
     })
@@ -245,7 +245,7 @@ fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, 
         by: probe.clone(),
         session: session.clone(),
         call_number: number,
-        tool: named(ToolName::parse(AGENT))?,
+        tool: constant(ToolName::parse(AGENT))?,
         digest: Some(Digest::of(&number.to_be_bytes())),
         params: Params::Clear,
         estimate: Some(NanoUsd::ZERO),
@@ -263,22 +263,24 @@ fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, 
     })
 }
 
-/// The call with what the rules above its session say of it: a guard for everybody may have some.
-fn judged<R: Rows>(rows: &R, call: PreExec) -> Result<PreExec, Fault> {
-    let nothing = RuleInput {
+/// Adds the results of the policy rules to a call. The default guard may have rules, and they also
+/// apply to the probe session.
+fn with_rules<R: Rows>(rows: &R, call: PreExec) -> Result<PreExec, Fault> {
+    let no_params = RuleInput {
         tags: &HashMap::new(),
         params: Some(Value::Object(Vec::new())),
     };
-    let rules = evaluate_call(rows, &call, &nothing, &mut Default::default())?;
+    let rules = evaluate_call(rows, &call, &no_params, &mut Default::default())?;
     Ok(PreExec { rules, ..call })
 }
 
-/// One a session and order: sessions of drills are new each time.
-fn request(session: &SessionId, order: &str) -> Result<machine::command::Request, RpcError> {
-    let digest = Digest::of(format!("{session} {order}").as_bytes());
+/// Returns an idempotency key for one step of a drill. It is unique because each drill has a new
+/// session.
+fn request(session: &SessionId, step: &str) -> Result<machine::command::Request, RpcError> {
+    let digest = Digest::of(format!("{session} {step}").as_bytes());
     let id = hex(digest.as_bytes().get(..16).unwrap_or_default());
     Ok(machine::command::Request {
-        id: named(RequestId::parse(&id))?,
+        id: constant(RequestId::parse(&id))?,
         payload: digest,
     })
 }
@@ -296,8 +298,9 @@ mod tests {
 
     use super::self_test;
 
-    /// A guard for everybody with a rule: whoever is asked by other rules than these is asked again.
-    fn ruled() -> Guard {
+    /// Returns a default guard with a policy rule. A call without that rule's result would be
+    /// returned for reevaluation.
+    fn guard_with_rule() -> Guard {
         Guard {
             rules: vec![Rule::new(
                 RuleId::parse("no-delete").unwrap(),
@@ -308,14 +311,14 @@ mod tests {
     }
 
     #[test]
-    fn a_fresh_state_passes_its_drill_and_one_without_a_cluster_does_not() {
-        assert!(self_test(&BTreeMap::<Key, Row>::new()).unwrap().is_err());
-        for default_guard in [Guard::default(), ruled()] {
-            passes(default_guard);
+    fn self_test_passes_once_cluster_is_initialized() {
+        assert!(matches!(self_test(&BTreeMap::<Key, Row>::new()), Err(super::SelfTestError::NoCluster)));
+        for default_guard in [Guard::default(), guard_with_rule()] {
+            assert_passes(default_guard);
         }
     }
 
-    fn passes(default_guard: Guard) {
+    fn assert_passes(default_guard: Guard) {
         let mut rows: BTreeMap<Key, Row> = BTreeMap::new();
         let batch = Batch {
             proposed: Timestamp::from_nanos(1),
@@ -332,15 +335,15 @@ mod tests {
                 authorities: None,
             })],
         };
-        let mut working = Overlay::over(&rows);
-        machine::apply(&mut working, Position { term: 1, index: 1 }, &batch).unwrap();
-        for change in working.into_changes() {
+        let mut overlay = Overlay::over(&rows);
+        machine::apply(&mut overlay, Position { term: 1, index: 1 }, &batch).unwrap();
+        for change in overlay.into_changes() {
             if let Change::Put(key, row, _) = change {
                 rows.insert(key, row);
             }
         }
         let before = rows.clone();
-        assert_eq!(self_test(&rows).unwrap(), Ok(()));
-        assert_eq!(rows, before, "nothing is kept");
+        self_test(&rows).unwrap();
+        assert_eq!(rows, before, "the self-test must not change the state");
     }
 }

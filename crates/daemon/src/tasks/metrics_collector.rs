@@ -1,8 +1,13 @@
-//! Puts what the cluster knows of itself into the metrics.
+//! Updates the metrics that describe the state of the node and the cluster.
+//!
+//! Cheap gauges are refreshed on every scrape. Gauges that need a scan or a contended lock are
+//! refreshed on a timer, because any unauthenticated client can request a scrape. Counters follow
+//! the events of the state machine.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use cluster::Node;
 use decision::{CredentialId, DurationNs, HaltMode, Timestamp};
 use machine::Event;
 use machine::command::Principal;
@@ -13,15 +18,19 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
 
 use crate::state::ServerState;
+use crate::state::cluster_access::ClusterAccess;
+use crate::telemetry::metrics::Metrics;
 
-/// Approvals, halts and browsers that are counted: whoever has more knows enough.
+/// The maximum number of approval requests, halts or console sessions that are counted. It bounds
+/// the cost of a scan.
 const COUNTED_MAX: usize = 1_000;
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// How often all keys are looked through, and how soon an end is that somebody has to see to.
-const KEYS_EVERY: Duration = Duration::from_secs(300);
-const ENDS_SOON: DurationNs = DurationNs::from_secs(7 * 86_400);
+const COLLECT_INTERVAL: Duration = Duration::from_secs(10);
+/// How often all API keys are scanned for upcoming expiry.
+const KEY_SCAN_INTERVAL: Duration = Duration::from_secs(300);
+/// An API key counts as expiring if it expires within this time.
+const EXPIRY_WARNING: DurationNs = DurationNs::from_secs(7 * 86_400);
 
-/// Sets the gauges to what is true now; for a scrape.
+/// Refreshes the gauges that are cheap to compute. This runs on every scrape.
 pub fn refresh_gauges(state: &ServerState) {
     let (metrics, status, progress) = (&state.metrics, state.node.status(), state.node.progress());
     let voters = status.members.iter().filter(|member| member.voter).count();
@@ -62,19 +71,18 @@ pub fn refresh_gauges(state: &ServerState) {
         let failing = channel
             .failing()
             .map_or(0, |failing| failing.since.elapsed().as_secs());
-        let gauge_of = metrics
+        let age = metrics
             .channel_failing_seconds
             .with_label_values(&[channel.name()]);
-        gauge_of.set(gauge(failing));
+        age.set(gauge(failing));
         for (outcome, more) in channel.take_counts() {
             let family = &metrics.channel_deliveries_total;
             family.with_label_values(&[channel.name(), outcome]).inc_by(more);
         }
     }
-    let drilled = state.drilled.borrow().map(|at| at.elapsed().as_secs_f64());
-    metrics.drill_age_seconds.set(drilled.unwrap_or(f64::NAN));
-    let backed_up = state.backed_up.borrow().map(|at| at.elapsed().as_secs_f64());
-    metrics.backup_age_seconds.set(backed_up.unwrap_or(f64::NAN));
+    let age = |since: Option<Instant>| since.map_or(f64::NAN, |at| at.elapsed().as_secs_f64());
+    metrics.drill_age_seconds.set(age(*state.health.last_drill.lock()));
+    metrics.backup_age_seconds.set(age(*state.health.last_backup.lock()));
     metrics.halt_epoch.set(gauge(progress.halt_epoch));
     metrics.audit_sequence.set(gauge(progress.head_sequence));
     metrics
@@ -95,28 +103,26 @@ pub fn refresh_gauges(state: &ServerState) {
     }
 }
 
-/// Looks at what this process uses, as Linux says it (proc(5)).
-fn look_at_process(state: &ServerState) {
-    let metrics = &state.metrics;
+/// Reads the resource usage of this process from `/proc` (see proc(5)).
+fn collect_process(metrics: &Metrics) {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mut words = status.split_whitespace().skip_while(|word| *word != "VmRSS:");
-    let kib: u64 = words.nth(1).and_then(|word| word.parse().ok()).unwrap_or(0);
+    let mut fields = status.split_whitespace().skip_while(|field| *field != "VmRSS:");
+    let kib: u64 = fields.nth(1).and_then(|field| field.parse().ok()).unwrap_or(0);
     metrics.resident_memory_bytes.set(gauge(kib.saturating_mul(1024)));
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let (_, after_name) = stat.rsplit_once(')').unwrap_or_default();
-    // Its own time and the kernel's, in hundredths of a second.
+    // User and system time, in hundredths of a second.
     let times = after_name.split_whitespace().skip(11).take(2);
-    let used = times.filter_map(|word| word.parse::<f64>().ok()).sum::<f64>() / 100.0;
+    let used = times.filter_map(|field| field.parse::<f64>().ok()).sum::<f64>() / 100.0;
     let counted = &metrics.cpu_seconds_total;
     counted.inc_by((used - counted.get()).max(0.0));
     let open = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     metrics.open_fds.set(gauge(open));
 }
 
-/// Looks at how far RocksDB is behind. A scrape does not: this takes a lock that writers take.
-fn look_at_storage(state: &ServerState) {
-    let metrics = &state.metrics;
-    for (database, backlog) in state.node.reader().backlogs() {
+/// Reads RocksDB's compaction backlog. This takes a lock that writers also need.
+fn collect_storage(node: &Node, metrics: &Metrics) {
+    for (database, backlog) in node.reader().backlogs() {
         let stalled = metrics.storage_stalled.with_label_values(&[database]);
         stalled.set(i64::from(backlog.stalls));
         let pending = &metrics.storage_compaction_pending_bytes;
@@ -126,16 +132,16 @@ fn look_at_storage(state: &ServerState) {
     }
 }
 
-fn look_at_console(state: &ServerState) {
-    if let Ok(browsers) = state.read_local(signed_in) {
-        state.metrics.console_sessions.set(gauge(browsers));
+fn collect_console(cluster: &ClusterAccess, metrics: &Metrics) {
+    if let Ok(sessions) = cluster.read_local(console_sessions) {
+        metrics.console_sessions.set(gauge(sessions));
     }
 }
 
-/// Counts browsers' sessions. A link that nobody has opened is none.
-fn signed_in(view: &StateView<'_>) -> Result<usize, Fault> {
+/// Counts console sessions, excluding unused login links.
+fn console_sessions(view: &StateView<'_>) -> Result<usize, Fault> {
     let [first, last] = [String::new(), char::MAX.to_string()]
-        .map(|person| Key::ConsoleOf(person, CredentialId::below_all()));
+        .map(|user| Key::ConsoleOf(user, CredentialId::below_all()));
     let mut found = Vec::new();
     for (key, _) in view.scan(&first, &last, COUNTED_MAX)? {
         if let Key::ConsoleOf(_, id) = key {
@@ -145,105 +151,105 @@ fn signed_in(view: &StateView<'_>) -> Result<usize, Fault> {
     Ok(found.iter().filter(|console| !console.is_link).count())
 }
 
-/// Looks at what is stopped, by mode.
-fn look_at_halts(state: &ServerState) {
+/// Counts the engaged halts by mode.
+fn collect_halts(cluster: &ClusterAccess, metrics: &Metrics) {
     let first = Page {
         limit: COUNTED_MAX,
         after: None,
     };
     let by = Principal::of_cluster("metrics");
-    let Ok(halts) = state.read_local(|view| query::halts(view, &by, first)) else {
+    let Ok(halts) = cluster.read_local(|view| query::halts(view, &by, first)) else {
         return;
     };
     for mode in [HaltMode::Drain, HaltMode::Pause, HaltMode::Halt] {
-        let of_mode = halts.items.iter().filter(|(_, halt)| halt.mode == mode).count();
-        let family = &state.metrics.halts_active;
-        family.with_label_values(&[mode.as_str()]).set(gauge(of_mode));
+        let count = halts.items.iter().filter(|(_, halt)| halt.mode == mode).count();
+        let family = &metrics.halts_active;
+        family.with_label_values(&[mode.as_str()]).set(gauge(count));
     }
 }
 
-/// Looks at what waits for people. A scrape does not: anybody may ask for one, and this reads many rows.
-fn look_at_approvals(state: &ServerState) {
-    let Ok(waits) = state.read_local(waiting_for_people) else {
+/// Counts the open approval requests and measures the age of the oldest.
+fn collect_approvals(cluster: &ClusterAccess, metrics: &Metrics) {
+    let Ok(opened) = cluster.read_local(open_approvals) else {
         return;
     };
-    let (metrics, now) = (&state.metrics, state.node.progress().log_time);
-    metrics.approvals_open.set(gauge(waits.len()));
-    let waited = now.since(waits.into_iter().min().unwrap_or(now));
+    let now = cluster.node.progress().log_time;
+    metrics.approvals_open.set(gauge(opened.len()));
+    let waited = now.since(opened.into_iter().min().unwrap_or(now));
     metrics
         .approvals_oldest_seconds
         .set(Duration::from_nanos(waited.nanos()).as_secs_f64());
 }
 
-/// Since when calls wait for a person.
-fn waiting_for_people(view: &StateView<'_>) -> Result<Vec<Timestamp>, Fault> {
+/// Returns the time at which each open approval request was created.
+fn open_approvals(view: &StateView<'_>) -> Result<Vec<Timestamp>, Fault> {
     let first = Page {
         limit: COUNTED_MAX,
         after: None,
     };
-    let kept = query::approvals(view, &Principal::of_cluster("metrics"), false, first)?;
-    let waits = kept
+    let listed = query::approvals(view, &Principal::of_cluster("metrics"), false, first)?;
+    let opened = listed
         .items
         .iter()
         .filter(|(_, approval)| approval.status.is_open());
-    Ok(waits.map(|(_, approval)| approval.opened_at).collect())
+    Ok(opened.map(|(_, approval)| approval.opened_at).collect())
 }
 
-/// Looks at keys that end soon: whoever shows them needs others until then.
-fn look_at_keys(state: &ServerState) {
+/// Counts the API keys that expire soon and must be replaced.
+fn collect_api_keys(cluster: &ClusterAccess, metrics: &Metrics) {
     let by = Principal::of_cluster("metrics");
-    let soon = state.node.progress().log_time.plus(ENDS_SOON);
-    let (mut after, mut ending) = (None, 0_usize);
+    let soon = cluster.node.progress().log_time.plus(EXPIRY_WARNING);
+    let (mut after, mut expiring) = (None, 0_usize);
     loop {
         let page = Page {
             limit: COUNTED_MAX,
             after,
         };
-        let Ok(keys) = state.read_local(|view| query::credentials(view, &by, page)) else {
+        let Ok(keys) = cluster.read_local(|view| query::credentials(view, &by, page)) else {
             return;
         };
-        let these = keys.items.iter().filter(|(_, key)| key.expires_at < soon);
-        ending = ending.saturating_add(these.count());
+        let matching = keys.items.iter().filter(|(_, key)| key.expires_at < soon);
+        expiring = expiring.saturating_add(matching.count());
         after = keys.next;
         if after.is_none() {
             break;
         }
     }
-    state.metrics.api_keys_expiring.set(gauge(ending));
+    metrics.api_keys_expiring.set(gauge(expiring));
 }
 
-/// Counts what happens, until the state ends.
+/// Updates the counters and the expensive gauges until the store closes.
 pub async fn run(state: &ServerState) {
     let metrics = &state.metrics;
     metrics
         .build_info
         .with_label_values(&[env!("CARGO_PKG_VERSION")])
         .set(1);
-    // What has not happened yet is 0, or the first time would not show.
+    // Initialize each series to 0. Otherwise Prometheus would miss its first increase.
     for decision in ["approve", "reject", "modify", "defer", "escalate"] {
         let _zero = metrics.approvals_decided_total.with_label_values(&[decision]);
     }
     let mut events = state.node.reader().events();
     let mut changed = state.node.watch_status();
     let mut leader = None;
-    let mut look = tokio::time::interval(LOOK_EVERY);
-    let mut keys = tokio::time::interval(KEYS_EVERY);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    keys.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut collect = tokio::time::interval(COLLECT_INTERVAL);
+    let mut key_scan = tokio::time::interval(KEY_SCAN_INTERVAL);
+    collect.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    key_scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = look.tick() => {
-                look_at_approvals(state);
-                look_at_halts(state);
-                look_at_console(state);
-                look_at_storage(state);
-                look_at_process(state);
+            _ = collect.tick() => {
+                collect_approvals(&state.cluster, metrics);
+                collect_halts(&state.cluster, metrics);
+                collect_console(&state.cluster, metrics);
+                collect_storage(&state.node, metrics);
+                collect_process(metrics);
             }
-            _ = keys.tick() => look_at_keys(state),
-            happened = events.recv() => match happened {
-                Ok(happened) => happened.iter().for_each(|event| count(state, event)),
-                // Counters may miss some: they are for looking at, the chain has all.
-                Err(RecvError::Lagged(missed)) => tracing::debug!(missed, "events were missed"),
+            _ = key_scan.tick() => collect_api_keys(&state.cluster, metrics),
+            batch = events.recv() => match batch {
+                Ok(batch) => batch.iter().for_each(|event| count(metrics, event)),
+                // The counters are best effort. The audit log is the complete record.
+                Err(RecvError::Lagged(missed)) => tracing::debug!(missed, "the metrics collector missed some events"),
                 Err(RecvError::Closed) => return,
             },
             status = changed.changed() => {
@@ -260,8 +266,7 @@ pub async fn run(state: &ServerState) {
     }
 }
 
-fn count(state: &ServerState, event: &Event) {
-    let metrics = &state.metrics;
+fn count(metrics: &Metrics, event: &Event) {
     match event {
         Event::Approval { .. } | Event::CircuitReset { .. } | Event::GuardsMoved => {}
         Event::Settled { uncharged } => {

@@ -1,4 +1,8 @@
-//! Whether this node can decide, and why not; and what will keep it from deciding.
+//! Readiness checks and operational warnings.
+//!
+//! A node is ready if it can decide calls now. The result feeds `/readyz`, the gRPC health service
+//! and `haltgate status`. A warning describes a condition that will cause a failure unless an
+//! operator acts.
 
 use std::time::Duration;
 
@@ -12,27 +16,32 @@ use crate::state::emergency_stop;
 use crate::tasks::drill;
 use crate::tls::unix_now;
 
-/// How far behind the commit index a node may be and count as caught up: less than a second of full load.
-const BEHIND_MAX: u64 = 5_000;
-/// How far a clock may be off that nobody needs to see to, and how soon a certificate's end is: the alerts have the same.
+/// The number of unapplied log entries up to which a node counts as caught up. It corresponds to
+/// less than a second at full load.
+const APPLY_LAG_MAX: u64 = 5_000;
+/// The clock skew above which the node warns. The Prometheus alert has the same threshold.
 const SKEW_MAX: Duration = Duration::from_secs(1);
-const ENDS_SOON_DAYS: i64 = 7;
-/// How long the cluster may take to confirm that it answers.
-const PROBE: Duration = Duration::from_millis(1_000);
-/// How often it is asked, while it does and while it does not.
-const PROBE_EVERY: Duration = Duration::from_secs(1);
-const PROBE_SOON: Duration = Duration::from_millis(200);
+/// The node warns if its certificate expires within this many days. The Prometheus alert has the
+/// same threshold.
+const EXPIRY_WARNING_DAYS: i64 = 7;
+/// The timeout of the linearizable read that checks for a quorum.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_000);
+/// The interval between checks while the node is ready.
+const READY_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between checks while the node is not ready.
+const NOT_READY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Looks again and again, and tells the metric and the health service.
+/// Checks readiness periodically and publishes the result.
 pub async fn run(state: &ServerState, health: &HealthReporter, mut draining: watch::Receiver<bool>) {
     loop {
-        let obstacles = obstacles(state).await;
-        let ready = obstacles.is_empty();
-        if state.set_obstacles(&obstacles) {
-            tracing::info!(ready, obstacles = obstacles.join("; "), "readiness changed");
+        let failures = check(state).await;
+        let ready = failures.is_empty();
+        let previous = std::mem::replace(&mut *state.health.readiness_failures.lock(), failures.clone());
+        if previous != failures {
+            tracing::info!(ready, reasons = failures.join("; "), "readiness changed");
         }
-        tell(state, health, ready).await;
-        let pause = if ready { PROBE_EVERY } else { PROBE_SOON };
+        publish(state, health, ready).await;
+        let pause = if ready { READY_INTERVAL } else { NOT_READY_INTERVAL };
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             changed = draining.changed() => if changed.is_err() { return },
@@ -40,7 +49,7 @@ pub async fn run(state: &ServerState, health: &HealthReporter, mut draining: wat
     }
 }
 
-async fn tell(state: &ServerState, health: &HealthReporter, ready: bool) {
+async fn publish(state: &ServerState, health: &HealthReporter, ready: bool) {
     state.metrics.ready.set(i64::from(ready));
     state.metrics
         .emergency_stop
@@ -55,39 +64,40 @@ async fn tell(state: &ServerState, health: &HealthReporter, ready: bool) {
     }
 }
 
-/// What hinders the node in nothing yet, and has to be seen to: by its clock, its certificate and its disk.
+/// Returns warnings about the node's clock, certificate, CAs, disk and notification channels. Each
+/// message is displayed after the node's name.
 pub fn warnings(state: &ServerState) -> Vec<String> {
     let mut found = Vec::new();
     let skew = state.node.clock_skew().unwrap_or(0);
-    let off = Duration::from_nanos(skew.unsigned_abs());
-    if off > SKEW_MAX {
-        let way = if skew > 0 { "ahead of" } else { "behind" };
+    let offset = Duration::from_nanos(skew.unsigned_abs());
+    if offset > SKEW_MAX {
+        let direction = if skew > 0 { "ahead of" } else { "behind" };
         found.push(format!(
-            "its clock is {:.1} s {way} the others': set it",
-            off.as_secs_f64()
+            "its clock is {:.1} s {direction} the other nodes; synchronize the system clock",
+            offset.as_secs_f64()
         ));
     }
     let left = state.admission.revocation.own_not_after().saturating_sub(unix_now());
-    if left < ENDS_SOON_DAYS * 86_400 {
+    if left < EXPIRY_WARNING_DAYS * 86_400 {
         let (number, unit) = if left < 2 * 86_400 {
             (left / 3_600, "hours")
         } else {
             (left / 86_400, "days")
         };
         found.push(format!(
-            "its certificate ends in {number} {unit}: put another in place of tls.cert and tls.key, which are read again"
+            "its certificate expires in {number} {unit}; replace the files tls.cert and tls.key, which are reloaded automatically"
         ));
     }
     if let Ok(Some(row)) = state.node.reader().row::<TrustStore>(&())
         && crate::auth::signing_cas::differs_from(&state.config, &row)
     {
-        let words = "its tls.ca has other authorities than `haltgate command-signing show` lists: finish replacing one (docs/runbooks/replace-ca.md)";
-        found.push(words.to_owned());
+        let warning = "the CAs in its tls.ca differ from those in `haltgate command-signing show`; finish the CA rotation (docs/runbooks/replace-ca.md)";
+        found.push(warning.to_owned());
     }
     let disk = state.node.disk_space();
     if disk.free_bytes < disk.wanted_bytes.saturating_add(disk.wanted_bytes / 2) {
         found.push(format!(
-            "its disk has {} MiB left, and agents are refused below {}: make room",
+            "its disk has {} MiB free, and agent calls are rejected below {} MiB; free some disk space",
             disk.free_bytes >> 20,
             disk.wanted_bytes >> 20
         ));
@@ -97,20 +107,21 @@ pub fn warnings(state: &ServerState) -> Vec<String> {
             let (name, reason) = (channel.name(), failing.why);
             let minutes = failing.since.elapsed().as_secs() / 60;
             found.push(format!(
-                "the approval channel {name} has not taken a message for {minutes} min: {reason}; until that is mended, `haltgate approvals list` has what waits"
+                "the approval channel {name} has not accepted a message for {minutes} min: {reason}; until it is fixed, use `haltgate approvals list` to see pending calls"
             ));
         }
     }
     found
 }
 
-async fn obstacles(state: &ServerState) -> Vec<String> {
+/// Returns the reasons why the node is not ready.
+async fn check(state: &ServerState) -> Vec<String> {
     let status = state.node.status();
     let mut found = Vec::new();
     if let Some(reason) = &status.stopped {
-        found.push(format!("Raft has ended: {reason}"));
+        found.push(format!("Raft has stopped: {reason}"));
     }
-    if *state.draining.borrow() {
+    if *state.health.draining.borrow() {
         found.push("stopping".to_owned());
     }
     if state.emergency.is_engaged() {
@@ -118,8 +129,8 @@ async fn obstacles(state: &ServerState) -> Vec<String> {
     }
     if status.cluster_id.is_none() {
         found.push(
-            "not a member of a cluster: run `haltgate init` to begin a new one, or `haltgate join`; \
-             after a loss of all data, stop it and `haltgate restore` a backup"
+            "not a member of a cluster: run `haltgate init` to create one or `haltgate join` to join one; \
+             if all nodes have lost their data, stop this node and run `haltgate restore`"
                 .to_owned(),
         );
         return found;
@@ -131,20 +142,20 @@ async fn obstacles(state: &ServerState) -> Vec<String> {
         found.push(format!("storage: {reason}"));
     }
     if state.node.health().is_commit_stalled() {
-        found.push("stuck: the leader's oldest entry is not committed within two seconds".to_owned());
+        found.push("stuck: the leader has not committed its oldest entry within two seconds".to_owned());
     }
     let behind = status.committed.saturating_sub(status.applied);
-    if behind > BEHIND_MAX {
+    if behind > APPLY_LAG_MAX {
         found.push(format!("catching up: {behind} log entries behind"));
     }
     if !found.is_empty() {
         return found;
     }
-    // The one question that counts: does a leader confirm itself, and has this node applied what it has?
-    match state.node.read(PROBE, |view| drill::self_test(view)).await {
-        Ok(Ok(Ok(()))) => {}
-        Ok(Ok(Err(reason))) => found.push(reason),
-        Ok(Err(fault)) => found.push(fault.to_string()),
+    // The linearizable read proves that a leader has a quorum and that this node has caught up with
+    // it.
+    match state.node.read(PROBE_TIMEOUT, |view| drill::self_test(view)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => found.push(error.to_string()),
         Err(unavailable) => found.push(unavailable.to_string()),
     }
     found

@@ -1,4 +1,4 @@
-//! This node's secret key for the audit chain: a file that only its owner can read.
+//! Loads, creates and renews the secret key with which this node signs the audit log.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -7,36 +7,40 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use audit::{KeyRing, Signer};
+use cluster::Node;
 use decision::Digest;
 
-use crate::state::ServerState;
+/// How often the node checks whether its key has been retired. It cannot sign until the key is
+/// replaced.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay after a failed renewal, which usually needs an operator to provide a new key.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How often a node looks whether its key was retired: as soon as it is, the node signs nothing.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The pause where no other key was found: that comes from elsewhere.
-const LOOK_AGAIN: Duration = Duration::from_secs(30);
-
-/// Why the key cannot be used. Without one that outlives the process, what it signs cannot be verified later.
+/// The reason why the signing key cannot be used. The node does not fall back to a temporary key,
+/// because its signatures could not be verified later.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    #[error("{}: {source}", .path.display())]
+    #[error("cannot access the signing key {}: {source}", .path.display())]
     File { path: PathBuf, source: io::Error },
-    #[error("{}: others may read it (mode {mode:o}): chmod 600", .path.display())]
+    #[error("the signing key {} is accessible to other users (mode {mode:o}); restrict it with `chmod 600`", .path.display())]
     Permissions { path: PathBuf, mode: u32 },
-    #[error("{}: must be 64 hexadecimal digits in lower case", .path.display())]
+    #[error("the signing key {} must consist of 64 lowercase hexadecimal digits", .path.display())]
     Malformed { path: PathBuf },
 }
 
-/// Reads the key, or makes one where there is no file.
+/// Reads the seed of a signing key, or generates one if the file does not exist.
+///
+/// # Errors
+/// Fails if the file is malformed, is accessible to other users or cannot be created.
 pub fn load_or_create(path: &Path) -> Result<[u8; 32], KeyError> {
     let failed = |source| KeyError::File {
         path: path.to_owned(),
         source,
     };
     match fs::metadata(path) {
-        Ok(about) => {
-            // A mounted secret is often readable by the service's group; never by everyone.
-            let mode = about.permissions().mode() & 0o777;
+        Ok(metadata) => {
+            // Allow read access for the group, which mounted secrets often have.
+            let mode = metadata.permissions().mode() & 0o777;
             if mode & 0o037 != 0 {
                 return Err(KeyError::Permissions {
                     path: path.to_owned(),
@@ -51,59 +55,59 @@ pub fn load_or_create(path: &Path) -> Result<[u8; 32], KeyError> {
                     path: path.to_owned(),
                 })
         }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => make(path).map_err(failed),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => create(path).map_err(failed),
         Err(error) => Err(failed(error)),
     }
 }
 
-/// Reads the key, or makes one where there is no file. Where the chain has retired the key, a new one takes its place, and
-/// the old file stays beside it.
+/// Loads or creates the key. If the audit log has retired it, this renames the file to `*.retired`
+/// and generates a new key.
 ///
 /// # Errors
-/// The file is malformed, or open to others, or cannot be made.
+/// Fails in the same cases as [`load_or_create`].
 pub fn load_or_renew(path: &Path, known: &KeyRing) -> Result<Signer, KeyError> {
     let signer = Signer::from_seed(&load_or_create(path)?);
-    let signs = known.signing(signer.key_id(), u64::MAX);
-    if !matches!(signs, Err(audit::Error::RetiredKey { .. })) {
+    let usable = known.signing(signer.key_id(), u64::MAX);
+    if !matches!(usable, Err(audit::Error::RetiredKey { .. })) {
         return Ok(signer);
     }
     match fs::rename(path, path.with_extension("retired")) {
         Ok(()) => Ok(Signer::from_seed(&load_or_create(path)?)),
-        // A mounted secret is renewed where it comes from.
+        // A mounted secret is read-only and must be replaced at its source.
         Err(error) => {
-            tracing::error!(%error, path = %path.display(), "this node's signing key was retired: give it another");
+            tracing::error!(%error, path = %path.display(), "this node's signing key was retired and cannot be replaced automatically; provide a new key");
             Ok(signer)
         }
     }
 }
 
-/// Gives the node another key as soon as its own is retired.
-pub async fn run_renewal_loop(state: &ServerState) {
+/// Replaces the node's key at `path` whenever it is retired.
+pub async fn run_renewal_loop(node: &Node, path: &Path) {
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        if !state.node.signing_key().is_retired() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if !node.signing_key().is_retired() {
             continue;
         }
-        let known = state.node.reader().keys().unwrap_or_default();
-        match load_or_renew(&state.config.signing_key(), &known) {
-            Ok(signer) if signer.key_id() != state.node.signing_key().signer().key_id() => {
-                tracing::info!(key_id = signer.key_id(), "this node signs with a new key");
-                state.node.signing_key().replace(signer);
+        let known = node.reader().keys().unwrap_or_default();
+        match load_or_renew(path, &known) {
+            Ok(signer) if signer.key_id() != node.signing_key().signer().key_id() => {
+                tracing::info!(key_id = signer.key_id(), "switched to a new signing key");
+                node.signing_key().replace(signer);
             }
-            Ok(_) => tokio::time::sleep(LOOK_AGAIN).await,
+            Ok(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             Err(error) => {
-                tracing::error!(%error, "this node has no signing key in place of its retired one");
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tracing::error!(%error, "cannot replace this node's retired signing key");
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
 }
 
-fn make(path: &Path) -> io::Result<[u8; 32]> {
+fn create(path: &Path) -> io::Result<[u8; 32]> {
     let mut seed = [0; 32];
     getrandom::fill(&mut seed).map_err(|error| io::Error::other(error.to_string()))?;
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(dir) = path.parent() {
+        fs::create_dir_all(dir)?;
     }
     let mut file = OpenOptions::new()
         .write(true)
@@ -123,9 +127,9 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn a_retired_key_gives_way_to_a_new_one() {
-        let folder = std::env::temp_dir().join(format!("haltgate-retired-{}", std::process::id()));
-        let path = folder.join("audit.key");
+    fn retired_key_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit.key");
         let mut known = KeyRing::default();
         let public = |known: &KeyRing| load_or_renew(&path, known).unwrap().public();
         let first = load_or_renew(&path, &known).unwrap();
@@ -136,15 +140,14 @@ mod tests {
         assert_ne!(second, first.public());
         assert_eq!(public(&known), second);
         assert!(path.with_extension("retired").exists());
-        fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]
-    fn a_key_is_made_once_and_read_only_where_it_is_kept_secret() {
-        let folder = std::env::temp_dir().join(format!("haltgate-key-{}", std::process::id()));
-        let path = folder.join("deep/audit.key");
-        let made = load_or_create(&path).unwrap();
-        assert_eq!(load_or_create(&path).unwrap(), made);
+    fn key_is_created_once_and_must_be_private() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("deep/audit.key");
+        let created = load_or_create(&path).unwrap();
+        assert_eq!(load_or_create(&path).unwrap(), created);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         for (mode, passes) in [
             (0o400, true),
@@ -165,6 +168,5 @@ mod tests {
                 "{text}"
             );
         }
-        fs::remove_dir_all(&folder).unwrap();
     }
 }

@@ -1,5 +1,7 @@
-//! `[traces]`: requests as spans for an OTLP collector, in the traces that their callers name (W3C Trace Context). What the
-//! collector does not take in time is dropped; no request waits for it.
+//! Exports request spans to an OpenTelemetry (OTLP) collector, as configured in `[traces]`.
+//!
+//! A span joins the caller's trace if the request has a W3C `traceparent` header. Requests never
+//! wait for the collector: spans that cannot be exported in time are dropped.
 
 use std::collections::HashMap;
 
@@ -13,15 +15,15 @@ use tonic::Code as Grpc;
 use tonic::codegen::http::HeaderMap;
 use wire::proto::shackle::v1 as proto;
 
-use crate::config::TracesSection;
+use crate::config::{ConfigError, TracesSection};
 
 const TRACEPARENT: &str = "traceparent";
 
-/// Begins to send, where the configuration says to whom.
+/// Starts the exporter. Returns `None` if no endpoint is configured.
 ///
 /// # Errors
-/// The collector's address is none.
-pub fn init(section: &TracesSection, node: u32) -> Result<Option<SdkTracerProvider>, String> {
+/// Fails if `traces.endpoint` is not a valid address.
+pub fn init(section: &TracesSection, node: u32) -> Result<Option<SdkTracerProvider>, ConfigError> {
     let Some(endpoint) = &section.endpoint else {
         return Ok(None);
     };
@@ -29,37 +31,38 @@ pub fn init(section: &TracesSection, node: u32) -> Result<Option<SdkTracerProvid
         .with_tonic()
         .with_endpoint(endpoint)
         .build()
-        .map_err(|error| format!("traces.endpoint: {error}"))?;
-    let of = Resource::builder_empty()
+        .map_err(|error| ConfigError::invalid("traces.endpoint", error))?;
+    let resource = Resource::builder_empty()
         .with_service_name("haltgate")
         .with_attribute(KeyValue::new("service.instance.id", node.to_string()))
         .build();
-    // A caller that traces its call wants all of it.
-    let unnamed = Sampler::TraceIdRatioBased(section.ratio);
+    // The ratio applies only to requests without a parent span. Otherwise the caller's sampling
+    // decision applies.
+    let root_sampler = Sampler::TraceIdRatioBased(section.ratio);
     let provider = SdkTracerProvider::builder()
         .with_batch_exporter(exporter)
-        .with_sampler(Sampler::ParentBased(Box::new(unnamed)))
-        .with_resource(of)
+        .with_sampler(Sampler::ParentBased(Box::new(root_sampler)))
+        .with_resource(resource)
         .build();
     global::set_text_map_propagator(TraceContextPropagator::new());
     global::set_tracer_provider(provider.clone());
     Ok(Some(provider))
 }
 
-/// Begins the span of a request.
+/// Starts the span of a request.
 pub fn start_span(rpc: &'static str, headers: &HeaderMap) -> Context {
-    let named = headers.get(TRACEPARENT).and_then(|value| value.to_str().ok());
-    let named: HashMap<_, _> = named
+    let parent = headers.get(TRACEPARENT).and_then(|value| value.to_str().ok());
+    let parent: HashMap<_, _> = parent
         .map(|value| (TRACEPARENT.to_owned(), value.to_owned()))
         .into_iter()
         .collect();
-    let caller = global::get_text_map_propagator(|w3c| w3c.extract_with_context(&Context::new(), &named));
+    let caller = global::get_text_map_propagator(|w3c| w3c.extract_with_context(&Context::new(), &parent));
     let tracer = global::tracer("haltgate");
     let span = tracer.span_builder(rpc).with_kind(SpanKind::Server);
     caller.with_span(tracer.build_with_context(span, &caller))
 }
 
-/// Ends it.
+/// Records the status of a request and ends its span.
 pub fn end_span(request: &Context, status: Grpc) {
     let span = request.span();
     span.set_attribute(KeyValue::new(
@@ -69,17 +72,17 @@ pub fn end_span(request: &Context, status: Grpc) {
     span.end();
 }
 
-/// Says in the current span what was decided. A denial is no error.
-pub fn record_verdict(answer: &proto::PreExecResponse) {
+/// Adds the verdict to the current span. A denial does not mark the span as failed.
+pub fn record_verdict(response: &proto::PreExecResponse) {
     Context::map_current(|request| {
         let span = request.span();
         if span.is_recording() {
             span.set_attributes([
-                KeyValue::new("haltgate.verdict", answer.verdict().as_str_name()),
-                KeyValue::new("haltgate.reason", answer.reason.clone()),
+                KeyValue::new("haltgate.verdict", response.verdict().as_str_name()),
+                KeyValue::new("haltgate.reason", response.reason.clone()),
                 KeyValue::new(
                     "haltgate.audit_sequence",
-                    i64::try_from(answer.audit_sequence).unwrap_or(i64::MAX),
+                    i64::try_from(response.audit_sequence).unwrap_or(i64::MAX),
                 ),
             ]);
         }

@@ -1,4 +1,7 @@
-//! Anybody can send a chain of certificates, and no timeout or queue interrupts its verification: a long one is refused unread.
+//! Rejects long certificate chains before they are verified.
+//!
+//! Any unauthenticated client can send a chain, and its verification cannot be interrupted by a
+//! timeout or by the scheduler. Limiting the length prevents a CPU exhaustion attack.
 
 use std::sync::Arc;
 
@@ -8,22 +11,22 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, OtherError, Signat
 use rustls_pki_types::{CertificateDer, UnixTime};
 
 #[derive(Debug)]
-struct ShortChains(Arc<dyn ClientCertVerifier>);
+struct ChainLimitVerifier(Arc<dyn ClientCertVerifier>);
 
-/// The same verifier, for chains that are short enough.
+/// Wraps a verifier so that it checks the chain length first.
 pub fn wrap(verifier: Arc<dyn ClientCertVerifier>) -> Arc<dyn ClientCertVerifier> {
-    Arc::new(ShortChains(verifier))
+    Arc::new(ChainLimitVerifier(verifier))
 }
 
-impl ClientCertVerifier for ShortChains {
+impl ClientCertVerifier for ChainLimitVerifier {
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        wire::cert_chain_limit::check(intermediates).map_err(|long| OtherError(Arc::new(long)))?;
-        self.0.verify_client_cert(own, intermediates, now)
+        wire::cert_chain_limit::check(intermediates).map_err(|error| OtherError(Arc::new(error)))?;
+        self.0.verify_client_cert(leaf, intermediates, now)
     }
 
     fn client_auth_mandatory(&self) -> bool {
@@ -37,19 +40,19 @@ impl ClientCertVerifier for ShortChains {
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, own, signature)
+        self.0.verify_tls12_signature(message, leaf, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, own, signature)
+        self.0.verify_tls13_signature(message, leaf, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -166,12 +166,12 @@ async fn a_button_in_slack_decides_in_the_name_of_its_person() {
 
     let older = format!("approve {approval} 0101");
     for (user, value, refused) in [
-        ("U9", value, "name no person"),
+        ("U9", value, "is not mapped to a Haltgate user"),
         ("U2", value, "no approval"),
         ("U1", &older, "info_digest"),
         ("U1", value, ""),
-        ("U1", value, "approver/ada has decided"),
-        ("U3", value, "approver/ada has decided"),
+        ("U1", value, "already decided by org/acme/approver/ada"),
+        ("U3", value, "already decided by org/acme/approver/ada"),
         ("U1", &value.replace("approve", "reject"), "approved already"),
     ] {
         assert_eq!(press(&site, &slack, user, value, SIGNING).await, 200);
@@ -182,7 +182,7 @@ async fn a_button_in_slack_decides_in_the_name_of_its_person() {
             if said.get("channel").is_some() {
                 std::mem::swap(&mut said, &mut heard);
             }
-            assert!(heard["text"].as_str().unwrap().contains("by a button in Slack"));
+            assert!(heard["text"].as_str().unwrap().contains("with a button in Slack"));
         }
         let (text, is_alone) = (
             said["text"].as_str().unwrap(),

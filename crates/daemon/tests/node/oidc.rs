@@ -299,28 +299,28 @@ async fn oidc_signs_in_whom_the_provider_vouches_for_and_nobody_else() {
             "aud",
             json!(["haltgate", "another"]),
             By::Key,
-            "given to another client",
+            "authorized party (azp)",
         ),
-        ("azp", json!("another"), By::Key, "given to another client"),
-        ("nonce", json!("another"), By::Key, "for another sign-in"),
-        ("exp", json!(1_700_000_000), By::Key, "its time is over"),
-        ("", json!(0), By::Nobody, "it cannot be read"),
-        ("", json!(0), By::Secret, "in a way that proves nothing"),
-        ("", json!(0), By::PublicKey, "in a way that proves nothing"),
-        ("role", json!(null), By::Key, "makes you anybody here"),
-        ("role", json!("agent"), By::Key, "that is nobody here"),
-        ("org", json!("acme/admin"), By::Key, "that is nobody here"),
+        ("azp", json!("another"), By::Key, "authorized party (azp)"),
+        ("nonce", json!("another"), By::Key, "belongs to another login"),
+        ("exp", json!(1_700_000_000), By::Key, "token has expired"),
+        ("", json!(0), By::Nobody, "token is malformed"),
+        ("", json!(0), By::Secret, "algorithm is not allowed"),
+        ("", json!(0), By::PublicKey, "algorithm is not allowed"),
+        ("role", json!(null), By::Key, "not mapped to a Haltgate role"),
+        ("role", json!("agent"), By::Key, "is not a valid user"),
+        ("org", json!("acme/admin"), By::Key, "is not a valid user"),
         (
             "preferred_username",
             json!("ada@acme.example"),
             By::Key,
-            "that is nobody here",
+            "is not a valid user",
         ),
         (
             "preferred_username",
             json!("../admin/ada"),
             By::Key,
-            "that is nobody here",
+            "is not a valid user",
         ),
     ];
     for (number, (claim, said, by, why)) in rows.into_iter().enumerate() {
@@ -336,15 +336,15 @@ async fn oidc_signs_in_whom_the_provider_vouches_for_and_nobody_else() {
     let mut sent = begin(&site).await;
     sent.give(&provider, "own", provider.sign(By::Key, &sent.claims(&provider)));
     for (query, why) in [
-        ("code=own&state=another".to_owned(), "not begun in this browser"),
-        ("code=own".to_owned(), "not begun in this browser"),
+        ("code=own&state=another".to_owned(), "not started in this browser"),
+        ("code=own".to_owned(), "not started in this browser"),
         (
             format!("code=own&iss=https://id.example&state={}", sent.query["state"]),
             "does not come from 127.0.0.1",
         ),
         (
             format!("error=access_denied&state={}", sent.query["state"]),
-            "says access_denied",
+            "no authorization code: access_denied",
         ),
     ] {
         let before = refusals(&site);
@@ -356,7 +356,7 @@ async fn oidc_signs_in_whom_the_provider_vouches_for_and_nobody_else() {
         &site,
         before,
         &sent.back_with(&site, "own").await,
-        "not begun in this browser",
+        "not started in this browser",
     );
     // Nothing of that has used up the code.
     sent.cookie = kept;
@@ -370,7 +370,7 @@ async fn oidc_signs_in_whom_the_provider_vouches_for_and_nobody_else() {
     let details = loop {
         let details = refused(&site, &by).await;
         let has = |words: &str| details.iter().any(|why| why.contains(words));
-        if has("../admin/ada") && has("not begun in this browser") {
+        if has("../admin/ada") && has("not started in this browser") {
             break details;
         }
         assert!(begun.elapsed() < Duration::from_secs(10), "{details:#?}");
@@ -380,13 +380,13 @@ async fn oidc_signs_in_whom_the_provider_vouches_for_and_nobody_else() {
     for (words, is_there) in [
         ("another issuer", true),
         ("org/acme/agent/ada", true),
-        ("begin again (and", false),
+        ("sign in again (and", false),
         ("does not come from", false),
         ("invalid_grant", false),
     ] {
         assert_eq!(said.contains(words), is_there, "{words}: {said}");
     }
-    assert_eq!(said.matches("not begun in this browser").count(), 1, "{said}");
+    assert_eq!(said.matches("not started in this browser").count(), 1, "{said}");
 
     let revoke = admin::IdentitiesRevokeRequest {
         request_id: "revoke".to_owned(),
@@ -407,7 +407,7 @@ async fn oidc_signs_in_whom_the_provider_vouches_for_and_nobody_else() {
         &site,
         before,
         &sent.back_with(&site, "away").await,
-        "does not answer",
+        "cannot reach",
     );
     site.stop().await;
     std::fs::remove_dir_all(folder).unwrap();
@@ -423,7 +423,7 @@ async fn oidc_that_is_away_keeps_no_node_from_its_start_and_nobody_else_out() {
     let site = Site::start(&provider.settings(&folder)).await.unwrap();
     let before = refusals(&site);
     let page = get(&site, Browser::default(), BEGIN).await;
-    assert_refused(&site, before, &page, "does not answer");
+    assert_refused(&site, before, &page, "cannot reach");
     let ada = site.authority.issue("org/acme/approver/ada").unwrap();
     let browser = Browser {
         certificate: Some(&ada),
@@ -525,7 +525,7 @@ async fn oidc_by_a_provider_that_is_not_well_costs_nobody_else_anything() {
     let mut refused = 0;
     while let Ok(Some(page)) = tokio::time::timeout(Duration::from_secs(4), many.next()).await {
         assert_eq!(page.status, 503, "{}", page.text);
-        assert!(page.text.contains("as much under way"), "{}", page.text);
+        assert!(page.text.contains("too many concurrent requests"), "{}", page.text);
         refused += 1;
     }
     assert!(refused >= 12, "{refused} of 48");

@@ -79,7 +79,7 @@ async fn a_node_says_that_its_certificate_ends_soon() {
             None => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     };
-    assert!(warned.starts_with("its certificate ends in 3 days"), "{warned}");
+    assert!(warned.starts_with("its certificate expires in 3 days"), "{warned}");
     site.stop().await;
 }
 

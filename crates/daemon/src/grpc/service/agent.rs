@@ -1,4 +1,5 @@
-//! `ShackleDaemon`: what agents call. PreExec takes the road of a call (`road`).
+//! The `ShackleDaemon` service, which agents call. This module re-exports the handlers that are
+//! defined elsewhere.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,15 +15,17 @@ use wire::agent::session::DetailLevel;
 use wire::proto::shackle::v1 as proto;
 
 use crate::auth::admission::RequestContext;
-use crate::state::{ServerState, log_index};
+use crate::state::ServerState;
+use crate::state::cluster_access::log_index;
 
 pub use crate::grpc::service::agent_watch::{wait_approval, watch_control};
 pub use crate::grpc::service::pre_exec_stream::pre_exec_stream;
 pub use crate::grpc::service::tickets::{redeem, verify_authorization};
 pub use crate::pipeline::pre_exec::pre_exec;
 
-/// How long a heartbeat waits to see whether this node was only behind. It is answered without a quorum, too.
-const CATCH_UP: Duration = Duration::from_millis(50);
+/// How long a heartbeat that detects drift waits for this node to catch up. It is short because
+/// heartbeats must also work without a quorum.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(50);
 
 pub async fn register(
     state: &Arc<ServerState>,
@@ -30,32 +33,32 @@ pub async fn register(
     message: proto::RegisterRequest,
 ) -> Result<proto::RegisterResponse, RpcError> {
     state.emergency.check()?;
-    let (register, spoken) = wire::agent::register(&message, ctx.principal())?;
+    let (register, protocol) = wire::agent::register(&message, ctx.principal())?;
     if !register.by.speaks_for(&register.organization, &register.agent) {
-        let named = format!("org/{}/agent/{}", register.organization, register.agent);
+        let agent_path = format!("org/{}/agent/{}", register.organization, register.agent);
         return Err(state.admission.deny(
             ctx,
             "agent",
-            format!("{} may not register {named}", ctx.identity),
+            format!("{} may not register {agent_path}", ctx.identity),
         ));
     }
-    let registered = match found_again(state, ctx, &register).await? {
+    let registered = match find_existing(state, ctx, &register).await? {
         Some(registered) => registered,
         None => {
-            let bucket = (ctx.caller.address, ctx.caller.quota_key.name());
-            state.take(ctx, "registers", &state.registers, bucket)?;
+            state.limits.check_registration(ctx)?;
             state.propose(ctx, register).await?
         }
     };
     Ok(wire::agent::register_response(
         &registered,
-        spoken,
+        protocol,
         env!("CARGO_PKG_VERSION"),
     ))
 }
 
-/// Whoever names a run again, with each call perhaps, costs the log nothing.
-async fn found_again(
+/// Looks up an existing session by its session key. Clients may register before every call, so this
+/// must not write to the log.
+async fn find_existing(
     state: &ServerState,
     ctx: &RequestContext,
     register: &Register,
@@ -63,8 +66,8 @@ async fn found_again(
     if register.session_key.is_none() {
         return Ok(None);
     }
-    state.take(ctx, "identity", &state.identities, ctx.caller.quota_key.name())?;
-    state.read(ctx, |view| query::found_again(view, register, log_index(view)))
+    state.limits.check_identity(ctx)?;
+    state.cluster.read(ctx, |view| query::found_again(view, register, log_index(view)))
         .await
 }
 
@@ -78,40 +81,41 @@ pub async fn post_exec(
     state.propose(ctx, report).await.map(drop)
 }
 
-/// Costs no log entry: what is compared is what this node knows, and the leader is told some seconds later.
+/// Handles a heartbeat from the local state, without a log entry. The node reports buffered
+/// heartbeats to the leader a few seconds later.
 pub async fn heartbeat(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::Heartbeat,
 ) -> Result<proto::HeartbeatAck, RpcError> {
-    let pulse = wire::agent::heartbeat(&message)?;
+    let heartbeat = wire::agent::heartbeat(&message)?;
     let read = |view: &StateView<'_>| {
-        let Some(session) = view.session(&pulse.session)? else {
+        let Some(session) = view.session(&heartbeat.session)? else {
             return Ok(None);
         };
-        let left = query::budget_left(view, &pulse.session, &session)?;
-        // Under a pause an agent may still ask.
-        let halt = query::halted(view, &pulse.session, &session)?
+        let remaining = query::budget_left(view, &heartbeat.session, &session)?;
+        // A pause is not reported as a halt, because a paused agent may still send calls.
+        let halt = query::halted(view, &heartbeat.session, &session)?
             .filter(|(_, halt)| halt.mode == HaltMode::Halt)
             .map(|(_, halt)| halt.reason);
         let now = view.cluster()?.map(|cluster| cluster.now);
-        Ok(Some((session, left, halt, now.unwrap_or_default())))
+        Ok(Some((session, remaining, halt, now.unwrap_or_default())))
     };
-    // A session that was opened elsewhere a moment ago may not be here yet.
-    let heard = match state.read_local(read)? {
-        Some(heard) => Some(heard),
-        None => state.read(ctx, read).await?,
+    // A session that was just opened through another node may not be applied here yet.
+    let found = match state.cluster.read_local(read)? {
+        Some(found) => Some(found),
+        None => state.cluster.read(ctx, read).await?,
     };
-    let (session, left, halt, now) = heard.ok_or(Refusal::SessionNotFound)?;
-    state.admission.check_may_act_on(ctx, &pulse.session, &session)?;
-    state.node.record_heartbeat(pulse.session.clone());
-    let ack = wire::agent::heartbeat_ack(&pulse, left, halt, now);
-    // The agent hears of its last call before this node's rows do.
+    let (session, remaining, halt, now) = found.ok_or(Refusal::SessionNotFound)?;
+    state.admission.check_may_act_on(ctx, &heartbeat.session, &session)?;
+    state.node.record_heartbeat(heartbeat.session.clone());
+    let ack = wire::agent::heartbeat_ack(&heartbeat, remaining, halt, now);
+    // The drift may be false: an agent can receive a verdict before this node has applied it.
     if ack.drift_detected
-        && let Ok(Ok(Some((_, left, halt, now)))) =
-            state.node.read(CATCH_UP.min(ctx.time_left() / 2), read).await
+        && let Ok(Ok(Some((_, remaining, halt, now)))) =
+            state.node.read(CATCH_UP_TIMEOUT.min(ctx.time_left() / 2), read).await
     {
-        return Ok(wire::agent::heartbeat_ack(&pulse, left, halt, now));
+        return Ok(wire::agent::heartbeat_ack(&heartbeat, remaining, halt, now));
     }
     Ok(ack)
 }
@@ -124,9 +128,9 @@ pub async fn get_session_state(
     let id = wire::agent::session_id(&message.session_id)?;
     let read = |view: &StateView<'_>| query::session_view(view, &id, log_index(view));
     let found = if message.allow_stale {
-        state.read_local(read)?
+        state.cluster.read_local(read)?
     } else {
-        state.read(ctx, read).await?
+        state.cluster.read(ctx, read).await?
     };
     let found = found.ok_or(Refusal::SessionNotFound)?;
     state.admission.check_may_act_on(ctx, &id, &found.session)?;

@@ -1,4 +1,7 @@
-//! `WaitApproval` and `WatchControl`: what agents are told without asking again.
+//! The streaming RPCs that push changes to agents: `WaitApproval` and `WatchControl`.
+//!
+//! Each stream runs a task that reads the current state, sends the differences from the state that
+//! it last sent, and waits for a relevant event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,16 +23,18 @@ use crate::auth::admission::RequestContext;
 use crate::grpc::service::{Streamed, approvals};
 use crate::grpc::subscription::{RESYNC_INTERVAL, Subscription, SEND_BUFFER_MAX};
 use crate::limits::fair_scheduler;
-use crate::state::{ServerState, log_index};
+use crate::state::ServerState;
+use crate::state::cluster_access::log_index;
 
-/// Sessions that one stream follows.
+/// The maximum number of sessions that one stream can watch.
 const SESSIONS_MAX: usize = 100;
-/// How often an open stream counts as a sign of life of its sessions, of the 90 s that a session may be silent.
-const ALIVE: Duration = Duration::from_secs(15);
+/// How often an open stream records a heartbeat for its sessions, which become stale after 90
+/// seconds without one.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
-/// Follows one approval until the agent can act on it.
+/// Streams the status of an approval request until it is decided or expires.
 pub async fn wait_approval(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -40,53 +45,54 @@ pub async fn wait_approval(
         "" => None,
         named => Some(wire::agent::session_id(named)?),
     };
-    let follow = Subscription::new(state, ctx);
+    let subscription = Subscription::new(state, ctx);
     if let Some(session) = &session {
         state.check_session_owner(ctx, session).await?;
     }
-    let found = state.read(ctx, |view| view.approval(&id)).await?;
-    // Of what is another's nobody learns whether it is there.
+    let found = state.cluster.read(ctx, |view| view.approval(&id)).await?;
+    // Another caller's approval looks like a missing one, which prevents enumeration.
     let found = found.filter(|found| match &session {
         Some(session) => found.session == *session,
         None => ctx.principal().speaks_for(&found.organization, &found.agent),
     });
     let found =
-        found.ok_or_else(|| RpcError::new(Code::NotFound, format!("no approval {id} of this caller")))?;
+        found.ok_or_else(|| RpcError::new(Code::NotFound, format!("approval {id} not found")))?;
     let session = found.session.clone();
     let agent = (found.organization, found.agent);
     let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
-    fair_scheduler::spawn(tell_approval(
+    fair_scheduler::spawn(stream_approval(
         Arc::clone(state),
         session,
         agent,
         id,
-        follow,
+        subscription,
         sender,
     ));
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
-async fn tell_approval(
+async fn stream_approval(
     state: Arc<ServerState>,
     session: SessionId,
     agent: (OrganizationId, AgentId),
     id: ApprovalId,
-    mut follow: Subscription,
+    mut subscription: Subscription,
     sender: Sender<proto::WaitApprovalResponse>,
 ) {
     let agents = BTreeSet::from([agent]);
-    let mut told = None;
-    let mut alive = KeepAliveGuard::default();
+    let mut sent = None;
+    let mut keep_alive = KeepAliveGuard::default();
     loop {
-        alive.tell(&state, [&session]);
-        let found = state.read_local(|view| Ok((query::awaited(view, &id)?, log_index(view))));
+        keep_alive.refresh(&state.node, [&session]);
+        let found = state.cluster.read_local(|view| Ok((query::awaited(view, &id)?, log_index(view))));
         let now = match found {
             Ok((Some(row), index)) => {
-                let arguments = approvals::load_params(&state, &id, &row).await;
+                let arguments = approvals::load_params(&state.node, &id, &row).await;
                 Ok(approval::waited(&id, &row, arguments, index))
             }
-            // Kept for an hour after it is over: an agent that comes later asks PreExec.
-            Ok((None, _)) => Err(RpcError::new(Code::NotFound, format!("no approval {id}")).to_status()),
+            // A finished approval is deleted after an hour. An agent that is later than that must
+            // call PreExec again.
+            Ok((None, _)) => Err(RpcError::new(Code::NotFound, format!("approval {id} not found")).to_status()),
             Err(failure) => Err(failure.to_status()),
         };
         let ends = match &now {
@@ -99,32 +105,33 @@ async fn tell_approval(
             Err(_) => true,
         };
         let status = now.as_ref().map(|now| now.status).ok();
-        let gone = (ends || status != told) && sender.send(now).await.is_err();
+        let gone = (ends || status != sent) && sender.send(now).await.is_err();
         if gone || ends {
             return;
         }
-        told = status;
-        let concerns = |event: &Event| match event {
+        sent = status;
+        let is_relevant = |event: &Event| match event {
             Event::Approval { id: changed, .. } => *changed == id,
-            // Its question may have been about what was lifted.
-            Event::Released { scope, .. } => touches(scope, std::slice::from_ref(&session), &agents),
+            // The approval may have been required by the pause that was just released.
+            Event::Released { scope, .. } => affects(scope, std::slice::from_ref(&session), &agents),
             _ => false,
         };
-        if let Err(end) = wait(&mut follow, &sender, concerns).await {
+        if let Err(end) = wait(&mut subscription, &sender, is_relevant).await {
             let _ = sender.send(Err(end)).await;
             return;
         }
     }
 }
 
-/// Follows what stops some sessions.
+/// Streams the halts, pauses, circuit breaker trips and approval changes that affect a set of
+/// sessions.
 pub async fn watch_control(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::WatchControlRequest,
 ) -> Result<Streamed<proto::WatchControlResponse>, RpcError> {
     if message.session_ids.is_empty() || message.session_ids.len() > SESSIONS_MAX {
-        return Err(ValidationError::new("session_ids", format!("must be 1 to {SESSIONS_MAX}")).into());
+        return Err(ValidationError::new("session_ids", format!("must contain 1 to {SESSIONS_MAX} IDs")).into());
     }
     let ids = message
         .session_ids
@@ -132,8 +139,8 @@ pub async fn watch_control(
         .map(|id| wire::agent::session_id(id))
         .collect::<Result<BTreeSet<_>, _>>()?;
     let ids = Vec::from_iter(ids);
-    let follow = Subscription::new(state, ctx);
-    let sessions = state
+    let subscription = Subscription::new(state, ctx);
+    let sessions = state.cluster
         .read(ctx, |view| {
             ids.iter()
                 .map(|id| view.session(id))
@@ -147,50 +154,50 @@ pub async fn watch_control(
         agents.insert((session.organization, session.agent));
     }
     let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
-    fair_scheduler::spawn(tell_control(Arc::clone(state), ids, agents, follow, sender));
+    fair_scheduler::spawn(stream_control(Arc::clone(state), ids, agents, subscription, sender));
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
-async fn tell_control(
+async fn stream_control(
     state: Arc<ServerState>,
     ids: Vec<SessionId>,
     agents: BTreeSet<(OrganizationId, AgentId)>,
-    mut follow: Subscription,
+    mut subscription: Subscription,
     sender: Sender<proto::WatchControlResponse>,
 ) {
-    let mut told: Vec<LastSentState> = ids.iter().map(|_| LastSentState::default()).collect();
-    let mut alive = KeepAliveGuard::default();
-    let mut is_open = false;
+    let mut sent: Vec<LastSentState> = ids.iter().map(|_| LastSentState::default()).collect();
+    let mut keep_alive = KeepAliveGuard::default();
+    let mut ready_sent = false;
     loop {
-        alive.tell(&state, &ids);
-        let looked = state.read_local(|view| {
+        keep_alive.refresh(&state.node, &ids);
+        let snapshot = state.cluster.read_local(|view| {
             let at = (
                 view.cluster()?.map_or(0, |cluster| cluster.halt_epoch),
                 log_index(view),
             );
             let now = ids
                 .iter()
-                .zip(&told)
-                .map(|(id, told)| LastSentState::of(view, id, told))
+                .zip(&sent)
+                .map(|(id, sent)| LastSentState::load(view, id, sent))
                 .collect::<Result<Vec<_>, Fault>>()?;
             Ok((now, at))
         });
-        let (now, (halt_epoch, log_index)) = match looked {
-            Ok(looked) => looked,
+        let (now, (halt_epoch, log_index)) = match snapshot {
+            Ok(snapshot) => snapshot,
             Err(failure) => {
                 let _ = sender.send(Err(failure.to_status())).await;
                 return;
             }
         };
-        let mut news = news(&ids, &told, &now);
-        if !is_open {
-            is_open = true;
-            news.push(proto::WatchControlResponse {
+        let mut messages = all_changes(&ids, &sent, &now);
+        if !ready_sent {
+            ready_sent = true;
+            messages.push(proto::WatchControlResponse {
                 kind: proto::ControlKind::Ready.into(),
                 ..Default::default()
             });
         }
-        for change in news {
+        for change in messages {
             let change = proto::WatchControlResponse {
                 halt_epoch,
                 log_index,
@@ -200,9 +207,9 @@ async fn tell_control(
                 return;
             }
         }
-        told = now;
-        let concerns = |event: &Event| match event {
-            Event::Engaged { scope, .. } | Event::Released { scope, .. } => touches(scope, &ids, &agents),
+        sent = now;
+        let is_relevant = |event: &Event| match event {
+            Event::Engaged { scope, .. } | Event::Released { scope, .. } => affects(scope, &ids, &agents),
             Event::GuardsMoved => true,
             Event::Tripped { session }
             | Event::CircuitReset { session }
@@ -210,84 +217,86 @@ async fn tell_control(
             | Event::Approval { session, .. } => ids.contains(session),
             Event::Settled { .. } | Event::HoldExpired | Event::SessionOpened => false,
         };
-        if let Err(end) = wait(&mut follow, &sender, concerns).await {
+        if let Err(end) = wait(&mut subscription, &sender, is_relevant).await {
             let _ = sender.send(Err(end)).await;
             return;
         }
     }
 }
 
-/// Whether a halt may stop any of these sessions. Thousands follow, and each one that wakes reads its sessions.
-fn touches(scope: &Scope, ids: &[SessionId], agents: &BTreeSet<(OrganizationId, AgentId)>) -> bool {
+/// Returns whether a halt scope can affect any of the sessions. This filter avoids waking thousands
+/// of streams, each of which would read its sessions.
+fn affects(scope: &Scope, ids: &[SessionId], agents: &BTreeSet<(OrganizationId, AgentId)>) -> bool {
     match scope {
         Scope::Global => true,
-        Scope::Organization(of) | Scope::Guard(of, _) => agents.iter().any(|(own, _)| own == of),
-        Scope::Agent(of, agent) => agents.contains(&(of.clone(), agent.clone())),
+        Scope::Organization(organization) | Scope::Guard(organization, _) => agents.iter().any(|(own, _)| own == organization),
+        Scope::Agent(organization, agent) => agents.contains(&(organization.clone(), agent.clone())),
         Scope::Session(id) => ids.contains(id),
     }
 }
 
-/// What changed of each session.
-fn news(
+/// Returns the messages that describe the changes of all sessions.
+fn all_changes(
     ids: &[SessionId],
-    told: &[LastSentState],
+    sent: &[LastSentState],
     now: &[LastSentState],
 ) -> Vec<proto::WatchControlResponse> {
-    let standings = ids.iter().zip(told).zip(now);
-    let changes = standings.flat_map(|((id, before), after)| {
-        let of = move |change| proto::WatchControlResponse {
+    let states = ids.iter().zip(sent).zip(now);
+    let changes = states.flat_map(|((id, before), after)| {
+        let with_session = move |change| proto::WatchControlResponse {
             session_id: id.as_str().to_owned(),
             ..change
         };
-        before.changes(after).into_iter().map(of)
+        before.changes(after).into_iter().map(with_session)
     });
     changes.collect()
 }
 
-/// Waits for an event that concerns the stream, or until it has to look for itself.
+/// Waits for a relevant event, or until the stream must read the state again anyway.
 async fn wait<T>(
-    follow: &mut Subscription,
+    subscription: &mut Subscription,
     sender: &Sender<T>,
-    concerns: impl Fn(&Event) -> bool,
+    is_relevant: impl Fn(&Event) -> bool,
 ) -> Result<(), Status> {
     let since = Instant::now();
     loop {
-        match follow.next(sender).await? {
-            Some(events) if since.elapsed() < RESYNC_INTERVAL && !events.iter().any(&concerns) => {}
+        match subscription.next(sender).await? {
+            Some(events) if since.elapsed() < RESYNC_INTERVAL && !events.iter().any(&is_relevant) => {}
             Some(_) | None => return Ok(()),
         }
     }
 }
 
-/// An open stream is a sign of life.
+/// Records heartbeats for the sessions of an open stream.
 #[derive(Default)]
 struct KeepAliveGuard(Option<Instant>);
 
 impl KeepAliveGuard {
-    fn tell<'s>(&mut self, state: &ServerState, sessions: impl IntoIterator<Item = &'s SessionId>) {
-        if self.0.is_some_and(|last| last.elapsed() < ALIVE) {
+    fn refresh<'s>(&mut self, node: &cluster::Node, sessions: impl IntoIterator<Item = &'s SessionId>) {
+        if self.0.is_some_and(|last| last.elapsed() < KEEP_ALIVE_INTERVAL) {
             return;
         }
         self.0 = Some(Instant::now());
         for session in sessions {
-            state.node.record_heartbeat(session.clone());
+            node.record_heartbeat(session.clone());
         }
     }
 }
 
-/// What was told of a session.
+/// The state of a session as it was last sent to the agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct LastSentState {
-    /// The scope that stops it, whether it halts or pauses, and what the operator wrote.
+    /// The halt that applies: its scope, whether it halts (`true`) or pauses, and the operator's
+    /// reason.
     stop: Option<(HaltScope, bool, String)>,
-    /// It is over for good, or until its circuit is reset.
+    /// Set if the session is terminated or its circuit breaker is open.
     abort: Option<Reason>,
-    /// Of approvals that were open at some look.
+    /// The status of each approval request that the stream has seen open.
     approvals: BTreeMap<ApprovalId, ApprovalStatus>,
 }
 
 impl LastSentState {
-    fn of<R: Rows>(rows: &R, id: &SessionId, told: &Self) -> Result<Self, Fault> {
+    fn load<R: Rows>(rows: &R, id: &SessionId, sent: &Self) -> Result<Self, Fault> {
         let Some(session) = rows.session(id)? else {
             return Ok(Self {
                 abort: Some(Reason::SessionTerminated),
@@ -302,11 +311,11 @@ impl LastSentState {
                 (_, Some(_)) => Some(Reason::CircuitOpen),
                 (SessionStatus::Active | SessionStatus::Paused | SessionStatus::Stale, None) => None,
             },
-            approvals: approvals(rows, &session, told)?,
+            approvals: approvals(rows, &session, sent)?,
         })
     }
 
-    /// What has to be told, so that the agent knows how it stands now.
+    /// Returns the messages that bring the agent from this state to `now`.
     fn changes(&self, now: &Self) -> Vec<proto::WatchControlResponse> {
         let mut changes = Vec::new();
         let mut push = |kind: proto::ControlKind, reason: String, note: String| {
@@ -333,7 +342,7 @@ impl LastSentState {
             let reason = reason.word().into_owned();
             push(proto::ControlKind::Abort, reason, String::new());
         }
-        // It goes on once nothing is left that stops it.
+        // The session resumes only when nothing stops it any longer.
         if (now.stop.is_none() && now.abort.is_none()) && (self.stop.is_some() || self.abort.is_some()) {
             push(proto::ControlKind::Resume, String::new(), String::new());
         }
@@ -351,14 +360,14 @@ impl LastSentState {
     }
 }
 
-/// The approvals that are open now, and those told of before until they are over.
+/// Returns the session's open approval requests, and those that were last sent as unfinished.
 fn approvals<R: Rows>(
     rows: &R,
     session: &Session,
-    told: &LastSentState,
+    sent: &LastSentState,
 ) -> Result<BTreeMap<ApprovalId, ApprovalStatus>, Fault> {
     let open = session.waiting.iter().map(|waiting| waiting.approval_id.clone());
-    let known = told
+    let known = sent
         .approvals
         .iter()
         .filter(|(_, status)| !status.is_over())
@@ -378,10 +387,10 @@ mod tests {
     use machine::row::ApprovalStatus;
     use wire::proto::shackle::v1::ControlKind;
 
-    use super::{LastSentState, touches};
+    use super::{LastSentState, affects};
 
     #[test]
-    fn a_halt_wakes_whom_it_may_stop() {
+    fn halt_wakes_only_affected_streams() {
         let ids = [SessionId::parse("ses_1").unwrap()];
         let agents = [(
             OrganizationId::parse("acme").unwrap(),
@@ -400,7 +409,7 @@ mod tests {
             ("session/ses_2", false),
         ] {
             assert_eq!(
-                touches(&scope.parse().unwrap(), &ids, &agents.clone().into()),
+                affects(&scope.parse().unwrap(), &ids, &agents.clone().into()),
                 wakes,
                 "{scope}"
             );
@@ -412,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_is_told_and_nothing_else() {
+    fn only_changes_are_sent() {
         let stopped = |halts| LastSentState {
             stop: Some((HaltScope::Organization, halts, "why".to_owned())),
             ..LastSentState::default()
@@ -421,7 +430,7 @@ mod tests {
             abort: Some(reason),
             ..LastSentState::default()
         };
-        let asked = |status| LastSentState {
+        let with_approval = |status| LastSentState {
             approvals: [(ApprovalId::parse("apr_1").unwrap(), status)].into(),
             ..LastSentState::default()
         };
@@ -442,18 +451,18 @@ mod tests {
             (aborted(Reason::CircuitOpen), free(), vec![ControlKind::Resume]),
             (
                 free(),
-                asked(ApprovalStatus::Pending),
+                with_approval(ApprovalStatus::Pending),
                 vec![ControlKind::Approval],
             ),
             (
-                asked(ApprovalStatus::Pending),
-                asked(ApprovalStatus::Approved),
+                with_approval(ApprovalStatus::Pending),
+                with_approval(ApprovalStatus::Approved),
                 vec![ControlKind::Approval],
             ),
-            (asked(ApprovalStatus::Consumed), free(), vec![]),
+            (with_approval(ApprovalStatus::Consumed), free(), vec![]),
         ];
-        for (before, after, told) in rows {
-            assert_eq!(kinds(&before, &after), told, "{before:?} -> {after:?}");
+        for (before, after, sent) in rows {
+            assert_eq!(kinds(&before, &after), sent, "{before:?} -> {after:?}");
         }
     }
 }

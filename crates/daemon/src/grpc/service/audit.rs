@@ -1,4 +1,5 @@
-//! `Audit`: the chain, its seals and its keys.
+//! The `Audit` service, which exports the entries, seals, checkpoints and public keys of the audit
+//! log.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,27 +19,27 @@ use wire::{Code, RpcError};
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::Target;
 use crate::grpc::service::Streamed;
-use crate::grpc::subscription::StreamLiveness;
+use crate::grpc::subscription::{SEND_BUFFER_MAX, StreamLiveness};
 use crate::identity::caller::Caller;
 use crate::limits::fair_scheduler;
 use crate::state::ServerState;
 
-/// Entries that are read at once: some hundred kilobytes.
-const CHUNK: u64 = 256;
-/// The same where they have the bodies of guards.
+/// The number of entries that are read at once, which typically amounts to a few hundred kilobytes.
+const CHUNK_ENTRIES: u64 = 256;
+/// The size limit of one chunk, which matters for entries that contain guard bodies.
 const CHUNK_FACTS_BYTES: usize = 256 << 10;
-/// Entries that are read again for a checkpoint of an earlier size: about a second's.
+/// The maximum number of entries that are hashed again to compute an earlier checkpoint. This takes
+/// about one second.
 const REHASHED_MAX: u64 = 32_768;
-/// Seals that are read at once.
-const SEALS: usize = 64;
-/// Messages that wait for a slow reader.
-const WAITING: usize = 64;
-/// How long the end of a stream waits for its seal: the leader makes several a second.
-const SEAL: Duration = Duration::from_secs(5);
-/// How often the chain is looked at again while a seal is missing.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
-/// And otherwise: a certificate may end while nothing happens.
-const LOOK_LATER: Duration = Duration::from_secs(1);
+/// The number of seals that are read at once.
+const CHUNK_SEALS: usize = 64;
+/// How long a finite stream waits for its last seal. The leader creates several seals per second.
+const SEAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The polling interval while a seal is missing.
+const SEAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The polling interval otherwise. It detects the expiry of the caller's certificate on an idle
+/// stream.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn stream(
     state: &Arc<ServerState>,
@@ -46,20 +47,22 @@ pub async fn stream(
     message: proto::AuditStreamRequest,
 ) -> Result<Streamed<proto::AuditStreamResponse>, RpcError> {
     let range = wire::audit::range(&message)?;
-    // Where a quorum answers, the stream holds all that was ever acknowledged; otherwise what is here.
-    let head = match state.read(ctx, |view| view.chain()).await {
+    // With a quorum, the stream includes every acknowledged entry. Without one, it includes those
+    // on this node.
+    let head = match state.cluster.read(ctx, |view| view.chain()).await {
         Ok(chain) => chain.map_or(0, |chain| chain.head.sequence),
         Err(_unavailable) => state.node.progress().head_sequence,
     };
-    // A node that joined fetches them from the others: they answer meanwhile.
+    // Fail early if this node is still fetching old entries after joining, so that the client tries
+    // another node.
     let first = state.node.reader().at(|view| view.entry(range.from.max(1)));
     let first = first.and_then(|entry| entry);
     first.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
-    let (sender, receiver) = mpsc::channel(WAITING);
-    let reading = Reading {
+    let (sender, receiver) = mpsc::channel(SEND_BUFFER_MAX);
+    let task = AuditStream {
         state: Arc::clone(state),
         caller: Arc::clone(&ctx.caller),
-        leave: StreamLiveness::new(state, &ctx.caller),
+        liveness: StreamLiveness::new(state, &ctx.caller),
         only: ctx.identity.organization().cloned(),
         next: range.from,
         end: match range {
@@ -70,7 +73,7 @@ pub async fn stream(
         sealed: range.from.saturating_sub(1),
         sender,
     };
-    fair_scheduler::spawn(reading.run());
+    fair_scheduler::spawn(task.run());
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
@@ -80,15 +83,15 @@ pub async fn get_entry(
     message: proto::AuditGetEntryRequest,
 ) -> Result<proto::AuditGetEntryResponse, RpcError> {
     let sequence = message.sequence;
-    let read = state.read(ctx, |view| {
+    let read = state.cluster.read(ctx, |view| {
         let read = || Ok((view.entry(sequence)?, view.seals_from(sequence, 1)?));
         Ok(read())
     });
     let found: Result<(Option<Entry>, Vec<Seal>), store::StoreError> = read.await?;
     let (entry, seals) = found.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
-    let absent = || RpcError::new(Code::NotFound, format!("there is no audit entry {sequence}"));
+    let absent = || RpcError::new(Code::NotFound, format!("audit entry {sequence} not found"));
     let entry = entry.ok_or_else(absent)?;
-    if !is_theirs(&entry, ctx.identity.organization()) {
+    if !is_visible(&entry, ctx.identity.organization()) {
         return Err(state
             .admission
             .deny_as_not_found(ctx, &format!("audit entry {sequence}"), absent()));
@@ -101,19 +104,20 @@ pub async fn get_entry(
     })
 }
 
-/// States how long the chain is and what is in it, signed with this node's key.
+/// Returns a checkpoint of the audit log, which is its size and Merkle root signed with this node's
+/// key.
 pub async fn get_checkpoint(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::AuditGetCheckpointRequest,
 ) -> Result<proto::AuditGetCheckpointResponse, RpcError> {
-    let (chain, keys) = state.read(ctx, |view| Ok((view.chain()?, view.keys()?))).await?;
+    let (chain, keys) = state.cluster.read(ctx, |view| Ok((view.chain()?, view.keys()?))).await?;
     let chain = chain.ok_or(machine::Refusal::NotInitialized)?;
     let (tree, head) = match message.size {
         0 => (chain.frontier, chain.head.hash),
         size => {
             state.admission.check_role(ctx, Target::Cluster)?;
-            earlier(state, chain.frontier, size).await?
+            earlier_tree(&state.node, chain.frontier, size).await?
         }
     };
     let size = tree.size();
@@ -122,7 +126,7 @@ pub async fn get_checkpoint(
     known.signing(signer.key_id(), size).map_err(|error| {
         RpcError::new(
             Code::DaemonUnavailable,
-            format!("this node cannot sign for the chain yet: {error}"),
+            format!("this node cannot sign checkpoints yet: {error}"),
         )
     })?;
     let internal = |error: audit::Error| RpcError::new(Code::Internal, error.to_string());
@@ -134,25 +138,26 @@ pub async fn get_checkpoint(
     })
 }
 
-/// The tree at an earlier size, and the hash of its last entry, from this node's own entries.
-async fn earlier(state: &ServerState, now: Frontier, size: u64) -> Result<(Frontier, [u8; 32]), RpcError> {
-    let has = now.size();
+/// Computes the Merkle tree at an earlier size, and the hash of its last entry, from this node's
+/// entries.
+async fn earlier_tree(node: &cluster::Node, now: Frontier, size: u64) -> Result<(Frontier, [u8; 32]), RpcError> {
+    let current = now.size();
     let absent = || {
         RpcError::new(
             Code::NotFound,
-            format!("{size} is no recent size of this chain of {has} entries"),
+            format!("no checkpoint is available for size {size}; the audit log has {current} entries, and only recent sizes are supported"),
         )
     };
     let mut tree = now.back_to(size);
-    if size > has || size - tree.size() > REHASHED_MAX {
+    if size > current || size - tree.size() > REHASHED_MAX {
         return Err(absent());
     }
-    // The reading goes on where its caller has left: so for one at a time.
-    static TURN: Mutex<()> = Mutex::const_new(());
-    let (reader, turn) = (state.node.reader().clone(), TURN.lock().await);
+    // The blocking task continues even if the client disconnects, so allow only one at a time.
+    static LOCK: Mutex<()> = Mutex::const_new(());
+    let (reader, guard) = (node.reader().clone(), LOCK.lock().await);
     let read = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
-        // Singly: some have the bodies of guards.
+        let _guard = guard;
+        // Read one entry at a time to bound the memory, because some contain guard bodies.
         let hash = |sequence| Some(canonical::hash(&reader.entry(sequence).ok()??));
         for sequence in tree.size() + 1..=size {
             tree.push(&hash(sequence)?);
@@ -162,7 +167,7 @@ async fn earlier(state: &ServerState, now: Frontier, size: u64) -> Result<(Front
     read.await
         .ok()
         .flatten()
-        .ok_or_else(|| RpcError::new(Code::DaemonUnavailable, "this node cannot read those entries now"))
+        .ok_or_else(|| RpcError::new(Code::DaemonUnavailable, "this node cannot read the required audit entries; try another node"))
 }
 
 pub async fn list_keys(
@@ -170,7 +175,7 @@ pub async fn list_keys(
     ctx: &RequestContext,
     _: proto::AuditListKeysRequest,
 ) -> Result<proto::AuditListKeysResponse, RpcError> {
-    let (keys, cluster) = state.read(ctx, |view| Ok((view.keys()?, view.cluster()?))).await?;
+    let (keys, cluster) = state.cluster.read(ctx, |view| Ok((view.keys()?, view.cluster()?))).await?;
     Ok(proto::AuditListKeysResponse {
         keys: keys
             .unwrap_or_default()
@@ -181,31 +186,33 @@ pub async fn list_keys(
     })
 }
 
-/// An organization's auditor sees what is of that organization.
-fn is_theirs(entry: &Entry, only: Option<&OrganizationId>) -> bool {
+/// Returns whether a caller who is limited to the organization `only` may see the entry.
+fn is_visible(entry: &Entry, only: Option<&OrganizationId>) -> bool {
     only.is_none_or(|own| entry.organization_id == own.as_str())
 }
 
-/// One reader's way along the chain.
-struct Reading {
+/// The task that sends the audit log to one client.
+struct AuditStream {
     state: Arc<ServerState>,
     caller: Arc<Caller>,
-    leave: StreamLiveness,
+    liveness: StreamLiveness,
     only: Option<OrganizationId>,
-    /// The next entry to send.
+    /// The sequence number of the next entry to send.
     next: u64,
     end: End,
-    /// Entries up to here are covered by seals that were sent, or that go on behind the end.
+    /// Entries up to this one are covered by a seal that was sent or that extends beyond the end of
+    /// the stream.
     sealed: u64,
     sender: mpsc::Sender<Result<proto::AuditStreamResponse, Status>>,
 }
 
-/// Where a stream ends.
+/// The end of an audit stream.
 #[derive(Debug, Clone, Copy)]
 enum End {
-    /// At this entry.
+    /// The stream ends at this entry.
     At(u64),
-    /// At this entry, which was the head, or at the end of the seal that covers it: an export is sealed whole.
+    /// The stream ends at this entry, which was the newest one, or at the end of the seal that
+    /// covers it. An export therefore always ends with a complete seal.
     Head(u64),
     Never,
 }
@@ -219,45 +226,44 @@ impl End {
     }
 }
 
-/// The reader has gone.
-struct Gone;
+/// The stream has ended, usually because the client disconnected.
+struct Closed;
 
-impl Reading {
+impl AuditStream {
     async fn run(mut self) {
         let mut progress = self.state.node.reader().progress();
-        let mut draining = self.state.draining.clone();
+        let mut draining = self.state.health.draining.clone();
         let mut complete_since = None;
         loop {
-            let holds = match self.end {
-                End::Never => self.leave.check(),
-                // What is here is read also where the cluster has no leader.
+            let allowed = match self.end {
+                End::Never => self.liveness.check(),
+                // A finite export also works while the cluster has no leader.
                 End::At(_) | End::Head(_) => {
-                    let counts = self.state.admission.authenticate(&self.caller);
-                    counts.map(drop).map_err(|failure| self.state.status(failure))
+                    let authenticated = self.state.admission.authenticate(&self.caller);
+                    authenticated.map(drop).map_err(|failure| self.state.cluster.status(failure))
                 }
             };
-            if let Err(status) = holds {
-                // Whoever has gone needs no reason.
-                let _gone = self.sender.send(Err(status)).await;
+            if let Err(status) = allowed {
+                let _sent = self.sender.send(Err(status)).await;
                 return;
             }
-            match self.send_what_is_there().await {
+            match self.send_chunk().await {
                 Ok(true) => continue,
                 Ok(false) => {}
-                Err(Gone) => return,
+                Err(Closed) => return,
             }
             let sent = self.next.saturating_sub(1);
             if sent >= self.end.last() {
                 let since = *complete_since.get_or_insert_with(Instant::now);
-                if self.sealed >= sent || since.elapsed() > SEAL {
+                if self.sealed >= sent || since.elapsed() > SEAL_TIMEOUT {
                     return;
                 }
             }
-            // A seal changes rows and makes no entry: it is looked for while one is missing.
+            // A new seal does not create an audit entry, so poll while one is missing.
             let pause = if self.sealed < sent {
-                LOOK_AGAIN
+                SEAL_POLL_INTERVAL
             } else {
-                LOOK_LATER
+                IDLE_POLL_INTERVAL
             };
             tokio::select! {
                 changed = progress.changed() => if changed.is_err() { return },
@@ -268,17 +274,17 @@ impl Reading {
         }
     }
 
-    /// Sends one chunk of entries, and the seals behind them; says whether there was anything.
-    async fn send_what_is_there(&mut self) -> Result<bool, Gone> {
-        let begun_at = (self.next, self.sealed);
-        let left = self.end.last().saturating_sub(self.next.saturating_sub(1));
-        let max = usize::try_from(left.min(CHUNK)).unwrap_or(usize::MAX);
-        let (next, sealed) = begun_at;
+    /// Sends one chunk of entries and their seals. Returns whether there was any progress.
+    async fn send_chunk(&mut self) -> Result<bool, Closed> {
+        let before = (self.next, self.sealed);
+        let remaining = self.end.last().saturating_sub(self.next.saturating_sub(1));
+        let max = usize::try_from(remaining.min(CHUNK_ENTRIES)).unwrap_or(usize::MAX);
+        let (next, sealed) = before;
         let reader = self.state.node.reader().clone();
         let read = tokio::task::spawn_blocking(move || {
             Ok::<_, store::StoreError>((
                 audit::entry::up_to_bytes(reader.entries(next, max)?, CHUNK_FACTS_BYTES),
-                reader.seals_from(sealed.saturating_add(1), SEALS)?,
+                reader.seals_from(sealed.saturating_add(1), CHUNK_SEALS)?,
             ))
         });
         let (entries, seals) = match read.await {
@@ -289,7 +295,7 @@ impl Reading {
         let mut seals: VecDeque<Seal> = seals.into();
         for entry in entries {
             let covering = seals.iter().find(|seal| seal.signature(entry.sequence).is_some());
-            if is_theirs(&entry, self.only.as_ref()) {
+            if is_visible(&entry, self.only.as_ref()) {
                 let message = wire::audit::entry_message(&entry, covering);
                 self.send(Item::Entry(message)).await?;
             }
@@ -306,11 +312,11 @@ impl Reading {
                 End::At(_) | End::Head(_) | End::Never => {}
             }
         }
-        Ok(begun_at != (self.next, self.sealed))
+        Ok(before != (self.next, self.sealed))
     }
 
-    /// Sends the seals whose last entry was sent.
-    async fn send_seals(&mut self, seals: &mut VecDeque<Seal>) -> Result<(), Gone> {
+    /// Sends the seals whose last entry has been sent.
+    async fn send_seals(&mut self, seals: &mut VecDeque<Seal>) -> Result<(), Closed> {
         while let Some(seal) = seals.pop_front() {
             if seal.to >= self.next {
                 seals.push_front(seal);
@@ -322,15 +328,14 @@ impl Reading {
         Ok(())
     }
 
-    async fn send(&self, item: Item) -> Result<(), Gone> {
+    async fn send(&self, item: Item) -> Result<(), Closed> {
         let message = proto::AuditStreamResponse { item: Some(item) };
-        self.sender.send(Ok(message)).await.map_err(|_closed| Gone)
+        self.sender.send(Ok(message)).await.map_err(|_closed| Closed)
     }
 
-    async fn fail(&self, reason: String) -> Result<bool, Gone> {
-        let status = self.state.status(RpcError::new(Code::DaemonUnavailable, reason));
-        // Whoever has gone needs no reason.
-        let _gone = self.sender.send(Err(status)).await;
-        Err(Gone)
+    async fn fail(&self, reason: String) -> Result<bool, Closed> {
+        let status = self.state.cluster.status(RpcError::new(Code::DaemonUnavailable, reason));
+        let _sent = self.sender.send(Err(status)).await;
+        Err(Closed)
     }
 }

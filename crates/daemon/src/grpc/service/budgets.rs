@@ -1,4 +1,4 @@
-//! `Budgets`: accounts of organizations, agents and sessions.
+//! The `Budgets` service, which manages the accounts of organizations, guards, agents and sessions.
 
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use wire::{Code, RpcError, admin};
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac;
 use crate::state::ServerState;
+use crate::state::cluster_access::ClusterAccess;
 use crate::state::proposal::Proposal;
 
 pub async fn set(
@@ -56,10 +57,10 @@ pub async fn allocate(
 ) -> Result<proto::BudgetsAllocateResponse, RpcError> {
     let allocate = admin::allocate(&message, ctx.principal())?;
     let (id, guard) = (allocate.account.clone(), allocate.guard.clone());
-    let (source, allocation, place) = state.propose(ctx, allocate).await?;
-    let (account, log_index) = changed(state, ctx, &id, &source, place).await?;
-    let of_guard = id.organization().map(|of| AccountId::Guard(of.clone(), guard));
-    let allocation = of_guard.map(|id| admin::account(&id, &allocation, 0, place.time));
+    let (source, allocation, position) = state.propose(ctx, allocate).await?;
+    let (account, log_index) = updated_account(&state.cluster, ctx, &id, &source, position).await?;
+    let guard_account = id.organization().map(|organization| AccountId::Guard(organization.clone(), guard));
+    let allocation = guard_account.map(|id| admin::account(&id, &allocation, 0, position.time));
     Ok(proto::BudgetsAllocateResponse {
         account,
         allocation,
@@ -72,34 +73,37 @@ pub async fn r#return(
     ctx: &RequestContext,
     message: proto::BudgetsReturnRequest,
 ) -> Result<proto::BudgetsReturnResponse, RpcError> {
-    let order = admin::return_allocation(&message, ctx.principal())?;
-    let (id, source, place) = state.propose(ctx, order).await?;
-    let (account, log_index) = changed(state, ctx, &id, &source, place).await?;
+    let command = admin::return_allocation(&message, ctx.principal())?;
+    let (id, source, position) = state.propose(ctx, command).await?;
+    let (account, log_index) = updated_account(&state.cluster, ctx, &id, &source, position).await?;
     Ok(proto::BudgetsReturnResponse { account, log_index })
 }
 
+/// Commits a change to an account and returns the updated account and the log index.
 async fn change(
     state: &ServerState,
     ctx: &RequestContext,
     id: AccountId,
-    order: impl Proposal<Answer = (Account, CommitPosition)>,
+    command: impl Proposal<Output = (Account, CommitPosition)>,
 ) -> Result<(Option<proto::Account>, u64), RpcError> {
-    let (account, place) = state.propose(ctx, order).await?;
-    changed(state, ctx, &id, &account, place).await
+    let (account, position) = state.propose(ctx, command).await?;
+    updated_account(&state.cluster, ctx, &id, &account, position).await
 }
 
-async fn changed(
-    state: &ServerState,
+/// Waits until this node has applied a change, and returns the account with its open holds and the
+/// log index.
+async fn updated_account(
+    cluster: &ClusterAccess,
     ctx: &RequestContext,
     id: &AccountId,
     account: &Account,
-    place: CommitPosition,
+    position: CommitPosition,
 ) -> Result<(Option<proto::Account>, u64), RpcError> {
-    state.wait_applied(ctx, place.log_index).await;
-    let open_holds = state.read_local(|view| query::open_holds(view, id, account))?;
+    cluster.wait_applied(ctx, position.log_index).await;
+    let open_holds = cluster.read_local(|view| query::open_holds(view, id, account))?;
     Ok((
-        Some(admin::account(id, account, open_holds, place.time)),
-        place.log_index,
+        Some(admin::account(id, account, open_holds, position.time)),
+        position.log_index,
     ))
 }
 
@@ -111,7 +115,7 @@ pub async fn get(
     let id = admin::account_id("scope", &message.scope)?;
     state.admission.check_role(ctx, rbac::account_target(&id))?;
     let by = ctx.principal();
-    let ((reached, found), log_index) = state
+    let ((accessible, found), log_index) = state.cluster
         .read_at(ctx, |view, _| {
             let found = match view.account(&id)? {
                 Some(account) => {
@@ -123,10 +127,10 @@ pub async fn get(
             Ok((query::reaches_account(view, &by, &id)?, found))
         })
         .await?;
-    if !reached {
+    if !accessible {
         return Err(state
             .admission
-            .deny(ctx, "organization", format!("this identity may not see {id}")));
+            .deny(ctx, "organization", format!("this identity may not access {id}")));
     }
     let account = found.ok_or_else(|| RpcError::new(Code::NotFound, format!("{id} has no account")))?;
     Ok(proto::BudgetsGetResponse {
@@ -140,15 +144,15 @@ pub async fn list(
     ctx: &RequestContext,
     message: proto::BudgetsListRequest,
 ) -> Result<proto::BudgetsListResponse, RpcError> {
-    let wanted = admin::accounts_wanted(&message)?;
-    if let Some(below) = &wanted.below {
+    let filter = admin::accounts_wanted(&message)?;
+    if let Some(below) = &filter.below {
         state.admission.check_role(ctx, rbac::account_target(below))?;
     }
     let by = ctx.principal();
-    let ((accounts, next), log_index) = state
+    let ((accounts, next), log_index) = state.cluster
         .read_at(ctx, |view, _| {
-            let listed = query::accounts(view, &by, wanted)?;
-            let accounts = listed.items.iter().map(|(id, account)| shown(view, id, account));
+            let listed = query::accounts(view, &by, filter)?;
+            let accounts = listed.items.iter().map(|(id, account)| list_item(view, id, account));
             Ok((accounts.collect::<Result<_, _>>()?, listed.next))
         })
         .await?;
@@ -159,9 +163,10 @@ pub async fn list(
     })
 }
 
-/// One account of a list.
-fn shown(view: &StateView<'_>, id: &AccountId, account: &Account) -> Result<proto::Account, Fault> {
-    // Counted where it is one look-up; an organization's are counted by Get.
+/// Converts an account for a list response.
+fn list_item(view: &StateView<'_>, id: &AccountId, account: &Account) -> Result<proto::Account, Fault> {
+    // Count open holds only if that takes a single lookup. `Get` counts them for the other
+    // accounts.
     let open_holds = match id {
         AccountId::Session(_) => query::open_holds(view, id, account)?,
         AccountId::Organization(_) | AccountId::Agent(..) | AccountId::Guard(..) => 0,

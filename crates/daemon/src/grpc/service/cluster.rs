@@ -1,10 +1,10 @@
-//! `Cluster`: members and their log.
+//! The `Cluster` service: bootstrap, status, membership changes, snapshots and backups.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::{BootstrapConfig, Force, MemberStatus, Role, Unavailable};
+use cluster::{BootstrapConfig, Force, MemberStatus, Node, Role, Unavailable};
 use machine::command::Principal;
 use store::Member;
 use tokio::sync::mpsc;
@@ -15,14 +15,16 @@ use wire::{Code, RpcError, ValidationError, admin};
 
 use crate::auth::admission::RequestContext;
 use crate::auth::signing_cas;
+use crate::config::{Config, ConfigError};
 use crate::grpc::service::Streamed;
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
-use crate::state::{ServerState, node_id};
+use crate::state::ServerState;
+use crate::state::cluster_access::{ClusterAccess, node_id};
 use crate::tasks::readiness::warnings;
 
-/// How long the members may take to say that they are there.
-const ASK_NODE: Duration = Duration::from_millis(500);
+/// The timeout for checking whether the members are reachable.
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub async fn init(
     state: &Arc<ServerState>,
@@ -32,53 +34,54 @@ pub async fn init(
     if let Identity::Node(id) = ctx.identity
         && id != state.config.node.id
     {
-        let reason = "a node forms its own configuration's cluster only".to_owned();
+        let reason = "a node certificate can initialize the cluster only through that same node".to_owned();
         return Err(state.admission.deny(ctx, "role", reason));
     }
-    let members = wanted_members(state, &message)?;
+    let members = requested_members(state, &message)?;
     wire::request_id(&message.request_id)?;
-    let is_formed = state.read_local(|view| machine::row::Read::chain(view))?.is_some();
-    if is_formed {
-        same_members(state, &members)?;
+    let exists = state.cluster.read_local(|view| machine::row::Read::chain(view))?.is_some();
+    if exists {
+        check_same_members(&state.node, &members)?;
     } else {
-        let founding = bootstrap_config(state, ctx.principal(), members)?;
+        let config = bootstrap_config(&state.config, ctx.principal(), members)
+            .map_err(|error| RpcError::new(Code::FailedPrecondition, error.to_string()))?;
         state.node
-            // Who does not answer is told before the caller's time is up.
-            .bootstrap(founding, ctx.time_left() * 9 / 10)
+            // Leave time to report an unreachable member before the client's deadline.
+            .bootstrap(config, ctx.time_left() * 9 / 10)
             .await
-            .map_err(|error| state.membership_error(&error))?;
+            .map_err(|error| state.cluster.membership_error(&error))?;
     }
     Ok(proto::ClusterInitResponse {
         cluster_id: state.node.cluster_id(),
-        members: list_members(state).await,
-        created: !is_formed,
+        members: list_members(&state.node).await,
+        created: !exists,
     })
 }
 
-/// Those that the message names, else those of the configuration: all different, this node among them.
-fn wanted_members(state: &ServerState, message: &proto::ClusterInitRequest) -> Result<Vec<Member>, RpcError> {
+/// Returns the members in the message or, if it has none, those in the configuration. They must be
+/// distinct and include this node.
+fn requested_members(state: &ServerState, message: &proto::ClusterInitRequest) -> Result<Vec<Member>, RpcError> {
     let members = if message.members.is_empty() {
         state.config.members()
     } else {
         message
             .members
             .iter()
-            .map(|member| named(member).map_err(|error| error.within("members")))
+            .map(|member| parse_member(member).map_err(|error| error.within("members")))
             .collect::<Result<Vec<_>, _>>()?
     };
     let own = &state.node.member().name;
     let names = names(&members);
     if names.len() != members.len() || !names.contains(own.as_str()) {
-        let reason = format!("must be different nodes, this one ({own}) among them");
+        let reason = format!("must be distinct and must include this node ({own})");
         return Err(ValidationError::new("members", reason).into());
     }
     Ok(members)
 }
 
-/// Forming a cluster again is no error where it is the same one.
-fn same_members(state: &ServerState, members: &[Member]) -> Result<(), RpcError> {
-    let known: Vec<Member> = state
-        .node
+/// Checks that the existing cluster has the requested members, which makes `Init` idempotent.
+fn check_same_members(node: &Node, members: &[Member]) -> Result<(), RpcError> {
+    let known: Vec<Member> = node
         .status()
         .members
         .into_iter()
@@ -87,8 +90,8 @@ fn same_members(state: &ServerState, members: &[Member]) -> Result<(), RpcError>
     if known.len() == members.len() && names(&known) == names(members) {
         return Ok(());
     }
-    let what = "a cluster with other members exists already: nodes are added to it one by one";
-    Err(RpcError::new(Code::FailedPrecondition, what))
+    let reason = "a cluster with different members already exists; use `haltgate join` to add nodes one at a time";
+    Err(RpcError::new(Code::FailedPrecondition, reason))
 }
 
 fn names(members: &[Member]) -> BTreeSet<&str> {
@@ -107,10 +110,10 @@ pub async fn status(
     } else {
         None
     };
-    let members = list_members(state).await;
-    let chain = state.read_local(|view| machine::row::Read::chain(view))?;
+    let members = list_members(&state.node).await;
+    let chain = state.cluster.read_local(|view| machine::row::Read::chain(view))?;
     let (status, progress) = (node.status(), node.progress());
-    let not_ready = state.readiness_failures();
+    let not_ready = state.health.readiness_failures.lock().clone();
     Ok(proto::ClusterStatusResponse {
         node_id: node_id(node.member()),
         raft_id: node.raft_id(),
@@ -118,7 +121,7 @@ pub async fn status(
         role: role(&status).into(),
         leader_id: status.leader.as_ref().map_or(0, |(raft_id, _)| *raft_id),
         term: status.term,
-        // Raft's own figures are up to a heartbeat old.
+        // Raft's own metrics can be up to one heartbeat old.
         last_log_index: status.last_log.max(progress.applied_index),
         applied_index: progress.applied_index,
         purged_index: status.purged,
@@ -151,7 +154,7 @@ pub async fn members(
     _: &RequestContext,
     _: proto::ClusterMembersRequest,
 ) -> Result<proto::ClusterMembersResponse, RpcError> {
-    let members = list_members(state).await;
+    let members = list_members(&state.node).await;
     let status = state.node.status();
     Ok(proto::ClusterMembersResponse {
         members,
@@ -167,14 +170,14 @@ pub async fn add_learner(
 ) -> Result<proto::ClusterAddLearnerResponse, RpcError> {
     let member = message
         .member
-        .ok_or_else(|| ValidationError::new("member", "is needed"))?;
+        .ok_or_else(|| ValidationError::new("member", "is required"))?;
     let raft_id = member.raft_id;
-    let member = named(&member).map_err(|error| error.within("member"))?;
-    known("raft_id", raft_id).map_err(|error| error.within("member"))?;
+    let member = parse_member(&member).map_err(|error| error.within("member"))?;
+    check_raft_id("raft_id", raft_id).map_err(|error| error.within("member"))?;
     wire::request_id(&message.request_id)?;
-    require_leader(state)?;
+    require_leader(&state.node)?;
     let by = ctx.principal();
-    let log_index = within(state, ctx, Box::pin(state.node.membership().add_learner(&by, raft_id, member))).await?;
+    let log_index = await_change(&state.cluster, ctx, Box::pin(state.node.membership().add_learner(&by, raft_id, member))).await?;
     Ok(proto::ClusterAddLearnerResponse { log_index })
 }
 
@@ -184,11 +187,11 @@ pub async fn promote(
     message: proto::ClusterPromoteRequest,
 ) -> Result<proto::ClusterPromoteResponse, RpcError> {
     let raft_id = message.raft_id;
-    known("raft_id", raft_id)?;
+    check_raft_id("raft_id", raft_id)?;
     wire::request_id(&message.request_id)?;
-    require_leader(state)?;
-    is_member(state, raft_id)?;
-    let log_index = within(state, ctx, Box::pin(state.node.membership().promote(&ctx.principal(), raft_id))).await?;
+    require_leader(&state.node)?;
+    require_member(&state.node, raft_id)?;
+    let log_index = await_change(&state.cluster, ctx, Box::pin(state.node.membership().promote(&ctx.principal(), raft_id))).await?;
     Ok(proto::ClusterPromoteResponse { log_index })
 }
 
@@ -198,15 +201,15 @@ pub async fn remove(
     message: proto::ClusterRemoveRequest,
 ) -> Result<proto::ClusterRemoveResponse, RpcError> {
     let raft_id = message.raft_id;
-    known("raft_id", raft_id)?;
+    check_raft_id("raft_id", raft_id)?;
     admin::justification(&message.justification)?;
     wire::request_id(&message.request_id)?;
-    require_leader(state)?;
-    is_member(state, raft_id)?;
+    require_leader(&state.node)?;
+    require_member(&state.node, raft_id)?;
     let force = if message.force { Force::Yes } else { Force::No };
     let by = ctx.principal();
     let removed = state.node.membership().remove(&by, raft_id, force, &message.justification);
-    let log_index = within(state, ctx, Box::pin(removed)).await?;
+    let log_index = await_change(&state.cluster, ctx, Box::pin(removed)).await?;
     Ok(proto::ClusterRemoveResponse { log_index })
 }
 
@@ -217,10 +220,10 @@ pub async fn transfer_leader(
 ) -> Result<proto::ClusterTransferLeaderResponse, RpcError> {
     let to = message.to_raft_id;
     wire::request_id(&message.request_id)?;
-    require_leader(state)?;
+    require_leader(&state.node)?;
     let to = (to != 0).then_some(to);
     let moved = state.node.transfer_leader(to, ctx.time_left()).await;
-    let leader_id = moved.map_err(|error| state.membership_error(&error))?;
+    let leader_id = moved.map_err(|error| state.cluster.membership_error(&error))?;
     let term = state.node.status().term;
     Ok(proto::ClusterTransferLeaderResponse { leader_id, term })
 }
@@ -234,7 +237,7 @@ pub async fn activate_version(
     wire::request_id(&message.request_id)?;
     let wanted = (wanted != 0).then_some(wanted);
     let activated = state.node.membership().activate_version(&ctx.principal(), wanted).await;
-    let (version, log_index) = activated.map_err(|error| state.membership_error(&error))?;
+    let (version, log_index) = activated.map_err(|error| state.cluster.membership_error(&error))?;
     Ok(proto::ClusterActivateVersionResponse { version, log_index })
 }
 
@@ -258,16 +261,16 @@ pub async fn snapshot(
 ) -> Result<proto::ClusterSnapshotResponse, RpcError> {
     wire::request_id(&message.request_id)?;
     let applied = state.node.progress().applied_index;
-    let begun = state.node.snapshots().build().await;
-    begun.map_err(|error| state.unavailable(&error))?;
+    let started = state.node.snapshots().build().await;
+    started.map_err(|error| state.cluster.unavailable(&error))?;
     let mut changed = state.node.watch_status();
     let built = changed.wait_for(|status| status.snapshot >= applied || status.stopped.is_some());
     match tokio::time::timeout(ctx.time_left(), built).await {
         Ok(Ok(status)) if status.stopped.is_none() => Ok(proto::ClusterSnapshotResponse {
             snapshot_index: status.snapshot,
         }),
-        Ok(_) => Err(state.unavailable(&Unavailable::Stopped("Raft ended".to_owned()))),
-        Err(_elapsed) => Err(state.unavailable(&Unavailable::Deadline)),
+        Ok(_) => Err(state.cluster.unavailable(&Unavailable::Stopped("Raft has stopped".to_owned()))),
+        Err(_elapsed) => Err(state.cluster.unavailable(&Unavailable::Deadline)),
     }
 }
 
@@ -277,17 +280,18 @@ pub async fn backup(
     message: proto::ClusterBackupRequest,
 ) -> Result<Streamed<proto::ClusterBackupResponse>, RpcError> {
     let chain = match message.local {
-        true => state.read_local(|view| machine::row::Read::chain(view))?,
-        false => state.read(ctx, |view| machine::row::Read::chain(view)).await?,
+        true => state.cluster.read_local(|view| machine::row::Read::chain(view))?,
+        false => state.cluster.read(ctx, |view| machine::row::Read::chain(view)).await?,
     };
     chain.ok_or(machine::Refusal::NotInitialized)?;
-    tracing::info!(by = ctx.principal().name, message.local, "a backup is taken");
+    tracing::info!(by = ctx.principal().name, message.local, "starting a backup");
     let (state, caller) = (Arc::clone(state), Arc::clone(&ctx.caller));
     let (sender, receiver) = mpsc::channel(1);
-    // A large state takes longer to write down than anybody waits for the beginning of an answer.
+    // Respond immediately, because building a large backup takes longer than clients wait for the
+    // response headers.
     tokio::spawn(async move {
         if let Err(failure) = send_backup(&state, &caller, &sender).await {
-            let _gone = sender.send(Err(state.status(failure))).await;
+            let _sent = sender.send(Err(state.cluster.status(failure))).await;
         }
     });
     Ok(Box::pin(ReceiverStream::new(receiver)))
@@ -298,25 +302,25 @@ async fn send_backup(
     caller: &Arc<Caller>,
     to: &mpsc::Sender<Result<proto::ClusterBackupResponse, Status>>,
 ) -> Result<(), RpcError> {
-    let began = Instant::now();
+    let started = Instant::now();
     let built = state.node.snapshots().backup().await;
-    for data in built.map_err(|error| state.unavailable(&error))?.file() {
+    for data in built.map_err(|error| state.cluster.unavailable(&error))?.file() {
         state.admission.authenticate(caller)?;
         let data = data.map_err(|error| RpcError::new(Code::DaemonUnavailable, error.to_string()))?;
         if to.send(Ok(proto::ClusterBackupResponse { data })).await.is_err() {
             return Ok(());
         }
     }
-    state.backed_up.send_replace(Some(began));
+    *state.health.last_backup.lock() = Some(started);
     Ok(())
 }
 
-/// The members, and which of them answer.
-pub async fn list_members(state: &ServerState) -> Vec<proto::Member> {
-    let heard = state.node.membership().poll(ASK_NODE).await;
-    let status = state.node.status();
-    let of = |raft_id| heard.iter().find(|node| node.raft_id == raft_id);
-    let shown = |known: &MemberStatus| proto::Member {
+/// Returns the members and whether each of them is reachable.
+pub async fn list_members(node: &Node) -> Vec<proto::Member> {
+    let reports = node.membership().poll(MEMBER_TIMEOUT).await;
+    let status = node.status();
+    let report = |raft_id| reports.iter().find(|node| node.raft_id == raft_id);
+    let to_proto = |known: &MemberStatus| proto::Member {
         node_id: node_id(&known.member),
         raft_id: known.raft_id,
         grpc_addr: known.member.client.clone(),
@@ -324,66 +328,59 @@ pub async fn list_members(state: &ServerState) -> Vec<proto::Member> {
         http_addr: known.member.http.clone(),
         voter: known.voter,
         matched_index: known.matched,
-        reachable: of(known.raft_id).is_some_and(|node| node.halt_epoch.is_some()),
-        missing_entries: of(known.raft_id).map_or(0, |node| node.missing_entries),
+        reachable: report(known.raft_id).is_some_and(|node| node.halt_epoch.is_some()),
+        missing_entries: report(known.raft_id).map_or(0, |node| node.missing_entries),
     };
-    let mut members: Vec<_> = status.members.iter().map(shown).collect();
+    let mut members: Vec<_> = status.members.iter().map(to_proto).collect();
     members.sort_by_key(|member| (member.node_id, member.raft_id));
     members
 }
 
-/// Members and authorities are the leader's to change: whoever asks another node is sent there.
-pub fn require_leader(state: &ServerState) -> Result<(), RpcError> {
-    if state.node.status().is_leader() {
+/// Fails on a follower. Only the leader changes the members and the command-signing CAs, and the
+/// status of the error directs the client to it.
+pub fn require_leader(node: &Node) -> Result<(), RpcError> {
+    if node.status().is_leader() {
         return Ok(());
     }
     Err(RpcError::new(
         Code::DaemonUnavailable,
-        "this node does not lead: ask the leader",
+        "this node is not the leader; send the request to the leader",
     ))
 }
 
-fn is_member(state: &ServerState, raft_id: u64) -> Result<(), RpcError> {
-    match state.node.status().member(raft_id) {
+fn require_member(node: &Node, raft_id: u64) -> Result<(), RpcError> {
+    match node.status().member(raft_id) {
         Some(_) => Ok(()),
         None => Err(RpcError::new(
             Code::NotFound,
-            format!("there is no member with the Raft id {raft_id}"),
+            format!("no member has the Raft ID {raft_id}"),
         )),
     }
 }
 
-/// Waits for a change of membership, and gives the log index that this node has then.
-async fn within(
-    state: &ServerState,
+/// Waits for a membership change and returns this node's applied index afterward.
+async fn await_change(
+    cluster: &ClusterAccess,
     ctx: &RequestContext,
     change: impl Future<Output = Result<(), cluster::MemberError>>,
 ) -> Result<u64, RpcError> {
     match tokio::time::timeout(ctx.time_left(), change).await {
-        Ok(Ok(())) => Ok(state.node.progress().applied_index),
-        Ok(Err(error)) => Err(state.membership_error(&error)),
-        Err(_elapsed) => Err(state.unavailable(&Unavailable::Deadline)),
+        Ok(Ok(())) => Ok(cluster.node.progress().applied_index),
+        Ok(Err(error)) => Err(cluster.membership_error(&error)),
+        Err(_elapsed) => Err(cluster.unavailable(&Unavailable::Deadline)),
     }
 }
 
-/// What a cluster of these members begins with, by this node's configuration.
-pub fn bootstrap_config(
-    state: &ServerState,
-    by: Principal,
-    members: Vec<Member>,
-) -> Result<BootstrapConfig, RpcError> {
-    let default_guard = state
-        .config
-        .default_guard()
-        .map_err(|error| RpcError::new(Code::FailedPrecondition, error.to_string()))?;
-    let authorities =
-        signing_cas::initial(&state.config).map_err(|reason| RpcError::new(Code::FailedPrecondition, reason))?;
+/// Returns the initial settings of a new cluster, which come from this node's configuration.
+pub fn bootstrap_config(config: &Config, by: Principal, members: Vec<Member>) -> Result<BootstrapConfig, ConfigError> {
+    let default_guard = config.default_guard()?;
+    let authorities = signing_cas::initial(config)?;
     Ok(BootstrapConfig {
         authorities: Some(authorities),
         by,
         members,
         default_guard,
-        allow_unbudgeted_organizations: state.config.cluster.allow_unbudgeted_organizations,
+        allow_unbudgeted_organizations: config.cluster.allow_unbudgeted_organizations,
     })
 }
 
@@ -405,9 +402,9 @@ fn role(status: &cluster::Status) -> proto::NodeRole {
     }
 }
 
-fn named(member: &proto::Member) -> Result<Member, ValidationError> {
+fn parse_member(member: &proto::Member) -> Result<Member, ValidationError> {
     let id = u32::try_from(member.node_id).ok().filter(|id| *id > 0);
-    let id = id.ok_or_else(|| ValidationError::new("node_id", "must be a configured node id"))?;
+    let id = id.ok_or_else(|| ValidationError::new("node_id", "must be a positive 32-bit node ID"))?;
     for (field, address) in [("peer_addr", &member.peer_addr), ("grpc_addr", &member.grpc_addr)] {
         if address.is_empty() || address.len() > 256 {
             return Err(ValidationError::new(field, "must be host:port"));
@@ -421,9 +418,9 @@ fn named(member: &proto::Member) -> Result<Member, ValidationError> {
     })
 }
 
-fn known(field: &'static str, raft_id: u64) -> Result<(), ValidationError> {
+fn check_raft_id(field: &'static str, raft_id: u64) -> Result<(), ValidationError> {
     if raft_id == 0 {
-        Err(ValidationError::new(field, "must be a Raft id"))
+        Err(ValidationError::new(field, "must be a nonzero Raft ID"))
     } else {
         Ok(())
     }

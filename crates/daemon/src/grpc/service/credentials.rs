@@ -1,4 +1,4 @@
-//! `Credentials`: keys of callers that show no certificate, and people's way into the console.
+//! The `Credentials` service, which manages API keys and console sessions.
 
 use std::sync::Arc;
 
@@ -25,12 +25,12 @@ pub async fn issue(
     let holder = Identity::for_api_key(&message.identity, &message.agents)
         .map_err(|error| ValidationError::new("identity", error.to_string()))?;
     let key = ApiKey::generate();
-    let named = (key.id.clone(), key.digest());
-    let order = admin::issue_credential(&message, ctx.principal(), holder.principal(), named)?;
-    let issued = state.propose(ctx, order).await?;
+    let stored = (key.id.clone(), key.digest());
+    let command = admin::issue_credential(&message, ctx.principal(), holder.principal(), stored)?;
+    let issued = state.propose(ctx, command).await?;
     if issued.id != key.id {
         let reason = format!(
-            "this request made the key {} before, and its secret was shown then: revoke it, and issue another",
+            "this request already created the API key {}, whose secret cannot be displayed again; revoke it and issue a new one",
             issued.id
         );
         return Err(RpcError::new(Code::FailedPrecondition, reason));
@@ -50,7 +50,7 @@ pub async fn list(
 ) -> Result<proto::CredentialsListResponse, RpcError> {
     let page = admin::credentials_page(&message)?;
     let by = ctx.principal();
-    let (listed, log_index) = state
+    let (listed, log_index) = state.cluster
         .read_at(ctx, |view, _| query::credentials(view, &by, page))
         .await?;
     Ok(proto::CredentialsListResponse {
@@ -59,7 +59,7 @@ pub async fn list(
             .iter()
             .map(|(id, credential)| admin::credential(id, credential))
             .collect(),
-        next_page_token: listed.next.map_or(String::new(), |(of, id)| format!("{of}/{id}")),
+        next_page_token: listed.next.map_or(String::new(), |(organization, id)| format!("{organization}/{id}")),
         log_index,
     })
 }
@@ -69,8 +69,8 @@ pub async fn revoke(
     ctx: &RequestContext,
     message: proto::CredentialsRevokeRequest,
 ) -> Result<proto::CredentialsRevokeResponse, RpcError> {
-    let order = admin::revoke_credential(&message, ctx.principal())?;
-    let place = state.propose(ctx, order).await?;
+    let command = admin::revoke_credential(&message, ctx.principal())?;
+    let place = state.propose(ctx, command).await?;
     Ok(proto::CredentialsRevokeResponse {
         log_index: place.log_index,
     })
@@ -82,7 +82,7 @@ pub async fn open_console(
     message: proto::CredentialsOpenConsoleRequest,
 ) -> Result<proto::CredentialsOpenConsoleResponse, RpcError> {
     let url = state.config.console_url().ok_or_else(|| {
-        let reason = "this node serves no console: set listen.https and console.enabled, or ask another node";
+        let reason = "this node does not serve the console; set listen.https and console.enabled, or use another node";
         RpcError::new(Code::FailedPrecondition, reason)
     })?;
     let until = match &ctx.caller.credential {
@@ -92,33 +92,33 @@ pub async fn open_console(
         | PresentedCredential::ApiKey(_)
         | PresentedCredential::Console(..) => None,
     };
-    let pass = match message.secret.as_str() {
+    let token = match message.secret.as_str() {
         "" => ConsoleToken::generate(),
-        drawn => ConsoleToken::parse(drawn)
-            .ok_or_else(|| ValidationError::new("secret", "must be 43 letters and digits"))?,
+        secret => ConsoleToken::parse(secret)
+            .ok_or_else(|| ValidationError::new("secret", "must consist of 43 letters and digits"))?,
     };
-    let order = OpenConsole {
+    let command = OpenConsole {
         by: ctx.principal(),
-        id: pass.id().clone(),
-        secret: pass.digest(),
-        key: Some(browser_key(pass.secret()).public().into()),
+        id: token.id().clone(),
+        secret: token.digest(),
+        key: Some(browser_key(token.secret()).public().into()),
         marks: ctx.caller.revocation_keys.clone(),
         until: until.map(|seconds| Timestamp::from_nanos(seconds.saturating_mul(1_000_000_000))),
     };
-    let opened = state.propose(ctx, order).await?;
-    // The next request finds it here.
-    state.wait_applied(ctx, opened.place.log_index).await;
-    let signing_unavailable = state.read_local(|view| {
+    let opened = state.propose(ctx, command).await?;
+    // Wait so that the link works on this node immediately.
+    state.cluster.wait_applied(ctx, opened.place.log_index).await;
+    let signing_unavailable = state.cluster.read_local(|view| {
         let proof = view
-            .get::<Credential>(pass.id())?
+            .get::<Credential>(token.id())?
             .and_then(|opened| opened.console?.proof);
-        let has_to = |known: TrustStore| known.demand(CommandKind::Release, &ctx.identity.to_string());
-        Ok(proof.is_none() && view.get(&())?.is_some_and(has_to))
+        let must_sign = |known: TrustStore| known.demand(CommandKind::Release, &ctx.identity.to_string());
+        Ok(proof.is_none() && view.get(&())?.is_some_and(must_sign))
     })?;
     Ok(proto::CredentialsOpenConsoleResponse {
         signing_unavailable,
-        url: format!("{url}{}?link={}", console::ENTER, pass.secret()),
-        secret: pass.secret().to_owned(),
+        url: format!("{url}{}?link={}", console::ENTER, token.secret()),
+        secret: token.secret().to_owned(),
         expires_at_ns: wire::agent::nanoseconds(opened.expires_at),
         log_index: opened.place.log_index,
     })
@@ -129,14 +129,14 @@ pub async fn leave_console(
     ctx: &RequestContext,
     _: proto::CredentialsLeaveConsoleRequest,
 ) -> Result<proto::CredentialsLeaveConsoleResponse, RpcError> {
-    let order = EndConsole {
+    let command = EndConsole {
         by: ctx.principal(),
         person: ctx.identity.principal(),
         only: ctx.principal().credential,
         reason: "signed out".to_owned(),
     };
-    let place = state.propose(ctx, order).await?;
-    state.wait_applied(ctx, place.log_index).await;
+    let place = state.propose(ctx, command).await?;
+    state.cluster.wait_applied(ctx, place.log_index).await;
     Ok(proto::CredentialsLeaveConsoleResponse {
         log_index: place.log_index,
         ended: place.sequence > 0,
@@ -150,8 +150,8 @@ pub async fn end_console(
 ) -> Result<proto::CredentialsEndConsoleResponse, RpcError> {
     let person = Identity::parse_user(&message.identity)
         .map_err(|error| ValidationError::new("identity", error.to_string()))?;
-    let order = admin::end_console(&message, ctx.principal(), person.principal())?;
-    let place = state.propose(ctx, order).await?;
+    let command = admin::end_console(&message, ctx.principal(), person.principal())?;
+    let place = state.propose(ctx, command).await?;
     Ok(proto::CredentialsEndConsoleResponse {
         log_index: place.log_index,
         ended: place.sequence > 0,

@@ -1,4 +1,4 @@
-//! `Guards`: the limits that sessions run under.
+//! The `Guards` service, which stores and tests the limits and policy rules that apply to sessions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +18,11 @@ use wire::pagination::page;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError};
 
-use crate::auth::admission::RequestContext;
+use crate::auth::admission::{Admission, RequestContext};
 use crate::auth::rbac::{self, Target};
 use crate::pipeline::evaluate;
-use crate::state::{ServerState, log_index};
+use crate::state::ServerState;
+use crate::state::cluster_access::log_index;
 
 pub async fn put(
     state: &Arc<ServerState>,
@@ -30,20 +31,20 @@ pub async fn put(
 ) -> Result<proto::GuardsPutResponse, RpcError> {
     let put = admin::put_guard(&message, ctx.principal())?;
     if !message.signature.is_empty() {
-        let mut answer = put_bundle(state, ctx, bundle::of_one(message)).await?;
+        let mut response = put_bundle(state, ctx, bundle::of_one(message)).await?;
         return Ok(proto::GuardsPutResponse {
-            guard: answer.guards.pop(),
-            log_index: answer.log_index,
-            lint_warnings: answer.lint_warnings,
+            guard: response.guards.pop(),
+            log_index: response.log_index,
+            lint_warnings: response.lint_warnings,
         });
     }
     let scope = put.scope.clone();
     let (guard, place) = state.propose(ctx, put).await?;
-    state.wait_applied(ctx, place.log_index).await;
+    state.cluster.wait_applied(ctx, place.log_index).await;
     Ok(proto::GuardsPutResponse {
         guard: Some(admin::stored_guard(&scope, &guard)),
         log_index: place.log_index,
-        lint_warnings: state.read_local(|view| lint_warnings(view, &scope, &guard))?,
+        lint_warnings: state.cluster.read_local(|view| lint_warnings(view, &scope, &guard))?,
     })
 }
 
@@ -58,21 +59,21 @@ pub async fn put_bundle(
         state.admission.check_role(ctx, rbac::guard_write_target(scope))?;
     }
     let (versions, place) = state.propose(ctx, bundle).await?;
-    state.wait_applied(ctx, place.log_index).await;
-    let mut answer = proto::GuardsPutBundleResponse {
+    state.cluster.wait_applied(ctx, place.log_index).await;
+    let mut response = proto::GuardsPutBundleResponse {
         log_index: place.log_index,
         ..Default::default()
     };
     for ((scope, guard), version) in guards.into_iter().zip(versions) {
-        let said = state.read_local(|view| lint_warnings(view, &scope, &guard))?;
-        answer
+        let warnings = state.cluster.read_local(|view| lint_warnings(view, &scope, &guard))?;
+        response
             .lint_warnings
-            .extend(said.iter().map(|words| format!("{scope}: {words}")));
-        answer
+            .extend(warnings.iter().map(|warning| format!("{scope}: {warning}")));
+        response
             .guards
             .push(admin::stored_guard(&scope, &Guard { version, ..guard }));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 pub async fn get(
@@ -82,13 +83,13 @@ pub async fn get(
 ) -> Result<proto::GuardsGetResponse, RpcError> {
     let scope = admin::guard_scope("scope", &message.scope)?;
     state.admission.check_role(ctx, rbac::guard_read_target(&scope))?;
-    let (found, log_index) = state
+    let (found, log_index) = state.cluster
         .read_at(ctx, |view, _| query::guard(view, &scope, message.effective))
         .await?;
-    let (of, guard) =
-        found.ok_or_else(|| RpcError::new(Code::NotFound, format!("{scope} has no guard of its own")))?;
+    let (owner, guard) =
+        found.ok_or_else(|| RpcError::new(Code::NotFound, format!("no guard is defined for {scope}")))?;
     Ok(proto::GuardsGetResponse {
-        guard: Some(admin::stored_guard(&of, &guard)),
+        guard: Some(admin::stored_guard(&owner, &guard)),
         log_index,
     })
 }
@@ -100,7 +101,7 @@ pub async fn list(
 ) -> Result<proto::GuardsListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
     let by = ctx.principal();
-    let (listed, log_index) = state
+    let (listed, log_index) = state.cluster
         .read_at(ctx, |view, _| query::guards(view, &by, page))
         .await?;
     Ok(proto::GuardsListResponse {
@@ -114,7 +115,7 @@ pub async fn list(
     })
 }
 
-/// Decides a call over what is current and keeps nothing of it.
+/// Evaluates a call against the current state without recording anything.
 pub async fn check(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -124,71 +125,71 @@ pub async fn check(
     if let Subject::Agent { organization, .. } = &subject {
         state.admission.check_role(ctx, Target::Organization(organization))?;
     }
-    let question = wire::agent::pre_exec(&call, ctx.principal())?;
-    let checked = state
-        .read(ctx, |view| checked(state, view, ctx, &subject, &question))
+    let request = wire::agent::pre_exec(&call, ctx.principal())?;
+    let checked = state.cluster
+        .read(ctx, |view| evaluate_check(&state.admission, view, ctx, &subject, &request))
         .await?;
     Ok(dry_run::checked(&checked?))
 }
 
-fn checked(
-    state: &ServerState,
+fn evaluate_check(
+    admission: &Admission,
     view: &StateView<'_>,
     ctx: &RequestContext,
     subject: &Subject,
-    question: &ParsedPreExec<'_>,
+    request: &ParsedPreExec<'_>,
 ) -> Result<Result<Checked, RpcError>, Fault> {
     let log_index = log_index(view);
-    let mut working = Overlay::over(view);
-    let id = match session_of(&mut working, subject, log_index.saturating_add(1))? {
+    let mut overlay = Overlay::over(view);
+    let id = match subject_session(&mut overlay, subject, log_index.saturating_add(1))? {
         Ok(id) => id,
         Err(failure) => return Ok(Err(failure)),
     };
-    let Some(session) = working.session(&id)? else {
+    let Some(session) = overlay.session(&id)? else {
         return Ok(Err(Refusal::SessionNotFound.into()));
     };
     if !ctx.principal().reaches(&session.organization) {
-        let what = format!("session/{id}");
-        return Ok(Err(state.admission.deny_as_not_found(
+        let resource = format!("session/{id}");
+        return Ok(Err(admission.deny_as_not_found(
             ctx,
-            &what,
+            &resource,
             Refusal::SessionNotFound,
         )));
     }
-    let leash = GuardPath::of(&working, &session)?;
+    let leash = GuardPath::of(&overlay, &session)?;
     let call_number = session.highest_call.saturating_add(1);
     let mut call = PreExec {
         by: Principal::agent(&session.organization, &session.agent),
         session: id.clone(),
         call_number,
         nonce: evaluate::random_nonce(),
-        ..question.call.clone()
+        ..request.call.clone()
     };
-    call.rules = evaluate::evaluate_call(&working, &call, &question.looked_at, &mut Default::default())?;
-    let now = working.cluster()?.unwrap_or_default().now;
-    let weighed = RuleEvaluation::of(&working, &leash, &session, &call, now)?;
-    let judged = evaluate::apply_speculatively(&mut working, log_index.saturating_add(2), call)?;
-    let answer = match judged.and_then(evaluate::expect_verdict) {
+    call.rules = evaluate::evaluate_call(&overlay, &call, &request.looked_at, &mut Default::default())?;
+    let now = overlay.cluster()?.unwrap_or_default().now;
+    let weighed = RuleEvaluation::of(&overlay, &leash, &session, &call, now)?;
+    let outcome = evaluate::apply_speculatively(&mut overlay, log_index.saturating_add(2), call)?;
+    let answer = match outcome.and_then(evaluate::expect_verdict) {
         Ok(answer) => answer,
         Err(failure) => return Ok(Err(failure)),
     };
-    let held = working.hold(&id, call_number)?.map(|hold| hold.amount);
-    let asked = match &answer.approval_id {
-        Some(approval) => working.approval(approval)?.map(|approval| approval.estimate),
+    let held = overlay.hold(&id, call_number)?.map(|hold| hold.amount);
+    let estimate = match &answer.approval_id {
+        Some(approval) => overlay.approval(approval)?.map(|approval| approval.estimate),
         None => None,
     };
     Ok(Ok(Checked {
         answer,
-        hold: held.or(asked).unwrap_or(NanoUsd::ZERO),
+        hold: held.or(estimate).unwrap_or(NanoUsd::ZERO),
         leash,
         weighed,
         log_index,
     }))
 }
 
-/// The session that is meant: one there is, or one that the agent would open.
-fn session_of<R: Rows>(
-    working: &mut Overlay<'_, R>,
+/// Returns the subject's session. If the subject is an agent, this opens a session in the overlay.
+fn subject_session<R: Rows>(
+    overlay: &mut Overlay<'_, R>,
     subject: &Subject,
     index: u64,
 ) -> Result<Result<SessionId, RpcError>, Fault> {
@@ -212,6 +213,6 @@ fn session_of<R: Rows>(
         shared_session: None,
         software: None,
     };
-    let registered = evaluate::apply_speculatively(working, index, register)?;
+    let registered = evaluate::apply_speculatively(overlay, index, register)?;
     Ok(registered.map(|registered| registered.session))
 }

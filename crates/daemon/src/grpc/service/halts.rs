@@ -1,9 +1,11 @@
-//! `Halts`: the kill switch.
+//! The `Halts` service, which engages, releases and lists kill switch halts.
+//!
+//! A halt takes effect when it is committed. The response also reports which nodes have applied it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::MemberReport;
+use cluster::{MemberReport, Node};
 use machine::query;
 use machine::row::Read as _;
 use wire::pagination::page;
@@ -11,20 +13,22 @@ use wire::proto::haltgate::admin::v1 as proto;
 use wire::{RpcError, admin};
 
 use crate::auth::admission::RequestContext;
-use crate::state::{ServerState, node_id};
+use crate::state::ServerState;
+use crate::state::cluster_access::node_id;
 
 pub use crate::tasks::drill::drill;
 
-/// When the order has to be answered, counted from its arrival, whoever has confirmed it by then: within a second
-/// at the operator, with the way there and back.
-const ANSWER: Duration = Duration::from_millis(600);
-/// What the nodes get at least to say that they have applied it: longer than a client waits for a verdict. So nobody acts on
-/// an ALLOW that a node had in its hands when it hung.
-const CONFIRM: Duration = Duration::from_millis(300);
-/// How long one node may take to say so.
-const ASK_NODE: Duration = Duration::from_millis(300);
-/// The pause before those that have not applied it are asked again.
-const AGAIN: Duration = Duration::from_millis(20);
+/// The time after a request's arrival at which the node responds, even if some nodes have not
+/// confirmed. Including the network round trip, the operator gets a response within one second.
+const RESPONSE_TARGET: Duration = Duration::from_millis(600);
+/// The minimum time that the nodes get to confirm. It is longer than a client waits for a verdict,
+/// so once the operator has a response, no agent can still act on an ALLOW from a node that was
+/// hung.
+const CONFIRM_TIMEOUT_MIN: Duration = Duration::from_millis(300);
+/// The timeout of one status request to a node.
+const NODE_TIMEOUT: Duration = Duration::from_millis(300);
+/// The delay before polling the nodes again.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub async fn engage(
     state: &Arc<ServerState>,
@@ -34,17 +38,17 @@ pub async fn engage(
     let engage = admin::engage(&message, ctx.principal())?;
     let scope = engage.scope.clone();
     let reply = state.propose(ctx, engage).await?;
-    let nodes = confirm(state, ctx, ctx.arrived, reply.place.halt_epoch).await;
+    let nodes = confirm(&state.node, ctx, ctx.arrived, reply.place.halt_epoch).await;
     state.metrics
         .halt_confirm_seconds
         .observe(ctx.arrived.elapsed().as_secs_f64());
-    state.wait_applied(ctx, reply.place.log_index).await;
+    state.cluster.wait_applied(ctx, reply.place.log_index).await;
     let halt = match reply.halt {
         Some(halt) => Some(*halt),
-        // Answered by a leader of the release before.
-        None => state.read_local(|view| view.halt(&scope))?,
+        // The reply does not always contain the halt.
+        None => state.cluster.read_local(|view| view.halt(&scope))?,
     };
-    let is_there = state.read_local(|view| query::exists(view, &scope))?;
+    let scope_exists = state.cluster.read_local(|view| query::exists(view, &scope))?;
     let epoch = reply.place.halt_epoch;
     Ok(proto::HaltsEngageResponse {
         halt: halt.as_ref().map(|halt| admin::halt(&scope, halt)),
@@ -52,7 +56,7 @@ pub async fn engage(
         halt_epoch: epoch,
         nodes: nodes.iter().map(node_epoch).collect(),
         already_engaged: halt.is_some_and(|halt| halt.stood_before(epoch)),
-        scope_not_found: !is_there,
+        scope_not_found: !scope_exists,
     })
 }
 
@@ -63,8 +67,8 @@ pub async fn release(
 ) -> Result<proto::HaltsReleaseResponse, RpcError> {
     let release = admin::release(&message, ctx.principal())?;
     let reply = state.propose(ctx, release).await?;
-    let nodes = confirm(state, ctx, Instant::now(), reply.place.halt_epoch).await;
-    state.wait_applied(ctx, reply.place.log_index).await;
+    let nodes = confirm(&state.node, ctx, Instant::now(), reply.place.halt_epoch).await;
+    state.cluster.wait_applied(ctx, reply.place.log_index).await;
     Ok(proto::HaltsReleaseResponse {
         log_index: reply.place.log_index,
         halt_epoch: reply.place.halt_epoch,
@@ -80,13 +84,13 @@ pub async fn list(
 ) -> Result<proto::HaltsListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
     let by = ctx.principal();
-    let ((listed, halt_epoch), log_index) = state
+    let ((listed, halt_epoch), log_index) = state.cluster
         .read_at(ctx, |view, _| {
             let epoch = view.cluster()?.map_or(0, |cluster| cluster.halt_epoch);
             Ok((query::halts(view, &by, page)?, epoch))
         })
         .await?;
-    let nodes = state.node.membership().poll(ASK_NODE.min(ctx.time_left())).await;
+    let nodes = state.node.membership().poll(NODE_TIMEOUT.min(ctx.time_left())).await;
     Ok(proto::HaltsListResponse {
         nodes: voters_first(nodes, &state.node.status())
             .iter()
@@ -103,25 +107,25 @@ pub async fn list(
     })
 }
 
-/// Asks the nodes until each that answers has applied the epoch, or time is up. What a node has not said is not
-/// said for it.
+/// Polls the nodes until every reachable one has applied `epoch` or the time is up. The result
+/// contains only the epochs that the nodes themselves reported.
 pub async fn confirm(
-    state: &ServerState,
+    node: &Node,
     ctx: &RequestContext,
-    begun: Instant,
+    started: Instant,
     epoch: u64,
 ) -> Vec<MemberReport> {
-    let until = (begun + ANSWER).max(Instant::now() + CONFIRM.min(ctx.time_left()));
+    let until = (started + RESPONSE_TARGET).max(Instant::now() + CONFIRM_TIMEOUT_MIN.min(ctx.time_left()));
     loop {
         let left = until.saturating_duration_since(Instant::now());
-        let nodes = state.node.membership().poll(ASK_NODE.min(left)).await;
+        let nodes = node.membership().poll(NODE_TIMEOUT.min(left)).await;
         let behind = nodes
             .iter()
             .any(|node| node.halt_epoch.is_some_and(|applied| applied < epoch));
-        if !behind || Instant::now() + AGAIN >= until {
-            return voters_first(nodes, &state.node.status());
+        if !behind || Instant::now() + POLL_INTERVAL >= until {
+            return voters_first(nodes, &node.status());
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -1,4 +1,5 @@
-//! `Identities`: certificates that no longer count.
+//! The `Identities` service, which revokes and reinstates identities and manages the
+//! command-signing CAs.
 
 use std::sync::Arc;
 
@@ -19,21 +20,22 @@ use crate::grpc::service::halts::{confirm, node_epoch};
 use crate::identity::parse_uri;
 use crate::state::ServerState;
 
-/// How often the revocation of a node is judged anew because something else was stopped meanwhile.
-const JUDGED_MAX: usize = 4;
+/// The number of attempts to revoke a node. An attempt fails if the halt epoch changes after its
+/// quorum check.
+const REVOKE_ATTEMPTS: usize = 4;
 
 pub async fn revoke(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::IdentitiesRevokeRequest,
 ) -> Result<proto::IdentitiesRevokeResponse, RpcError> {
-    let order = SetRevocation {
+    let command = SetRevocation {
         own: ctx.caller.revocation_keys.clone(),
         ..admin::revoke(&message, ctx.principal())?
     };
-    may_be_somebody(&order.mark)?;
-    let (place, _) = in_turn(state, ctx, order).await?;
-    let nodes = confirm(state, ctx, ctx.arrived, place.halt_epoch).await;
+    check_revocation_key(&command.mark)?;
+    let (place, _) = commit_revocation(state, ctx, command).await?;
+    let nodes = confirm(&state.node, ctx, ctx.arrived, place.halt_epoch).await;
     Ok(proto::IdentitiesRevokeResponse {
         log_index: place.log_index,
         halt_epoch: place.halt_epoch,
@@ -41,79 +43,82 @@ pub async fn revoke(
     })
 }
 
-/// Refuses what no certificate can have: a name that is mistyped so would seem to be cut off.
-fn may_be_somebody(mark: &str) -> Result<(), ValidationError> {
-    let is_hex = |digits: &str, least: usize| {
-        digits.len() >= least && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
+/// Rejects a revocation key that no certificate can have. Otherwise a typo would look like a
+/// successful revocation.
+fn check_revocation_key(mark: &str) -> Result<(), ValidationError> {
+    let is_hex = |digits: &str, min_len: usize| {
+        digits.len() >= min_len && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
     };
-    let may_be = match (mark.strip_prefix("serial/"), mark.strip_prefix("spki/")) {
+    let is_valid = match (mark.strip_prefix("serial/"), mark.strip_prefix("spki/")) {
         (Some(serial), _) => is_hex(serial, 1),
         (_, Some(key)) => is_hex(key, 64),
         (None, None) => parse_uri("x", &format!("spiffe://x/{mark}")).is_ok(),
     };
-    match may_be {
+    match is_valid {
         true => Ok(()),
         false => Err(ValidationError::new(
             "identity",
-            "is none that a certificate can have: org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX",
+            "must have the form org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX",
         )),
     }
 }
 
-/// Has a revocation recorded. That of a node is judged again where another order came between.
-async fn in_turn(
+/// Commits a revocation. For a node, this repeats the quorum check if another command has
+/// invalidated it.
+async fn commit_revocation(
     state: &ServerState,
     ctx: &RequestContext,
-    order: SetRevocation,
+    command: SetRevocation,
 ) -> Result<(CommitPosition, bool), RpcError> {
-    let mut tries = JUDGED_MAX;
+    let mut tries = REVOKE_ATTEMPTS;
     loop {
         tries -= 1;
-        let judged_at = leaves_a_quorum(state, ctx, &order.mark).await?;
-        let judged = SetRevocation {
+        let judged_at = check_quorum_remains(state, ctx, &command.mark).await?;
+        let checked = SetRevocation {
             judged_at,
-            ..order.clone()
+            ..command.clone()
         };
-        match state.propose(ctx, judged).await {
+        match state.propose(ctx, checked).await {
             Err(failure) if tries > 0 && judged_at.is_some() && failure.code == Code::FailedPrecondition => {}
             recorded => return recorded,
         }
     }
 }
 
-/// Nodes that are cut off reach each other no more, and it takes a quorum of them to undo that. Answers at which halt epoch
-/// enough would be left; nothing where no node is meant.
-async fn leaves_a_quorum(
+/// Checks that revoking a node leaves a quorum. A revoked node cannot reach its peers, and
+/// reinstating it requires a quorum. Returns the halt epoch at which the check passed, or `None` if
+/// the key matches no node.
+async fn check_quorum_remains(
     state: &ServerState,
     ctx: &RequestContext,
     mark: &str,
 ) -> Result<Option<u64>, RpcError> {
-    let trust = &state.admission.revocation;
+    let revocation = &state.admission.revocation;
     let known = state.node.status().members;
-    let names = |name: &str| trust.node_revocation_keys(name).iter().any(|own| own == mark);
-    // Nobody else's revocation waits for nodes that do not answer.
-    if ctx.identity.organization().is_some() || !known.iter().any(|known| names(&known.member.name)) {
+    let has_key = |name: &str| revocation.node_revocation_keys(name).iter().any(|own| own == mark);
+    // Other revocations must not wait for unreachable nodes.
+    if ctx.identity.organization().is_some() || !known.iter().any(|known| has_key(&known.member.name)) {
         return Ok(None);
     }
-    let judge = |view: &StateView<'_>| {
+    let read = |view: &StateView<'_>| {
         let epoch = view.cluster()?.map_or(0, |cluster| cluster.halt_epoch);
         Ok((epoch, query::revoked_marks(view)?))
     };
-    let (epoch, revoked) = state.read(ctx, judge).await?;
-    let marks_of = |node: &proto::Member| trust.node_revocation_keys(&node.node_id.to_string());
-    let counts = |node: &proto::Member| !marks_of(node).iter().any(|own| revoked.contains(own));
-    let members = list_members(state).await;
+    let (epoch, revoked) = state.cluster.read(ctx, read).await?;
+    let keys = |node: &proto::Member| revocation.node_revocation_keys(&node.node_id.to_string());
+    let is_trusted = |node: &proto::Member| !keys(node).iter().any(|own| revoked.contains(own));
+    let members = list_members(&state.node).await;
     let voters = || members.iter().filter(|member| member.voter);
     let all = voters().count();
-    let able = voters().filter(|voter| voter.reachable && counts(voter));
-    let (lost, left): (Vec<_>, Vec<_>) = able.partition(|voter| names(&voter.node_id.to_string()));
-    if lost.is_empty() || left.len() > all / 2 {
+    let available = voters().filter(|voter| voter.reachable && is_trusted(voter));
+    let (lost, remaining): (Vec<_>, Vec<_>) = available.partition(|voter| has_key(&voter.node_id.to_string()));
+    if lost.is_empty() || remaining.len() > all / 2 {
         return Ok(Some(epoch));
     }
     let reason = format!(
-        "{} of {all} voters would be left that answer, which is no quorum, and nothing could undo it: start the others, or \
-         remove the node first",
-        left.len()
+        "only {} of {all} voters would remain reachable, so there would be no quorum and the revocation could not be \
+         undone; start the other nodes or remove this node first",
+        remaining.len()
     );
     Err(RpcError::new(Code::FailedPrecondition, reason))
 }
@@ -123,12 +128,12 @@ pub async fn reinstate(
     ctx: &RequestContext,
     message: proto::IdentitiesReinstateRequest,
 ) -> Result<proto::IdentitiesReinstateResponse, RpcError> {
-    let order = SetRevocation {
+    let command = SetRevocation {
         own: ctx.caller.revocation_keys.clone(),
         ..admin::reinstate(&message, ctx.principal())?
     };
-    let (place, needs_second_approver) = state.propose(ctx, order).await?;
-    let nodes = confirm(state, ctx, ctx.arrived, place.halt_epoch).await;
+    let (place, needs_second_approver) = state.propose(ctx, command).await?;
+    let nodes = confirm(&state.node, ctx, ctx.arrived, place.halt_epoch).await;
     Ok(proto::IdentitiesReinstateResponse {
         needs_second_approver,
         log_index: place.log_index,
@@ -144,7 +149,7 @@ pub async fn list(
 ) -> Result<proto::IdentitiesListResponse, RpcError> {
     let page = page(message.page_size, &message.page_token)?;
     let by = ctx.principal();
-    let (listed, log_index) = state
+    let (listed, log_index) = state.cluster
         .read_at(ctx, |view, _| query::revoked(view, &by, page))
         .await?;
     Ok(proto::IdentitiesListResponse {
@@ -163,19 +168,19 @@ pub async fn get_authorities(
     ctx: &RequestContext,
     _: proto::IdentitiesGetAuthoritiesRequest,
 ) -> Result<proto::IdentitiesGetAuthoritiesResponse, RpcError> {
-    let (found, log_index) = state.read_at(ctx, |view, _| view.get::<TrustStore>(&())).await?;
-    // Nobody learns the names of another organization's people.
+    let (found, log_index) = state.cluster.read_at(ctx, |view, _| view.get::<TrustStore>(&())).await?;
+    // Tenants must not see the user names of other organizations.
     let own = ctx
         .identity
         .organization()
         .map_or(String::new(), |own| format!("org/{own}/"));
-    let shown = found.map(|mut found| {
+    let visible = found.map(|mut found| {
         found.signing_exempt.retain(|name| name.starts_with(&own));
         signed_command::authorities(found)
     });
     Ok(proto::IdentitiesGetAuthoritiesResponse {
         cluster_id: state.node.cluster_id(),
-        authorities: shown,
+        authorities: visible,
         log_index,
     })
 }
@@ -186,7 +191,7 @@ pub async fn set_authorities(
     message: proto::IdentitiesSetAuthoritiesRequest,
 ) -> Result<proto::IdentitiesSetAuthoritiesResponse, RpcError> {
     let set = signed_command::set_authorities(&message, ctx.principal())?;
-    require_leader(state)?;
+    require_leader(&state.node)?;
     let log_index = state.propose(ctx, set).await?.log_index;
     Ok(proto::IdentitiesSetAuthoritiesResponse { log_index })
 }

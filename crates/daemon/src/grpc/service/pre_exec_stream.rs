@@ -1,4 +1,9 @@
-//! PreExecStream: many questions on one connection, decided side by side, answered in their order.
+//! `PreExecStream`, which decides many calls concurrently and returns the responses in request
+//! order.
+//!
+//! A stream has three stages. [`read`] buffers incoming requests, [`decide`] admits and decides
+//! them, and [`Responses`] checks each ALLOW again when the client is ready to receive it. Limits
+//! slow a stream down (backpressure) instead of failing its requests.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -21,31 +26,31 @@ use crate::limits::fair_scheduler;
 use crate::pipeline::pre_exec;
 use crate::state::ServerState;
 
-type Answer = Result<proto::PreExecResponse, Status>;
+type Response = Result<proto::PreExecResponse, Status>;
 
-/// A question or its answer, and whoever asked it.
-type Asked<T> = Result<(T, RequestContext), Status>;
+/// A request or a response, with its context.
+type WithContext<T> = Result<(T, RequestContext), Status>;
 
-/// An answer, and the place that its question takes in the stream until it is read.
-type Decided = (Asked<proto::PreExecResponse>, Option<OwnedSemaphorePermit>);
+/// A response and the stream slot that it occupies until it is read.
+type Decided = (WithContext<proto::PreExecResponse>, Option<OwnedSemaphorePermit>);
 
-/// What came on a stream and waits for a place: with its part of the room for such, or with whoever reads on when it has
-/// one.
-type Waiting = (
+/// A request that has been read but not yet admitted. It holds either a permit for its memory or,
+/// if none was available, a signal that lets the reader continue.
+type Buffered = (
     Result<proto::PreExecRequest, Status>,
     Result<Permit, oneshot::Sender<()>>,
 );
 
-/// What one takes in memory beside its own bytes.
-const QUESTION: usize = 1 << 10;
+/// The estimated memory overhead of a buffered request, in addition to its encoded size.
+const REQUEST_OVERHEAD_BYTES: usize = 1 << 10;
 
-/// Answers a stream. A question that fails ends it.
+/// Serves a stream. The first request that fails ends it.
 pub async fn pre_exec_stream(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     incoming: Streaming<proto::PreExecRequest>,
 ) -> Result<Streamed<proto::PreExecResponse>, RpcError> {
-    let (ahead, waiting) = mpsc::unbounded_channel();
+    let (buffer, waiting) = mpsc::unbounded_channel();
     let (decided, in_order) = mpsc::channel(state.config.limits.stream_in_flight);
     let (state, caller) = (Arc::clone(state), Arc::clone(&ctx.caller));
     fair_scheduler::spawn(read(
@@ -53,147 +58,151 @@ pub async fn pre_exec_stream(
         ctx.caller.quota_key.clone(),
         Arc::clone(&caller),
         incoming,
-        ahead,
+        buffer,
     ));
     fair_scheduler::spawn(decide(Arc::clone(&state), caller, waiting, decided));
-    let answers = Answers {
+    let responses = Responses {
         state,
         in_order,
-        told: ctx.arrived,
+        synced_at: ctx.arrived,
     };
-    Ok(Box::pin(stream::unfold(Some(answers), |answers| async {
-        let mut answers = answers?;
-        let answer = answers.next().await?;
-        let goes_on = answer.is_ok();
-        Some((answer, goes_on.then_some(answers)))
+    Ok(Box::pin(stream::unfold(Some(responses), |responses| async {
+        let mut responses = responses?;
+        let response = responses.next().await?;
+        let continues = response.is_ok();
+        Some((response, continues.then_some(responses)))
     })))
 }
 
-/// Takes in what was written ahead: HTTP/2 gives a connection up that leaves many small frames unread. Where too much of it
-/// waits on this node, the client's stream does.
+/// Reads requests eagerly, because the HTTP/2 library closes a connection that has many small
+/// unread frames. If the buffer quota is exhausted, this stops reading, which applies backpressure
+/// to the client.
 async fn read(
     state: Arc<ServerState>,
-    who: QuotaKey,
+    quota_key: QuotaKey,
     caller: Arc<Caller>,
     mut incoming: Streaming<proto::PreExecRequest>,
-    ahead: mpsc::UnboundedSender<Waiting>,
+    buffer: mpsc::UnboundedSender<Buffered>,
 ) {
-    let mut draining = state.draining.clone();
+    let mut draining = state.health.draining.clone();
     loop {
         let message = tokio::select! {
             message = incoming.message() => message.transpose(),
             _ = draining.wait_for(|draining| *draining) => return,
-            () = ahead.closed() => return,
-            // Whoever asks nothing has to go as well.
-            status = no_longer_holds(&state, &caller) => Some(Err(status)),
+            () = buffer.closed() => return,
+            // An idle stream must also end when its credential becomes invalid.
+            status = until_invalid(&state, &caller) => Some(Err(status)),
         };
         let Some(message) = message else { return };
         let is_last = message.is_err();
         let bytes = message.as_ref().map_or(0, prost::Message::encoded_len);
-        let bytes = bytes.saturating_add(QUESTION);
-        let (begun, begins) = oneshot::channel();
-        let place = state.admission.stream_buffer.take(&who, bytes).ok_or(begun);
-        let has_room = place.is_ok();
-        if ahead.send((message, place)).is_err() || is_last || (!has_room && begins.await.is_err()) {
+        let bytes = bytes.saturating_add(REQUEST_OVERHEAD_BYTES);
+        let (resume, resumed) = oneshot::channel();
+        let permit = state.admission.stream_buffer.take(&quota_key, bytes).ok_or(resume);
+        let has_permit = permit.is_ok();
+        if buffer.send((message, permit)).is_err() || is_last || (!has_permit && resumed.await.is_err()) {
             return;
         }
     }
 }
 
-/// Has the questions decided side by side, so many at once, all in one task.
+/// Decides up to `limits.stream_in_flight` requests concurrently within one task.
 async fn decide(
     state: Arc<ServerState>,
     caller: Arc<Caller>,
-    waiting: mpsc::UnboundedReceiver<Waiting>,
+    waiting: mpsc::UnboundedReceiver<Buffered>,
     decided: mpsc::Sender<Decided>,
 ) {
     let max = state.config.limits.stream_in_flight;
-    let places = Arc::new(Semaphore::new(max));
-    let mut answers = UnboundedReceiverStream::new(waiting)
+    let slots = Arc::new(Semaphore::new(max));
+    let mut responses = UnboundedReceiverStream::new(waiting)
         .then(|waiting| async {
-            let place = Arc::clone(&places).acquire_owned().await.ok();
-            (admit(&state, &caller, waiting).await, place)
+            let slot = Arc::clone(&slots).acquire_owned().await.ok();
+            (admit(&state, &caller, waiting).await, slot)
         })
         .take_until(decided.closed())
-        .map(|(admitted, place)| answer(&state, admitted).map(|answer| (answer, place)))
+        .map(|(admitted, slot)| respond(&state, admitted).map(|response| (response, slot)))
         .buffered(max)
         .boxed();
-    // INVARIANT: what was admitted goes its whole road, or a held call would lack its arguments. A slow reader holds up none:
-    // there is room for an answer to each place.
-    while let Some(answer) = answers.next().await {
-        let _gone = decided.send(answer).await;
+    // INVARIANT: an admitted request always runs to completion. Otherwise a pending call could be
+    // committed without its parameters being stored. A slow client cannot block this, because the
+    // channel has capacity for every slot.
+    while let Some(response) = responses.next().await {
+        let _sent = decided.send(response).await;
     }
 }
 
-/// Each question is admitted by itself: the stream may outlive the certificate.
+/// Admits one request. Each is authorized separately, because the stream can outlive the
+/// certificate.
 async fn admit(
     state: &ServerState,
     caller: &Arc<Caller>,
-    (message, ahead): Waiting,
-) -> Asked<proto::PreExecRequest> {
-    if let Err(begun) = ahead {
-        // Whoever read it has gone where this fails.
-        let _gone = begun.send(());
+    (message, buffer): Buffered,
+) -> WithContext<proto::PreExecRequest> {
+    if let Err(resume) = buffer {
+        // This fails only if the reader has already ended.
+        let _sent = resume.send(());
     }
     let message = message.map_err(|status| with_detail(&status))?;
     let timeout = Duration::from_millis(state.config.limits.deadline_ms);
     let ctx = state.admit_streamed(caller, &message.session_id, timeout).await;
-    Ok((message, ctx.map_err(|failure| state.status(failure))?))
+    Ok((message, ctx.map_err(|failure| state.cluster.status(failure))?))
 }
 
-/// Ends when the caller's certificate does, or the trust in it, or when nobody leads this node.
-async fn no_longer_holds(state: &Arc<ServerState>, caller: &Arc<Caller>) -> Status {
-    let mut leave = StreamLiveness::new(state, caller);
+/// Completes when the caller's credential becomes invalid or the node loses its leader.
+async fn until_invalid(state: &Arc<ServerState>, caller: &Arc<Caller>) -> Status {
+    let mut liveness = StreamLiveness::new(state, caller);
     loop {
         tokio::time::sleep(LIVENESS_INTERVAL).await;
-        if let Err(status) = leave.check() {
+        if let Err(status) = liveness.check() {
             return status;
         }
     }
 }
 
-async fn answer(
+async fn respond(
     state: &Arc<ServerState>,
-    admitted: Asked<proto::PreExecRequest>,
-) -> Asked<proto::PreExecResponse> {
+    admitted: WithContext<proto::PreExecRequest>,
+) -> WithContext<proto::PreExecResponse> {
     let (message, ctx) = admitted?;
-    let answer = AssertUnwindSafe(pre_exec::pre_exec(state, &ctx, message)).catch_unwind();
-    let broken = |_panic| {
+    let response = AssertUnwindSafe(pre_exec::pre_exec(state, &ctx, message)).catch_unwind();
+    let on_panic = |_panic| {
         Err(RpcError::new(
             Code::Internal,
-            "the question could not be answered",
+            "internal error while deciding the call",
         ))
     };
-    let answer = answer.await.unwrap_or_else(broken);
-    Ok((answer.map_err(|failure| state.status(failure))?, ctx.completed()))
+    let response = response.await.unwrap_or_else(on_panic);
+    Ok((response.map_err(|failure| state.cluster.status(failure))?, ctx.completed()))
 }
 
-/// Answers in the order of their questions.
-struct Answers {
+/// The responses of a stream, in request order.
+struct Responses {
     state: Arc<ServerState>,
     in_order: mpsc::Receiver<Decided>,
-    /// When this node was last told by the leader what stands.
-    told: Instant,
+    /// The time when this node last confirmed with the leader that its state is current.
+    synced_at: Instant,
 }
 
-impl Answers {
-    /// The next one, when HTTP/2 has room for it: what it says is looked at then, as it may have waited long for those before
-    /// it, and for its reader.
-    async fn next(&mut self) -> Option<Answer> {
-        let (answer, mut ctx) = match self.in_order.recv().await?.0 {
-            Ok(answered) => answered,
+impl Responses {
+    /// Returns the next response. This runs when HTTP/2 is ready to send it. An ALLOW is
+    /// revalidated at this point, because it may have waited a long time for earlier responses or
+    /// for the client.
+    async fn next(&mut self) -> Option<Response> {
+        let (response, mut ctx) = match self.in_order.recv().await?.0 {
+            Ok(decided) => decided,
             Err(status) => return Some(Err(status)),
         };
         let now = Instant::now();
-        ctx.arrived = ctx.arrived.max(self.told);
-        let asks_leader = ctx.arrived.elapsed() >= pre_exec::LOCAL_STATE_MAX_AGE;
+        ctx.arrived = ctx.arrived.max(self.synced_at);
+        let syncs = ctx.arrived.elapsed() >= pre_exec::LOCAL_STATE_MAX_AGE;
         let ctx = ctx.with_timeout(Duration::from_millis(self.state.config.limits.deadline_ms));
-        if let Err(failure) = pre_exec::revalidate(&self.state, &ctx, &answer).await {
-            return Some(Err(self.state.status(failure)));
+        if let Err(failure) = pre_exec::revalidate(&self.state, &ctx, &response).await {
+            return Some(Err(self.state.cluster.status(failure)));
         }
-        if asks_leader && answer.verdict() == proto::Verdict::Allow {
-            self.told = now;
+        if syncs && response.verdict() == proto::Verdict::Allow {
+            self.synced_at = now;
         }
-        Some(Ok(answer))
+        Some(Ok(response))
     }
 }

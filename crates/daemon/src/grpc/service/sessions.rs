@@ -1,4 +1,5 @@
-//! `Sessions`: agents' sessions, as operators see and steer them.
+//! The `Sessions` service, with which operators inspect, pause, resume, reset and terminate
+//! sessions.
 
 use std::sync::Arc;
 
@@ -19,18 +20,18 @@ pub async fn list(
     ctx: &RequestContext,
     message: proto::SessionsListRequest,
 ) -> Result<proto::SessionsListResponse, RpcError> {
-    let wanted = admin::sessions_wanted(&message)?;
-    if let Some(of) = &wanted.of {
-        state.admission.check_role(ctx, rbac::scope_target(of))?;
+    let filter = admin::sessions_wanted(&message)?;
+    if let Some(scope) = &filter.of {
+        state.admission.check_role(ctx, rbac::scope_target(scope))?;
     }
     let by = ctx.principal();
-    let ((listed, latched), log_index) = state
+    let ((listed, latched), log_index) = state.cluster
         .read_at(ctx, |view, index| {
-            let latched = match wanted.page.after {
+            let latched = match filter.page.after {
                 None => query::latched(view, &by)?,
                 Some(_) => Vec::new(),
             };
-            Ok((query::sessions(view, &by, &wanted, index)?, latched))
+            Ok((query::sessions(view, &by, &filter, index)?, latched))
         })
         .await?;
     Ok(proto::SessionsListResponse {
@@ -39,7 +40,7 @@ pub async fn list(
             .iter()
             .map(|session| wire::agent::session::state(session, DetailLevel::Listed))
             .collect(),
-        next_page_token: listed.next.map(|place| place.to_string()).unwrap_or_default(),
+        next_page_token: listed.next.map(|position| position.to_string()).unwrap_or_default(),
         latched: latched.iter().map(ToString::to_string).collect(),
         log_index,
     })
@@ -51,15 +52,15 @@ pub async fn get(
     message: proto::SessionsGetRequest,
 ) -> Result<proto::SessionsGetResponse, RpcError> {
     let id = agent::session_id(&message.session_id)?;
-    let (found, log_index) = state
+    let (found, log_index) = state.cluster
         .read_at(ctx, |view, index| query::session_view(view, &id, index))
         .await?;
     let found = found.ok_or(Refusal::SessionNotFound)?;
     if !ctx.principal().reaches(&found.session.organization) {
-        let what = format!("session/{id}");
+        let resource = format!("session/{id}");
         return Err(state
             .admission
-            .deny_as_not_found(ctx, &what, Refusal::SessionNotFound));
+            .deny_as_not_found(ctx, &resource, Refusal::SessionNotFound));
     }
     Ok(proto::SessionsGetResponse {
         session: Some(wire::agent::session::state(&found, DetailLevel::Whole)),
@@ -74,31 +75,32 @@ pub async fn clear_labels(
 ) -> Result<proto::SessionsClearLabelsResponse, RpcError> {
     let clear = admin::clear_labels(&message, ctx.principal())?;
     let log_index = state.propose(ctx, clear).await?.log_index;
-    state.wait_applied(ctx, log_index).await;
+    state.cluster.wait_applied(ctx, log_index).await;
     Ok(proto::SessionsClearLabelsResponse { log_index })
 }
 
-/// The four orders about one session: their messages are alike.
-macro_rules! orders {
+/// Generates the handlers of the four session actions, whose messages have the same fields.
+macro_rules! session_actions {
     ($($function:ident($request:ident) -> $response:ident: $act:ident;)*) => {
         $(pub async fn $function(
             state: &Arc<ServerState>,
             ctx: &RequestContext,
             message: proto::$request,
         ) -> Result<proto::$response, RpcError> {
-            let order = SessionOrder {
+            let action = SessionOrder {
                 act: SessionAction::$act,
                 request_id: &message.request_id,
                 session_id: &message.session_id,
                 justification: &message.justification,
             };
-            let (status, log_index) = act(state, ctx, order).await?;
+            let (status, log_index) = act(state, ctx, action).await?;
             Ok(proto::$response { log_index, status })
         })*
     };
 }
 
-/// Closes a session's circuit, or lifts what sessions have latched above them.
+/// Resets the circuit breaker of a session or, if the message names a scope, the latch of that
+/// scope.
 pub async fn reset_circuit(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -108,29 +110,29 @@ pub async fn reset_circuit(
         return reset_session(state, ctx, message).await;
     }
     let reset = admin::reset_latch(&message, ctx.principal())?;
-    let place = state.propose(ctx, reset).await?;
-    state.wait_applied(ctx, place.log_index).await;
+    let position = state.propose(ctx, reset).await?;
+    state.cluster.wait_applied(ctx, position.log_index).await;
     Ok(proto::SessionsResetCircuitResponse {
-        log_index: place.log_index,
+        log_index: position.log_index,
         ..Default::default()
     })
 }
 
-orders! {
+session_actions! {
     reset_session(SessionsResetCircuitRequest) -> SessionsResetCircuitResponse: ResetCircuit;
     pause(SessionsPauseRequest) -> SessionsPauseResponse: Pause;
     resume(SessionsResumeRequest) -> SessionsResumeResponse: Resume;
     terminate(SessionsTerminateRequest) -> SessionsTerminateResponse: Terminate;
 }
 
-/// Has an order about a session carried out; gives its status then, and the log index.
+/// Commits a session action. Returns the session's new status and the log index.
 async fn act(
     state: &ServerState,
     ctx: &RequestContext,
-    order: SessionOrder<'_>,
+    action: SessionOrder<'_>,
 ) -> Result<(i32, u64), RpcError> {
-    let act = admin::session_act(order, ctx.principal())?;
-    let (status, place) = state.propose(ctx, act).await?;
-    state.wait_applied(ctx, place.log_index).await;
-    Ok((wire::enum_map::session_status(status).into(), place.log_index))
+    let act = admin::session_act(action, ctx.principal())?;
+    let (status, position) = state.propose(ctx, act).await?;
+    state.cluster.wait_applied(ctx, position.log_index).await;
+    Ok((wire::enum_map::session_status(status).into(), position.log_index))
 }

@@ -1,4 +1,5 @@
-//! `Redeem` and `VerifyAuthorization`: single-use authorizations.
+//! `Redeem` and `VerifyAuthorization`, which check tickets. A ticket is a signed, single-use
+//! authorization to execute one call.
 
 use std::sync::Arc;
 
@@ -11,19 +12,20 @@ use wire::proto::shackle::v1 as proto;
 use crate::auth::admission::RequestContext;
 use crate::pipeline::pre_exec;
 use crate::state::ServerState;
+use crate::state::cluster_access::ClusterAccess;
 
-/// Uses a ticket up; only `redeemed` means that the call may run.
+/// Consumes a ticket. The call may run only if the response has `redeemed` set.
 pub async fn redeem(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::RedeemRequest,
 ) -> Result<proto::RedeemResponse, RpcError> {
     state.emergency.check()?;
-    let ticket = read(state, ctx, &message.authorization).await?;
+    let ticket = verify_ticket(&state.cluster, ctx, &message.authorization).await?;
     let redeem = wire::agent::ticket::redeem(&message, &ticket, ctx.principal())?;
     let reply = state.propose(ctx, redeem).await?;
     if reply.refused.is_none() {
-        // The last look before the word leaves: what this node has applied since must not be overtaken.
+        // As for an ALLOW, check for a halt that was engaged after the commit.
         state.emergency.check()?;
         if pre_exec::halted_since(state, ctx, &ticket.session, reply.place.halt_epoch).await? {
             return Err(pre_exec::halted_in_flight());
@@ -32,15 +34,15 @@ pub async fn redeem(
     Ok(wire::agent::ticket::redeemed(&reply))
 }
 
-/// Says what Redeem would say now.
+/// Reports whether `Redeem` would succeed now, without consuming the ticket.
 pub async fn verify_authorization(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::VerifyAuthorizationRequest,
 ) -> Result<proto::VerifyAuthorizationResponse, RpcError> {
-    let ticket = read(state, ctx, &message.authorization).await?;
+    let ticket = verify_ticket(&state.cluster, ctx, &message.authorization).await?;
     let by = ctx.principal();
-    let (found, log_index) = state
+    let (found, log_index) = state.cluster
         .read_at(ctx, |view, _| {
             let Some(session) = view.session(&ticket.session)? else {
                 return Ok(None);
@@ -50,7 +52,7 @@ pub async fn verify_authorization(
                 .map(|cluster| (cluster.now, cluster.halt_epoch))
                 .unwrap_or_default();
             let call = view.call(&ticket.session, ticket.call_number)?;
-            let against = machine::ticket_check::rejection_reason(
+            let rejection = machine::ticket_check::rejection_reason(
                 view,
                 now,
                 &ticket.session,
@@ -58,36 +60,37 @@ pub async fn verify_authorization(
                 call.as_ref(),
                 &ticket.id,
             )?;
-            Ok(Some((session, against, halt_epoch)))
+            Ok(Some((session, rejection, halt_epoch)))
         })
         .await?;
-    let (session, against, halt_epoch) = found.ok_or(Refusal::SessionNotFound)?;
+    let (session, rejection, halt_epoch) = found.ok_or(Refusal::SessionNotFound)?;
     if by.organization.as_ref() != Some(&session.organization) {
-        let what = format!("session/{}", ticket.session);
+        let resource = format!("session/{}", ticket.session);
         return Err(state
             .admission
-            .deny_as_not_found(ctx, &what, Refusal::SessionNotFound));
+            .deny_as_not_found(ctx, &resource, Refusal::SessionNotFound));
     }
     Ok(proto::VerifyAuthorizationResponse {
-        redeemable: against.is_none(),
-        reason: against.map_or(String::new(), |reason| reason.word().into_owned()),
+        redeemable: rejection.is_none(),
+        reason: rejection.map_or(String::new(), |reason| reason.word().into_owned()),
         log_index,
         halt_epoch,
     })
 }
 
-/// Reads a ticket and checks its signature with the keys that this node knows, else with those of the cluster.
-async fn read(state: &Arc<ServerState>, ctx: &RequestContext, bytes: &[u8]) -> Result<Ticket, RpcError> {
+/// Parses a ticket and verifies its signature, first with the local keys and then with the
+/// cluster's current ones.
+async fn verify_ticket(access: &ClusterAccess, ctx: &RequestContext, bytes: &[u8]) -> Result<Ticket, RpcError> {
     let keys = |view: &store::StateView<'_>| {
         let chain_id = view.cluster()?.map(|cluster| cluster.chain_id);
         Ok((view.keys()?.unwrap_or_default(), chain_id.unwrap_or_default()))
     };
-    let (ring, chain_id) = state.read_local(keys)?;
+    let (ring, chain_id) = access.read_local(keys)?;
     match wire::agent::ticket::ticket(bytes, &chain_id, &ring) {
         Ok(ticket) => Ok(ticket),
-        // A node that has just joined may have signed it.
+        // A node that has just joined may have signed it with a key that is not applied here yet.
         Err(_) => {
-            let (ring, chain_id) = state.read(ctx, keys).await?;
+            let (ring, chain_id) = access.read(ctx, keys).await?;
             Ok(wire::agent::ticket::ticket(bytes, &chain_id, &ring)?)
         }
     }

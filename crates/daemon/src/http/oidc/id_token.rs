@@ -1,9 +1,13 @@
-//! What a provider's token says of somebody (`oidc`): it counts where the provider signed it, for us alone, and not long ago.
+//! Validates OpenID Connect ID tokens.
+//!
+//! A token is valid if the identity provider signed it, it was issued to this client, and it has
+//! not expired. Only asymmetric signature algorithms are accepted, which prevents JWT algorithm
+//! confusion attacks.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
-use jsonwebtoken::errors::{Error, ErrorKind, Result as Checked};
+use jsonwebtoken::errors::{Error, ErrorKind, Result as JwtResult};
 use jsonwebtoken::jwk::{Jwk, JwkSet, PublicKeyUse};
-use jsonwebtoken::signature::{Error as Unsigned, Verifier};
+use jsonwebtoken::signature::{Error as SignatureError, Verifier};
 use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind, Validation, decode, decode_header};
 use ring::signature::{
     ECDSA_P256_SHA256_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256, RSA_PSS_2048_8192_SHA256, RsaParameters,
@@ -13,8 +17,21 @@ use serde_json::{Map, Value};
 
 pub type Claims = Map<String, Value>;
 
-/// Those of a provider's keys that can be read, and sign.
-pub fn readable(keys: Vec<Value>) -> JwkSet {
+/// The reason why an ID token is invalid. The messages never quote the token.
+#[derive(Debug, thiserror::Error)]
+pub enum IdTokenError {
+    #[error("the signing key is not among the identity provider's keys")]
+    UnknownKey,
+    #[error("the authorized party (azp) is not this client")]
+    AuthorizedParty,
+    #[error("the nonce belongs to another login")]
+    Nonce,
+    #[error("{}", describe(.0))]
+    Jwt(#[from] Error),
+}
+
+/// Returns the provider's signing keys, skipping encryption keys and keys that cannot be parsed.
+pub fn signing_keys(keys: Vec<Value>) -> JwkSet {
     let read = keys
         .into_iter()
         .filter_map(|key| serde_json::from_value::<Jwk>(key).ok());
@@ -24,32 +41,28 @@ pub fn readable(keys: Vec<Value>) -> JwkSet {
     }
 }
 
-/// The key that a token names; where there is only one, it need not.
-pub fn key_of(token: &str, keys: &JwkSet) -> Option<DecodingKey> {
+/// Returns the key that the token's `kid` header names. The header is optional if there is only one
+/// key.
+pub fn find_key(token: &str, keys: &JwkSet) -> Option<DecodingKey> {
     let key = match (decode_header(token).ok()?.kid, keys.keys.as_slice()) {
-        (Some(named), _) => keys.find(&named)?,
+        (Some(key_id), _) => keys.find(&key_id)?,
         (None, [only]) => only,
         (None, _) => return None,
     };
     DecodingKey::from_jwk(key).ok()
 }
 
-/// The claims of a token that counts.
-///
-/// # Errors
-/// Why it does not, in words that quote nothing of it.
-pub fn verified(token: &str, keys: &JwkSet, issuer: &str, client_id: &str) -> Result<Claims, &'static str> {
-    let header = decode_header(token).map_err(|error| why(&error))?;
-    let key = key_of(token, keys).ok_or("the provider has no such key")?;
-    // INVARIANT: a token chooses only among ways to sign that need a key which the provider has alone: see `verifier`.
-    let mut valid = Validation::new(header.alg);
-    valid.set_required_spec_claims(&["aud", "exp", "iss", "sub"]);
-    valid.set_audience(&[client_id]);
-    valid.set_issuer(&[issuer]);
-    valid.validate_nbf = true;
-    let claims = decode::<Claims>(token, &key, &valid)
-        .map_err(|error| why(&error))?
-        .claims;
+/// Validates a token and returns its claims. The caller must check the nonce.
+pub fn verify(token: &str, keys: &JwkSet, issuer: &str, client_id: &str) -> Result<Claims, IdTokenError> {
+    let header = decode_header(token)?;
+    let key = find_key(token, keys).ok_or(IdTokenError::UnknownKey)?;
+    // INVARIANT: the token chooses its algorithm, but `verifier` accepts only asymmetric ones.
+    let mut validation = Validation::new(header.alg);
+    validation.set_required_spec_claims(&["aud", "exp", "iss", "sub"]);
+    validation.set_audience(&[client_id]);
+    validation.set_issuer(&[issuer]);
+    validation.validate_nbf = true;
+    let claims = decode::<Claims>(token, &key, &validation)?.claims;
     let is_shared = claims
         .get("aud")
         .and_then(Value::as_array)
@@ -57,26 +70,24 @@ pub fn verified(token: &str, keys: &JwkSet, issuer: &str, client_id: &str) -> Re
     match claims.get("azp") {
         None if !is_shared => Ok(claims),
         Some(party) if party.as_str() == Some(client_id) => Ok(claims),
-        _ => Err("it was given to another client"),
+        _ => Err(IdTokenError::AuthorizedParty),
     }
 }
 
-fn why(error: &Error) -> &'static str {
+fn describe(error: &Error) -> &'static str {
     match error.kind() {
-        ErrorKind::ExpiredSignature => "its time is over",
-        ErrorKind::ImmatureSignature => "its time has not begun",
-        ErrorKind::InvalidIssuer => "another issuer gave it",
-        ErrorKind::InvalidAudience => "it is for another client",
-        ErrorKind::InvalidSignature => "it is not signed by the provider",
-        ErrorKind::InvalidAlgorithm | ErrorKind::UnsupportedAlgorithm => {
-            "it is signed in a way that proves nothing here"
-        }
-        _ => "it cannot be read",
+        ErrorKind::ExpiredSignature => "token has expired",
+        ErrorKind::ImmatureSignature => "token is not valid yet",
+        ErrorKind::InvalidIssuer => "token was issued by another issuer",
+        ErrorKind::InvalidAudience => "token was issued for another client",
+        ErrorKind::InvalidSignature => "the signature is invalid",
+        ErrorKind::InvalidAlgorithm | ErrorKind::UnsupportedAlgorithm => "the signature algorithm is not allowed",
+        _ => "token is malformed",
     }
 }
 
-/// Tokens are checked by the library that checks TLS. It signs none.
-pub static BY_RING: CryptoProvider = CryptoProvider {
+/// Verifies tokens with `ring`, which TLS already uses. It cannot sign tokens.
+pub static RING_PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
     verifier_factory: verifier,
     key_utils: KeyUtils::new_unimplemented(),
@@ -84,7 +95,7 @@ pub static BY_RING: CryptoProvider = CryptoProvider {
 
 struct RingVerifier {
     algorithm: Algorithm,
-    way: SignatureScheme,
+    scheme: SignatureScheme,
     key: DecodingKey,
 }
 
@@ -94,9 +105,10 @@ enum SignatureScheme {
     Curve(&'static dyn VerificationAlgorithm),
 }
 
-/// Public keys alone: who knows a shared secret could sign as well, and `none` is no way at all.
-fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Checked<Box<dyn JwtVerifier>> {
-    let way = match algorithm {
+/// Returns a verifier for an asymmetric algorithm. HMAC is rejected because every holder of the
+/// secret could forge tokens, and `none` has no signature.
+fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> JwtResult<Box<dyn JwtVerifier>> {
+    let scheme = match algorithm {
         Algorithm::RS256 => SignatureScheme::Rsa(&RSA_PKCS1_2048_8192_SHA256),
         Algorithm::PS256 => SignatureScheme::Rsa(&RSA_PSS_2048_8192_SHA256),
         Algorithm::ES256 => SignatureScheme::Curve(&ECDSA_P256_SHA256_FIXED),
@@ -108,23 +120,23 @@ fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Checked<Box<dyn JwtVeri
     }
     Ok(Box::new(RingVerifier {
         algorithm: *algorithm,
-        way,
+        scheme,
         key: key.clone(),
     }))
 }
 
 impl Verifier<Vec<u8>> for RingVerifier {
-    fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), Unsigned> {
-        let verified = match (self.way, self.key.kind()) {
-            (SignatureScheme::Rsa(way), DecodingKeyKind::RsaModulusExponent { n, e }) => {
-                RsaPublicKeyComponents { n, e }.verify(way, message, signature)
+    fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), SignatureError> {
+        let verified = match (self.scheme, self.key.kind()) {
+            (SignatureScheme::Rsa(scheme), DecodingKeyKind::RsaModulusExponent { n, e }) => {
+                RsaPublicKeyComponents { n, e }.verify(scheme, message, signature)
             }
-            (SignatureScheme::Curve(way), DecodingKeyKind::SecretOrDer(key)) => {
-                UnparsedPublicKey::new(way, key).verify(message, signature)
+            (SignatureScheme::Curve(scheme), DecodingKeyKind::SecretOrDer(key)) => {
+                UnparsedPublicKey::new(scheme, key).verify(message, signature)
             }
-            _ => return Err(Unsigned::new()),
+            _ => return Err(SignatureError::new()),
         };
-        verified.map_err(|_unspecified| Unsigned::new())
+        verified.map_err(|_unspecified| SignatureError::new())
     }
 }
 
@@ -136,38 +148,39 @@ impl JwtVerifier for RingVerifier {
 
 #[cfg(test)]
 mod tests {
-    use super::{BY_RING, verified};
+    use super::{RING_PROVIDER, verify};
     use jsonwebtoken::jwk::JwkSet;
     use serde::Deserialize;
 
-    /// Made by another library, with keys that nobody has any more.
+    /// Tokens created with an independent library. The private keys were discarded.
     const TOKENS: &str = include_str!("../../../tests/id_tokens.json");
 
     #[derive(Deserialize)]
     struct Tokens {
         signed: Vec<String>,
-        /// With a public key as a shared secret; not at all; in other ways; with the key of another; with one that is gone.
+        /// Tokens that use a public key as an HMAC secret, no signature, an unsupported algorithm,
+        /// a foreign key or an unknown key.
         forged: Vec<String>,
     }
 
     #[test]
-    fn only_what_the_provider_signed_counts_for_whom_it_is() {
-        let _same = BY_RING.install_default();
+    fn only_correctly_signed_tokens_for_this_client_are_accepted() {
+        let _installed = RING_PROVIDER.install_default();
         let keys: JwkSet = serde_json::from_str(TOKENS).unwrap();
         let Tokens { signed, forged } = serde_json::from_str(TOKENS).unwrap();
-        let read = |token: &str| verified(token, &keys, "https://id.example", "haltgate");
+        let read = |token: &str| verify(token, &keys, "https://id.example", "haltgate");
         assert_eq!((signed.len(), forged.len()), (4, 7));
         for token in &signed {
             assert_eq!(read(token).unwrap()["sub"], "ada", "{token}");
-            assert!(verified(token, &keys, "https://id.example/", "haltgate").is_err());
-            assert!(verified(token, &keys, "https://id.example", "another").is_err());
+            assert!(verify(token, &keys, "https://id.example/", "haltgate").is_err());
+            assert!(verify(token, &keys, "https://id.example", "another").is_err());
             let (rest, signature) = token.rsplit_once('.').unwrap();
             let (header, claims) = rest.split_once('.').unwrap();
             let other = signed.iter().find(|other| *other != token).unwrap();
-            let of_other = other.rsplit('.').next().unwrap();
+            let other_signature = other.rsplit('.').next().unwrap();
             for changed in [
                 format!("{header}.{claims}."),
-                format!("{header}.{claims}.{of_other}"),
+                format!("{header}.{claims}.{other_signature}"),
                 format!("{header}.{}.{signature}", claims.replacen('e', "f", 1)),
             ] {
                 assert!(read(&changed).is_err(), "{changed}");

@@ -1,5 +1,6 @@
 use serde_json::{Value, json};
 
+use super::map_claims;
 use crate::config::OidcSection;
 
 fn section(text: &str) -> OidcSection {
@@ -9,10 +10,10 @@ fn section(text: &str) -> OidcSection {
     .unwrap()
 }
 
-/// Finds whom each row's claims name.
-fn name(section: &OidcSection, rows: impl IntoIterator<Item = (Value, Option<&'static str>)>) {
+/// Asserts that the claims of each row map to the expected identity.
+fn assert_identities(section: &OidcSection, rows: impl IntoIterator<Item = (Value, Option<&'static str>)>) {
     for (claims, expected) in rows {
-        let found = section.person(claims.as_object().unwrap());
+        let found = map_claims(section, claims.as_object().unwrap());
         assert_eq!(
             found.as_ref().ok().map(ToString::to_string).as_deref(),
             expected,
@@ -22,86 +23,86 @@ fn name(section: &OidcSection, rows: impl IntoIterator<Item = (Value, Option<&'s
 }
 
 #[test]
-fn a_person_is_whom_the_claims_name_as_on_their_certificate() {
+fn claims_map_to_user_identity() {
     let section = section(r#"claims = { organization = "org", role = "roles", name = "login" }"#);
-    let said = |org: Value, roles: Value, login: Value| json!({ "org": org, "roles": roles, "login": login });
+    let claims = |org: Value, roles: Value, login: Value| json!({ "org": org, "roles": roles, "login": login });
     let long = "a".repeat(65);
-    name(
+    assert_identities(
         &section,
         [
             (
-                said(json!("acme"), json!("approver"), json!("ada")),
+                claims(json!("acme"), json!("approver"), json!("ada")),
                 Some("org/acme/approver/ada"),
             ),
-            // Some providers have a list of whatever there may be several of.
+            // Some providers send single values as lists.
             (
-                said(json!(["acme"]), json!(["admin"]), json!("ada")),
+                claims(json!(["acme"]), json!(["admin"]), json!("ada")),
                 Some("org/acme/admin/ada"),
             ),
             (
-                said(json!("acme"), json!(["admin", "approver"]), json!("ada")),
+                claims(json!("acme"), json!(["admin", "approver"]), json!("ada")),
                 None,
             ),
             (
-                said(json!(["acme", "globex"]), json!("approver"), json!("ada")),
+                claims(json!(["acme", "globex"]), json!("approver"), json!("ada")),
                 None,
             ),
-            (said(json!("acme"), json!([]), json!("ada")), None),
-            // Without an organization nobody is of all of them.
-            (said(json!(null), json!("admin"), json!("ada")), None),
-            (said(json!(""), json!("admin"), json!("ada")), None),
-            (said(json!("*"), json!("admin"), json!("ada")), None),
+            (claims(json!("acme"), json!([]), json!("ada")), None),
+            // A missing organization must not result in a cluster-wide role.
+            (claims(json!(null), json!("admin"), json!("ada")), None),
+            (claims(json!(""), json!("admin"), json!("ada")), None),
+            (claims(json!("*"), json!("admin"), json!("ada")), None),
             (json!({ "roles": "admin", "login": "ada" }), None),
             (json!({ "org": "acme", "login": "ada" }), None),
             (json!({ "org": "acme", "roles": "admin", "sub": "ada" }), None),
-            (said(json!("acme"), json!("root"), json!("ada")), None),
-            (said(json!("acme"), json!("Admin"), json!("ada")), None),
-            // People alone: no agent, and no sidecar, has business at the console.
-            (said(json!("acme"), json!("agent"), json!("ada")), None),
-            (said(json!("acme"), json!("sidecar"), json!("ada")), None),
-            // No part says more than its own.
-            (said(json!("acme/admin"), json!("ada"), json!("")), None),
-            (said(json!("acme/admin/ada"), json!(""), json!("")), None),
-            (said(json!("acme"), json!("admin/ada"), json!("")), None),
-            (said(json!("acme"), json!("admin"), json!("ada/x")), None),
-            (said(json!("acme"), json!("admin"), json!("*")), None),
-            (said(json!("acme"), json!("admin"), json!("ada\u{202e}")), None),
-            (said(json!("acme"), json!("admin"), json!(long)), None),
-            (said(json!("haltgate.probe"), json!("admin"), json!("ada")), None),
+            (claims(json!("acme"), json!("root"), json!("ada")), None),
+            (claims(json!("acme"), json!("Admin"), json!("ada")), None),
+            // Only user roles can sign in.
+            (claims(json!("acme"), json!("agent"), json!("ada")), None),
+            (claims(json!("acme"), json!("sidecar"), json!("ada")), None),
+            // A claim must not inject further path segments.
+            (claims(json!("acme/admin"), json!("ada"), json!("")), None),
+            (claims(json!("acme/admin/ada"), json!(""), json!("")), None),
+            (claims(json!("acme"), json!("admin/ada"), json!("")), None),
+            (claims(json!("acme"), json!("admin"), json!("ada/x")), None),
+            (claims(json!("acme"), json!("admin"), json!("*")), None),
+            (claims(json!("acme"), json!("admin"), json!("ada\u{202e}")), None),
+            (claims(json!("acme"), json!("admin"), json!(long)), None),
+            (claims(json!("haltgate.probe"), json!("admin"), json!("ada")), None),
         ],
     );
 }
 
 #[test]
-fn a_row_that_fits_goes_before_the_claims() {
+fn role_mapping_takes_precedence_over_claims() {
     let section = section(
         r#"
         claims = { organization = "org", role = "role" }
         role_mappings = [{ claim = "sub", value = "olga", identity = "cluster/auditor/*" }]"#,
     );
-    let said = |sub: &str| json!({ "org": "acme", "role": "admin", "sub": sub });
-    name(
+    let claims = |sub: &str| json!({ "org": "acme", "role": "admin", "sub": sub });
+    assert_identities(
         &section,
         [
-            (said("olga"), Some("cluster/auditor/olga")),
-            (said("ada"), Some("org/acme/admin/ada")),
+            (claims("olga"), Some("cluster/auditor/olga")),
+            (claims("ada"), Some("org/acme/admin/ada")),
         ],
     );
 }
 
 #[test]
-fn words_of_others_are_short_and_can_be_seen() {
+fn untrusted_text_is_escaped_and_truncated() {
     let section = section(r#"claims = { organization = "org", role = "role" }"#);
     let claims = json!({ "org": "acme", "role": "admin", "sub": format!("\u{202e}{}", "a".repeat(65_536)) });
-    let reason = section.person(claims.as_object().unwrap()).unwrap_err();
+    let reason = map_claims(&section, claims.as_object().unwrap()).unwrap_err().to_string();
     assert!(reason.len() < 300 && reason.contains("\\u{202e}aaa"), "{reason}");
 }
 
 #[test]
-fn a_person_is_the_first_row_that_fits() {
+fn first_matching_role_mapping_applies() {
     let section = section(
         r#"
-        claims = { name = "preferred_username" }
+        claims = { assert_identities = "preferred_username" }
         role_mappings = [
             { claim = "email", value = "root@acme.example", identity = "cluster/admin/root" },
             { claim = "groups", value = "on-call", identity = "org/acme/operator/*" },
@@ -131,7 +132,7 @@ fn a_person_is_the_first_row_that_fits() {
             json!({ "email": "root@acme.example", "email_verified": true }),
             Some("cluster/admin/root"),
         ),
-        // Who may write any address beside their name is not who has it.
+        // An unverified email address proves nothing.
         (json!({ "email": "root@acme.example" }), None),
         (
             json!({ "email": "root@acme.example", "email_verified": false }),
@@ -154,7 +155,7 @@ fn a_person_is_the_first_row_that_fits() {
             json!({ "groups": { "payments": true }, "preferred_username": "ada" }),
             None,
         ),
-        // No name is made to fit.
+        // Invalid names are rejected, not normalized.
         (json!({ "groups": "payments" }), None),
         (json!({ "groups": "payments", "preferred_username": 7 }), None),
         (json!({ "groups": "payments", "preferred_username": "" }), None),
@@ -179,11 +180,11 @@ fn a_person_is_the_first_row_that_fits() {
         ),
         (json!({ "role": "auditor", "preferred_username": "ayo/" }), None),
     ];
-    name(&section, rows);
+    assert_identities(&section, rows);
 }
 
 #[test]
-fn a_row_makes_people_and_leaves_nobody_the_choice_of_a_role() {
+fn role_mapping_must_fix_organization_and_role() {
     let rows = [
         ("org/acme/approver/*", true),
         ("org/acme/approver/ada", true),
@@ -198,14 +199,14 @@ fn a_row_makes_people_and_leaves_nobody_the_choice_of_a_role() {
         ("org/acme/root/*", false),
         ("node/1", false),
     ];
-    for (identity, holds) in rows {
+    for (identity, valid) in rows {
         let text = format!("role_mappings = [{{ claim = \"sub\", value = \"x\", identity = \"{identity}\" }}]");
-        assert_eq!(section(&text).role_mappings[0].is_valid(), holds, "{identity}");
+        assert_eq!(section(&text).role_mappings[0].is_valid(), valid, "{identity}");
     }
 }
 
 #[test]
-fn the_provider_is_called_by_its_host() {
+fn host_is_taken_from_issuer() {
     let rows = [
         ("https://id.example/realms/acme", "id.example"),
         ("https://id.example:8443", "id.example:8443"),

@@ -1,0 +1,81 @@
+//! The state that the HTTP API, the console and the Slack endpoint share.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::extract::Request;
+use cluster::QuotaPool;
+use decision::CredentialId;
+use machine::query;
+use machine::row::Credential;
+use store::StateView;
+use tokio::runtime::Handle;
+use tonic::body::Body;
+use wire::{Code, RpcError};
+
+use crate::identity::caller::Caller;
+use crate::limits::fair_scheduler::FairQueues;
+use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody};
+use crate::limits::token_bucket::{RateLimiter, retry_after_ms};
+use crate::state::ServerState;
+
+/// The unknown credentials per second that one network may present. Each one causes a request to the
+/// leader, so this limits both brute-force attacks and amplification.
+const UNKNOWN_CREDENTIALS_PER_SECOND: u32 = 10;
+/// The timeout for looking up a credential in the cluster.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The error message for a request without a [`Caller`], which the listener always attaches.
+pub const NO_CALLER: &str = "internal error: the request has no connection information";
+
+/// The server state and the limits that apply only to HTTP requests.
+pub struct HttpState {
+    pub state: Arc<ServerState>,
+    /// The main runtime, on which the requests of users run so that they do not wait behind agents.
+    pub user_runtime: Handle,
+    /// The queues of console requests on that runtime.
+    pub queues: FairQueues,
+    /// The memory for incomplete request bodies.
+    body_quota: Arc<QuotaPool>,
+    unknown_credentials: RateLimiter<Arc<str>>,
+}
+
+impl HttpState {
+    /// Creates the state. This must be called on the main runtime.
+    pub fn new(state: Arc<ServerState>) -> Self {
+        Self {
+            state,
+            user_runtime: Handle::current(),
+            queues: FairQueues::new(),
+            body_quota: QuotaPool::new(INCOMING_BYTES_MAX),
+            unknown_credentials: RateLimiter::new(UNKNOWN_CREDENTIALS_PER_SECOND),
+        }
+    }
+
+    /// Attaches `caller` to the request and charges the body to its quota.
+    pub fn limit_body(&self, mut request: Request, caller: Arc<Caller>) -> Request {
+        let (pool, key) = (Arc::clone(&self.body_quota), caller.quota_key.clone());
+        request.extensions_mut().insert(caller);
+        request.map(|body| axum::body::Body::new(LimitedRequestBody::new(Body::new(body), pool, key, true)))
+    }
+
+    /// Looks up an API key or a console session. A new one may not be applied on this node yet, so a
+    /// local miss is followed by a rate-limited linearizable read.
+    pub async fn credential(
+        &self,
+        connection: &Caller,
+        id: &CredentialId,
+    ) -> Result<Option<Credential>, RpcError> {
+        let read = |view: &StateView<'_>| query::credential(view, id);
+        if let Some(local) = self.state.cluster.read_local(read)? {
+            return Ok(Some(local));
+        }
+        if let Err(wait) = self.unknown_credentials.take(connection.quota_key.name(), Instant::now()) {
+            let reason = "too many requests with unknown API keys from this address";
+            return Err(RpcError::new(Code::RateLimited, reason).retry_after_ms(retry_after_ms(wait)));
+        }
+        let read = self.state.node.read(LOOKUP_TIMEOUT, read).await;
+        read.map_err(|error| self.state.cluster.unavailable(&error))?
+            .map_err(|fault| RpcError::new(Code::DaemonUnavailable, fault.to_string()))
+    }
+}

@@ -1,0 +1,104 @@
+//! Applies the configured rate limits to admitted requests.
+
+use std::hash::Hash;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use decision::SessionId;
+use wire::RpcError;
+use wire::rpc::Rpc;
+
+use crate::auth::admission::RequestContext;
+use crate::config::LimitsSection;
+use crate::identity::caller::Caller;
+use crate::limits::admin_rate::AdminRateLimiter;
+use crate::limits::load_shed::LoadShedder;
+use crate::limits::token_bucket::{RateLimiter, rate_limited};
+use crate::telemetry::metrics::Metrics;
+
+/// The rate limiters and the load shedder of a node.
+pub struct RateLimits {
+    pub admin: Arc<AdminRateLimiter>,
+    pub shedder: LoadShedder,
+    identities: RateLimiter<Arc<str>>,
+    sessions: RateLimiter<(Arc<str>, SessionId)>,
+    registrations: RateLimiter<(IpAddr, Arc<str>)>,
+    metrics: Metrics,
+}
+
+impl RateLimits {
+    pub fn new(limits: &LimitsSection, metrics: Metrics) -> Self {
+        Self {
+            admin: Arc::default(),
+            shedder: LoadShedder::new(Duration::from_millis(limits.overload_wait_ms)),
+            identities: RateLimiter::new(limits.calls_per_second_per_identity),
+            sessions: RateLimiter::new(limits.calls_per_second_per_session),
+            registrations: RateLimiter::new(limits.registers_per_second_per_address),
+            metrics,
+        }
+    }
+
+    /// Charges an agent request to the caller's identity.
+    pub fn check_identity(&self, ctx: &RequestContext) -> Result<(), RpcError> {
+        let subject = "this identity (`limits.calls_per_second_per_identity`)";
+        self.take(ctx, "identity", subject, &self.identities, ctx.caller.quota_key.name())
+    }
+
+    /// Charges a PreExec request to its session.
+    pub fn check_session(&self, ctx: &RequestContext, session: &SessionId) -> Result<(), RpcError> {
+        let subject = "this session (`limits.calls_per_second_per_session`)";
+        let key = (ctx.caller.quota_key.name(), session.clone());
+        self.take(ctx, "calls", subject, &self.sessions, key)
+    }
+
+    /// Charges a Register request to the caller's identity and address.
+    pub fn check_registration(&self, ctx: &RequestContext) -> Result<(), RpcError> {
+        let subject = "new sessions (`limits.registers_per_second_per_address`)";
+        let key = (ctx.caller.address, ctx.caller.quota_key.name());
+        self.take(ctx, "registers", subject, &self.registrations, key)
+    }
+
+    /// Waits until the identity and session limits allow one request of a `PreExecStream`.
+    pub async fn wait_for_call(&self, caller: &Caller, session: &str) {
+        let name = caller.quota_key.name();
+        self.identities.wait(Arc::clone(&name)).await;
+        if let Ok(session) = SessionId::parse(session) {
+            self.sessions.wait((name, session)).await;
+        }
+    }
+
+    /// Charges an admin command to a tenant user. A stop command may wait briefly instead of failing.
+    pub async fn check_admin_command(&self, ctx: &RequestContext) -> Result<(), RpcError> {
+        let (user, now) = (ctx.caller.quota_key.name(), Instant::now());
+        let certificates = ctx.signature.iter().flat_map(|signature| &signature.certificates);
+        let bytes = certificates.map(|der| der.len()).sum();
+        let wait = self.admin.check_command(user, ctx.rpc, bytes, ctx.time_left(), now);
+        let label = if ctx.rpc.stops() { "admin_stop" } else { "admin" };
+        let rejected = &self.metrics.rate_limited_total;
+        let wait = wait.inspect_err(|_| rejected.with_label_values(&[label]).inc())?;
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
+        Ok(())
+    }
+
+    /// Takes one token. `label` names the limit in the metrics, and `subject` in the error message.
+    fn take<K: Hash + Eq>(
+        &self,
+        ctx: &RequestContext,
+        label: &str,
+        subject: &str,
+        limiter: &RateLimiter<K>,
+        key: K,
+    ) -> Result<(), RpcError> {
+        // A streamed request has already taken its tokens in `wait_for_call`.
+        if ctx.rpc == Rpc::PreExecStream {
+            return Ok(());
+        }
+        limiter.take(key, Instant::now()).map_err(|wait| {
+            self.metrics.rate_limited_total.with_label_values(&[label]).inc();
+            rate_limited(subject, wait)
+        })
+    }
+}
