@@ -1,4 +1,5 @@
-//! `make release` links the RocksDB that was built before. Its crate then forgets the library of C++.
+//! Links the C++ standard library when a prebuilt RocksDB is used (`ROCKSDB_LIB_DIR`), because the
+//! `rocksdb` crate does not do so in that case.
 
 fn main() {
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");

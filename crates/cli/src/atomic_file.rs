@@ -1,57 +1,56 @@
-//! Files that are replaced as a whole.
+//! Atomic file replacement: write a temporary file, then rename it over the destination.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{self, BufWriter, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// A file that is written beside its place, and put there once it is whole: until then what was there stays.
-pub struct NewFile {
+use tempfile::TempPath;
+
+/// A file that replaces its destination only when [`Self::finish`] is called. Dropping it earlier
+/// leaves the destination unchanged.
+pub struct AtomicFile {
     pub out: BufWriter<File>,
-    place: PathBuf,
-    /// None where it cannot be beside: the place is a pipe or a device.
-    beside: Option<PathBuf>,
+    destination: PathBuf,
+    /// `None` if the destination is a pipe or a device, which is written directly.
+    temporary: Option<TempPath>,
 }
 
-impl NewFile {
-    pub fn write(place: &Path, bytes: &[u8]) -> io::Result<()> {
-        let mut new = Self::create(place)?;
-        new.out.write_all(bytes)?;
-        new.finish()
+impl AtomicFile {
+    pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let mut file = Self::create(path)?;
+        file.out.write_all(bytes)?;
+        file.finish()
     }
 
-    pub fn create(place: &Path) -> io::Result<Self> {
-        // Behind a link is the file that is meant.
-        let place = fs::canonicalize(place).unwrap_or_else(|_| place.to_owned());
-        let is_stream = fs::metadata(&place).is_ok_and(|there| !there.is_file());
-        let beside = (!is_stream).then(|| {
-            let mut name = place.clone().into_os_string();
-            name.push(format!(".{}.part", std::process::id()));
-            PathBuf::from(name)
-        });
-        let out = File::create(beside.as_ref().unwrap_or(&place))?;
+    pub fn create(path: &Path) -> io::Result<Self> {
+        // Replace the target of a symbolic link, not the link itself.
+        let destination = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let (file, temporary) = if fs::metadata(&destination).is_ok_and(|metadata| !metadata.is_file()) {
+            (File::create(&destination)?, None)
+        } else {
+            // As with `File::create`, the umask determines the final permissions.
+            let (file, temporary) = tempfile::Builder::new()
+                .suffix(".part")
+                .permissions(Permissions::from_mode(0o666))
+                .tempfile_in(destination.parent().unwrap_or(Path::new(".")))?
+                .into_parts();
+            (file, Some(temporary))
+        };
         Ok(Self {
-            out: BufWriter::new(out),
-            place,
-            beside,
+            out: BufWriter::new(file),
+            destination,
+            temporary,
         })
     }
 
     pub fn finish(mut self) -> io::Result<()> {
         self.out.flush()?;
-        if let Some(beside) = &self.beside {
+        if let Some(temporary) = self.temporary {
             self.out.get_ref().sync_all()?;
-            fs::rename(beside, &self.place)?;
-            self.beside = None;
+            temporary.persist(&self.destination)?;
         }
         Ok(())
-    }
-}
-
-impl Drop for NewFile {
-    fn drop(&mut self) {
-        if let Some(beside) = &self.beside {
-            let _removed = fs::remove_file(beside);
-        }
     }
 }
 
@@ -62,25 +61,19 @@ mod tests {
     use super::NewFile;
 
     #[test]
-    fn a_file_stays_until_the_new_one_is_whole() {
-        let dir = std::env::temp_dir().join(format!("haltgate-export-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
-        let place = dir.join("audit.jsonl");
-        std::fs::write(&place, "old").unwrap();
+    fn destination_is_replaced_only_by_finish() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit.jsonl");
+        std::fs::write(&path, "old").unwrap();
         let write = |text: &str| {
-            let mut new = NewFile::create(&place).unwrap();
-            new.out.write_all(text.as_bytes()).unwrap();
-            new
+            let mut file = AtomicFile::create(&path).unwrap();
+            file.out.write_all(text.as_bytes()).unwrap();
+            file
         };
         drop(write("half"));
-        assert_eq!(std::fs::read_to_string(&place).unwrap(), "old");
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "old");
         write("new").finish().unwrap();
-        assert_eq!(std::fs::read_to_string(&place).unwrap(), "new");
-        assert_eq!(
-            std::fs::read_dir(&dir).unwrap().count(),
-            1,
-            "nothing is left beside it"
-        );
-        std::fs::remove_dir_all(&dir).unwrap();
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "new");
+        assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1, "a temporary file was left behind");
     }
 }

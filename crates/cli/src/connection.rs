@@ -1,4 +1,4 @@
-//! A cluster that commands talk to.
+//! The gRPC connection to a cluster, with helpers for paginated lists and streams.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use wire::rpc::{ServerStreaming, Unary};
 use crate::args;
 use crate::error::CliError;
 
-/// Rows of one page of a list.
-const PAGE: u32 = 500;
+/// The number of items to request per page.
+const PAGE_SIZE: u32 = 500;
 
-/// A pool of its nodes, and the time a command may take.
+/// A connection pool for a cluster's nodes, and the timeout for each request.
 pub struct Remote {
     pub pool: Pool,
     pub timeout: Duration,
@@ -29,17 +29,18 @@ impl Remote {
         })
     }
 
-    /// Asks until a node answers; the request id makes repetitions one.
+    /// Sends a request, retrying until a node responds. The request ID makes retries idempotent.
     pub async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, CliError> {
         Ok(self.pool.call(&message, self.timeout).await?)
     }
 
-    /// Asks for a whole list.
-    pub async fn list<M: Listed>(&self, wanted: M) -> Result<Vec<M::Item>, CliError> {
-        self.pages(|token| wanted.clone().page(token), M::items).await
+    /// Fetches all pages of a list.
+    pub async fn list<M: Listed>(&self, request: M) -> Result<Vec<M::Item>, CliError> {
+        self.pages(|token| request.clone().page(token), M::items).await
     }
 
-    /// Asks for a list, page by page. `page` makes the request for a token, `rows` gives an answer's rows and the next.
+    /// Fetches all pages of a list. `page` builds the request for a page token, and `rows` extracts
+    /// the items and the next token from a response.
     pub async fn pages<M: Unary, T>(
         &self,
         page: impl Fn(String) -> M,
@@ -48,8 +49,8 @@ impl Remote {
         let mut all = Vec::new();
         let mut token = String::new();
         loop {
-            let (some, next) = rows(self.call(page(token)).await?);
-            all.extend(some);
+            let (items, next) = rows(self.call(page(token)).await?);
+            all.extend(items);
             if next.is_empty() {
                 return Ok(all);
             }
@@ -57,30 +58,31 @@ impl Remote {
         }
     }
 
-    /// Asks for a stream until a node answers.
+    /// Opens a server stream, retrying until a node responds.
     pub async fn follow<M: ServerStreaming>(&self, message: M) -> Result<Streaming<M::Reply>, CliError> {
         Ok(self.pool.follow(&message, self.timeout).await?)
     }
 }
 
-/// A request for a list that comes in pages.
+/// A request for a paginated list.
 pub trait Listed: Unary + Clone {
     type Item;
 
+    /// Returns this request for the page that `token` identifies.
     fn page(self, token: String) -> Self;
 
-    /// What a page lists, and the token of the next one.
+    /// Returns the items of a page and the token of the next page, which is empty after the last.
     fn items(page: Self::Reply) -> (Vec<Self::Item>, String);
 }
 
-/// A row reads: the request, the field of its answer that is the list, what that has.
-macro_rules! listed {
+/// Implements [`Paginated`] for each `Request: response_field of ItemType;` line.
+macro_rules! paginated {
     ($($request:ident: $field:ident of $item:ty;)*) => {$(
         impl Listed for admin::$request {
             type Item = $item;
 
             fn page(mut self, page_token: String) -> Self {
-                (self.page_size, self.page_token) = (PAGE, page_token);
+                (self.page_size, self.page_token) = (PAGE_SIZE, page_token);
                 self
             }
 
@@ -91,7 +93,7 @@ macro_rules! listed {
     )*};
 }
 
-listed! {
+paginated! {
     ApprovalsListRequest: approvals of admin::Approval;
     BudgetsListRequest: accounts of admin::Account;
     CredentialsListRequest: credentials of admin::Credential;
@@ -109,11 +111,12 @@ pub fn credentials(args: &args::RemoteArgs) -> Credentials {
     }
 }
 
-/// Reads dollars above zero.
+/// Parses a positive amount of US dollars.
 pub fn dollars(text: &str) -> Result<NanoUsd, CliError> {
     match text.parse::<NanoUsd>() {
         Ok(amount) if amount > NanoUsd::ZERO => Ok(amount),
-        Ok(_) => Err(CliError::usage(format!("{text:?} is not above zero"))),
-        Err(error) => Err(CliError::usage(format!("{text:?}: {error}"))),
+        Ok(_) => Err(CliError::usage(format!("invalid amount {text:?}: it must be greater than zero"))),
+        Err(error) => Err(CliError::usage(format!("invalid amount {text:?}: {error}"))
+            .with_hint("give US dollars without a currency sign, such as 2.50")),
     }
 }

@@ -1,5 +1,7 @@
-//! The audit log as JSON lines: every field of every entry, every signature, every public key. One object a
-//! line; bytes are lower-case hexadecimal, money is nano-USD. Written by `audit export`, read by `audit verify`.
+//! The audit export format, which `audit export` writes and `audit verify` reads.
+//!
+//! An export is a JSON Lines file that contains every entry, seal and public key. Bytes are encoded
+//! as lowercase hexadecimal, and amounts are in nano-USD.
 
 use audit::{Entry, Kind, PublicKey, Seal};
 pub use decision::hex;
@@ -16,6 +18,7 @@ pub enum Line {
     Seal(SealLine),
 }
 
+/// A public signing key, with the sequence numbers of the entries that registered and retired it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeyLine {
@@ -27,30 +30,30 @@ pub struct KeyLine {
     pub retired_sequence: Option<u64>,
 }
 
-/// Reads a field that may be null and may not be missing: a line that lost something is no line.
+/// Deserializes a field that may be null but must be present, so that removing it is detected.
 fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(field: D) -> Result<Option<T>, D::Error> {
     Option::deserialize(field)
 }
 
-/// A row reads: the field's name and type in a line, and its name in the entry. A field of entries without its row does
-/// not compile.
+/// Defines `EntryLine` and its conversions from `json_name: JsonType = entry_field;` lines.
+/// Omitting a field of [`Entry`] is a compile error.
 macro_rules! entry_line {
-    ($($(#[$attribute:meta])* $field:ident: $type:ty = $of:ident;)*) => {
+    ($($(#[$attribute:meta])* $field:ident: $type:ty = $entry_field:ident;)*) => {
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(deny_unknown_fields)]
         pub struct EntryLine { $($(#[$attribute])* pub $field: $type,)* }
 
         impl From<&Entry> for EntryLine {
             fn from(entry: &Entry) -> Self {
-                Self { $($field: Form::write(&entry.$of),)* }
+                Self { $($field: ExportField::write(&entry.$entry_field),)* }
             }
         }
 
         impl TryFrom<EntryLine> for Entry {
-            type Error = Malformed;
+            type Error = MalformedFieldError;
 
-            fn try_from(line: EntryLine) -> Result<Self, Malformed> {
-                Ok(Self { $($of: Form::read(line.$field).ok_or(Malformed(stringify!($field)))?,)* })
+            fn try_from(line: EntryLine) -> Result<Self, MalformedFieldError> {
+                Ok(Self { $($entry_field: ExportField::read(line.$field).ok_or(MalformedFieldError(stringify!($field)))?,)* })
             }
         }
     };
@@ -96,14 +99,14 @@ entry_line! {
     signed_command: Option<String> = signed_command;
 }
 
-/// What a field of an entry is in a line: most are the same there.
-trait Form<Line>: Sized {
+/// Converts a field of [`Entry`] to and from its type in the export.
+trait ExportField<Line>: Sized {
     fn write(&self) -> Line;
-    /// None where it is not what it must be.
+    /// Returns `None` if the value is malformed.
     fn read(line: Line) -> Option<Self>;
 }
 
-impl<T: Clone> Form<T> for T {
+impl<T: Clone> ExportField<T> for T {
     fn write(&self) -> T {
         self.clone()
     }
@@ -113,7 +116,7 @@ impl<T: Clone> Form<T> for T {
     }
 }
 
-impl Form<String> for Vec<u8> {
+impl ExportField<String> for Vec<u8> {
     fn write(&self) -> String {
         hex(self)
     }
@@ -123,7 +126,7 @@ impl Form<String> for Vec<u8> {
     }
 }
 
-impl Form<String> for Option<audit::facts::Bytes> {
+impl ExportField<String> for Option<audit::facts::Bytes> {
     fn write(&self) -> String {
         self.as_ref().map_or(String::new(), |bytes| hex(bytes))
     }
@@ -134,7 +137,7 @@ impl Form<String> for Option<audit::facts::Bytes> {
     }
 }
 
-impl<const N: usize> Form<String> for [u8; N] {
+impl<const N: usize> ExportField<String> for [u8; N] {
     fn write(&self) -> String {
         hex(self)
     }
@@ -144,7 +147,7 @@ impl<const N: usize> Form<String> for [u8; N] {
     }
 }
 
-impl Form<String> for Kind {
+impl ExportField<String> for Kind {
     fn write(&self) -> String {
         self.as_str().to_owned()
     }
@@ -154,7 +157,7 @@ impl Form<String> for Kind {
     }
 }
 
-impl Form<u64> for Timestamp {
+impl ExportField<u64> for Timestamp {
     fn write(&self) -> u64 {
         self.nanos()
     }
@@ -164,7 +167,7 @@ impl Form<u64> for Timestamp {
     }
 }
 
-impl Form<i64> for NanoUsd {
+impl ExportField<i64> for NanoUsd {
     fn write(&self) -> i64 {
         self.nanos()
     }
@@ -174,21 +177,21 @@ impl Form<i64> for NanoUsd {
     }
 }
 
-impl Form<Option<String>> for Option<Verdict> {
+impl ExportField<Option<String>> for Option<Verdict> {
     fn write(&self) -> Option<String> {
         self.map(|verdict| verdict.as_str().to_owned())
     }
 
     fn read(line: Option<String>) -> Option<Self> {
         match line {
-            Some(word) => Verdict::from_word(&word).map(Some),
+            Some(name) => Verdict::from_word(&name).map(Some),
             None => Some(None),
         }
     }
 }
 
-/// Its number on the wire.
-impl Form<i32> for DenyReason {
+/// A denial reason is exported as its protobuf enum number.
+impl ExportField<i32> for DenyReason {
     fn write(&self) -> i32 {
         deny_reason(*self).into()
     }
@@ -198,6 +201,7 @@ impl Form<i32> for DenyReason {
     }
 }
 
+/// The signatures over the entries `from` to `to`, inclusive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SealLine {
@@ -208,10 +212,10 @@ pub struct SealLine {
     pub chain_signature: String,
 }
 
-/// A field of a line that cannot be what it must be.
+/// The named field of an export line has an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is malformed")]
-pub struct Malformed(&'static str);
+pub struct MalformedFieldError(&'static str);
 
 impl From<&PublicKey> for KeyLine {
     fn from(key: &PublicKey) -> Self {
@@ -226,7 +230,7 @@ impl From<&PublicKey> for KeyLine {
 }
 
 impl KeyLine {
-    pub fn public(&self) -> Result<[u8; 32], Malformed> {
+    pub fn public(&self) -> Result<[u8; 32], MalformedFieldError> {
         fixed(&self.public_key, "public_key")
     }
 }
@@ -244,9 +248,9 @@ impl From<&Seal> for SealLine {
 }
 
 impl TryFrom<SealLine> for Seal {
-    type Error = Malformed;
+    type Error = MalformedFieldError;
 
-    fn try_from(line: SealLine) -> Result<Self, Malformed> {
+    fn try_from(line: SealLine) -> Result<Self, MalformedFieldError> {
         Ok(Self {
             from: line.from,
             to: line.to,
@@ -261,14 +265,14 @@ impl TryFrom<SealLine> for Seal {
     }
 }
 
-/// Reads hexadecimal; the field is named where it is none.
-pub fn unhex(text: &str, field: &'static str) -> Result<Vec<u8>, Malformed> {
-    decision::unhex(text).ok_or(Malformed(field))
+/// Decodes hexadecimal. `field` is used in the error.
+pub fn unhex(text: &str, field: &'static str) -> Result<Vec<u8>, MalformedFieldError> {
+    decision::unhex(text).ok_or(MalformedFieldError(field))
 }
 
-/// Reads exactly N bytes of hexadecimal.
-pub fn fixed<const N: usize>(text: &str, field: &'static str) -> Result<[u8; N], Malformed> {
-    unhex(text, field)?.try_into().map_err(|_| Malformed(field))
+/// Decodes hexadecimal that must contain exactly `N` bytes.
+pub fn fixed<const N: usize>(text: &str, field: &'static str) -> Result<[u8; N], MalformedFieldError> {
+    unhex(text, field)?.try_into().map_err(|_| MalformedFieldError(field))
 }
 
 #[cfg(test)]
@@ -279,7 +283,7 @@ mod tests {
     use super::{EntryLine, Line, SealLine};
 
     #[test]
-    fn an_entry_reads_back_the_same_through_its_line() {
+    fn entry_round_trips() {
         let entry = Entry {
             sequence: 7,
             verdict: Some(Verdict::Deny),
@@ -300,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seal_reads_back_the_same_through_its_line() {
+    fn seal_round_trips() {
         let seal = Seal {
             from: 1,
             to: 2,
@@ -316,9 +320,9 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_is_not_what_it_must_be_is_named() {
+    fn malformed_field_is_named_in_the_error() {
         let line = EntryLine::from(&Entry::blank(Kind::Genesis, Timestamp::ZERO));
-        for (spoiled, field) in [
+        for (corrupted, field) in [
             (
                 EntryLine {
                     kind: "x".to_owned(),
@@ -363,7 +367,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                Entry::try_from(spoiled).unwrap_err().to_string(),
+                Entry::try_from(corrupted).unwrap_err().to_string(),
                 format!("{field} is malformed")
             );
         }

@@ -1,8 +1,11 @@
-//! Results on standard output: words and tables for people, JSON with the same names for programs. A time is `…_ns` in
-//! JSON, and UTC without that ending in a table.
+//! All terminal output: text and tables for people, and JSON with the same field names for programs.
 //!
-//! Names and reasons come from agents and other people: whatever a terminal would obey or hide is made visible here, and
-//! nothing is printed past this file. In JSON the same escapes are the same text.
+//! Names and reasons come from agents and other users, so they may contain terminal escape
+//! sequences or invisible characters. This module escapes them as `\uXXXX`, which has the same
+//! meaning inside a JSON string. No other module prints, and a test in tests/tests/tidy.rs enforces
+//! this.
+//!
+//! A timestamp field is called `NAME_ns` in JSON. Tables show it in UTC under `NAME`.
 
 use std::io::{IsTerminal as _, Write as _};
 
@@ -12,18 +15,21 @@ use wire::validate::{escape, is_visible};
 use crate::args::Output;
 use crate::error::CliError;
 
-/// Prints a line on standard output; ends quietly where nobody reads on.
+/// The suffix of JSON fields that contain nanoseconds since the Unix epoch.
+const TIMESTAMP_SUFFIX: &str = "_ns";
+
+/// Prints a sanitized line to standard output, like `println!`.
 macro_rules! outln {
-    ($($words:tt)*) => { $crate::output::out(format_args!($($words)*)) };
+    ($($arguments:tt)*) => { $crate::output::print_line(format_args!($($arguments)*)) };
 }
 pub(crate) use outln;
 
-/// Writes what `outln!` says.
-pub fn out(line: std::fmt::Arguments<'_>) {
-    write(&harmless(&line.to_string()));
+/// The implementation of [`outln`].
+pub fn print_line(line: std::fmt::Arguments<'_>) {
+    write(&sanitize(&line.to_string()));
 }
 
-/// A reader that has seen enough (`head`) is no failure.
+/// Writes a line, and exits successfully if the reader has closed the pipe, as `head` does.
 fn write(line: &str) {
     let mut out = std::io::stdout().lock();
     if writeln!(out, "{line}").and_then(|()| out.flush()).is_err() {
@@ -31,10 +37,11 @@ fn write(line: &str) {
     }
 }
 
-/// Writes a line for a program that waits for it. Where it has gone, this process goes on.
-pub fn tell(line: &str) {
+/// Writes a readiness message for the parent process. Unlike [`outln`], this keeps the process
+/// running if the pipe is closed.
+pub fn announce(line: &str) {
     let mut out = std::io::stdout().lock();
-    let _gone = writeln!(out, "{line}").and_then(|()| out.flush());
+    let _ = writeln!(out, "{line}").and_then(|()| out.flush());
 }
 
 /// Prints a failure and its hint to standard error.
@@ -43,6 +50,11 @@ pub fn error(error: &CliError) {
     if let Some(advice) = error.hint() {
         hint(advice);
     }
+}
+
+/// Prints a problem that does not make the command fail to standard error.
+pub fn warning(message: &str) {
+    diagnostic("warning", message);
 }
 
 /// Prints advice about the preceding message to standard error.
@@ -57,10 +69,10 @@ pub fn note(message: &str) {
 
 fn diagnostic(label: &str, message: &str) {
     // A failed write is ignored, because the exit status still reports the outcome.
-    let _ = writeln!(std::io::stderr(), "{label}: {}", harmless(message));
+    let _ = writeln!(std::io::stderr(), "{label}: {}", sanitize(message));
 }
 
-/// How a line of its own looks on a terminal.
+/// The emphasis of a [`headline`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
     Heading,
@@ -68,61 +80,61 @@ pub enum Style {
     Bad,
 }
 
-/// Prints a line that people shall see first; in colour on a terminal only.
-pub fn headline(look: Style, line: &str) {
-    let coloured = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    write(&styled(look, &harmless(line), coloured));
+/// Prints an emphasized line. Color is used only on a terminal, and only if `NO_COLOR` is unset.
+pub fn headline(style: Style, line: &str) {
+    let use_color = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    write(&styled(style, &sanitize(line), use_color));
 }
 
-fn styled(look: Style, line: &str, coloured: bool) -> String {
-    let code = match look {
+fn styled(style: Style, line: &str, use_color: bool) -> String {
+    let code = match style {
         Style::Heading => "1",
         Style::Good => "32",
         Style::Bad => "1;31",
     };
-    if coloured {
+    if use_color {
         format!("\u{1b}[{code}m{line}\u{1b}[0m")
     } else {
         line.to_owned()
     }
 }
 
-/// Writes control, format, separator and bidi characters as `\uXXXX`; the line breaks and tabs of a text stay.
-fn harmless(text: &str) -> String {
-    escaped(text, |c| matches!(c, '\n' | '\t'))
+/// Escapes control, format, separator and bidirectional characters, except for newlines and tabs.
+fn sanitize(text: &str) -> String {
+    escape_except(text, |c| matches!(c, '\n' | '\t'))
 }
 
-/// The same for a text that is one cell, or one part, of a line: it makes no lines of its own.
+/// Sanitizes text and also escapes its newlines and tabs, so that it cannot forge lines of output.
 pub fn one_line(text: &str) -> String {
-    escaped(text, |_| false)
+    escape_except(text, |_| false)
 }
 
-fn escaped(text: &str, stays: impl Fn(char) -> bool) -> String {
-    let mut shown = String::with_capacity(text.len());
+fn escape_except(text: &str, is_exempt: impl Fn(char) -> bool) -> String {
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        if stays(c) || is_visible(c) {
-            shown.push(c);
-            continue;
+        if is_exempt(c) || is_visible(c) {
+            escaped.push(c);
+        } else {
+            escaped.push_str(&escape(c));
         }
-        shown.push_str(&escape(c));
     }
-    shown
+    escaped
 }
 
-/// Prints one object: the fields that are named, spaces between them, one a line and in this order, or all where none is
-/// named; or one JSON line.
+/// Prints an object as JSON, or as one line per field. `fields` is a space-separated list of the
+/// fields to show, in order. If it is empty, all fields are shown.
 pub fn object(output: Output, value: &Value, fields: &str) {
     match output {
         Output::Json => outln!("{value}"),
-        Output::Table => details(value, fields),
+        Output::Table => print_fields(value, fields),
     }
 }
 
-fn details(value: &Value, fields: &str) {
+fn print_fields(value: &Value, fields: &str) {
     let Some(all) = value.as_object() else {
         return outln!("{}", cell(value));
     };
-    let all = all.keys().map(|name| name.strip_suffix(NANOS).unwrap_or(name));
+    let all = all.keys().map(|name| name.strip_suffix(TIMESTAMP_SUFFIX).unwrap_or(name));
     let names: Vec<&str> = if fields.is_empty() {
         all.collect()
     } else {
@@ -134,15 +146,15 @@ fn details(value: &Value, fields: &str) {
     }
 }
 
-/// Says in a sentence what was done, or prints one JSON line.
-pub fn done(output: Output, value: &Value, words: &str) {
+/// Prints the result of a command: `value` as JSON, or `message` as text.
+pub fn summary(output: Output, value: &Value, message: &str) {
     match output {
         Output::Json => outln!("{value}"),
-        Output::Table => outln!("{words}"),
+        Output::Table => outln!("{message}"),
     }
 }
 
-/// Prints a list of objects: a table of the fields that are named, or one JSON array.
+/// Prints objects as a JSON array or as a [`table`].
 pub fn list(output: Output, rows: &[Value], columns: &str) {
     match output {
         Output::Json => outln!("{}", Value::from(rows.to_vec())),
@@ -150,10 +162,10 @@ pub fn list(output: Output, rows: &[Value], columns: &str) {
     }
 }
 
-/// Prints a table; one line of words where it would be empty.
+/// Prints objects as a table. `columns` is a space-separated list of the fields to show.
 pub fn table(rows: &[Value], columns: &str) {
     if rows.is_empty() {
-        return outln!("none");
+        return outln!("no results");
     }
     let columns: Vec<&str> = columns.split(' ').collect();
     let texts: Vec<Vec<String>> = rows
@@ -163,22 +175,22 @@ pub fn table(rows: &[Value], columns: &str) {
     let widths: Vec<usize> = columns
         .iter()
         .enumerate()
-        .map(|(place, column)| {
+        .map(|(index, column)| {
             let cells = texts
                 .iter()
-                .filter_map(|row| row.get(place))
+                .filter_map(|row| row.get(index))
                 .map(|text| text.chars().count());
             cells.chain([column.len()]).max().unwrap_or(0)
         })
         .collect();
-    let heads = columns.iter().map(|column| label(column).to_uppercase());
-    headline(Style::Heading, &line(heads, &widths));
+    let headings = columns.iter().map(|column| label(column).to_uppercase());
+    headline(Style::Heading, &align(headings, &widths));
     for row in texts {
-        outln!("{}", line(row.into_iter(), &widths));
+        outln!("{}", align(row.into_iter(), &widths));
     }
 }
 
-fn line(cells: impl Iterator<Item = String>, widths: &[usize]) -> String {
+fn align(cells: impl Iterator<Item = String>, widths: &[usize]) -> String {
     let cells: Vec<String> = cells
         .zip(widths)
         .map(|(cell, width)| format!("{cell:width$}"))
@@ -186,22 +198,20 @@ fn line(cells: impl Iterator<Item = String>, widths: &[usize]) -> String {
     cells.join("  ").trim_end().to_owned()
 }
 
-/// `budget_held_usd` is read as words.
 fn label(name: &str) -> String {
     name.replace('_', " ")
 }
 
-/// How the name of a time ends in JSON.
-const NANOS: &str = "_ns";
-
+/// Formats the field `name`, or the timestamp `name_ns` if there is no such field.
 fn field(row: &Value, name: &str) -> String {
     match row.get(name) {
         Some(value) => cell(value),
-        None => time_cell(row.get(format!("{name}{NANOS}")).unwrap_or(&Value::Null)),
+        None => time_cell(row.get(format!("{name}{TIMESTAMP_SUFFIX}")).unwrap_or(&Value::Null)),
     }
 }
 
-/// Nanoseconds since 1970 as UTC to the second (RFC 3339); `-` for 0, which is no time.
+/// Formats nanoseconds since the Unix epoch as an RFC 3339 UTC time with a precision of one second.
+/// Zero means that the time is unset, and is shown as `-`.
 pub fn utc(nanos: i128) -> String {
     match u64::try_from(nanos) {
         Ok(0) => "-".to_owned(),
@@ -234,14 +244,15 @@ fn cell(value: &Value) -> String {
 pub mod tests {
     use serde_json::json;
 
-    use super::{Style, cell, harmless, line, one_line, styled, utc};
+    use super::{Style, align, cell, one_line, sanitize, styled, utc};
 
-    /// A name that writes the clipboard, makes a line, colours the next ones, turns its end around and hides some of it.
+    /// A name that writes to the clipboard, forges a line, changes the color, reverses the text
+    /// direction and contains invisible characters.
     pub const HOSTILE: &str = "a\u{1b}]52;c;QQ==\u{7}\r\nroot\t\u{9b}31m\u{85}\u{202e}gpj\u{2066}\u{200b}\u{ad}\u{2028}\u{2029}\u{61c}\u{feff}\u{a0}\u{e0041}\u{7f}\0z";
 
-    /// Fails where a text is more than one line, or has something in it that a terminal obeys or hides.
-    pub fn assert_harmless(text: &str) {
-        let bad = |c: char| {
+    /// Asserts that `text` is a single line without control or invisible characters.
+    pub fn assert_sanitized(text: &str) {
+        let is_unsafe = |c: char| {
             c.is_control()
                 || matches!(
                     c,
@@ -249,30 +260,30 @@ pub mod tests {
                 )
                 || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}'..='\u{206f}' | '\u{e0000}'..='\u{e007f}')
         };
-        assert!(!text.contains(bad), "{text:?}");
+        assert!(!text.contains(is_unsafe), "{text:?}");
     }
 
     #[test]
-    fn a_time_is_utc_to_the_second() {
+    fn timestamps_are_formatted_as_utc_seconds() {
         assert_eq!(utc(1_709_210_096_999_999_999), "2024-02-29T12:34:56Z");
         assert_eq!(utc(0), "-");
     }
 
     #[test]
-    fn what_a_terminal_would_obey_or_hide_is_made_visible() {
-        assert_harmless(&one_line(HOSTILE));
-        assert_harmless(&cell(&json!([{ "name": HOSTILE }, HOSTILE])));
-        assert_harmless(&harmless(HOSTILE).replace(['\n', '\t'], ""));
+    fn control_and_invisible_characters_are_escaped() {
+        assert_sanitized(&one_line(HOSTILE));
+        assert_sanitized(&cell(&json!([{ "name": HOSTILE }, HOSTILE])));
+        assert_sanitized(&sanitize(HOSTILE).replace(['\n', '\t'], ""));
         for plain in ["Zoë \"paid\" 5 € \\ 'ok'", "e\u{301}", "हिन्दी", "支付", "🙂"] {
             assert_eq!(one_line(plain), plain);
         }
     }
 
     #[test]
-    fn json_is_the_same_text_with_its_escapes() {
+    fn sanitized_json_parses_to_the_same_value() {
         let value = json!({ "reason": HOSTILE });
-        let printed = harmless(&value.to_string());
-        assert_harmless(&printed);
+        let printed = sanitize(&value.to_string());
+        assert_sanitized(&printed);
         assert_eq!(
             serde_json::from_str::<serde_json::Value>(&printed).unwrap(),
             value
@@ -280,13 +291,17 @@ pub mod tests {
     }
 
     #[test]
-    fn colour_is_for_terminals() {
+    fn color_is_used_only_when_enabled() {
         assert_eq!(styled(Style::Bad, "no quorum", false), "no quorum");
         assert_eq!(
             styled(Style::Bad, "no quorum", true),
             "\u{1b}[1;31mno quorum\u{1b}[0m"
         );
+    }
+
+    #[test]
+    fn cells_are_padded_to_the_column_width() {
         let cells = ["a".to_owned(), "b".to_owned()];
-        assert_eq!(line(cells.into_iter(), &[3, 3]), "a    b");
+        assert_eq!(align(cells.into_iter(), &[3, 3]), "a    b");
     }
 }

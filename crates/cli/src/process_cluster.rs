@@ -1,38 +1,41 @@
-//! A cluster of processes on this machine: written, started, formed, looked at and ended in one way.
+//! A temporary cluster of `haltgate server` processes on this machine, for `demo` and `bench`.
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use client::{Pool, request_id};
+use client::Pool;
 use local::Nodes;
+use tempfile::TempDir;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::Init;
-use crate::command::cluster::form;
+use crate::command::access::pki::private_temp_dir;
+use crate::command::cluster::bootstrap;
 use crate::command::development::local_cluster::{self, Layout};
 use crate::connection::Remote;
 use crate::error::CliError;
 
-/// How long the nodes may take to start, to elect a leader, and to catch up.
+/// How long to wait for the nodes to start, elect a leader or catch up.
 pub const PATIENCE: Duration = Duration::from_secs(30);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The processes, in a directory of their own. Dropping it ends them and removes the directory.
+/// The node processes and their directory. Dropping it kills the processes and removes the
+/// directory. Methods identify a node by its index, which is its ID minus one.
 #[derive(Debug)]
 pub struct Running {
-    pub dir: PathBuf,
+    pub dir: TempDir,
     pub layout: Layout,
     nodes: Nodes,
 }
 
 impl Running {
-    /// Writes the files of a cluster; `settings` are further lines of every node's configuration. Nothing runs yet.
+    /// Writes the cluster's files without starting any node. `settings` is appended to each node's
+    /// configuration.
     pub fn prepare(name: &str, nodes: usize, settings: &str) -> Result<Self, CliError> {
-        let dir = std::env::temp_dir().join(format!("haltgate-{name}-{}", request_id()));
-        let layout = local_cluster::write(&dir, &local_cluster::free(nodes)?, settings)?;
-        let binary = std::env::current_exe().map_err(refused)?;
+        let dir = private_temp_dir(&std::env::temp_dir(), &format!("haltgate-{name}-"))?;
+        let layout = local_cluster::write(dir.path(), &local_cluster::free_ports(nodes)?, settings)?;
+        let binary = std::env::current_exe().map_err(CliError::failure)?;
         let configs = layout.nodes.iter().map(|node| node.config.clone());
-        let nodes = Nodes::new(&dir, &binary, configs);
+        let nodes = Nodes::new(dir.path(), &binary, configs);
         Ok(Self { dir, layout, nodes })
     }
 
@@ -40,15 +43,15 @@ impl Running {
         0..self.nodes.len()
     }
 
-    /// Starts one node, and waits until it listens.
-    pub fn spawn(&mut self, place: usize) -> Result<(), CliError> {
-        self.nodes.start(place, &[]).map_err(refused)
+    /// Starts a node and waits until it is listening.
+    pub fn spawn(&mut self, index: usize) -> Result<(), CliError> {
+        self.nodes.start(index, &[]).map_err(CliError::failure)
     }
 
-    /// Forms the cluster of the nodes that run.
-    pub async fn form(&self) -> Result<(), CliError> {
+    /// Bootstraps the cluster. All nodes must be running.
+    pub async fn bootstrap(&self) -> Result<(), CliError> {
         let config = self.node(0)?.config.clone();
-        form(&Init {
+        bootstrap(&Init {
             config,
             timeout: PATIENCE,
         })
@@ -56,16 +59,16 @@ impl Running {
         .map(drop)
     }
 
-    pub fn process_id(&self, place: usize) -> Option<u32> {
-        self.nodes.process(place).map(std::process::Child::id)
+    pub fn process_id(&self, index: usize) -> Option<u32> {
+        self.nodes.process(index).map(std::process::Child::id)
     }
 
-    /// SIGKILL.
-    pub fn kill(&mut self, place: usize) -> Result<(), CliError> {
-        self.nodes.kill(place).map_err(refused)
+    /// Kills a node with SIGKILL.
+    pub fn kill(&mut self, index: usize) -> Result<(), CliError> {
+        self.nodes.kill(index).map_err(CliError::failure)
     }
 
-    /// The whole cluster, asked by a client of the layout.
+    /// Connects to all nodes with the credentials of the named client in the layout.
     pub fn remote(&self, client: &str) -> Result<Remote, CliError> {
         Ok(Remote {
             pool: Pool::open(&self.layout.endpoints(), &self.layout.credentials(client)?)?,
@@ -73,67 +76,62 @@ impl Running {
         })
     }
 
-    pub fn node(&self, place: usize) -> Result<&local_cluster::Node, CliError> {
-        let node = self.layout.nodes.get(place);
-        node.ok_or_else(|| CliError::failure(format!("there is no node {}", place + 1)))
+    pub fn node(&self, index: usize) -> Result<&local_cluster::Node, CliError> {
+        let node = self.layout.nodes.get(index);
+        node.ok_or_else(|| CliError::failure(format!("node {} does not exist", index + 1)))
     }
 
-    /// The place of the node that leads.
+    /// Waits for a leader and returns its index.
     pub async fn leader(&self) -> Result<usize, CliError> {
         let deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
-            for place in self.places() {
-                if self.nodes.runs(place)
-                    && let Ok(status) = self.status(place).await
+            for index in self.places() {
+                if self.nodes.runs(index)
+                    && let Ok(status) = self.status(index).await
                     && status.role() == admin::NodeRole::Leader
                 {
-                    return Ok(place);
+                    return Ok(index);
                 }
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(CliError::failure("no node leads"))
+        Err(CliError::failure("timed out waiting for a leader"))
     }
 
-    /// Waits until every node has applied what the leader has.
+    /// Waits until every node has applied all entries that the leader has applied.
     pub async fn all_even(&self) -> Result<(), CliError> {
-        let wanted = self.status(self.leader().await?).await?.applied_index;
+        let target = self.status(self.leader().await?).await?.applied_index;
         let deadline = Instant::now() + PATIENCE;
-        for place in self.places() {
-            while self.status(place).await.map_or(0, |status| status.applied_index) < wanted {
+        for index in self.places() {
+            while self.status(index).await.map_or(0, |status| status.applied_index) < target {
                 if Instant::now() > deadline {
-                    return Err(CliError::failure(format!("node {} does not catch up", place + 1)));
+                    return Err(CliError::failure(format!("timed out waiting for node {} to catch up", index + 1)));
                 }
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
-    pub async fn status(&self, place: usize) -> Result<admin::ClusterStatusResponse, CliError> {
-        let endpoint = self.node(place)?.grpc.clone();
+    pub async fn status(&self, index: usize) -> Result<admin::ClusterStatusResponse, CliError> {
+        let endpoint = self.node(index)?.grpc.clone();
         let pool = Pool::open(&[endpoint], &self.layout.credentials("admin")?)?;
         let request = admin::ClusterStatusRequest::default();
         Ok(pool.call(&request, Duration::from_secs(2)).await?)
     }
 
-    /// Prints the end of what each node logged.
+    /// Prints the last lines of each node's log.
     pub fn print_logs(&self) {
-        for place in self.places() {
-            crate::output::note(&self.nodes.log_end(place));
+        for index in self.places() {
+            crate::output::note(&self.nodes.log_end(index));
         }
     }
 }
 
-fn refused(error: std::io::Error) -> CliError {
-    CliError::failure(error)
-}
-
 impl Drop for Running {
     fn drop(&mut self) {
-        for place in self.places() {
-            let _ended = self.nodes.kill(place);
+        for index in self.places() {
+            let _ = self.nodes.kill(index);
         }
-        let _removed = std::fs::remove_dir_all(&self.dir);
     }
 }

@@ -1,4 +1,5 @@
-//! What auditors and witnesses keep outside the cluster: keys and checkpoints.
+//! Loads the trust anchors that auditors and witnesses store outside the cluster: public keys and
+//! checkpoints.
 
 use std::fmt;
 use std::path::Path;
@@ -9,7 +10,7 @@ use crate::error::{CliError, file_error};
 use crate::export::KeyLine;
 use crate::output;
 
-/// The keys of a file that `audit key list --output json` printed.
+/// Reads the output of `audit key list --output json`.
 pub fn keys(path: &Path) -> Result<KeyRing, CliError> {
     read(path, |text| {
         let mut ring = KeyRing::default();
@@ -24,20 +25,22 @@ pub fn keys(path: &Path) -> Result<KeyRing, CliError> {
     })
 }
 
+/// Reads the output of `audit checkpoint`.
 pub fn checkpoint(path: &Path) -> Result<Checkpoint, CliError> {
     read(path, |text| Ok(Checkpoint::parse(text)?))
 }
 
 fn read<T>(path: &Path, parse: fn(&str) -> Result<T, Box<dyn std::error::Error>>) -> Result<T, CliError> {
     let text = std::fs::read_to_string(path).map_err(file_error(path))?;
-    parse(&text).map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
+    parse(&text).map_err(file_error(path))
 }
 
-/// The most that a witness had seen at some time.
+/// A witness's verified co-signature of a checkpoint.
 #[derive(Debug, serde::Serialize)]
 pub struct Witnessed {
     name: String,
     time: String,
+    /// The sequence number of the last entry that the checkpoint covers.
     pub to: u64,
 }
 
@@ -51,9 +54,9 @@ impl fmt::Display for Witnessed {
     }
 }
 
-/// Each of these must have cosigned.
-pub fn witnessed(checkpoint: &Checkpoint, by: &[WitnessKey]) -> Result<Vec<Witnessed>, CliError> {
-    let one = |key: &WitnessKey| {
+/// Verifies that each of the witnesses co-signed the checkpoint.
+pub fn witnessed(checkpoint: &Checkpoint, witnesses: &[WitnessKey]) -> Result<Vec<Witnessed>, CliError> {
+    let verify = |key: &WitnessKey| {
         let (_, seconds) = key.cosignature(&checkpoint.body(), &checkpoint.signatures)?;
         let time = output::utc(i128::from(seconds) * 1_000_000_000);
         Ok(Witnessed {
@@ -62,5 +65,5 @@ pub fn witnessed(checkpoint: &Checkpoint, by: &[WitnessKey]) -> Result<Vec<Witne
             to: checkpoint.size,
         })
     };
-    by.iter().map(one).collect()
+    witnesses.iter().map(verify).collect()
 }

@@ -1,4 +1,4 @@
-//! `haltgate budget`: what accounts may spend.
+//! `haltgate budget`: manages budget accounts, meters and allocations.
 
 use client::request_id;
 use decision::NanoUsd;
@@ -6,7 +6,7 @@ use machine::row::meter::Unit;
 use serde_json::{Value, json};
 use tonic::Code;
 use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::account::Limit as Shown;
+use wire::proto::haltgate::admin::v1::account::Limit as AccountLimit;
 use wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
 
 use crate::args::{Budget, Meter, Output, SetMeter};
@@ -19,7 +19,7 @@ const METER_COLUMNS: &str =
     "scope meter amount unit period spent held available period_end tools models alerts";
 
 pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
-    let shown = match command {
+    let updated = match command {
         Budget::Set {
             remote,
             scope,
@@ -29,7 +29,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             let request = admin::BudgetsSetRequest {
                 request_id: request_id(),
                 scope: scope.clone(),
-                limit: Some(limit_of(&limit)?),
+                limit: Some(parse_limit(&limit)?),
                 justification,
             };
             let remote = Remote::open(&remote)?;
@@ -37,7 +37,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             let before = remote.pool.call(&before, remote.timeout).await;
             let set = remote.call(request).await?.account;
             if before.is_err_and(|status| status.code() == Code::NotFound) {
-                output::note(&format!("{scope} had no account before: is that its name?"));
+                output::warning(&format!("created a new account for {scope}; check that the name is correct"));
             }
             set
         }
@@ -64,7 +64,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             let request = admin::BudgetsAdjustRequest {
                 request_id: request_id(),
                 scope,
-                amount_nanos: correction(&amount)?.nanos(),
+                amount_nanos: parse_adjustment(&amount)?.nanos(),
                 justification,
             };
             Remote::open(&remote)?.call(request).await?.account
@@ -77,58 +77,58 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             Remote::open(&remote)?.call(request).await?.account
         }
         Budget::Meter(command) => return meter(command, output).await,
-        Budget::Allocate { account: on, guard, amount } => {
+        Budget::Allocate { account: target, guard, amount } => {
             let request = admin::BudgetsAllocateRequest {
                 request_id: request_id(),
-                scope: on.scope,
+                scope: target.scope,
                 guard_id: guard,
                 amount_nanos: dollars(&amount)?.nanos(),
-                justification: on.justification,
+                justification: target.justification,
             };
-            Remote::open(&on.remote)?.call(request).await?.allocation
+            Remote::open(&target.remote)?.call(request).await?.allocation
         }
-        Budget::Return(on) => {
+        Budget::Return(target) => {
             let request = admin::BudgetsReturnRequest {
                 request_id: request_id(),
-                scope: on.scope,
-                justification: on.justification,
+                scope: target.scope,
+                justification: target.justification,
             };
-            Remote::open(&on.remote)?.call(request).await?.account
+            Remote::open(&target.remote)?.call(request).await?.account
         }
         Budget::Show { remote, scope: None } => return list(&Remote::open(&remote)?, output).await,
     };
-    output::object(output, &shown.as_ref().map_or(Value::Null, account), COLUMNS);
-    print_meters(output, &meters(shown.as_slice()));
+    output::object(output, &updated.as_ref().map_or(Value::Null, account), COLUMNS);
+    print_meters(output, &meters(updated.as_slice()));
     Ok(())
 }
 
 async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
-    let (limit, on) = match command {
-        Meter::Set(set) => (Limit::Meter(meter_of(&set)?), set.account),
-        Meter::Remove { account: on, name } => (Limit::RemoveMeter(name), on),
+    let (limit, target) = match command {
+        Meter::Set(set) => (Limit::Meter(build_meter(&set)?), set.account),
+        Meter::Remove { account: target, name } => (Limit::RemoveMeter(name), target),
         Meter::Show { remote, scope } => {
-            let wanted = admin::BudgetsListRequest {
+            let request = admin::BudgetsListRequest {
                 scope: scope.unwrap_or_default(),
                 ..Default::default()
             };
-            let accounts = Remote::open(&remote)?.list(wanted).await?;
+            let accounts = Remote::open(&remote)?.list(request).await?;
             output::list(output, &meters(&accounts), METER_COLUMNS);
             return Ok(());
         }
     };
     let request = admin::BudgetsSetRequest {
         request_id: request_id(),
-        scope: on.scope,
+        scope: target.scope,
         limit: Some(limit),
-        justification: on.justification,
+        justification: target.justification,
     };
-    let account = Remote::open(&on.remote)?.call(request).await?.account;
+    let account = Remote::open(&target.remote)?.call(request).await?.account;
     output::list(output, &meters(account.as_slice()), METER_COLUMNS);
     Ok(())
 }
 
-fn meter_of(set: &SetMeter) -> Result<admin::Meter, CliError> {
-    let no_number = |_| CliError::usage(format!("{:?} is no whole number of {}", set.amount, set.unit));
+fn build_meter(set: &SetMeter) -> Result<admin::Meter, CliError> {
+    let invalid = |_| CliError::usage(format!("invalid amount {:?}: expected a whole number of {}", set.amount, set.unit));
     Ok(admin::Meter {
         name: set.name.clone(),
         unit: wire::admin::meter::unit(set.unit).into(),
@@ -138,19 +138,19 @@ fn meter_of(set: &SetMeter) -> Result<admin::Meter, CliError> {
         models: set.model.clone(),
         amount: match set.unit {
             Unit::Usd => dollars(&set.amount)?.nanos(),
-            Unit::Tokens | Unit::Calls => set.amount.parse().map_err(no_number)?,
+            Unit::Tokens | Unit::Calls => set.amount.parse().map_err(invalid)?,
         },
         alerts: set.alert.clone(),
     })
 }
 
-/// The meters of accounts, a row each.
+/// Returns one row for each meter of the accounts.
 pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
     let mut rows = Vec::new();
     for account in accounts {
         rows.extend(wire::admin::meter::of_account(account).map(|(meter, state)| {
             let [amount, spent, held, available] =
-                [meter.amount, state.spent, state.held, state.available].map(|it| meter.unit.written(it));
+                [meter.amount, state.spent, state.held, state.available].map(|value| meter.unit.written(value));
             let [tools, models] = [&meter.tools, &meter.models]
                 .map(|list| Value::from_iter(list.iter().map(ToString::to_string)));
             json!({
@@ -165,7 +165,7 @@ pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
     rows
 }
 
-/// Prints them for people below something else, where there are any.
+/// Prints a table of meters after other text output, if there are any.
 pub fn print_meters(output: Output, meters: &[Value]) {
     if output == Output::Table && !meters.is_empty() {
         output::outln!("");
@@ -180,7 +180,7 @@ async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-fn limit_of(text: &str) -> Result<Limit, CliError> {
+fn parse_limit(text: &str) -> Result<Limit, CliError> {
     Ok(match text {
         "unlimited" => Limit::Unlimited(()),
         "suspended" => Limit::Suspended(()),
@@ -188,12 +188,12 @@ fn limit_of(text: &str) -> Result<Limit, CliError> {
     })
 }
 
-fn correction(text: &str) -> Result<NanoUsd, CliError> {
-    let wrong = |why: &dyn std::fmt::Display| CliError::usage(format!("{text:?}: {why}"));
+fn parse_adjustment(text: &str) -> Result<NanoUsd, CliError> {
+    let invalid = |reason: &dyn std::fmt::Display| CliError::usage(format!("invalid amount {text:?}: {reason}"));
     match text.parse::<NanoUsd>() {
-        Ok(NanoUsd::ZERO) => Err(wrong(&"a correction is not zero")),
-        Ok(correction) => Ok(correction),
-        Err(error) => Err(wrong(&error)),
+        Ok(NanoUsd::ZERO) => Err(invalid(&"an adjustment must not be zero")),
+        Ok(amount) => Ok(amount),
+        Err(error) => Err(invalid(&error)),
     }
 }
 
@@ -202,9 +202,9 @@ fn account(account: &admin::Account) -> Value {
     json!({
         "scope": account.scope,
         "limit": match account.limit {
-            Some(Shown::AmountNanos(nanos)) => usd(nanos),
-            Some(Shown::Unlimited(())) => "unlimited".to_owned(),
-            Some(Shown::Suspended(())) | None => "suspended".to_owned(),
+            Some(AccountLimit::AmountNanos(nanos)) => usd(nanos),
+            Some(AccountLimit::Unlimited(())) => "unlimited".to_owned(),
+            Some(AccountLimit::Suspended(())) | None => "suspended".to_owned(),
         },
         "spent": usd(account.spent_nanos),
         "held": usd(account.held_nanos),

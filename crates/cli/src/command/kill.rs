@@ -1,4 +1,7 @@
-//! `haltgate kill`: stop, release, and what each node has applied.
+//! `haltgate kill`: engages, releases, lists and tests the kill switch.
+//!
+//! Each change increments the halt epoch. A node has confirmed a change when it reports that it has
+//! applied that epoch, and the output claims success on every node only if all have confirmed.
 
 use std::time::Duration;
 
@@ -6,7 +9,7 @@ use client::{error_detail, request_id};
 use serde_json::{Value, json};
 use tonic::Status;
 use wire::admin::halt_text::{
-    engaged_words, has, mode_word, no_answer, not_confirmed, released_words, says, words_of,
+    engaged_words, has, mode_word, not_confirmed, released_words, says, words_of,
 };
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::HaltMode;
@@ -16,8 +19,8 @@ use crate::connection::{Listed as _, Remote};
 use crate::error::{CliError, ExitStatus};
 use crate::output::{self, Style};
 
-/// What a drill may take: a node that hangs is waited for.
-const DRILL: Duration = Duration::from_secs(30);
+/// The minimum timeout of a drill, which waits for unresponsive nodes.
+const DRILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
     match command {
@@ -67,37 +70,33 @@ pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
 
 async fn engage(remote: &Remote, request: admin::HaltsEngageRequest, output: Output) -> Result<(), CliError> {
     let scope = request.scope.clone();
-    let asked = request.mode();
-    let answer = remote.pool.call(&request, remote.timeout).await;
-    let answer = answer.map_err(not_engaged)?;
-    if answer.scope_not_found {
-        output::note(&format!(
-            "there is nothing of {scope}, no session, account or guard: is the name right?"
-        ));
-    }
-    let (in_force, until_ns) = match &answer.halt {
+    let requested = request.mode();
+    let response = remote.pool.call(&request, remote.timeout).await;
+    let response = response.map_err(engage_error)?;
+    let (active_mode, until_ns) = match &response.halt {
         Some(halt) => (halt.mode(), halt.until_ns),
-        None => (asked, 0),
+        None => (requested, 0),
     };
     report(
         output,
-        &Done {
+        &Change {
             scope: &scope,
             engaged: true,
-            words: engaged_words(in_force, asked, &until(until_ns)),
-            log_index: answer.log_index,
-            epoch: answer.halt_epoch,
-            waits: false,
-            more: json!({
-                "mode": mode_word(in_force), "mode_asked": mode_word(asked), "until_ns": until_ns,
-                "already_engaged": answer.already_engaged, "scope_not_found": answer.scope_not_found,
+            messages: engaged_words(active_mode, requested, &until(until_ns)),
+            log_index: response.log_index,
+            epoch: response.halt_epoch,
+            pending: false,
+            extra_fields: json!({
+                "mode": mode_word(active_mode), "requested_mode": mode_word(requested), "until_ns": until_ns,
+                "already_engaged": response.already_engaged, "scope_not_found": response.scope_not_found,
             }),
         },
-        &answer.nodes,
+        &response.nodes,
     );
-    if answer.scope_not_found {
-        let words = format!("nothing of {scope} is there: if the name is wrong, what you meant goes on");
-        return Err(CliError::new(ExitStatus::ScopeNotFound, words));
+    if response.scope_not_found {
+        let message = format!("the halt was recorded, but {scope} matches no session, account or guard");
+        return Err(CliError::new(ExitStatus::ScopeNotFound, message)
+            .with_hint("check the spelling; if it is wrong, the agents that you meant to stop are still running"));
     }
     Ok(())
 }
@@ -109,18 +108,19 @@ fn until(nanos: i64) -> String {
     }
 }
 
-/// First that it goes on, then why, then what to do.
-fn not_engaged(status: Status) -> CliError {
-    let answered = error_detail(&status).is_some();
-    let failed = CliError::from(status);
-    let then = match (failed.status(), answered) {
-        (ExitStatus::Unavailable, true) => {
-            "; nothing is decided while there is no quorum, but agents go on when a node returns: repeat this"
+/// Converts a failure to engage into an error that starts with the consequence.
+fn engage_error(status: Status) -> CliError {
+    let node_responded = error_detail(&status).is_some();
+    let error = CliError::from(status).context("the kill switch was NOT engaged");
+    match (error.status(), node_responded) {
+        (ExitStatus::Unavailable, true) => error.with_hint(
+            "repeat this command; no calls are allowed without a quorum, but agents resume when it returns",
+        ),
+        (ExitStatus::Unavailable, false) => {
+            error.with_hint("repeat this command; no node could be reached, so agents may still be running")
         }
-        (ExitStatus::Unavailable, false) => "; no node could be asked, and agents may go on: repeat this",
-        _ => "",
-    };
-    CliError::new(failed.status(), format!("NOT stopped: {failed}{then}"))
+        _ => error,
+    }
 }
 
 async fn release(
@@ -129,50 +129,50 @@ async fn release(
     output: Output,
 ) -> Result<(), CliError> {
     let scope = request.scope.clone();
-    let answer = remote.call(request).await?;
-    let needs_second_approver = answer.needs_second_approver;
-    let words = released_words(needs_second_approver).map(str::to_owned);
+    let response = remote.call(request).await?;
+    let needs_second_approver = response.needs_second_approver;
+    let messages = released_words(needs_second_approver).map(str::to_owned);
     report(
         output,
-        &Done {
+        &Change {
             scope: &scope,
             engaged: needs_second_approver,
-            words,
-            log_index: answer.log_index,
-            epoch: answer.halt_epoch,
-            waits: needs_second_approver,
-            more: json!({ "needs_second_approver": needs_second_approver }),
+            messages,
+            log_index: response.log_index,
+            epoch: response.halt_epoch,
+            pending: needs_second_approver,
+            extra_fields: json!({ "needs_second_approver": needs_second_approver }),
         },
-        &answer.nodes,
+        &response.nodes,
     );
     if needs_second_approver {
-        let waits = format!("{scope} waits for the release of another person");
-        return Err(CliError::new(ExitStatus::NeedsApproval, waits));
+        let message = format!("releasing {scope} requires two people");
+        return Err(CliError::new(ExitStatus::NeedsApproval, message)
+            .with_hint("ask a second admin to run the same command within one hour"));
     }
     Ok(())
 }
 
-/// The halts in force, outermost scope first.
-pub async fn in_force(remote: &Remote) -> Result<Vec<admin::Halt>, CliError> {
+/// Returns the active halts, outermost scope first.
+pub async fn active_halts(remote: &Remote) -> Result<Vec<admin::Halt>, CliError> {
     remote.list(admin::HaltsListRequest::default()).await
 }
 
-/// Such as `org/acme is stopped`.
-pub fn in_words(halt: &admin::Halt) -> String {
-    let [_, state, _] = words_of(halt.mode());
-    format!("{} is {state}", halt.scope)
+/// Returns a halt's scope and mode, such as `org/acme (halt)`.
+pub fn describe_halt(halt: &admin::Halt) -> String {
+    format!("{} ({})", halt.scope, mode_word(halt.mode()))
 }
 
 async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
     let page = |token| admin::HaltsListRequest::default().page(token);
-    // Every page tells anew what the nodes have applied: a halt is on a node that has reached its epoch.
-    let rows = |answer: admin::HaltsListResponse| {
-        let rows = answer.halts.iter().map(|row| halt(row, &answer.nodes));
-        (rows.collect(), answer.next_page_token)
+    // Each page includes the nodes' current epochs, which show whether they have applied its halts.
+    let rows = |response: admin::HaltsListResponse| {
+        let rows = response.halts.iter().map(|row| halt(row, &response.nodes));
+        (rows.collect(), response.next_page_token)
     };
     let rows: Vec<Value> = remote.pages(page, rows).await?;
     if output == Output::Table && rows.is_empty() {
-        output::headline(Style::Good, "nothing is stopped");
+        output::headline(Style::Good, "no active halts");
         return Ok(());
     }
     let columns =
@@ -185,12 +185,12 @@ async fn drill(remote: &Remote, output: Output) -> Result<(), CliError> {
     let request = admin::HaltsDrillRequest {
         request_id: request_id(),
     };
-    // Finds a node that answers; the drill, which waits for those that do not, is asked there.
+    // This quick request selects a responsive node. The slow drill request then goes to that node.
     let members = remote.call(admin::ClusterMembersRequest {}).await?.members;
-    let answer = remote.pool.call(&request, remote.timeout.max(DRILL)).await;
-    let mut answer = answer.map_err(|status| not_drilled(status, &members))?;
-    answer.nodes.sort_by_key(|node| node.node_id);
-    let rows: Vec<Value> = answer
+    let response = remote.pool.call(&request, remote.timeout.max(DRILL_TIMEOUT)).await;
+    let mut response = response.map_err(|status| drill_error(status, &members))?;
+    response.nodes.sort_by_key(|node| node.node_id);
+    let rows: Vec<Value> = response
         .nodes
         .iter()
         .map(|node| {
@@ -198,110 +198,111 @@ async fn drill(remote: &Remote, output: Output) -> Result<(), CliError> {
                 "node": node.node_id,
                 "reachable": node.reachable,
                 "denied_after_ms": (node.denied_after_us > 0).then(|| millis(node.denied_after_us)),
-                "answer": node.answer,
+                "response": node.answer,
             })
         })
         .collect();
-    let engaged = millis(answer.engaged_after_us);
-    let (passed, words) = drill_words(&answer);
+    let engaged = millis(response.engaged_after_us);
+    let (passed, message) = drill_summary(&response);
     match output {
         Output::Json => output::outln!(
             "{}",
             json!({
-                "passed": passed, "engaged_after_ms": engaged, "log_index": answer.log_index, "nodes": rows,
+                "passed": passed, "engaged_after_ms": engaged, "log_index": response.log_index, "nodes": rows,
             })
         ),
         Output::Table => {
-            output::headline(if passed { Style::Good } else { Style::Bad }, &words);
-            output::table(&rows, "node reachable denied_after_ms answer");
-            output::outln!("the order was answered after {engaged} ms");
+            output::headline(if passed { Style::Good } else { Style::Bad }, &message);
+            output::table(&rows, "node reachable denied_after_ms response");
+            output::outln!("the halt was acknowledged after {engaged} ms");
         }
     }
     if passed {
         Ok(())
     } else {
-        Err(CliError::failure(words))
+        Err(CliError::failure(message).with_hint("run `haltgate status`, and check the logs of the affected nodes"))
     }
 }
 
-fn not_drilled(status: Status, members: &[admin::Member]) -> CliError {
-    let failed = CliError::from(status);
-    let silent = members.iter().filter(|member| !member.reachable);
-    let silent: Vec<String> = silent.map(|member| member.node_id.to_string()).collect();
-    let who = match silent.as_slice() {
-        [] => String::new(),
-        silent => format!("; {}", no_answer(silent)),
-    };
-    CliError::new(failed.status(), format!("the drill did not end: {failed}{who}"))
+fn drill_error(status: Status, members: &[admin::Member]) -> CliError {
+    let error = CliError::from(status).context("the drill did not finish");
+    let unreachable = members.iter().filter(|member| !member.reachable);
+    let unreachable: Vec<String> = unreachable.map(|member| member.node_id.to_string()).collect();
+    match unreachable.as_slice() {
+        [] => error,
+        nodes => error.with_hint(format!("restart the unreachable nodes: {}", nodes.join(", "))),
+    }
 }
 
-/// What a drill has shown. Where a wider halt was in force already, every node denied, and how fast is not known.
-fn drill_words(answer: &admin::HaltsDrillResponse) -> (bool, String) {
-    let own = format!("run_halted:{}", decision::HaltScope::Session);
+/// Returns whether the drill passed, and a summary. If a wider halt was already active, every node
+/// denied the probe anyway, so the timings are meaningless.
+fn drill_summary(response: &admin::HaltsDrillResponse) -> (bool, String) {
+    let probe_reason = format!("run_halted:{}", decision::HaltScope::Session);
     let halted = |node: &&admin::NodeDrill| node.denied_after_us > 0;
-    let wider = answer
+    let wider = response
         .nodes
         .iter()
         .filter(halted)
-        .find(|node| !node.answer.ends_with(&own));
-    let silent: Vec<String> = answer
+        .find(|node| !node.answer.ends_with(&probe_reason));
+    let unreachable: Vec<String> = response
         .nodes
         .iter()
         .filter(|node| !node.reachable)
         .map(|node| node.node_id.to_string())
         .collect();
-    let failed = answer
+    let failed = response
         .nodes
         .iter()
         .filter(|node| node.reachable && node.denied_after_us == 0);
     let failed: Vec<String> = failed.map(|node| node.node_id.to_string()).collect();
-    let mut words = match (answer.passed, wider) {
-        (true, None) => "passed: every node that answers denied".to_owned(),
+    let mut message = match (response.passed, wider) {
+        (true, None) => "drill passed: every reachable node denied the probe call".to_owned(),
         (true, Some(node)) => format!(
-            "passed: every node that answers denies already ({}), so the times say nothing of a new halt",
+            "drill passed, but the timings are not meaningful because a wider halt was already active ({})",
             node.answer
         ),
-        (false, _) if failed.is_empty() => "failed: no node answers".to_owned(),
-        (false, _) => format!("FAILED: node {} did not deny", failed.join(", ")),
+        (false, _) if failed.is_empty() => "drill FAILED: no node is reachable".to_owned(),
+        (false, _) => format!("drill FAILED: node {} did not deny the probe call", failed.join(", ")),
     };
-    if !silent.is_empty() && silent.len() < answer.nodes.len() {
-        words.push_str(&format!("; {}", no_answer(&silent)));
+    if !unreachable.is_empty() && unreachable.len() < response.nodes.len() {
+        message.push_str(&format!("; unreachable nodes: {}", unreachable.join(", ")));
     }
-    (answer.passed, words)
+    (response.passed, message)
 }
 
-/// Microseconds as milliseconds, to the hundredth.
+/// Converts microseconds to milliseconds, rounded to two decimal places.
 fn millis(micros: u64) -> f64 {
     (Duration::from_micros(micros).as_secs_f64() * 1e5).round() / 100.0
 }
 
-/// What was ordered, and how that is said where every node has confirmed and where not.
-struct Done<'a> {
+/// The result of engaging or releasing a halt.
+struct Change<'a> {
     scope: &'a str,
     engaged: bool,
-    words: [String; 2],
+    /// The summary to print if every node has confirmed the change, and the one to print otherwise.
+    messages: [String; 2],
     log_index: u64,
     epoch: u64,
-    /// Nothing was done yet that a node could confirm.
-    waits: bool,
-    /// Further fields in JSON.
-    more: Value,
+    /// Whether the release still needs a second person, so the nodes have nothing to confirm.
+    pending: bool,
+    /// Additional fields for the JSON output.
+    extra_fields: Value,
 }
 
-/// Says which nodes have it already; "stopped" only where every node has confirmed.
-fn report(output: Output, done: &Done<'_>, nodes: &[admin::NodeHaltEpoch]) {
-    let Done {
+/// Prints the change and which nodes have confirmed it.
+fn report(output: Output, change: &Change<'_>, nodes: &[admin::NodeHaltEpoch]) {
+    let Change {
         scope,
         engaged,
-        words: [everywhere, so_far],
+        messages: [everywhere, partial],
         log_index,
         epoch,
-        waits,
-        more,
-    } = done;
-    let confirmed = |node: &admin::NodeHaltEpoch| !waits && has(node, *epoch);
-    let all = nodes.iter().all(confirmed) && !waits;
-    let words = if all { everywhere } else { so_far };
+        pending,
+        extra_fields,
+    } = change;
+    let confirmed = |node: &admin::NodeHaltEpoch| !pending && has(node, *epoch);
+    let all = nodes.iter().all(confirmed) && !pending;
+    let message = if all { everywhere } else { partial };
     match output {
         Output::Json => {
             let mut value = json!({
@@ -312,42 +313,41 @@ fn report(output: Output, done: &Done<'_>, nodes: &[admin::NodeHaltEpoch]) {
                     "confirmed": confirmed(node),
                 })).collect::<Vec<_>>(),
             });
-            if let (Some(fields), Some(more)) = (value.as_object_mut(), more.as_object()) {
-                fields.extend(more.clone());
+            if let (Some(fields), Some(extra_fields)) = (value.as_object_mut(), extra_fields.as_object()) {
+                fields.extend(extra_fields.clone());
             }
             output::outln!("{value}");
         }
         Output::Table => {
-            let look = if *engaged && !all { Style::Bad } else { Style::Good };
-            let line = format!("{scope}: {words} (log index {log_index}, halt epoch {epoch})");
-            output::headline(look, &line);
-            for node in nodes.iter().filter(|_| !waits) {
+            let style = if *engaged && !all { Style::Bad } else { Style::Good };
+            let line = format!("{scope}: {message} (log index {log_index}, halt epoch {epoch})");
+            output::headline(style, &line);
+            for node in nodes.iter().filter(|_| !pending) {
                 output::outln!("  node {}: {}", node.node_id, says(node, *epoch));
             }
         }
     }
 }
 
-/// One engaged scope and how far it has come: `stopped` only once every node that answers has applied it, and with
-/// the names of those that did not.
+/// Returns the row for a halt, including the nodes that have not confirmed it.
 fn halt(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
-    let told: Vec<String> = nodes
+    let node_epochs: Vec<String> = nodes
         .iter()
         .map(|node| match (node.reachable, has(node, halt.epoch)) {
             (true, true) => format!("{}: {}", node.node_id, node.applied_epoch),
             (true, false) => format!("{}: {} (behind)", node.node_id, node.applied_epoch),
-            (false, _) => format!("{}: does not answer", node.node_id),
+            (false, _) => format!("{}: unreachable", node.node_id),
         })
         .collect();
     let missing = not_confirmed(nodes, halt.epoch);
     let behind = nodes.iter().any(|node| node.reachable && !has(node, halt.epoch));
     let state = match (halt.mode(), behind, missing.as_slice()) {
         (_, true, _) => "engaged, not confirmed by every node",
-        (HaltMode::Halt | HaltMode::Unspecified, false, [_, ..]) => "stopped on every node that answers",
+        (HaltMode::Halt | HaltMode::Unspecified, false, [_, ..]) => "stopped on every reachable node",
         (mode, false, _) => words_of(mode)[1],
     };
     json!({
-        "state": state, "not_confirmed_by": missing, "nodes": told.join(", "),
+        "state": state, "not_confirmed_by": missing, "nodes": node_epochs.join(", "),
         "node_epochs": nodes.iter().map(|node| json!({
             "node": node.node_id, "applied_epoch": node.applied_epoch, "reachable": node.reachable,
         })).collect::<Vec<_>>(),
@@ -364,29 +364,18 @@ fn halt(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use super::{ExitStatus, Status, admin, drill_words, not_engaged};
+    use super::{ExitStatus, Status, admin, drill_summary, engage_error};
 
     #[test]
-    fn what_is_not_stopped_is_said_first() {
-        for (status, end, last) in [
-            (
-                Status::unavailable("no route"),
-                ExitStatus::Unavailable,
-                "agents may go on: repeat this",
-            ),
-            (
-                Status::permission_denied("an agent"),
-                ExitStatus::Failure,
-                "an agent",
-            ),
-        ] {
-            let failed = not_engaged(status);
-            assert_eq!(failed.status(), end);
-            let words = failed.to_string();
-            assert!(
-                words.starts_with("NOT stopped: ") && words.ends_with(last),
-                "{words}"
-            );
+    fn engage_error_starts_with_the_consequence() {
+        let unavailable = engage_error(Status::unavailable("no route"));
+        assert_eq!(unavailable.status(), ExitStatus::Unavailable);
+        assert!(unavailable.hint().unwrap().ends_with("agents may still be running"));
+        let denied = engage_error(Status::permission_denied("wrong role"));
+        assert_eq!(denied.status(), ExitStatus::Failure);
+        assert!(denied.to_string().ends_with("wrong role"));
+        for error in [unavailable, denied] {
+            assert!(error.to_string().starts_with("the kill switch was NOT engaged: "), "{error}");
         }
     }
 
@@ -400,7 +389,7 @@ mod tests {
                     answer: (*answer).to_owned(),
                 },
             );
-        drill_words(&admin::HaltsDrillResponse {
+        drill_summary(&admin::HaltsDrillResponse {
             passed,
             nodes: nodes.collect(),
             ..Default::default()
@@ -408,33 +397,33 @@ mod tests {
     }
 
     #[test]
-    fn a_drill_says_what_it_has_shown() {
+    fn drill_summary_describes_each_outcome() {
         let (own, global) = (
             (true, 9, "DENY run_halted:session"),
             (true, 1, "DENY run_halted:global"),
         );
         let rows = [
-            (true, vec![own, own], "passed: every node that answers denied"),
+            (true, vec![own, own], "drill passed: every reachable node denied the probe call"),
             (
                 true,
                 vec![own, (false, 0, "timed out")],
-                "passed: every node that answers denied; node 2 does not answer",
+                "drill passed: every reachable node denied the probe call; unreachable nodes: 2",
             ),
             (
                 true,
                 vec![global, global],
-                "passed: every node that answers denies already (DENY run_halted:global), so the times say nothing of a \
-                 new halt",
+                "drill passed, but the timings are not meaningful because a wider halt was already active \
+                 (DENY run_halted:global)",
             ),
             (
                 false,
                 vec![own, (true, 0, "ALLOW ")],
-                "FAILED: node 2 did not deny",
+                "drill FAILED: node 2 did not deny the probe call",
             ),
-            (false, vec![(false, 0, "")], "failed: no node answers"),
+            (false, vec![(false, 0, "")], "drill FAILED: no node is reachable"),
         ];
-        for (passed, nodes, words) in rows {
-            assert_eq!(drill(passed, &nodes), (passed, words.to_owned()));
+        for (passed, nodes, message) in rows {
+            assert_eq!(drill(passed, &nodes), (passed, message.to_owned()));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `haltgate key`: keys of agents that have no certificate.
+//! `haltgate api-key`: manages the API keys of agents that have no client certificate.
 
 use client::request_id;
 use serde_json::{Value, json};
@@ -7,7 +7,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use crate::args::{ApiKey, Output};
 use crate::connection::Remote;
 use crate::error::CliError;
-use crate::output::{self, Style};
+use crate::output;
 
 const COLUMNS: &str = "id identity agents issued_at issued_by expires_at";
 
@@ -35,7 +35,7 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
                 Output::Table => {
                     output::outln!("{}", issued.key);
                     output::note(&format!(
-                        "key {} holds until {expires_at}, and is not shown again",
+                        "API key {} expires at {expires_at}; store it now, because it cannot be shown again",
                         issued.key_id
                     ));
                 }
@@ -48,17 +48,8 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
                 reason,
             };
             let revoked = Remote::open(&remote)?.call(request).await?;
-            match output {
-                Output::Json => {
-                    output::outln!(
-                        "{}",
-                        json!({ "id": id, "revoked": true, "log_index": revoked.log_index })
-                    );
-                }
-                Output::Table => {
-                    output::headline(Style::Good, &format!("{id}: nothing is allowed under it any more"))
-                }
-            }
+            let value = json!({ "id": id, "revoked": true, "log_index": revoked.log_index });
+            output::summary(output, &value, &format!("API key {id} revoked"));
         }
         ApiKey::List { remote } => {
             let keys = Remote::open(&remote)?

@@ -1,4 +1,5 @@
-//! `haltgate authorities`: whose certificates sign orders, and who has to sign.
+//! `haltgate command-signing`: configures the CAs for signed admin commands, and which identities
+//! must sign.
 
 use client::request_id;
 use decision::Digest;
@@ -8,15 +9,15 @@ use x509_parser::prelude::{FromDer as _, Pem, X509Certificate};
 
 use crate::args::{CommandSigning, Output, SetCommandSigning};
 use crate::connection::{Remote, credentials};
-use crate::error::{CliError, file_error};
+use crate::error::{CliError, ExitStatus, file_error};
 use crate::output;
 
 pub async fn run(command: CommandSigning, output: Output) -> Result<(), CliError> {
-    let now = match command {
+    let settings = match command {
         CommandSigning::Show { remote } => get(&Remote::open(&remote)?).await?,
         CommandSigning::Set(args) => set(args).await?,
     };
-    show(now, output);
+    show(settings, output);
     Ok(())
 }
 
@@ -27,7 +28,7 @@ async fn get(remote: &Remote) -> Result<Option<admin::Authorities>, CliError> {
         .authorities)
 }
 
-/// What is not said stays as it is.
+/// Applies the given options on top of the current settings, and returns the new settings.
 async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliError> {
     let remote = Remote::open(&args.remote)?;
     let before = get(&remote).await?;
@@ -39,16 +40,16 @@ async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliE
     if let Some(path) = from {
         let text = std::fs::read(path).map_err(file_error(path))?;
         let blocks = Pem::iter_from_buffer(&text).collect::<Result<Vec<_>, _>>();
-        let blocks = blocks.map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
-        // A key that lies in the same file stays there.
+        let blocks = blocks.map_err(file_error(path))?;
+        // Never upload a private key that is stored in the same file.
         let certificates = blocks.into_iter().filter(|block| block.label == "CERTIFICATE");
         new.certificates = certificates.map(|block| block.contents).collect();
     }
     new.trust_domain = credentials(&args.remote).name()?.0;
     new.require_signed_commands = args.require_signed_commands.unwrap_or(new.require_signed_commands);
     if args.clear_exemptions || !args.signing_exempt.is_empty() {
-        for gone in new.signing_exempt.iter().filter(|name| !args.signing_exempt.contains(name)) {
-            output::note(&format!("the list is replaced, and has {gone} no more"));
+        for removed in new.signing_exempt.iter().filter(|name| !args.signing_exempt.contains(name)) {
+            output::warning(&format!("{removed} is no longer exempt from signing, because the list is replaced"));
         }
         new.signing_exempt = args.signing_exempt;
     }
@@ -57,40 +58,43 @@ async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliE
         authorities: Some(new.clone()),
         justification: args.justification,
     };
-    let hint = "your own certificate has to count under the present authorities and under the new ones (--cert, --key)";
-    remote.call(request).await.inspect_err(|_| output::note(hint))?;
+    remote.call(request).await.map_err(|error| match error.status() {
+        ExitStatus::Unavailable => error,
+        _ => error.with_hint("your certificate (--cert, --key) must be valid under both the current and the new CAs"),
+    })?;
     Ok(Some(new))
 }
 
 fn show(authorities: Option<admin::Authorities>, output: Output) {
-    let known = authorities.unwrap_or_default();
-    let rows = Vec::from_iter(known.certificates.iter().map(|der| {
-        let read = X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate);
+    let settings = authorities.unwrap_or_default();
+    let rows = Vec::from_iter(settings.certificates.iter().map(|der| {
+        let parsed = X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate);
         json!({
-            "subject": read.as_ref().map(|it| it.subject().to_string()),
-            "not_after": read.map(|it| output::utc(i128::from(it.validity().not_after.timestamp()) * 1_000_000_000)),
+            "subject": parsed.as_ref().map(|certificate| certificate.subject().to_string()),
+            "not_after": parsed.map(|certificate| output::utc(i128::from(certificate.validity().not_after.timestamp()) * 1_000_000_000)),
             "sha256": Digest::of(der).to_string(),
         })
     }));
-    let (required, unsigned) = (known.require_signed_commands, known.signing_exempt);
+    let (required, exempt) = (settings.require_signed_commands, settings.signing_exempt);
     if output == Output::Json {
         let all = json!({
-            "trust_domain": known.trust_domain, "require_signed_commands": required, "signing_exempt": unsigned, "authorities": rows,
+            "trust_domain": settings.trust_domain, "require_signed_commands": required, "signing_exempt": exempt,
+            "authorities": rows,
         });
         return output::outln!("{all}");
     }
-    let words = match unsigned.as_slice() {
+    let message = match exempt.as_slice() {
         _ if rows.is_empty() => {
-            "no order is signed, and a node's word is enough: `haltgate command-signing set` ends that".to_owned()
+            "command signing is not configured; enable it with `haltgate command-signing set`".to_owned()
         }
-        _ if !required => "signatures are recorded, but a node's word is enough without one".to_owned(),
-        [] => "everybody signs: no node's word is enough to let anything go on".to_owned(),
-        some => format!(
-            "everybody signs, but a node's word is enough for {}",
-            some.join(", ")
+        _ if !required => "signatures are recorded, but unsigned commands are accepted".to_owned(),
+        [] => "signed commands are required for all identities".to_owned(),
+        identities => format!(
+            "signed commands are required, except for {}",
+            identities.join(", ")
         ),
     };
-    output::outln!("{}", output::one_line(&words));
+    output::outln!("{}", output::one_line(&message));
     if !rows.is_empty() {
         output::list(output, &rows, "subject not_after sha256");
     }

@@ -1,4 +1,4 @@
-//! `haltgate identity`: certificates that no longer count, whatever their time says.
+//! `haltgate identity`: revokes and reinstates identities and certificates before they expire.
 
 use client::request_id;
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
             reason,
             two_person,
         } => {
-            // As `pki inspect` prints it.
+            // Also accept the full SPIFFE URI, which `pki inspect` prints.
             let identity = match identity
                 .strip_prefix("spiffe://")
                 .and_then(|name| name.split_once('/'))
@@ -34,9 +34,9 @@ pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
                 reason,
                 two_person,
             };
-            let answer = Remote::open(&remote)?.call(request).await?;
-            let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
-            told(output, &identity, true, &missing, answer.log_index);
+            let response = Remote::open(&remote)?.call(request).await?;
+            let missing = not_confirmed(&response.nodes, response.halt_epoch);
+            report(output, &identity, true, &missing, response.log_index);
         }
         Identity::Reinstate {
             remote,
@@ -48,17 +48,19 @@ pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
                 identity: identity.clone(),
                 justification,
             };
-            let answer = Remote::open(&remote)?.call(request).await?;
-            if answer.needs_second_approver {
-                let waits = format!("{identity} stays cut off: another person has to restore it, too");
-                return Err(CliError::new(ExitStatus::NeedsApproval, waits));
+            let response = Remote::open(&remote)?.call(request).await?;
+            if response.needs_second_approver {
+                let message = format!("{identity} is still revoked, because reinstating it requires two people");
+                return Err(CliError::new(ExitStatus::NeedsApproval, message)
+                    .with_hint("ask a second authorized user to run the same command"));
             }
-            let missing = not_confirmed(&answer.nodes, answer.halt_epoch);
-            told(output, &identity, false, &missing, answer.log_index);
+            let missing = not_confirmed(&response.nodes, response.halt_epoch);
+            report(output, &identity, false, &missing, response.log_index);
             if !identity.starts_with("serial/") && !identity.starts_with("spki/") {
-                output::note(
-                    "every certificate of that name counts again, also one that was stolen: cut that off by its `serial/HEX` \
-                     (`haltgate pki inspect`), or give its owner another name",
+                output::warning("all certificates for this identity are valid again, including any that were stolen");
+                output::hint(
+                    "revoke a stolen certificate by its `serial/HEX` (see `haltgate pki inspect`), or give its \
+                     owner a new identity",
                 );
             }
         }
@@ -73,7 +75,7 @@ pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-fn told(output: Output, identity: &str, revoked: bool, missing: &[u64], log_index: u64) {
+fn report(output: Output, identity: &str, revoked: bool, missing: &[u64], log_index: u64) {
     match output {
         Output::Json => output::outln!(
             "{}",
@@ -83,25 +85,16 @@ fn told(output: Output, identity: &str, revoked: bool, missing: &[u64], log_inde
             })
         ),
         Output::Table => {
-            let done = if revoked { "cut off" } else { "accepted again" };
+            let action = if revoked { "revoked" } else { "reinstated" };
             let missing: Vec<String> = missing.iter().map(u64::to_string).collect();
-            let (look, words) = match missing.as_slice() {
-                [] if revoked => (
-                    Style::Good,
-                    format!(
-                        "{identity}: cut off on every node, if that is its name: `haltgate pki inspect` shows it"
-                    ),
-                ),
-                [] => (Style::Good, format!("{identity}: {done} on every node")),
-                missing => (
-                    Style::Bad,
-                    format!(
-                        "{identity}: {done}, but not confirmed yet by node {}",
-                        missing.join(", ")
-                    ),
-                ),
+            let (style, extent) = match missing.as_slice() {
+                [] => (Style::Good, " on every node".to_owned()),
+                missing => (Style::Bad, format!(", but not yet confirmed by node {}", missing.join(", "))),
             };
-            output::headline(look, &output::one_line(&words));
+            output::headline(style, &output::one_line(&format!("{identity} {action}{extent}")));
+            if revoked {
+                output::note("a misspelled name is not detected; compare it with `haltgate pki inspect FILE`");
+            }
         }
     }
 }

@@ -1,7 +1,9 @@
-//! `haltgate pki`: a certificate authority for development and small installations.
+//! `haltgate pki`: a certificate authority (CA) for development and small installations.
+//!
+//! A certificate carries its identity as a SPIFFE URI in a subject alternative name.
 
 use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use audit::signed_command::marks;
@@ -11,6 +13,7 @@ use rcgen::{
     KeyUsagePurpose, SanType, string::Ia5String,
 };
 use serde_json::json;
+use tempfile::TempDir;
 use time::{Duration, OffsetDateTime};
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
@@ -20,12 +23,13 @@ use crate::args::{Output, Pki};
 use crate::error::{CliError, file_error};
 use crate::output;
 
-/// The trust domain of certificates made here; a configuration can name another.
+/// The SPIFFE trust domain of the certificates that this CA issues. Nodes can be configured to use
+/// another.
 pub const TRUST_DOMAIN: &str = "haltgate";
-/// How long an authority made here lasts.
-const AUTHORITY_DAYS: i64 = 3_650;
-/// The name of its files.
-const AUTHORITY: &str = "ca";
+/// The lifetime of the CA certificate.
+const CA_LIFETIME_DAYS: i64 = 3_650;
+/// The base name of the CA's certificate and key files.
+const CA_FILE_NAME: &str = "ca";
 
 pub fn run(command: Pki, output: Output) -> Result<(), CliError> {
     match command {
@@ -36,13 +40,10 @@ pub fn run(command: Pki, output: Output) -> Result<(), CliError> {
         }
         Pki::Issue(issue) => {
             let name = Path::new(&issue.name);
-            // `ca` is the authority's own pair, which not even --force replaces.
-            if name.file_name() != Some(name.as_os_str()) || issue.name == AUTHORITY {
-                let wrong = format!(
-                    "--name {:?}: must be a file's name, and not {AUTHORITY:?}",
-                    issue.name
-                );
-                return Err(CliError::usage(wrong));
+            // Not even --force may overwrite the CA's own files.
+            if name.file_name() != Some(name.as_os_str()) || issue.name == CA_FILE_NAME {
+                return Err(CliError::usage(format!("invalid --name {:?}", issue.name))
+                    .with_hint(format!("use a file name without a directory, other than {CA_FILE_NAME:?}")));
             }
             let days = Duration::days(i64::from(issue.days));
             let lasts = match issue.ttl {
@@ -62,33 +63,33 @@ pub fn run(command: Pki, output: Output) -> Result<(), CliError> {
                 },
                 &issue.dir.join(name),
             )?;
-            let shown = json!({ "cert": files.cert, "key": files.key });
-            output::object(output, &shown, "cert key");
+            let value = json!({ "cert": files.cert, "key": files.key });
+            output::object(output, &value, "cert key");
         }
         Pki::Inspect { cert } => inspect(&cert, output)?,
     }
     Ok(())
 }
 
-/// A certificate authority in a directory: `ca.crt`, `ca.key`.
+/// A CA whose certificate and key are stored in a directory as `ca.crt` and `ca.key`.
 pub struct Authority {
     dir: PathBuf,
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// What a certificate shall say.
+/// The contents of a certificate to issue.
 pub struct CertificateSpec<'w> {
-    /// A path below the trust domain.
+    /// The path of the SPIFFE ID, such as `org/acme/agent/bot-1`.
     pub identity: &'w str,
-    /// Agents, by name or by a prefix with `*`, that a sidecar may speak for.
+    /// The agents that a sidecar may act as. A trailing `*` matches any suffix.
     pub agents: &'w [String],
     pub hosts: &'w [String],
     pub lasts: Duration,
-    /// Whether one of the same name may be replaced.
+    /// Whether to overwrite existing files.
     pub replace: bool,
 }
 
-/// The files of a certificate.
+/// The paths of a certificate and its private key.
 #[derive(Debug, Clone)]
 pub struct Files {
     pub cert: PathBuf,
@@ -96,23 +97,23 @@ pub struct Files {
 }
 
 impl Authority {
-    /// Makes an authority, and its directory; refuses to replace one.
+    /// Creates a CA and its directory. Fails if the directory already contains a CA.
     pub fn create(dir: &Path) -> Result<Self, CliError> {
-        folder(dir)?;
-        let files = Files::named(&dir.join(AUTHORITY));
-        let key = KeyPair::generate().map_err(failed)?;
+        create_private_dir(dir)?;
+        let files = Files::named(&dir.join(CA_FILE_NAME));
+        let key = KeyPair::generate().map_err(CliError::failure)?;
         let mut params = CertificateParams::default();
-        // Two that count side by side are told apart by their names.
-        let own = decision::Digest::of(key.public_key_raw()).to_string();
+        // Two CAs are trusted at once during a rotation, so each needs a distinct subject name.
+        let fingerprint = decision::Digest::of(key.public_key_raw()).to_string();
         let name = format!(
             "Haltgate development authority {}",
-            own.get(..8).unwrap_or_default()
+            fingerprint.get(..8).unwrap_or_default()
         );
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        valid(&mut params, Duration::days(AUTHORITY_DAYS));
-        let cert = params.self_signed(&key).map_err(failed)?;
+        set_validity(&mut params, Duration::days(CA_LIFETIME_DAYS));
+        let cert = params.self_signed(&key).map_err(CliError::failure)?;
         write(&files, &cert.pem(), &key.serialize_pem())?;
         Ok(Self {
             dir: dir.to_owned(),
@@ -120,15 +121,16 @@ impl Authority {
         })
     }
 
-    /// Opens the authority of a directory.
+    /// Loads an existing CA.
     pub fn open(dir: &Path) -> Result<Self, CliError> {
         let (cert, key) = (dir.join("ca.crt"), dir.join("ca.key"));
-        let cert = std::fs::read_to_string(&cert).map_err(file_error(&cert))?;
+        let cert = std::fs::read_to_string(&cert)
+            .map_err(|error| file_error(&cert)(error).with_hint("create a CA with `haltgate pki init DIR`"))?;
         let key = std::fs::read_to_string(&key).map_err(file_error(&key))?;
-        let key = KeyPair::from_pem(&key).map_err(failed)?;
+        let key = KeyPair::from_pem(&key).map_err(CliError::failure)?;
         Ok(Self {
             dir: dir.to_owned(),
-            issuer: Issuer::from_ca_cert_pem(&cert, key).map_err(failed)?,
+            issuer: Issuer::from_ca_cert_pem(&cert, key).map_err(CliError::failure)?,
         })
     }
 
@@ -136,15 +138,16 @@ impl Authority {
         self.dir.join("ca.crt")
     }
 
-    /// Issues a certificate into `NAME.crt` and `NAME.key`. Only a node's can answer as a server.
-    pub fn issue(&self, wanted: &CertificateSpec<'_>, name: &Path) -> Result<Files, CliError> {
-        let (identity, uris) = identity(wanted)?;
-        let mut params = CertificateParams::new(wanted.hosts.to_vec()).map_err(failed)?;
+    /// Issues a certificate and writes it to `NAME.crt` and `NAME.key`. Only node certificates are
+    /// valid for server authentication.
+    pub fn issue(&self, spec: &CertificateSpec<'_>, name: &Path) -> Result<Files, CliError> {
+        let (identity, uris) = identity(spec)?;
+        let mut params = CertificateParams::new(spec.hosts.to_vec()).map_err(CliError::failure)?;
         params
             .distinguished_name
-            .push(DnType::CommonName, wanted.identity);
+            .push(DnType::CommonName, spec.identity);
         for uri in uris {
-            let uri = Ia5String::try_from(uri).map_err(failed)?;
+            let uri = Ia5String::try_from(uri).map_err(CliError::failure)?;
             params.subject_alt_names.push(SanType::URI(uri));
         }
         params.is_ca = IsCa::NoCa;
@@ -156,11 +159,11 @@ impl Authority {
                 .extended_key_usages
                 .push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        valid(&mut params, wanted.lasts);
-        let key = KeyPair::generate().map_err(failed)?;
-        let cert = params.signed_by(&key, &self.issuer).map_err(failed)?;
+        set_validity(&mut params, spec.lasts);
+        let key = KeyPair::generate().map_err(CliError::failure)?;
+        let cert = params.signed_by(&key, &self.issuer).map_err(CliError::failure)?;
         let files = Files::named(name);
-        if wanted.replace {
+        if spec.replace {
             files.remove()?;
         }
         write(&files, &cert.pem(), &key.serialize_pem())?;
@@ -168,21 +171,24 @@ impl Authority {
     }
 }
 
-/// The URI names that a certificate shall have; refuses those that no node would take for anybody.
-fn identity(wanted: &CertificateSpec<'_>) -> Result<(Identity, Vec<String>), CliError> {
+/// Returns the certificate's identity and URI names. Fails if nodes would reject the identity.
+fn identity(spec: &CertificateSpec<'_>) -> Result<(Identity, Vec<String>), CliError> {
     let uri = |path: &str| format!("spiffe://{TRUST_DOMAIN}/{path}");
-    let mut uris = vec![uri(wanted.identity)];
-    if !wanted.agents.is_empty() {
-        let organization = wanted
+    let mut uris = vec![uri(spec.identity)];
+    if !spec.agents.is_empty() {
+        let organization = spec
             .identity
             .strip_prefix("org/")
             .and_then(|rest| rest.split('/').next())
-            .ok_or_else(|| CliError::usage("only an identity org/ORG/sidecar/NAME speaks for agents"))?;
-        let agents = wanted.agents.iter();
+            .ok_or_else(|| CliError::usage("--agent is valid only for an identity of the form org/ORG/sidecar/NAME"))?;
+        let agents = spec.agents.iter();
         uris.extend(agents.map(|agent| uri(&format!("org/{organization}/agent/{agent}"))));
     }
     let identity = Identity::from_uris(TRUST_DOMAIN, uris.iter().map(String::as_str));
-    let identity = identity.map_err(|error| CliError::usage(format!("{}: {error}", wanted.identity)))?;
+    let identity = identity.map_err(|error| {
+        CliError::usage(format!("invalid identity {:?}: {error}", spec.identity))
+            .with_hint("use node/ID, cluster/ROLE/NAME or org/ORG/ROLE/NAME")
+    })?;
     Ok((identity, uris))
 }
 
@@ -207,10 +213,9 @@ impl Files {
 
 fn inspect(path: &Path, output: Output) -> Result<(), CliError> {
     let bytes = std::fs::read(path).map_err(file_error(path))?;
-    let invalid = |error: &dyn std::fmt::Display| CliError::usage(format!("{}: {error}", path.display()));
-    let (_, pem) = x509_parser::pem::parse_x509_pem(&bytes).map_err(|error| invalid(&error))?;
-    let (_, cert) = X509Certificate::from_der(&pem.contents).map_err(|error| invalid(&error))?;
-    let names = cert.subject_alternative_name().map_err(|error| invalid(&error))?;
+    let (_, pem) = x509_parser::pem::parse_x509_pem(&bytes).map_err(file_error(path))?;
+    let (_, cert) = X509Certificate::from_der(&pem.contents).map_err(file_error(path))?;
+    let names = cert.subject_alternative_name().map_err(file_error(path))?;
     let mut identities = Vec::new();
     let mut hosts = Vec::new();
     for name in names.iter().flat_map(|extension| &extension.value.general_names) {
@@ -222,80 +227,81 @@ fn inspect(path: &Path, output: Output) -> Result<(), CliError> {
         }
     }
     let (serial_and_key, validity) = (marks(&pem.contents), cert.validity());
-    let shown = json!({
+    let value = json!({
         "identities": identities,
         "hosts": hosts,
         "issuer": cert.issuer().to_string(),
         "not_before": validity.not_before.to_string(),
         "not_after": validity.not_after.to_string(),
         "valid_now": validity.is_valid(),
-        "marks": serial_and_key,
+        "revocation_keys": serial_and_key,
     });
-    let fields = "identities valid_now not_before not_after hosts issuer marks";
-    output::object(output, &shown, fields);
-    let further = Pem::iter_from_buffer(&bytes)
+    let fields = "identities valid_now not_before not_after hosts issuer revocation_keys";
+    output::object(output, &value, fields);
+    let chain = Pem::iter_from_buffer(&bytes)
         .map_while(Result::ok)
         .filter(|pem| pem.label == "CERTIFICATE");
-    let further: Vec<_> = further.skip(1).map(|pem| pem.contents).collect();
-    // A file of authorities may be as long as it likes.
-    match wire::cert_chain_limit::check(&further) {
-        Err(long) if !cert.is_ca() => Err(CliError::failure(format!("{}: {long}", path.display()))),
+    let chain: Vec<_> = chain.skip(1).map(|pem| pem.contents).collect();
+    // The limit on chain length does not apply to a bundle of CA certificates.
+    match wire::cert_chain_limit::check(&chain) {
+        Err(error) if !cert.is_ca() => Err(CliError::failure(format!("{}: {error}", path.display()))),
         _ => Ok(()),
     }
 }
 
 fn address(bytes: &[u8]) -> String {
-    if let Ok(four) = <[u8; 4]>::try_from(bytes) {
-        return std::net::Ipv4Addr::from(four).to_string();
+    if let Ok(octets) = <[u8; 4]>::try_from(bytes) {
+        return std::net::Ipv4Addr::from(octets).to_string();
     }
     <[u8; 16]>::try_from(bytes).map_or_else(
         |_| "?".to_owned(),
-        |six| std::net::Ipv6Addr::from(six).to_string(),
+        |octets| std::net::Ipv6Addr::from(octets).to_string(),
     )
 }
 
-/// From an hour ago, for clocks that differ.
-fn valid(params: &mut CertificateParams, lasts: Duration) {
+/// Sets the validity period. It starts an hour in the past to tolerate clock skew.
+fn set_validity(params: &mut CertificateParams, lasts: Duration) {
     let now = OffsetDateTime::now_utc();
     params.not_before = now.saturating_sub(Duration::hours(1));
     params.not_after = now.saturating_add(lasts);
 }
 
-/// Makes a directory that only its owner may look into; one that is there stays as it is.
-pub fn folder(path: &Path) -> Result<(), CliError> {
+/// Creates a directory that only its owner can access. An existing directory is left unchanged.
+pub fn create_private_dir(path: &Path) -> Result<(), CliError> {
     let mut builder = std::fs::DirBuilder::new();
     builder.recursive(true).mode(0o700);
     builder.create(path).map_err(file_error(path))
 }
 
-/// Writes a certificate and its key, and replaces neither.
+/// Creates a temporary directory in `parent` that only its owner can access.
+pub fn private_temp_dir(parent: &Path, prefix: &str) -> Result<TempDir, CliError> {
+    let permissions = std::fs::Permissions::from_mode(0o700);
+    let created = tempfile::Builder::new().prefix(prefix).permissions(permissions).tempdir_in(parent);
+    created.map_err(file_error(parent))
+}
+/// Writes a certificate and its key. Fails if either file exists.
 fn write(files: &Files, cert: &str, key: &str) -> Result<(), CliError> {
-    if let Some(there) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
-        let there = there.display();
-        return Err(CliError::failure(format!("{there} exists, and is not replaced")));
+    if let Some(existing) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
+        let existing = existing.display();
+        return Err(CliError::failure(format!("{existing} already exists"))
+            .with_hint("choose another name or directory; `haltgate pki issue --force` replaces a certificate"));
     }
-    own(&files.key, key)?;
-    own(&files.cert, cert)
+    write_private_file(&files.key, key)?;
+    write_private_file(&files.cert, cert)
 }
 
-/// Writes a new file that is its owner's alone.
-pub fn own(path: &Path, text: &str) -> Result<(), CliError> {
+/// Creates a file that only its owner can access. Fails if the file exists.
+pub fn write_private_file(path: &Path, text: &str) -> Result<(), CliError> {
     let mut options = std::fs::OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
     let mut opened = options.open(path).map_err(file_error(path))?;
     opened.write_all(text.as_bytes()).map_err(file_error(path))
 }
 
-fn failed(error: impl std::fmt::Display) -> CliError {
-    CliError::failure(error)
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
-    use std::path::{Path, PathBuf};
-
-    use client::request_id;
+    use std::path::Path;
     use time::Duration;
     use x509_parser::prelude::{FromDer as _, X509Certificate};
 
@@ -303,21 +309,7 @@ mod tests {
     use crate::args::Output;
     use crate::args::PkiIssue;
 
-    struct Folder(PathBuf);
-
-    impl Folder {
-        fn new() -> Self {
-            Self(std::env::temp_dir().join(format!("haltgate-pki-{}", request_id())))
-        }
-    }
-
-    impl Drop for Folder {
-        fn drop(&mut self) {
-            let _removed = std::fs::remove_dir_all(&self.0);
-        }
-    }
-
-    fn wanted(identity: &str) -> CertificateSpec<'_> {
+    fn spec(identity: &str) -> CertificateSpec<'_> {
         CertificateSpec {
             identity,
             agents: &[],
@@ -328,10 +320,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_nodes_certificate_can_answer_as_a_server() {
-        let dir = Folder::new();
-        let authority = Authority::create(&dir.0).unwrap();
-        for (place, (identity, serves)) in [
+    fn only_node_certificates_allow_server_auth() {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::create(dir.path()).unwrap();
+        for (index, (identity, is_server)) in [
             ("node/1", true),
             ("org/acme/agent/bot-1", false),
             ("org/acme/sidecar/s", false),
@@ -342,19 +334,19 @@ mod tests {
         .enumerate()
         {
             let files = authority
-                .issue(&wanted(identity), &dir.0.join(place.to_string()))
+                .issue(&spec(identity), &dir.0.join(index.to_string()))
                 .unwrap();
             let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(files.cert).unwrap()).unwrap();
             let (_, cert) = X509Certificate::from_der(&pem.contents).unwrap();
             let uses = cert.extended_key_usage().unwrap().unwrap().value;
-            assert_eq!((uses.client_auth, uses.server_auth), (true, serves), "{identity}");
+            assert_eq!((uses.client_auth, uses.server_auth), (true, is_server), "{identity}");
         }
     }
 
     #[test]
-    fn what_no_node_would_know_is_not_issued() {
-        let dir = Folder::new();
-        let authority = Authority::create(&dir.0).unwrap();
+    fn invalid_identities_are_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::create(dir.path()).unwrap();
         let agents = ["bot-*".to_owned()];
         for identity in [
             "",
@@ -365,21 +357,22 @@ mod tests {
             "org/acme/agent/*",
         ] {
             assert!(
-                authority.issue(&wanted(identity), &dir.0.join("x")).is_err(),
+                authority.issue(&spec(identity), &dir.0.join("x")).is_err(),
                 "{identity}"
             );
         }
-        let person = CertificateSpec {
+        let admin = CertificateSpec {
             agents: &agents,
-            ..wanted("org/acme/admin/ann")
+            ..spec("org/acme/admin/ann")
         };
-        assert!(authority.issue(&person, &dir.0.join("x")).is_err());
+        assert!(authority.issue(&admin, &dir.0.join("x")).is_err());
         assert!(!dir.0.join("x.key").exists());
     }
 
     #[test]
-    fn nothing_is_replaced_unasked_and_files_are_their_owners() {
-        let dir = Folder::new();
+    fn files_are_private_and_replaced_only_with_force() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("pki");
         let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
         let issue = |name: &str, force| {
             let issue = PkiIssue {
@@ -409,7 +402,7 @@ mod tests {
         assert_eq!(std::fs::read(&key).unwrap(), first);
         assert_eq!(std::fs::read(dir.0.join("ca.key")).unwrap(), authority);
 
-        // A replaced file is a new one: it does not keep a mode that others could read.
+        // --force creates new files, so they do not inherit permissive modes.
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).unwrap();
         issue("node", true).unwrap();
         assert_ne!(std::fs::read(&key).unwrap(), first);

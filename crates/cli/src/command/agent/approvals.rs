@@ -1,4 +1,4 @@
-//! `haltgate approvals`: what people are asked, and what they decide.
+//! `haltgate approvals`: lists, shows and decides approval requests.
 
 use client::request_id;
 use serde_json::{Value, json};
@@ -11,9 +11,9 @@ use crate::error::CliError;
 use crate::export::{hex, unhex};
 use crate::output;
 
-/// What `show` tells, in the order in which it is judged.
-const FIELDS: &str = "approval status reason exceeded_meter noticed signals labels tool params estimate_usd model estimated_tokens \
-     organization agent requested_by session call_number opened_at expires_at \
+/// The fields that `approvals show` prints, in the order in which an approver needs them.
+const FIELDS: &str = "approval status reason exceeded_meter findings signals labels tool params estimate_usd model \
+     estimated_tokens organization agent requested_by session call_number opened_at expires_at \
      decided_by decided_at note successor nonce params_hash info_digest";
 
 pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
@@ -21,67 +21,67 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
     match command {
         Approvals::List { remote, all } => list(&Remote::open(&remote)?, all, output).await,
         Approvals::Show { remote, approval } => {
-            let shown = show(&Remote::open(&remote)?, approval).await?;
-            let mut row = approval_json(&shown);
+            let fetched = fetch(&Remote::open(&remote)?, approval).await?;
+            let mut row = approval_json(&fetched);
             if output == Output::Table {
-                for_people(&mut row);
+                adapt_for_table(&mut row);
             }
             output::object(output, &row, FIELDS);
             Ok(())
         }
-        Approvals::Approve { decide } => rule(decide, ApprovalDecision::Approve, None, output).await,
-        Approvals::Reject { decide } => rule(decide, ApprovalDecision::Reject, None, output).await,
-        Approvals::Defer { decide } => rule(decide, ApprovalDecision::Defer, None, output).await,
-        Approvals::Escalate { decide } => rule(decide, ApprovalDecision::Escalate, None, output).await,
+        Approvals::Approve { decide } => submit_decision(decide, ApprovalDecision::Approve, None, output).await,
+        Approvals::Reject { decide } => submit_decision(decide, ApprovalDecision::Reject, None, output).await,
+        Approvals::Defer { decide } => submit_decision(decide, ApprovalDecision::Defer, None, output).await,
+        Approvals::Escalate { decide } => submit_decision(decide, ApprovalDecision::Escalate, None, output).await,
         Approvals::Modify { decide, params } => {
             let successor = Successor {
                 params_json: params.into_bytes(),
                 ..Successor::default()
             };
-            rule(decide, ApprovalDecision::Modify, Some(successor), output).await
+            submit_decision(decide, ApprovalDecision::Modify, Some(successor), output).await
         }
         Approvals::Watch { remote } => watch(&Remote::open(&remote)?, output).await,
     }
 }
 
 async fn list(remote: &Remote, all: bool, output: Output) -> Result<(), CliError> {
-    let wanted = admin::ApprovalsListRequest {
+    let request = admin::ApprovalsListRequest {
         all,
         ..Default::default()
     };
-    let mut rows: Vec<Value> = remote.list(wanted).await?.iter().map(approval_json).collect();
+    let mut rows: Vec<Value> = remote.list(request).await?.iter().map(approval_json).collect();
     let columns = "approval status organization agent tool estimate_usd reason expires_at";
     if output == Output::Table {
-        rows.iter_mut().for_each(for_people);
+        rows.iter_mut().for_each(adapt_for_table);
     }
     output::list(output, &rows, columns);
     Ok(())
 }
 
-async fn show(remote: &Remote, approval_id: String) -> Result<admin::Approval, CliError> {
+async fn fetch(remote: &Remote, approval_id: String) -> Result<admin::Approval, CliError> {
     let request = admin::ApprovalsGetRequest { approval_id };
-    let answer = remote.call(request).await?;
-    let shown = answer
+    let response = remote.call(request).await?;
+    let fetched = response
         .approval
-        .ok_or_else(|| CliError::failure("the node answered nothing".to_owned()))?;
-    // What is echoed has to be of what was seen here, not of what the node says that it showed.
+        .ok_or_else(|| CliError::failure("the node's response contains no approval request"))?;
+    // A decision repeats this digest. Recompute it, so that a compromised node cannot display one
+    // call and obtain approval for another.
     let is_open = matches!(
-        shown.status(),
+        fetched.status(),
         ApprovalStatus::Pending | ApprovalStatus::Deferred | ApprovalStatus::Escalated
     );
     if is_open {
-        let seen = wire::admin::approval::info_digest(&shown)
+        let digest = wire::admin::approval::info_digest(&fetched)
             .map_err(CliError::failure)?;
-        if seen.as_bytes() != shown.info_digest.as_slice() {
-            return Err(CliError::failure(
-                "info_digest is not of what the node showed: do not decide on it".to_owned(),
-            ));
+        if digest.as_bytes() != fetched.info_digest.as_slice() {
+            return Err(CliError::failure("info_digest does not match the request that the node returned")
+                .with_hint("do not approve this request, because the node may be faulty or compromised"));
         }
     }
-    Ok(shown)
+    Ok(fetched)
 }
 
-async fn rule(
+async fn submit_decision(
     decide: DecideApproval,
     decision: admin::ApprovalDecision,
     successor: Option<Successor>,
@@ -90,13 +90,13 @@ async fn rule(
     let remote = Remote::open(&decide.remote)?;
     let info_digest = match decide.info_digest {
         Some(hex) => unhex(&hex, "info_digest")
-            .map_err(|_| CliError::usage(format!("{hex:?} is not a digest in hex")))?,
-        // Whoever names no digest is told what it is of, before it counts.
+            .map_err(|_| CliError::usage(format!("invalid --info-digest {hex:?}: expected lowercase hexadecimal")))?,
+        // Without a digest, show the user which call the decision applies to.
         None => {
-            let shown = show(&remote, decide.approval.clone()).await?;
-            let params = String::from_utf8_lossy(&shown.params_json);
-            output::note(&output::one_line(&format!("{} {params}", watched(&shown))));
-            shown.info_digest
+            let fetched = fetch(&remote, decide.approval.clone()).await?;
+            let params = String::from_utf8_lossy(&fetched.params_json);
+            output::note(&output::one_line(&format!("{} {params}", summary_line(&fetched))));
+            fetched.info_digest
         }
     };
     let unseen = decide.without_params;
@@ -109,22 +109,22 @@ async fn rule(
         successor,
         without_params: unseen,
     };
-    let answer = remote.call(request).await?;
-    let successor = answer.successor.as_ref();
-    let status = word(answer.status().as_str_name());
+    let response = remote.call(request).await?;
+    let successor = response.successor.as_ref();
+    let status = status_name(response.status().as_str_name());
     let value = json!({
-        "approval": answer.approval_id,
+        "approval": response.approval_id,
         "status": status,
-        "log_index": answer.log_index,
+        "log_index": response.log_index,
         "successor": successor.map(|successor| json!({
             "call_number": successor.call_number, "nonce": successor.nonce,
         })),
     });
-    let words = format!(
-        "{} is {status} (log index {})",
-        answer.approval_id, answer.log_index
+    let message = format!(
+        "approval request {} is {status} (log index {})",
+        response.approval_id, response.log_index
     );
-    output::done(output, &value, &words);
+    output::done(output, &value, &message);
     Ok(())
 }
 
@@ -134,24 +134,20 @@ async fn watch(remote: &Remote, output: Output) -> Result<(), CliError> {
         let next = stream.message().await.map_err(CliError::from)?;
         let Some(next) = next else { return Ok(()) };
         let Some(approval) = next.approval else {
-            match output {
-                Output::Json => {
-                    output::outln!("{}", json!({ "open_end": true, "log_index": next.log_index }))
-                }
-                Output::Table => output::outln!("-- what was open ends here; from here on changes --"),
-            }
+            let value = json!({ "initial_list_complete": true, "log_index": next.log_index });
+            output::summary(output, &value, "-- end of open requests; waiting for changes --");
             continue;
         };
         let row = approval_json(&approval);
         match output {
             Output::Json => output::outln!("{row}"),
-            Output::Table => output::outln!("{}", watched(&approval)),
+            Output::Table => output::outln!("{}", summary_line(&approval)),
         }
     }
 }
 
-fn watched(approval: &admin::Approval) -> String {
-    let status = word(approval.status().as_str_name());
+fn summary_line(approval: &admin::Approval) -> String {
+    let status = status_name(approval.status().as_str_name());
     let parts = [
         &approval.approval_id,
         &status,
@@ -168,7 +164,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
     let usd = decision::NanoUsd::new(approval.estimate_nanos).to_string();
     json!({
         "approval": approval.approval_id,
-        "status": word(approval.status().as_str_name()),
+        "status": status_name(approval.status().as_str_name()),
         "organization": approval.organization_id,
         "agent": approval.agent_id,
         "session": approval.session_id,
@@ -186,7 +182,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "estimated_tokens": (approval.estimated_tokens > 0).then_some(approval.estimated_tokens),
         "signals": approval.signals,
         "labels": approval.labels,
-        "noticed": wire::agent::labels::in_words(&approval.signals, &approval.labels),
+        "findings": wire::agent::labels::in_words(&approval.signals, &approval.labels),
         "opened_at_ns": approval.opened_at_ns,
         "expires_at_ns": approval.expires_at_ns,
         "info_digest": hex(&approval.info_digest),
@@ -200,8 +196,9 @@ fn approval_json(approval: &admin::Approval) -> Value {
     })
 }
 
-/// A table has the nonce once, and marks what people have decided and the agent has not used yet.
-fn for_people(row: &mut Value) {
+/// Adapts a row for text output: shows the nonce only once, and marks approvals that the agent has
+/// not used yet.
+fn adapt_for_table(row: &mut Value) {
     let Some(fields) = row.as_object_mut() else { return };
     fields.remove("nonce_text");
     if let Some(Value::String(status)) = fields.get_mut("status")
@@ -211,20 +208,20 @@ fn for_people(row: &mut Value) {
     }
 }
 
-/// `APPROVAL_STATUS_PENDING` is `pending`.
-fn word(name: &str) -> String {
+/// Converts a protobuf name such as `APPROVAL_STATUS_PENDING` to `pending`.
+fn status_name(name: &str) -> String {
     name.trim_start_matches("APPROVAL_STATUS_").to_lowercase()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{admin, watched};
+    use super::{admin, summary_line};
     use crate::output::tests::{HOSTILE, assert_harmless};
 
     #[test]
-    fn an_approval_of_hostile_names_is_one_harmless_line() {
+    fn summary_line_escapes_hostile_names() {
         let name = || HOSTILE.to_owned();
-        assert_harmless(&watched(&admin::Approval {
+        assert_harmless(&summary_line(&admin::Approval {
             approval_id: name(),
             organization_id: name(),
             agent_id: name(),

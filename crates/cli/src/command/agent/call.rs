@@ -1,4 +1,4 @@
-//! `haltgate call`: one PreExec by hand. The exit code is the verdict.
+//! `haltgate call`: sends one PreExec request and reports the verdict as the exit status.
 
 use std::time::Duration;
 
@@ -14,36 +14,29 @@ use crate::error::{CliError, ExitStatus};
 use crate::export::hex;
 use crate::output::{self, Style};
 
-/// The pause before a call is sent again that people have decided about.
-const AGAIN: Duration = Duration::from_millis(500);
+/// The delay before a call is resubmitted after waiting for an approval.
+const RESUBMIT_DELAY: Duration = Duration::from_millis(500);
 
-/// What is told of an answer below its verdict.
+/// The response fields that are printed below the verdict.
 const FIELDS: &str = "session call_number request_id nonce approval_id blocked_by_scope repeat_count budget_remaining_usd \
      replayed audit_sequence log_index halt_epoch";
 
 pub async fn run(call: Call, output: Output) -> Result<(), CliError> {
     let client =
         Client::open(&call.remote.endpoints, &credentials(&call.remote))?.within(call.remote.timeout);
-    let asked = request(&call).await?;
-    let (asked, answer) = answered(&client, asked, call.wait).await?;
-    show(output, &asked, &answer);
-    match answer.verdict() {
+    let request = build_request(&call).await?;
+    let (request, response) = submit(&client, request, call.wait).await?;
+    show(output, &request, &response);
+    match response.verdict() {
         sp::Verdict::Allow => Ok(()),
-        sp::Verdict::Hitl => {
-            if output == Output::Table {
-                output::outln!("{}", go_on(&asked));
-            }
-            Err(CliError::new(
-                ExitStatus::NeedsApproval,
-                answer.human_readable_reason,
-            ))
-        }
-        sp::Verdict::Deny | sp::Verdict::Unspecified => Err(CliError::failure(answer.human_readable_reason)),
+        sp::Verdict::Hitl => Err(CliError::new(ExitStatus::NeedsApproval, response.human_readable_reason)
+            .with_hint(resubmit_hint(&request))),
+        sp::Verdict::Deny | sp::Verdict::Unspecified => Err(CliError::failure(response.human_readable_reason)),
     }
 }
 
-/// The call that the command line tells: the same line with a request id is the same call.
-async fn request(call: &Call) -> Result<sp::PreExecRequest, CliError> {
+/// Builds the request. The same arguments and request ID always produce the same request.
+async fn build_request(call: &Call) -> Result<sp::PreExecRequest, CliError> {
     let estimated_cost_nanos = match &call.cost {
         Some(cost) => Some(dollars(cost)?.nanos()),
         None => None,
@@ -58,22 +51,21 @@ async fn request(call: &Call) -> Result<sp::PreExecRequest, CliError> {
         model: call.metered.model.clone().unwrap_or_default(),
         estimated_tokens: call.metered.tokens.unwrap_or_default(),
         tags: call.tag.iter().cloned().collect(),
-        nonce: call.nonce.unwrap_or_else(|| nonce_of(&request_id)),
+        nonce: call.nonce.unwrap_or_else(|| derive_nonce(&request_id)),
         approval_id: call.approval.clone().unwrap_or_default(),
         request_id,
         ..sp::PreExecRequest::default()
     })
 }
 
-/// The session that is named, or the one that was opened for this request id.
+/// Returns the ID given by `--session`, or opens a session that is tied to the request ID.
 async fn session(call: &Call, request_id: &str) -> Result<String, CliError> {
     let (organization, agent) = match (&call.session, &call.org, &call.agent) {
         (Some(session), _, _) => return Ok(session.clone()),
         (None, Some(organization), Some(agent)) => (organization, agent),
         (None, _, _) => {
-            return Err(CliError::usage(
-                "name a --session, or --org and --agent to open one",
-            ));
+            return Err(CliError::usage("no session was specified")
+                .with_hint("pass --session, or pass --org and --agent to open a new session"));
         }
     };
     let request = sp::RegisterRequest {
@@ -82,58 +74,60 @@ async fn session(call: &Call, request_id: &str) -> Result<String, CliError> {
         guard_id: call.guard.clone().unwrap_or_default(),
         framework: "haltgate-cli".to_owned(),
         protocol_version: "1.0.0".to_owned(),
-        request_id: session_request(request_id),
+        request_id: registration_request_id(request_id),
         ..sp::RegisterRequest::default()
     };
-    let answer = Remote::open(&call.remote)?.call(request).await?;
-    Ok(answer.session_id)
+    let response = Remote::open(&call.remote)?.call(request).await?;
+    Ok(response.session_id)
 }
 
-/// The request id that opens the session of a call.
-fn session_request(request_id: &str) -> String {
+/// Derives the request ID of the registration, so that retrying a call reuses its session.
+fn registration_request_id(request_id: &str) -> String {
     let digest = hex(Digest::of(request_id.as_bytes()).as_bytes());
     format!("session-{}", digest.get(..32).unwrap_or(&digest))
 }
 
-/// The nonce of a request id: the same id, the same nonce. 53 bits, so that every JSON reader keeps it; never 0, which
-/// means "missing".
-fn nonce_of(request_id: &str) -> u64 {
+/// Derives a nonce from a request ID. It has 53 bits so that JSON parsers that use doubles preserve
+/// it, and it is never 0, which means "missing".
+fn derive_nonce(request_id: &str) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = *Digest::of(request_id.as_bytes()).as_bytes();
     (u64::from_be_bytes([a, b, c, d, e, f, g, h]) & ((1 << 53) - 1)).max(1)
 }
 
-/// Asks; where people are asked and there is time to wait, goes on as they decide. Gives the call that was answered.
-async fn answered(
+/// Submits a call. If it needs approval and `wait` allows, waits for the decision and resubmits it.
+/// Returns the last request and its response.
+async fn submit(
     client: &Client,
-    mut asked: sp::PreExecRequest,
+    mut request: sp::PreExecRequest,
     wait: Option<Duration>,
 ) -> Result<(sp::PreExecRequest, sp::PreExecResponse), CliError> {
-    let until = wait.map(|wait| Instant::now() + wait);
-    let mut told = String::new();
+    let deadline = wait.map(|wait| Instant::now() + wait);
+    let mut announced_id = String::new();
     loop {
-        let answer = client.pre_exec(asked.clone()).await?;
-        let left = until.map_or(Duration::ZERO, |until| {
-            until.saturating_duration_since(Instant::now())
+        let response = client.pre_exec(request.clone()).await?;
+        let remaining = deadline.map_or(Duration::ZERO, |deadline| {
+            deadline.saturating_duration_since(Instant::now())
         });
-        if answer.verdict() != sp::Verdict::Hitl || left.is_zero() {
-            return Ok((asked, answer));
+        if response.verdict() != sp::Verdict::Hitl || remaining.is_zero() {
+            return Ok((request, response));
         }
-        if told != answer.approval_id {
-            told.clone_from(&answer.approval_id);
-            output::note(&format!("waits for a person to decide {told}"));
+        if announced_id != response.approval_id {
+            announced_id.clone_from(&response.approval_id);
+            output::note(&format!("waiting for a decision on approval request {announced_id}"));
         }
-        let waiting = client.wait_approval(&answer.session_id, &answer.approval_id, left);
+        let waiting = client.wait_approval(&response.session_id, &response.approval_id, remaining);
         let Ok(decided) = waiting.await else {
-            return Ok((asked, answer));
+            return Ok((request, response));
         };
-        asked = next(asked, answer.approval_id, decided);
-        tokio::time::sleep(AGAIN.min(left)).await;
+        request = follow_up(request, response.approval_id, decided);
+        tokio::time::sleep(RESUBMIT_DELAY.min(remaining)).await;
     }
 }
 
-/// What has to be asked once people have decided: the same call, or the one they put in its place.
-fn next(
-    asked: sp::PreExecRequest,
+/// Returns the request to send after a decision: the same call, or its successor if the approver
+/// modified it.
+fn follow_up(
+    request: sp::PreExecRequest,
     approval_id: String,
     decided: sp::WaitApprovalResponse,
 ) -> sp::PreExecRequest {
@@ -141,7 +135,7 @@ fn next(
     match decided.successor.filter(|_| modified) {
         Some(successor) => sp::PreExecRequest {
             call_number: match successor.call_number {
-                0 => asked.call_number.saturating_add(1),
+                0 => request.call_number.saturating_add(1),
                 number => number,
             },
             params_json: successor.params_json,
@@ -152,72 +146,72 @@ fn next(
                 successor.request_id
             },
             approval_id,
-            ..asked
+            ..request
         },
-        None => sp::PreExecRequest { approval_id, ..asked },
+        None => sp::PreExecRequest { approval_id, ..request },
     }
 }
 
-fn show(output: Output, asked: &sp::PreExecRequest, answer: &sp::PreExecResponse) {
-    let mut shown = json!({
-        "session": answer.session_id,
-        "call_number": answer.call_number,
-        "request_id": asked.request_id,
-        "nonce": asked.nonce,
-        "verdict": answer.verdict().as_str_name(),
-        "reason": answer.reason,
-        "budget_remaining_nanos": answer.budget_remaining_nanos,
-        "budget_remaining_usd": answer.budget_remaining_nanos.map(|nanos| NanoUsd::new(nanos).to_string()),
-        "repeat_count": answer.repeat_count,
-        "blocked_by_scope": answer.blocked_by_scope,
-        "approval_id": answer.approval_id,
-        "replayed": answer.replayed,
-        "log_index": answer.log_index,
-        "audit_sequence": answer.audit_sequence,
-        "halt_epoch": answer.halt_epoch,
+fn show(output: Output, request: &sp::PreExecRequest, response: &sp::PreExecResponse) {
+    let mut value = json!({
+        "session": response.session_id,
+        "call_number": response.call_number,
+        "request_id": request.request_id,
+        "nonce": request.nonce,
+        "verdict": response.verdict().as_str_name(),
+        "reason": response.reason,
+        "budget_remaining_nanos": response.budget_remaining_nanos,
+        "budget_remaining_usd": response.budget_remaining_nanos.map(|nanos| NanoUsd::new(nanos).to_string()),
+        "repeat_count": response.repeat_count,
+        "blocked_by_scope": response.blocked_by_scope,
+        "approval_id": response.approval_id,
+        "replayed": response.replayed,
+        "log_index": response.log_index,
+        "audit_sequence": response.audit_sequence,
+        "halt_epoch": response.halt_epoch,
     });
-    if let (Output::Json, Some(fields)) = (output, shown.as_object_mut()) {
-        fields.insert("warnings".to_owned(), json!(answer.warnings));
-        fields.insert("retry_after_ms".to_owned(), json!(answer.retry_after_ms));
-        fields.insert("authorization".to_owned(), json!(hex(&answer.authorization)));
+    if let (Output::Json, Some(fields)) = (output, value.as_object_mut()) {
+        fields.insert("warnings".to_owned(), json!(response.warnings));
+        fields.insert("retry_after_ms".to_owned(), json!(response.retry_after_ms));
+        fields.insert("authorization".to_owned(), json!(hex(&response.authorization)));
     }
     if output == Output::Table {
-        let look = if answer.verdict() == sp::Verdict::Allow {
+        let style = if response.verdict() == sp::Verdict::Allow {
             Style::Good
         } else {
             Style::Bad
         };
         output::headline(
-            look,
-            output::one_line(&format!("{} {}", answer.verdict().as_str_name(), answer.reason)).trim(),
+            style,
+            output::one_line(&format!("{} {}", response.verdict().as_str_name(), response.reason)).trim(),
         );
     }
-    output::object(output, &shown, FIELDS);
+    output::object(output, &value, FIELDS);
 }
 
-/// How to ask again for a call that waits for a person.
-fn go_on(asked: &sp::PreExecRequest) -> String {
-    let id = &asked.request_id;
+/// Explains how to resubmit a call after it has been approved.
+fn resubmit_hint(request: &sp::PreExecRequest) -> String {
+    let id = &request.request_id;
     let mut line = format!(
-        "waits for a person; send it again with --request-id {id} --session {} --number {}",
-        asked.session_id, asked.call_number
+        "after the call is approved, repeat this command with --request-id {id} --session {} --number {}",
+        request.session_id, request.call_number
     );
-    if asked.nonce != nonce_of(id) {
-        line.push_str(&format!(" --nonce {}", asked.nonce));
+    if request.nonce != derive_nonce(id) {
+        line.push_str(&format!(" --nonce {}", request.nonce));
     }
     line
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{nonce_of, session_request};
+    use super::{derive_nonce, registration_request_id};
 
     #[test]
-    fn a_request_id_has_one_nonce_and_one_session() {
-        assert_eq!(nonce_of("R"), nonce_of("R"));
-        assert_ne!(nonce_of("R"), nonce_of("S"));
-        assert!((1..1 << 53).contains(&nonce_of("R")));
-        assert_eq!(session_request("R"), session_request("R"));
-        assert!(session_request("R").len() <= 64);
+    fn nonce_and_session_are_derived_from_the_request_id() {
+        assert_eq!(derive_nonce("R"), derive_nonce("R"));
+        assert_ne!(derive_nonce("R"), derive_nonce("S"));
+        assert!((1..1 << 53).contains(&derive_nonce("R")));
+        assert_eq!(registration_request_id("R"), registration_request_id("R"));
+        assert!(registration_request_id("R").len() <= 64);
     }
 }

@@ -1,5 +1,8 @@
-//! `haltgate hook`: a node's HTTP hook, for clients that can only run a command. The node's answer decides; this only fails
-//! closed.
+//! `haltgate hook`: forwards a hook event to a node's HTTP hook endpoint, for clients that can only
+//! run a command.
+//!
+//! The node decides whether the tool may run. This command only makes sure that every failure
+//! blocks the tool.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -22,87 +25,107 @@ use tokio_rustls::TlsConnector;
 use crate::args::ClaudeCode;
 use crate::error::CliError;
 
-/// What Claude Code stops a tool for. After any other end of its hook it runs the tool.
-const BLOCK: i32 = 2;
-const PATH: &str = "/v1/hooks/claude-code";
-/// Largest answer, bytes.
-const ANSWER_MAX: usize = 1 << 20;
+/// The only exit status that makes Claude Code block the tool. With any other, it runs the tool.
+const BLOCK_EXIT_STATUS: i32 = 2;
+const HOOK_PATH: &str = "/v1/hooks/claude-code";
+/// The maximum size of a response body.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-type Wrong = Box<dyn std::error::Error + Send + Sync>;
+/// A failure to obtain a decision.
+#[derive(Debug, thiserror::Error)]
+enum HookError {
+    #[error("the event has no hook_event_name")]
+    MissingEventName,
+    #[error("no node URL is configured; set HALTGATE_URL")]
+    MissingUrl,
+    #[error("invalid node URL {0:?}; set HALTGATE_URL to https://HOST:PORT or unix:///PATH")]
+    InvalidUrl(String),
+    #[error("no CA is configured; set HALTGATE_CA to the nodes' CA certificate")]
+    MissingCa,
+    #[error("the request to {0} timed out")]
+    Timeout(String),
+    #[error("{0} returned HTTP status {1}")]
+    Status(String, StatusCode),
+    #[error("the response contains no decision")]
+    MissingDecision,
+}
+
+/// A [`HookError`], or an I/O, TLS, HTTP or JSON error. All of them block the tool.
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 pub async fn claude_code(args: ClaudeCode) -> Result<(), CliError> {
     std::panic::set_hook(Box::new(|panic| {
-        block(&format!("Haltgate's hook failed: {panic}"))
+        block(&format!("the Haltgate hook failed: {panic}"))
     }));
-    let refused = match timeout(args.deadline, judge(&args)).await {
-        Ok(Ok(refused)) => refused,
-        Ok(Err(why)) => Some(format!(
-            "Haltgate could not decide this call, so it does not run: {why}"
+    let denial = match timeout(args.deadline, check_event(&args)).await {
+        Ok(Ok(denial)) => denial,
+        Ok(Err(reason)) => Some(format!(
+            "the call is blocked because Haltgate could not check it: {reason}"
         )),
-        Err(_elapsed) => Some("Haltgate did not answer in time, so this call does not run.".to_owned()),
+        Err(_elapsed) => Some("the call is blocked because Haltgate did not respond in time".to_owned()),
     };
-    if let Some(why) = refused {
-        block(&why);
+    if let Some(reason) = denial {
+        block(&reason);
     }
     Ok(())
 }
 
-#[expect(clippy::exit, reason = "the only end that stops the tool, from a panic, too")]
-fn block(why: &str) {
-    crate::output::note(why);
-    std::process::exit(BLOCK);
+#[expect(clippy::exit, reason = "only this exit status blocks the tool, and the panic hook must use it too")]
+fn block(reason: &str) {
+    crate::output::error(&CliError::usage(reason));
+    std::process::exit(BLOCK_EXIT_STATUS);
 }
 
-/// Why the tool may not run, by the first node that answers.
-async fn judge(args: &ClaudeCode) -> Result<Option<String>, Wrong> {
-    // On a thread of its own: whoever keeps the input open does not keep the deadline from coming.
+/// Sends the event to each node until one responds. Returns the reason if the tool must not run.
+async fn check_event(args: &ClaudeCode) -> Result<Option<String>, BoxError> {
+    // Read on a separate thread, so that the deadline still applies if the input is never closed.
     let event = tokio::task::spawn_blocking(|| {
         let mut event = Vec::new();
         std::io::stdin().lock().read_to_end(&mut event).map(|_| event)
     });
     let event = event.await??;
-    let read: Value = serde_json::from_slice(&event)?;
-    let name = read.get("hook_event_name").and_then(Value::as_str);
-    let asks = name.ok_or("the event has no hook_event_name")? == "PreToolUse";
+    let parsed: Value = serde_json::from_slice(&event)?;
+    let name = parsed.get("hook_event_name").and_then(Value::as_str);
+    let needs_decision = name.ok_or(HookError::MissingEventName)? == "PreToolUse";
     let event = Bytes::from(event);
-    let mut failed = "HALTGATE_URL is empty".into();
-    // One that hangs leaves time for the others.
+    let mut last_error = HookError::MissingUrl.into();
+    // Divide the deadline, so that a node that hangs leaves time to try the others.
     let nodes = u32::try_from(args.url.len()).unwrap_or(u32::MAX);
-    let each = args.wait + args.deadline.saturating_sub(args.wait) / nodes.saturating_add(1);
+    let node_timeout = args.wait + args.deadline.saturating_sub(args.wait) / nodes.saturating_add(1);
     for url in &args.url {
-        let asked = timeout(each, ask(args, url, event.clone())).await;
-        match asked.unwrap_or_else(|_elapsed| Err(format!("{url} does not answer").into())) {
-            Ok(answer) if asks => return refusal(&answer),
+        let result = timeout(node_timeout, post_event(args, url, event.clone())).await;
+        match result.unwrap_or_else(|_elapsed| Err(HookError::Timeout(url.clone()).into())) {
+            Ok(response) if needs_decision => return denial_reason(&response),
             Ok(_) => return Ok(None),
-            Err(why) => failed = why,
+            Err(reason) => last_error = reason,
         }
     }
-    Err(failed)
+    Err(last_error)
 }
 
-/// Reads the answer; only one that has the whole form lets the tool run.
-fn refusal(answer: &Value) -> Result<Option<String>, Wrong> {
-    let output = answer.get("hookSpecificOutput");
-    let word = |member| {
+/// Returns the reason if the response blocks the tool. Only a well-formed response can allow it.
+fn denial_reason(response: &Value) -> Result<Option<String>, BoxError> {
+    let output = response.get("hookSpecificOutput");
+    let field = |name| {
         output
-            .and_then(|output| output.get(member))
+            .and_then(|output| output.get(name))
             .and_then(Value::as_str)
     };
-    let why = word("permissionDecisionReason").unwrap_or("denied");
-    match (word("hookEventName"), word("permissionDecision")) {
+    let reason = field("permissionDecisionReason").unwrap_or("denied");
+    match (field("hookEventName"), field("permissionDecision")) {
         (Some("PreToolUse"), None | Some("allow")) => Ok(None),
-        (Some("PreToolUse"), Some(_)) => Ok(Some(why.to_owned())),
-        _ => Err("the answer has no decision".into()),
+        (Some("PreToolUse"), Some(_)) => Ok(Some(reason.to_owned())),
+        _ => Err(HookError::MissingDecision.into()),
     }
 }
 
-async fn ask(args: &ClaudeCode, url: &str, event: Bytes) -> Result<Value, Wrong> {
+async fn post_event(args: &ClaudeCode, url: &str, event: Bytes) -> Result<Value, BoxError> {
     if let Some(path) = url.strip_prefix("unix://") {
         return exchange(args, "localhost", UnixStream::connect(path).await?, event).await;
     }
     let address = url
         .strip_prefix("https://")
-        .ok_or("HALTGATE_URL is not like https://HOST:8443 or unix:///PATH")?;
+        .ok_or_else(|| HookError::InvalidUrl(url.to_owned()))?;
     let address = address.trim_end_matches('/');
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
@@ -110,8 +133,8 @@ async fn ask(args: &ClaudeCode, url: &str, event: Bytes) -> Result<Value, Wrong>
     let ca = args
         .ca
         .as_deref()
-        .ok_or("HALTGATE_CA is needed: the authority of the nodes")?;
-    let tls = TlsConnector::from(Arc::new(trusting(ca)?))
+        .ok_or(HookError::MissingCa)?;
+    let tls = TlsConnector::from(Arc::new(tls_config(ca)?))
         .connect(name, tcp)
         .await?;
     exchange(args, address, tls, event).await
@@ -122,30 +145,30 @@ async fn exchange(
     host: &str,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     event: Bytes,
-) -> Result<Value, Wrong> {
+) -> Result<Value, BoxError> {
     let (mut node, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let driving = tokio::spawn(connection);
-    let request = Request::post(format!("{PATH}?wait={}s", args.wait.as_secs()))
+    let connection_task = tokio::spawn(connection);
+    let request = Request::post(format!("{HOOK_PATH}?wait={}s", args.wait.as_secs()))
         .header(header::HOST, host)
         .header(header::AUTHORIZATION, format!("Bearer {}", args.api_key))
         .body(Full::new(event))?;
-    let answer = node.send_request(request).await?;
-    let status = answer.status();
-    let body = Limited::new(answer.into_body(), ANSWER_MAX)
+    let response = node.send_request(request).await?;
+    let status = response.status();
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
         .collect()
         .await?
         .to_bytes();
-    driving.abort();
+    connection_task.abort();
     match status {
         StatusCode::OK => Ok(serde_json::from_slice(&body)?),
-        _ => Err(format!("{host} answered {status}").into()),
+        _ => Err(HookError::Status(host.to_owned(), status).into()),
     }
 }
 
-fn trusting(ca: &Path) -> Result<ClientConfig, Wrong> {
+fn tls_config(ca: &Path) -> Result<ClientConfig, BoxError> {
     let mut roots = RootCertStore::empty();
-    for authority in CertificateDer::pem_file_iter(ca)? {
-        roots.add(authority?)?;
+    for certificate in CertificateDer::pem_file_iter(ca)? {
+        roots.add(certificate?)?;
     }
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_protocol_versions(&[&version::TLS13])?;
@@ -156,17 +179,17 @@ fn trusting(ca: &Path) -> Result<ClientConfig, Wrong> {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::refusal;
+    use super::denial_reason;
 
     #[test]
-    fn only_a_whole_answer_lets_a_tool_run() {
+    fn only_a_well_formed_allow_lets_the_tool_run() {
         let output = |output: Value| json!({ "hookSpecificOutput": output });
-        let runs = |answer: Value| matches!(refusal(&answer), Ok(None));
+        let runs = |response: Value| matches!(denial_reason(&response), Ok(None));
         assert!(runs(output(json!({ "hookEventName": "PreToolUse" }))));
         assert!(runs(output(
             json!({ "hookEventName": "PreToolUse", "permissionDecision": "allow" })
         )));
-        for closed in [
+        for blocking in [
             json!(null),
             json!({}),
             output(json!({})),
@@ -175,7 +198,7 @@ mod tests {
             output(json!({ "hookEventName": "PreToolUse", "permissionDecision": "defer" })),
             output(json!({ "hookEventName": "PreToolUse", "permissionDecision": "ask" })),
         ] {
-            assert!(!runs(closed.clone()), "{closed}");
+            assert!(!runs(blocking.clone()), "{blocking}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `haltgate session`: look at sessions, reset, pause, resume and terminate them.
+//! `haltgate session`: lists, inspects and controls agent sessions.
 
 use client::{Client, Registration, request_id};
 use decision::NanoUsd;
@@ -13,7 +13,7 @@ use crate::connection::{Listed as _, Remote, credentials};
 use crate::error::CliError;
 use crate::output;
 
-/// What `show` tells, most urgent first.
+/// The fields that `session show` prints, most important first.
 const FIELDS: &str = "session status halted_by circuit labels open_approvals organization agent guards total_calls \
      budget_remaining_usd budget_spent_usd budget_held_usd budget_initial_usd last_tool last_activity \
      repeat_counts window_counts";
@@ -22,7 +22,7 @@ const COLUMNS: &str = "session organization agent status last_activity halted_by
      budget_remaining_usd open_approvals circuit guards";
 
 pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
-    /// The orders about one session: their messages are alike.
+    /// Sends a pause, resume or terminate request. The three message types have the same fields.
     macro_rules! act {
         ($request:ident, $act:ident) => {{
             let request = admin::$request {
@@ -30,8 +30,8 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
                 session_id: $act.session.clone(),
                 justification: $act.justification.clone(),
             };
-            let answer = Remote::open(&$act.remote)?.call(request).await?;
-            acted(output, &$act.session, answer.status, answer.log_index);
+            let response = Remote::open(&$act.remote)?.call(request).await?;
+            report_status(output, &$act.session, response.status, response.log_index);
         }};
     }
     match command {
@@ -52,18 +52,18 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
             output::done(output, &json!({ "session": session }), &session);
         }
         Session::List { remote, scope } => list(&Remote::open(&remote)?, &scope, output).await?,
-        Session::Show(on) => {
+        Session::Show(args) => {
             let request = admin::SessionsGetRequest {
-                session_id: on.session,
+                session_id: args.session,
             };
-            let remote = Remote::open(&on.remote)?;
-            let answer = remote.call(request).await?;
-            let mut shown = answer.session.as_ref().map_or(Value::Null, session);
+            let remote = Remote::open(&args.remote)?;
+            let response = remote.call(request).await?;
+            let mut value = response.session.as_ref().map_or(Value::Null, session);
             if output == Output::Table {
-                for_people(&mut shown);
+                adapt_for_table(&mut value);
             }
-            output::object(output, &shown, FIELDS);
-            if let (Output::Table, Some(session)) = (output, &answer.session) {
+            output::object(output, &value, FIELDS);
+            if let (Output::Table, Some(session)) = (output, &response.session) {
                 budget::print_meters(output, &budget::meters(&accounts(&remote, session).await?));
             }
         }
@@ -76,7 +76,8 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The accounts on a session's path: their meters may stop it while its own budget is full.
+/// Returns the accounts that a session charges. Their meters can block it even if its own budget is
+/// unspent.
 async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<admin::Account>, CliError> {
     let organization = format!("org/{}", session.organization_id);
     let mut scopes = vec![format!("session/{}", session.session_id)];
@@ -97,33 +98,31 @@ async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<adm
             .await
         {
             Err(status) if status.code() == tonic::Code::NotFound => {}
-            answer => accounts.extend(answer?.account),
+            response => accounts.extend(response?.account),
         }
     }
     Ok(accounts)
 }
 
 async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), CliError> {
-    let wanted = admin::SessionsListRequest {
+    let request = admin::SessionsListRequest {
         scope: scope.to_owned(),
         ..Default::default()
     };
     let mut latched = Vec::new();
-    let items = |mut answer: admin::SessionsListResponse| {
-        latched.append(&mut answer.latched);
-        admin::SessionsListRequest::items(answer)
+    let items = |mut response: admin::SessionsListResponse| {
+        latched.append(&mut response.latched);
+        admin::SessionsListRequest::items(response)
     };
-    let mut sessions = remote.pages(|token| wanted.clone().page(token), items).await?;
-    // Whoever looks for one that runs wild finds it on top.
+    let mut sessions = remote.pages(|token| request.clone().page(token), items).await?;
+    // List the most recently active sessions first, so that a runaway agent is easy to find.
     sessions.sort_by_key(|session| std::cmp::Reverse(session.last_activity_ns));
     let mut rows: Vec<Value> = sessions.iter().map(session).collect();
     if output == Output::Table {
-        rows.iter_mut().for_each(for_people);
+        rows.iter_mut().for_each(adapt_for_table);
     }
     output::list(output, &rows, COLUMNS);
-    latched
-        .iter()
-        .for_each(|scope| output::note(&stays_stopped(scope)));
+    latched.iter().for_each(|scope| warn_latched(scope));
     Ok(())
 }
 
@@ -143,25 +142,24 @@ async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
         .await?
         .session
         .unwrap_or_default();
-    let words = match state.labels.is_empty() {
+    let message = match state.labels.is_empty() {
         true => "The session has no labels.".to_owned(),
         false => wire::agent::labels::in_words(&[], &state.labels),
     };
     output::done(
         output,
         &json!({ "session": state.session_id, "labels": state.labels }),
-        &words,
+        &message,
     );
     Ok(())
 }
 
-fn stays_stopped(scope: &str) -> String {
-    format!(
-        "{scope} stays stopped by a trip of another session: `haltgate session reset --scope {scope} --justification …`"
-    )
+fn warn_latched(scope: &str) {
+    output::warning(&format!("{scope} is still blocked by a circuit breaker that another session tripped"));
+    output::hint(&format!("reset it with `haltgate session reset --scope {scope} --justification TEXT`"));
 }
 
-/// The agents and guards that a session which is gone has stopped.
+/// Returns the agents and guards that are still blocked by a trip in a session that has ended.
 pub async fn latched(remote: &Remote) -> Result<Vec<String>, CliError> {
     let request = admin::SessionsListRequest {
         page_size: 1,
@@ -170,7 +168,7 @@ pub async fn latched(remote: &Remote) -> Result<Vec<String>, CliError> {
     Ok(remote.call(request).await?.latched)
 }
 
-/// Closes one session's circuit, or what it has latched above itself.
+/// Resets the circuit breaker of a session, or the latch of an agent or a guard.
 async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), CliError> {
     let (session_id, scope) = (reset.session.unwrap_or_default(), reset.scope.unwrap_or_default());
     let request = admin::SessionsResetCircuitRequest {
@@ -180,25 +178,25 @@ async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), CliErr
         scope: scope.clone(),
     };
     let remote = Remote::open(&reset.remote)?;
-    let answer = remote.call(request).await?;
+    let response = remote.call(request).await?;
     if scope.is_empty() {
-        acted(output, &session_id, answer.status, answer.log_index);
+        report_status(output, &session_id, response.status, response.log_index);
         for scope in latched_above(&remote, &session_id).await.unwrap_or_default() {
-            output::note(&stays_stopped(&scope));
+            warn_latched(&scope);
         }
         return Ok(());
     }
-    let words = format!("{scope} goes on (log index {})", answer.log_index);
+    let message = format!("circuit breaker of {scope} reset (log index {})", response.log_index);
     output::done(
         output,
-        &json!({ "scope": scope, "log_index": answer.log_index }),
-        &words,
+        &json!({ "scope": scope, "log_index": response.log_index }),
+        &message,
     );
     Ok(())
 }
 
-/// What other trips still stop above a session: its agent, or a guard; as a call there would be told now. None where that
-/// cannot be found out.
+/// Returns the session's agent and guards that are still latched, as determined by dry-run calls.
+/// Returns `None` if the queries fail.
 async fn latched_above(remote: &Remote, session_id: &str) -> Option<Vec<String>> {
     let request = admin::SessionsGetRequest {
         session_id: session_id.to_owned(),
@@ -212,17 +210,17 @@ async fn latched_above(remote: &Remote, session_id: &str) -> Option<Vec<String>>
         ..Default::default()
     };
     let mut scopes = Vec::new();
-    // A new session of a latched agent starts tripped.
-    if let Ok(told) = remote.call(check(Subject::Agent(agent.clone()))).await
-        && told.all_reasons.iter().any(|reason| reason == "circuit_open")
+    // A new session of a latched agent starts with its circuit open.
+    if let Ok(dry_run) = remote.call(check(Subject::Agent(agent.clone()))).await
+        && dry_run.all_reasons.iter().any(|reason| reason == "circuit_open")
     {
         scopes.push(agent);
     }
-    let told = remote
+    let dry_run = remote
         .call(check(Subject::SessionId(state.session_id)))
         .await
         .ok()?;
-    let guards = told
+    let guards = dry_run
         .all_reasons
         .iter()
         .filter_map(|reason| reason.strip_prefix("parent_guard_denied:"))
@@ -231,23 +229,23 @@ async fn latched_above(remote: &Remote, session_id: &str) -> Option<Vec<String>>
     Some(scopes)
 }
 
-fn acted(output: Output, session: &str, status: i32, log_index: u64) {
-    let status = status_word(status);
-    let words = format!("session {session} is {status} (log index {log_index})");
+fn report_status(output: Output, session: &str, status: i32, log_index: u64) {
+    let status = status_name(status);
+    let message = format!("session {session} is {status} (log index {log_index})");
     let value = json!({ "session": session, "status": status, "log_index": log_index });
-    output::done(output, &value, &words);
+    output::done(output, &value, &message);
 }
 
-fn status_word(status: i32) -> String {
+fn status_name(status: i32) -> String {
     sp::SessionStatus::try_from(status)
         .map_or("unknown", |status| status.as_str_name())
         .to_lowercase()
 }
 
-/// Whether the session has an account of its own: one that was granted something, or owes something.
+/// Returns whether the session has its own account, with either a grant or a debt.
 fn has_account(state: &sp::SessionState) -> bool {
-    let of_account = [state.budget_initial_usd, state.budget_remaining_usd];
-    of_account.iter().any(|amount| *amount != 0.0) || state.budget_held_nanos != 0
+    let amounts = [state.budget_initial_usd, state.budget_remaining_usd];
+    amounts.iter().any(|amount| *amount != 0.0) || state.budget_held_nanos != 0
 }
 
 fn session(state: &sp::SessionState) -> Value {
@@ -257,7 +255,7 @@ fn session(state: &sp::SessionState) -> Value {
         "session": state.session_id,
         "organization": state.organization_id,
         "agent": state.agent_id,
-        "status": status_word(state.status),
+        "status": status_name(state.status),
         "halted_by": (!state.halted_by.is_empty()).then_some(&state.halted_by),
         "total_calls": state.total_calls,
         "budget_initial_usd": budget(state.budget_initial_usd),
@@ -276,8 +274,9 @@ fn session(state: &sp::SessionState) -> Value {
     })
 }
 
-/// Says in words what a table would show as a bare value: no account, and since when the circuit is open.
-fn for_people(row: &mut Value) {
+/// Adapts a row for text output: shows "shared" if the session has no account, and appends the trip
+/// time to the circuit state.
+fn adapt_for_table(row: &mut Value) {
     let Some(fields) = row.as_object_mut() else { return };
     for (name, value) in fields.iter_mut() {
         if name.starts_with("budget_") && value.is_null() {

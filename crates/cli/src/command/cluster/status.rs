@@ -1,480 +1,481 @@
-//! `haltgate init`, `status`, `drain`, `activate-version`: the cluster itself.
+//! `haltgate status`: shows one node's state and the problems of the cluster as a whole.
+//!
+//! The first node that responds reports its own state and its view of the members. Unless `--local`
+//! is given, the command also queries the other nodes for their warnings, and lists active halts
+//! and tripped circuit breakers. `haltgate doctor` reports the same problems.
 
 use std::time::Duration;
 
 use client::Pool;
+use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::admin::v1::{self as admin, ClusterStatusRequest, ClusterStatusResponse};
 
-use crate::args::{self, Output, Status};
+use crate::args::{Output, RemoteArgs, Status};
 use crate::command::agent::session;
 use crate::command::cluster::members;
 use crate::command::kill;
 use crate::connection::{Remote, credentials};
 use crate::error::CliError;
 use crate::export::hex;
-use crate::output::{self, Style};
+use crate::output::{self, Style, outln};
 
-/// What may be told besides by others is not waited for longer.
-const BESIDES: Duration = Duration::from_secs(1);
-/// Halts that the first line of a status has room for.
-const HALTS_SHOWN: usize = 3;
-/// Seconds that log time may be ahead before anybody has to know: clocks differ.
-const AHEAD_SHOWN: u64 = 5;
-/// Audit entries without a signature that are nothing to speak of: a leader signs all there are several times a second.
-const UNSIGNED_MAX: u64 = 5_000;
+/// The timeout of the supplementary queries, so that a slow node does not delay the report.
+const SUPPLEMENTARY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of halts that are named. Any others are only counted.
+const HALTS_SHOWN_MAX: usize = 3;
+/// Log time may be this many seconds ahead without being reported, because clocks differ.
+const LOG_TIME_TOLERANCE_SECONDS: u64 = 5;
+/// A backlog of up to this many unsigned audit entries is normal. The leader signs all pending
+/// entries several times per second.
+const UNSIGNED_ENTRIES_MAX: u64 = 5_000;
 
-pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
-    let (answer, mut wrong) = ask(&args.remote, args.state_hash).await?;
-    if !args.local {
-        wrong.extend(beside(&args.remote, &answer).await?);
-    }
-    match output {
-        Output::Json => output::outln!("{}", status_json(&answer, &wrong)),
-        Output::Table => {
-            let (look, words) = match wrong.as_slice() {
-                [] if answer.members.len() == 1 => (
-                    Style::Good,
-                    "it is ready, and decides alone: what it loses is lost".to_owned(),
-                ),
-                [] => (
-                    Style::Good,
-                    "nothing is wrong: it is ready, and every member answers".to_owned(),
-                ),
-                wrong => (Style::Bad, wrong.join("; ")),
-            };
-            output::headline(
-                look,
-                &output::one_line(&format!("node {}: {words}", answer.node_id)),
-            );
-            output::outln!("");
-            for (name, value) in status_lines(&answer) {
-                output::outln!("{name:15}  {}", output::one_line(&value));
-            }
-            output::outln!("");
-            members::table(&answer.members, answer.leader_id);
+const RESTART_FIX: &str = "on each unreachable node, run `systemctl restart haltgate`";
+const LOG_FIX: &str = "if this persists, check the node's log with `journalctl -u haltgate`";
+const DISK_FIX: &str = "enlarge the disk or free space outside the data directory, for example with \
+                        `journalctl --vacuum-size=100M`";
+/// The fixes for the warnings that nodes report as text, selected by the first matching keyword.
+const FIXES_BY_KEYWORD: [(&str, &str); 6] = [
+    (
+        "channel",
+        "repair the receiver, or correct the [[channel]] section on each node and run `systemctl restart haltgate`",
+    ),
+    ("tls.ca", "compare the node's tls.ca with the output of `haltgate command-signing show`"),
+    ("clock", "synchronize the node's clock, for example with `chronyc makestep`"),
+    (
+        "certificate",
+        "issue a new certificate with `haltgate pki issue node/ID --dir DIR --name NAME --host HOST --force`",
+    ),
+    ("disk", DISK_FIX),
+    ("storage", DISK_FIX),
+];
+
+/// A condition that needs an operator's attention, and how to fix it.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Problem {
+    problem: String,
+    fix: String,
+}
+
+impl Problem {
+    pub fn new(problem: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self {
+            problem: problem.into(),
+            fix: fix.into(),
         }
     }
+
+    /// Creates a problem from text that a node reported.
+    fn from_node(text: String) -> Self {
+        let known = FIXES_BY_KEYWORD.iter().find(|(keyword, _)| text.contains(keyword));
+        Self::new(text, known.map_or(LOG_FIX, |(_, fix)| *fix))
+    }
+
+    pub fn print(&self) {
+        outln!("problem: {}", output::one_line(&self.problem));
+        outln!("    fix: {}", output::one_line(&self.fix));
+    }
+}
+
+pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
+    let (status, mut problems) = query_node(&args.remote, args.state_hash).await?;
+    if !args.local {
+        problems.extend(query_cluster(&args.remote, &status).await?);
+    }
+    if output == Output::Json {
+        outln!("{}", status_json(&status, &problems));
+        return Ok(());
+    }
+    let (style, health) = match (problems.is_empty(), status.members.len()) {
+        (true, 1) => (Style::Good, "healthy (single node, so data is not replicated)"),
+        (true, _) => (Style::Good, "healthy (all members are reachable)"),
+        (false, _) => (Style::Bad, "needs attention"),
+    };
+    output::headline(style, &format!("node {}: {health}", status.node_id));
+    problems.iter().for_each(Problem::print);
+    outln!("");
+    for (name, value) in status_fields(&status) {
+        outln!("{name:15}  {}", output::one_line(&value));
+    }
+    outln!("");
+    members::table(&status.members, status.leader_id);
     Ok(())
 }
 
-/// What an operator has to see to, whichever node knows it.
-pub async fn examine(args: &args::RemoteArgs) -> Result<Vec<String>, CliError> {
-    let (answer, mut wrong) = ask(args, false).await?;
-    wrong.extend(beside(args, &answer).await?);
-    Ok(wrong)
+/// Returns the problems of all nodes and of the cluster as a whole.
+pub async fn all_problems(args: &RemoteArgs) -> Result<Vec<Problem>, CliError> {
+    let (status, mut problems) = query_node(args, false).await?;
+    problems.extend(query_cluster(args, &status).await?);
+    Ok(problems)
 }
 
-/// One node's word about itself, and what is wrong by it.
-async fn ask(
-    args: &args::RemoteArgs,
+/// Returns the status of the first node that responds, and the problems that it shows.
+async fn query_node(
+    args: &RemoteArgs,
     with_state_hash: bool,
-) -> Result<(admin::ClusterStatusResponse, Vec<String>), CliError> {
+) -> Result<(ClusterStatusResponse, Vec<Problem>), CliError> {
     let remote = Remote::open(args)?;
-    let answer = remote
-        .call(admin::ClusterStatusRequest { with_state_hash })
-        .await?;
-    let revoked = revoked_nodes(&brief(remote), &answer).await;
-    let wrong = wrong_with(&answer, &revoked);
-    Ok((answer, wrong))
+    let status = remote.call(ClusterStatusRequest { with_state_hash }).await?;
+    let revoked = revoked_nodes(&with_short_timeout(remote), &status).await;
+    let problems = node_problems(&status, &revoked);
+    Ok((status, problems))
 }
 
-/// What the other nodes say, and what is stopped.
-async fn beside(args: &args::RemoteArgs, answer: &admin::ClusterStatusResponse) -> Result<Vec<String>, CliError> {
-    let mut told = Vec::new();
-    if answer.ready {
-        told.extend(others_say(args, answer).await);
+/// Returns the problems that the other nodes report, the active halts and the tripped breakers.
+async fn query_cluster(args: &RemoteArgs, status: &ClusterStatusResponse) -> Result<Vec<Problem>, CliError> {
+    let mut problems = Vec::new();
+    if status.ready {
+        problems.extend(peer_problems(args, status).await);
     } else {
-        told.extend(who_decides(args, answer).await);
+        problems.extend(suggest_ready_nodes(args, status).await);
     }
-    if answer.leader_id != 0 {
-        let remote = brief(Remote::open(args)?);
-        let (halts, latched) = tokio::join!(kill::in_force(&remote), session::latched(&remote));
-        match (halts, latched) {
+    if status.leader_id != 0 {
+        let remote = with_short_timeout(Remote::open(args)?);
+        match tokio::join!(kill::active_halts(&remote), session::latched(&remote)) {
             (Ok(halts), Ok(latched)) => {
-                told.extend(stopped(&halts));
-                told.extend(latched_words(&latched));
+                problems.extend(halt_problem(&halts));
+                problems.extend(latch_problem(&latched));
             }
-            (Err(_), _) | (_, Err(_)) => {
-                told.push("what is stopped could not be read in time: `haltgate kill list`".to_owned());
-            }
+            (Err(_), _) | (_, Err(_)) => problems.push(Problem::new(
+                "could not read the active halts and tripped circuit breakers in time",
+                "run `haltgate kill list`",
+            )),
         }
     }
-    Ok(told)
+    Ok(problems)
 }
 
-/// The nodes that decide while this one does not: it may be the only one that was asked, and not even a member.
-async fn who_decides(args: &args::RemoteArgs, status: &admin::ClusterStatusResponse) -> Option<String> {
-    let (mut asking, own) = (JoinSet::new(), status.node_id);
+/// Names the other endpoints that are ready. The queried node is not ready and may not even be a
+/// member, so its view of the cluster is unreliable.
+async fn suggest_ready_nodes(args: &RemoteArgs, status: &ClusterStatusResponse) -> Option<Problem> {
+    let (mut queries, own_id) = (JoinSet::new(), status.node_id);
     for endpoint in args.endpoints.clone() {
         let pool = Pool::open(std::slice::from_ref(&endpoint), &credentials(args)).ok()?;
-        asking.spawn(async move {
-            let said = pool.call(&admin::ClusterStatusRequest::default(), BESIDES).await;
-            let said = said.ok().filter(|said| said.ready && said.node_id != own)?;
-            Some(format!("node {} ({endpoint})", said.node_id))
+        queries.spawn(async move {
+            let peer = pool.call(&ClusterStatusRequest::default(), SUPPLEMENTARY_TIMEOUT).await;
+            peer.is_ok_and(|peer| peer.ready && peer.node_id != own_id).then_some(endpoint)
         });
     }
-    let mut deciding: Vec<String> = asking.join_all().await.into_iter().flatten().collect();
-    deciding.sort();
-    match deciding.as_slice() {
-        [] => None,
-        [one] => Some(format!("{one} decides: ask it about the cluster")),
-        several => Some(format!(
-            "{} decide: ask them about the cluster",
-            several.join(", ")
-        )),
-    }
+    let mut ready: Vec<String> = queries.join_all().await.into_iter().flatten().collect();
+    ready.sort();
+    (!ready.is_empty()).then(|| {
+        Problem::new(
+            "other nodes are ready, so this node's view of the cluster may be wrong",
+            format!("query them with `haltgate status --endpoints {}`", ready.join(",")),
+        )
+    })
 }
 
-fn brief(remote: Remote) -> Remote {
+fn with_short_timeout(remote: Remote) -> Remote {
     Remote {
-        timeout: remote.timeout.min(BESIDES),
+        timeout: remote.timeout.min(SUPPLEMENTARY_TIMEOUT),
         ..remote
     }
 }
 
-/// The members that were shut out, where one of them does not answer: nobody need start those.
-async fn revoked_nodes(remote: &Remote, status: &admin::ClusterStatusResponse) -> Vec<u64> {
+/// Returns the IDs of revoked nodes if any member is unreachable, because restarting a revoked node
+/// would not help.
+async fn revoked_nodes(remote: &Remote, status: &ClusterStatusResponse) -> Vec<u64> {
     if status.leader_id == 0 || status.members.iter().all(|member| member.reachable) {
         return Vec::new();
     }
-    let listed = remote.list(admin::IdentitiesListRequest::default()).await;
-    let revoked = listed.unwrap_or_default();
-    let nodes = revoked
-        .iter()
-        .filter_map(|one| one.identity.strip_prefix("node/"));
+    let revoked = remote.list(admin::IdentitiesListRequest::default()).await.unwrap_or_default();
+    let nodes = revoked.iter().filter_map(|revoked| revoked.identity.strip_prefix("node/"));
     nodes.filter_map(|id| id.parse().ok()).collect()
 }
 
-/// What the other nodes say of themselves, such as that somebody pulled their emergency stop, or that their clock is off.
-async fn others_say(args: &args::RemoteArgs, status: &admin::ClusterStatusResponse) -> Vec<String> {
-    let mut asking = JoinSet::new();
-    let others = status.members.iter().filter(|member| member.reachable);
-    for member in others.filter(|member| member.raft_id != status.raft_id) {
+/// Queries the other members for problems that only they know about, such as an emergency stop or
+/// clock skew.
+async fn peer_problems(args: &RemoteArgs, status: &ClusterStatusResponse) -> Vec<Problem> {
+    let mut queries = JoinSet::new();
+    let reachable = status.members.iter().filter(|member| member.reachable);
+    for member in reachable.filter(|member| member.raft_id != status.raft_id) {
         let Ok(pool) = Pool::open(std::slice::from_ref(&member.grpc_addr), &credentials(args)) else {
             continue;
         };
-        let (node, release) = (member.node_id, release_of(status));
-        asking.spawn(async move {
-            let said = pool.call(&admin::ClusterStatusRequest::default(), BESIDES).await;
-            match said {
-                Ok(said) if said.ready => {
-                    let warnings = said.warnings.iter();
-                    let other = release_of(&said);
-                    let other = (other != release)
-                        .then(|| format!("node {node} runs {other}, this one {release}: finish the upgrade"));
-                    warnings
-                        .map(|said| format!("node {node}: {said}"))
-                        .chain(other)
-                        .collect()
+        let (node, own_version) = (member.node_id, describe_version(status));
+        queries.spawn(async move {
+            match pool.call(&ClusterStatusRequest::default(), SUPPLEMENTARY_TIMEOUT).await {
+                Ok(peer) if peer.ready => {
+                    let version = describe_version(&peer);
+                    let mismatch = (version != own_version).then(|| {
+                        Problem::new(
+                            format!("node {node} runs {version}, but this node runs {own_version}"),
+                            "finish the upgrade on each older node with \
+                             `dpkg -i haltgate_*.deb && systemctl restart haltgate`",
+                        )
+                    });
+                    let warnings = peer.warnings.iter().map(|warning| format!("node {node}: {warning}"));
+                    warnings.map(Problem::from_node).chain(mismatch).collect()
                 }
-                Ok(said) => vec![format!("node {node} is NOT READY: {}", said.not_ready.join(", "))],
-                Err(status) => vec![format!(
-                    "node {node} answers the others, and not its clients: {}",
-                    status.message()
+                Ok(peer) => vec![not_ready(&peer)],
+                Err(error) => vec![Problem::new(
+                    format!("node {node} is reachable by its peers but not by clients: {}", error.message()),
+                    LOG_FIX,
                 )],
             }
         });
     }
-    let mut told: Vec<String> = asking.join_all().await.into_iter().flatten().collect();
-    told.sort();
-    told
+    let mut problems: Vec<Problem> = queries.join_all().await.into_iter().flatten().collect();
+    problems.sort();
+    problems
 }
 
-/// Two builds of one release may know different rules.
-fn release_of(status: &admin::ClusterStatusResponse) -> String {
-    format!(
-        "release {} with rules up to {}",
-        status.version, status.newest_version
-    )
+/// Includes the state machine version, because two builds with one version number can differ in it.
+fn describe_version(status: &ClusterStatusResponse) -> String {
+    format!("version {} (state machine version {})", status.version, status.newest_version)
 }
 
-/// What is halted: somebody wanted it so, and may have forgotten it.
-fn stopped(halts: &[admin::Halt]) -> Option<String> {
-    if halts.is_empty() {
-        return None;
-    }
-    let shown: Vec<String> = halts.iter().take(HALTS_SHOWN).map(kill::in_words).collect();
-    let more = match halts.len().saturating_sub(HALTS_SHOWN) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    Some(format!("{}{more}: `haltgate kill list`", shown.join(", ")))
+fn not_ready(status: &ClusterStatusResponse) -> Problem {
+    let (node, reasons) = (status.node_id, status.not_ready.join(", "));
+    Problem::from_node(format!("node {node} is not ready: {reasons}"))
 }
 
-/// What a trip stops though its session is gone.
-fn latched_words(scopes: &[String]) -> Option<String> {
-    let (first, others) = scopes.split_first()?;
-    let more = match others.len() {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    Some(format!(
-        "an earlier trip still stops {first}{more}: `haltgate session list`"
-    ))
-}
-
-/// How far log time is ahead, and when that is over: it falls by a tenth of the time that passes.
-fn ahead(ahead_ms: u64) -> Option<String> {
-    let seconds = ahead_ms.div_ceil(1_000);
-    let minutes = seconds.saturating_mul(10).div_ceil(60);
-    (seconds > AHEAD_SHOWN).then(|| {
-        format!("log time is {seconds} s ahead of the clocks, for {minutes} min more: what expires does so up to a tenth later")
+/// Reports active halts. They are intentional, but an operator may have forgotten to release one.
+fn halt_problem(halts: &[admin::Halt]) -> Option<Problem> {
+    (!halts.is_empty()).then(|| {
+        let shown: Vec<String> = halts.iter().take(HALTS_SHOWN_MAX).map(kill::describe_halt).collect();
+        let more = and_more(halts.len().saturating_sub(HALTS_SHOWN_MAX));
+        Problem::new(
+            format!("the kill switch is engaged: {}{more}", shown.join(", ")),
+            "review the halts with `haltgate kill list`",
+        )
     })
 }
 
-/// What an operator has to see to, worst first.
-fn wrong_with(status: &admin::ClusterStatusResponse, revoked: &[u64]) -> Vec<String> {
-    let mut wrong = Vec::new();
-    if !status.ready {
-        wrong.push(match status.not_ready.as_slice() {
-            [] => "NOT READY".to_owned(),
-            why => format!("NOT READY: {}", why.join(", ")),
-        });
+/// Reports agents and guards whose circuit breaker is still open after the session that tripped it
+/// has ended.
+fn latch_problem(scopes: &[String]) -> Option<Problem> {
+    let (first, others) = scopes.split_first()?;
+    Some(Problem::new(
+        format!("a tripped circuit breaker still blocks {first}{}", and_more(others.len())),
+        "see how to reset it with `haltgate session list`",
+    ))
+}
+
+fn and_more(count: usize) -> String {
+    match count {
+        0 => String::new(),
+        count => format!(" and {count} more"),
     }
-    let silent = status.members.iter().filter(|member| !member.reachable);
-    let (shut_out, silent): (Vec<u64>, Vec<u64>) = silent
-        .map(|member| member.node_id)
-        .partition(|id| revoked.contains(id));
-    wrong.extend(shut_out.iter().map(|id| {
-        format!(
-            "node {id} is revoked: `haltgate identity reinstate node/{id}`, or `haltgate members remove {id}`"
+}
+
+/// Reports that log time is ahead of the clocks. The gap shrinks by a tenth of the elapsed time.
+fn log_time_problem(ahead_ms: u64) -> Option<Problem> {
+    let seconds = ahead_ms.div_ceil(1_000);
+    let minutes = seconds.saturating_mul(10).div_ceil(60);
+    (seconds > LOG_TIME_TOLERANCE_SECONDS).then(|| {
+        Problem::new(
+            format!("log time is {seconds} s ahead of the clocks, so timeouts take up to 10% longer"),
+            format!("wait about {minutes} min for this to correct itself, and then run `haltgate status`"),
         )
+    })
+}
+
+/// Returns the problems that one node's status shows, most severe first.
+fn node_problems(status: &ClusterStatusResponse, revoked: &[u64]) -> Vec<Problem> {
+    let mut problems = Vec::from_iter((!status.ready).then(|| not_ready(status)));
+    let unreachable = status.members.iter().filter(|member| !member.reachable);
+    problems.extend(unreachable.map(|member| match member.node_id {
+        id if revoked.contains(&id) => Problem::new(
+            format!("node {id} is revoked"),
+            format!("run `haltgate identity reinstate node/{id}` or `haltgate members remove {id}`"),
+        ),
+        id => Problem::new(format!("node {id} is unreachable"), RESTART_FIX),
     }));
-    let silent: Vec<String> = silent.iter().map(u64::to_string).collect();
-    if !silent.is_empty() {
-        wrong.push(wire::admin::halt_text::no_answer(&silent));
-    }
-    let voters = status.members.iter().filter(|member| member.voter);
-    let (all, answer) = voters.fold((0_usize, 0_usize), |(all, answer), member| {
-        (
-            all.saturating_add(1),
-            answer.saturating_add(usize::from(member.reachable)),
-        )
-    });
-    if all > 0 && answer <= all / 2 {
-        wrong.push(format!(
-            "{answer} of {all} voters answer, which is no quorum: nothing is allowed{}",
-            start(&silent, " or ")
-        ));
-    } else if status.leader_id == 0 && all > 0 {
-        wrong.push("no leader is known: nothing is allowed".to_owned());
-    } else if answer < all && answer.saturating_sub(1) <= all / 2 {
-        wrong.push(format!(
-            "{answer} of {all} decide still, and not one fewer{}",
-            start(&silent, ", ")
-        ));
-    } else if all == 2 {
-        wrong
-            .push("2 voters decide only together: add a third, or losing either stops everything".to_owned());
-    }
-    let fetching = status.members.iter().filter(|member| member.missing_entries > 0);
-    wrong.extend(fetching.map(|member| {
-        format!(
-            "node {} still fetches {} old audit entries: remove and wipe no other meanwhile",
-            member.node_id, member.missing_entries
+    problems.extend(quorum_problem(status, revoked));
+    let backfilling = status.members.iter().filter(|member| member.missing_entries > 0);
+    problems.extend(backfilling.map(|member| {
+        Problem::new(
+            format!("node {} is still fetching {} old audit entries", member.node_id, member.missing_entries),
+            "do not remove or wipe another node while `haltgate status` shows this",
         )
     }));
     let head = status.chain_head.as_ref().map_or(0, |head| head.sequence);
     let unsigned = head.saturating_sub(status.sealed_to);
-    if unsigned > UNSIGNED_MAX {
-        wrong.push(format!(
-            "{unsigned} audit entries wait for a signature: `haltgate audit key list`"
+    if unsigned > UNSIGNED_ENTRIES_MAX {
+        problems.push(Problem::new(
+            format!("{unsigned} audit entries are not signed yet"),
+            "check the signing keys with `haltgate audit key list`",
         ));
     }
     if status.membership_changing {
-        wrong.push(
-            "a change of members is under way, and needs a majority of those before and of those after"
-                .to_owned(),
+        problems.push(Problem::new(
+            "a membership change is in progress, and needs a majority of both the old and the new voters",
+            LOG_FIX,
+        ));
+    }
+    problems.extend(log_time_problem(status.log_time_ahead_ms));
+    problems.extend(status.warnings.iter().cloned().map(Problem::from_node));
+    problems
+}
+
+/// Reports that quorum is lost, or that one more failure would lose it.
+fn quorum_problem(status: &ClusterStatusResponse, revoked: &[u64]) -> Option<Problem> {
+    let voters = || status.members.iter().filter(|member| member.voter);
+    let (all, up) = (voters().count(), voters().filter(|member| member.reachable).count());
+    let fix = match voters().any(|member| !member.reachable && !revoked.contains(&member.node_id)) {
+        true => RESTART_FIX,
+        false => "reinstate or replace the revoked nodes; see `haltgate identity list`",
+    };
+    Some(if all > 0 && up <= all / 2 {
+        Problem::new(format!("no quorum: {up} of {all} voters are up, so no calls are allowed"), fix)
+    } else if status.leader_id == 0 && all > 0 {
+        Problem::new("no leader is known, so no calls are allowed", LOG_FIX)
+    } else if up < all && up.saturating_sub(1) <= all / 2 {
+        Problem::new(format!("{up} of {all} voters are up, and one more failure will lose quorum"), fix)
+    } else if all == 2 {
+        Problem::new(
+            "the cluster has 2 voters, and a failure of either will lose quorum",
+            "add a third node with `haltgate join --config /etc/haltgate/node.toml`",
+        )
+    } else {
+        return None;
+    })
+}
+
+/// Returns the labels and values of the text output, in display order.
+fn status_fields(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> {
+    let head = status.chain_head.clone().unwrap_or_default();
+    let leader = status.members.iter().find(|member| member.raft_id == status.leader_id);
+    let snapshot = match status.snapshot_index {
+        0 => "none".to_owned(),
+        index => format!("at index {index} (log purged up to index {})", status.purged_index),
+    };
+    let mut state_machine = format!("version {}", status.active_version);
+    if status.newest_version > status.active_version {
+        state_machine += &format!(
+            " (this node supports {}; run `haltgate activate-version` after upgrading all nodes)",
+            status.newest_version
         );
     }
-    wrong.extend(ahead(status.log_time_ahead_ms));
-    wrong.extend(status.warnings.iter().cloned());
-    wrong
-}
-
-/// A process that hangs does not answer either.
-fn start(silent: &[String], between: &str) -> String {
-    match silent {
-        [] => String::new(),
-        silent => format!(": start or restart node {}", silent.join(between)),
-    }
-}
-
-fn status_lines(status: &admin::ClusterStatusResponse) -> Vec<(&'static str, String)> {
-    let head = status.chain_head.clone().unwrap_or_default();
-    let leader = status
-        .members
-        .iter()
-        .find(|member| member.raft_id == status.leader_id);
-    let mut lines = vec![
-        ("role", format!("{} in term {}", role_word(status), status.term)),
-        (
-            "leader",
-            leader.map_or("none is known".to_owned(), |leader| {
-                format!("node {}", leader.node_id)
-            }),
-        ),
-        (
-            "applied",
-            format!(
-                "{} of {} log entries",
-                status.applied_index, status.last_log_index
-            ),
-        ),
-        (
-            "snapshot",
-            match status.snapshot_index {
-                0 => "none yet".to_owned(),
-                index => format!(
-                    "of {index} log entries; the log is kept from {} on",
-                    status.purged_index
-                ),
-            },
-        ),
-        (
-            "audit",
-            format!("{} entries, signed up to {}", head.sequence, status.sealed_to),
-        ),
+    let mut fields = vec![
+        ("role", format!("{} (term {})", role_name(status), status.term)),
+        ("leader", leader.map_or("unknown".to_owned(), |leader| format!("node {}", leader.node_id))),
+        ("raft log", format!("{} of {} entries applied", status.applied_index, status.last_log_index)),
+        ("snapshot", snapshot),
+        ("audit log", format!("{} entries, {} signed", head.sequence, status.sealed_to)),
         ("audit head", hex(&head.hash)),
         ("halt epoch", status.halt_epoch.to_string()),
-        (
-            "rules",
-            match status.newest_version > status.active_version {
-                true => format!(
-                    "version {}; this node has {} too (`activate-version`, once all have)",
-                    status.active_version, status.newest_version
-                ),
-                false => format!("version {}", status.active_version),
-            },
-        ),
-        ("release", status.version.clone()),
-        ("cluster", status.cluster_id.clone()),
+        ("state machine", state_machine),
+        ("version", status.version.clone()),
+        ("cluster ID", status.cluster_id.clone()),
     ];
     if !status.state_hash.is_empty() {
         let hash = hex(&status.state_hash);
-        lines.push((
-            "state hash",
-            format!("{hash} at log entry {}", status.state_hash_index),
-        ));
+        fields.push(("state hash", format!("{hash} (at index {})", status.state_hash_index)));
     }
-    lines
+    fields
 }
 
-fn role_word(status: &admin::ClusterStatusResponse) -> String {
-    status
-        .role()
-        .as_str_name()
-        .trim_start_matches("NODE_ROLE_")
-        .to_lowercase()
+fn role_name(status: &ClusterStatusResponse) -> String {
+    status.role().as_str_name().trim_start_matches("NODE_ROLE_").to_lowercase()
 }
 
-fn status_json(answer: &admin::ClusterStatusResponse, wrong: &[String]) -> Value {
-    let head = answer.chain_head.clone().unwrap_or_default();
+fn status_json(status: &ClusterStatusResponse, problems: &[Problem]) -> Value {
+    let head = status.chain_head.clone().unwrap_or_default();
     json!({
-        "node": answer.node_id,
-        "raft_id": answer.raft_id,
-        "cluster_id": answer.cluster_id,
-        "role": role_word(answer),
-        "leader_id": answer.leader_id,
-        "term": answer.term,
-        "last_log_index": answer.last_log_index,
-        "applied_index": answer.applied_index,
-        "snapshot_index": answer.snapshot_index,
-        "purged_index": answer.purged_index,
-        "halt_epoch": answer.halt_epoch,
-        "log_time_ahead_ms": answer.log_time_ahead_ms, "membership_changing": answer.membership_changing,
-        "active_version": answer.active_version,
-        "newest_version": answer.newest_version,
+        "node": status.node_id,
+        "raft_id": status.raft_id,
+        "cluster_id": status.cluster_id,
+        "role": role_name(status),
+        "leader_id": status.leader_id,
+        "term": status.term,
+        "last_log_index": status.last_log_index,
+        "applied_index": status.applied_index,
+        "snapshot_index": status.snapshot_index,
+        "purged_index": status.purged_index,
+        "halt_epoch": status.halt_epoch,
+        "log_time_ahead_ms": status.log_time_ahead_ms,
+        "membership_changing": status.membership_changing,
+        "active_version": status.active_version,
+        "newest_version": status.newest_version,
         "head_sequence": head.sequence,
         "head_hash": hex(&head.hash),
-        "sealed_to": answer.sealed_to,
-        "state_hash": hex(&answer.state_hash),
-        "state_hash_index": answer.state_hash_index,
-        "ready": answer.ready,
-        "not_ready": answer.not_ready,
-        "wrong": wrong,
-        "version": answer.version,
-        "members": answer.members.iter().map(|member| members::row(member, answer.leader_id)).collect::<Vec<_>>(),
+        "sealed_to": status.sealed_to,
+        "state_hash": hex(&status.state_hash),
+        "state_hash_index": status.state_hash_index,
+        "ready": status.ready,
+        "not_ready": status.not_ready,
+        "problems": problems,
+        "version": status.version,
+        "members": members::rows(&status.members, status.leader_id),
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{admin, latched_words, status_lines, stopped, wrong_with};
+    use super::{
+        ClusterStatusResponse, DISK_FIX, LOG_FIX, Problem, RESTART_FIX, admin, halt_problem, latch_problem,
+        node_problems, status_fields,
+    };
 
-    #[test]
-    fn what_is_halted_is_named() {
-        let halt = |scope: &str, mode: admin::HaltMode| admin::Halt {
-            scope: scope.to_owned(),
-            mode: mode.into(),
-            ..Default::default()
-        };
-        let mut halts = vec![halt("org/acme", admin::HaltMode::Halt)];
-        assert_eq!(stopped(&[]), None);
-        assert_eq!(
-            stopped(&halts).unwrap(),
-            "org/acme is stopped: `haltgate kill list`"
-        );
-        halts.extend(["org/b", "org/c", "org/d"].map(|scope| halt(scope, admin::HaltMode::Drain)));
-        assert_eq!(
-            stopped(&halts).unwrap(),
-            "org/acme is stopped, org/b is drained, org/c is drained and 1 more: `haltgate kill list`"
-        );
-    }
-
-    fn status(ready: bool, leader_id: u64, answering: &[bool]) -> admin::ClusterStatusResponse {
-        let members = answering.iter().zip(1..).map(|(reachable, id)| admin::Member {
+    /// Returns node 1's status in a cluster of voters with the given reachability.
+    fn status(ready: bool, leader_id: u64, reachable: &[bool]) -> ClusterStatusResponse {
+        let members = reachable.iter().zip(1..).map(|(reachable, id)| admin::Member {
             node_id: id,
             raft_id: id,
             voter: true,
             reachable: *reachable,
             ..Default::default()
         });
-        admin::ClusterStatusResponse {
+        ClusterStatusResponse {
+            node_id: 1,
             ready,
             leader_id,
-            not_ready: if ready {
-                Vec::new()
-            } else {
-                vec!["catching up".to_owned()]
-            },
+            not_ready: Vec::from_iter((!ready).then(|| "catching up".to_owned())),
             members: members.collect(),
             ..Default::default()
         }
     }
 
+    fn joined(problems: Vec<Problem>) -> String {
+        Vec::from_iter(problems.into_iter().map(|problem| problem.problem)).join("; ")
+    }
+
     #[test]
-    fn what_a_trip_has_left_stopped_is_named() {
+    fn active_halts_are_reported() {
+        let halt = |scope: &str, mode: admin::HaltMode| admin::Halt {
+            scope: scope.to_owned(),
+            mode: mode.into(),
+            ..Default::default()
+        };
+        let mut halts = vec![halt("org/acme", admin::HaltMode::Halt)];
+        assert_eq!(halt_problem(&[]), None);
+        assert_eq!(halt_problem(&halts).unwrap().problem, "the kill switch is engaged: org/acme (halt)");
+        halts.extend(["org/b", "org/c", "org/d"].map(|scope| halt(scope, admin::HaltMode::Drain)));
+        assert_eq!(
+            halt_problem(&halts).unwrap().problem,
+            "the kill switch is engaged: org/acme (halt), org/b (drain), org/c (drain) and 1 more"
+        );
+    }
+
+    #[test]
+    fn latched_scopes_are_reported() {
         let scopes = ["org/acme/agent/bot-1", "org/acme/guard/team"].map(str::to_owned);
-        assert_eq!(latched_words(&[]), None);
+        assert_eq!(latch_problem(&[]), None);
         assert_eq!(
-            latched_words(&scopes).unwrap(),
-            "an earlier trip still stops org/acme/agent/bot-1 and 1 more: `haltgate session list`"
+            latch_problem(&scopes).unwrap().problem,
+            "a tripped circuit breaker still blocks org/acme/agent/bot-1 and 1 more"
         );
     }
 
     #[test]
-    fn details_come_in_the_order_in_which_they_are_asked_for() {
-        let mut known = status(true, 1, &[true; 3]);
-        known.state_hash = vec![7; 32];
-        let names: Vec<&str> = status_lines(&known).into_iter().map(|(name, _)| name).collect();
-        let order =
-            "role leader applied snapshot audit audit_head halt_epoch rules release cluster state_hash";
+    fn fields_are_listed_in_display_order() {
+        let mut status = status(true, 1, &[true; 3]);
+        status.state_hash = vec![7; 32];
+        let names: Vec<&str> = status_fields(&status).into_iter().map(|(name, _)| name).collect();
         assert_eq!(
-            names
-                .join(" ")
-                .replace("audit head", "audit_head")
-                .replace("halt epoch", "halt_epoch")
-                .replace("state hash", "state_hash"),
-            order
+            names.join(", "),
+            "role, leader, raft log, snapshot, audit log, audit head, halt epoch, state machine, version, \
+             cluster ID, state hash"
         );
     }
 
     #[test]
-    fn what_is_wrong_is_said_first() {
-        let unsigned = |sealed_to| admin::ClusterStatusResponse {
+    fn problems_are_listed_most_severe_first() {
+        let unsigned = |sealed_to| ClusterStatusResponse {
             chain_head: Some(admin::ChainHead {
                 sequence: 9_000,
                 hash: Vec::new(),
@@ -482,52 +483,55 @@ mod tests {
             sealed_to,
             ..status(true, 1, &[true])
         };
-        let ahead = |log_time_ahead_ms| admin::ClusterStatusResponse {
+        let ahead = |log_time_ahead_ms| ClusterStatusResponse {
             log_time_ahead_ms,
             ..status(true, 1, &[true])
         };
-        for (status, wrong) in [
+        for (status, expected) in [
             (unsigned(8_000), ""),
             (ahead(4_000), ""),
-            (
-                ahead(3_600_000),
-                "log time is 3600 s ahead of the clocks, for 600 min more: what expires does so up to a tenth later",
-            ),
-            (
-                unsigned(1_000),
-                "8000 audit entries wait for a signature: `haltgate audit key list`",
-            ),
+            (ahead(3_600_000), "log time is 3600 s ahead of the clocks, so timeouts take up to 10% longer"),
+            (unsigned(1_000), "8000 audit entries are not signed yet"),
             (status(true, 1, &[true, true, true]), ""),
-            (
-                status(true, 1, &[true, true]),
-                "2 voters decide only together: add a third, or losing either stops everything",
-            ),
+            (status(true, 1, &[true, true]), "the cluster has 2 voters, and a failure of either will lose quorum"),
             (
                 status(true, 1, &[true, true, false]),
-                "node 3 does not answer; 2 of 3 decide still, and not one fewer: start or restart node 3",
+                "node 3 is unreachable; 2 of 3 voters are up, and one more failure will lose quorum",
             ),
-            (
-                status(true, 1, &[true, true, true, true, false]),
-                "node 5 does not answer",
-            ),
-            (status(false, 1, &[true, true, true]), "NOT READY: catching up"),
-            (status(false, 0, &[]), "NOT READY: catching up"),
+            (status(true, 1, &[true, true, true, true, false]), "node 5 is unreachable"),
+            (status(false, 1, &[true, true, true]), "node 1 is not ready: catching up"),
+            (status(false, 0, &[]), "node 1 is not ready: catching up"),
             (
                 status(false, 0, &[true, true, true]),
-                "NOT READY: catching up; no leader is known: nothing is allowed",
+                "node 1 is not ready: catching up; no leader is known, so no calls are allowed",
             ),
             (
                 status(false, 0, &[true, false, false]),
-                "NOT READY: catching up; nodes 2, 3 do not answer; 1 of 3 voters answer, which is no quorum: nothing is \
-                 allowed: start or restart node 2 or 3",
+                "node 1 is not ready: catching up; node 2 is unreachable; node 3 is unreachable; \
+                 no quorum: 1 of 3 voters are up, so no calls are allowed",
             ),
         ] {
-            assert_eq!(wrong_with(&status, &[]).join("; "), wrong);
+            assert_eq!(joined(node_problems(&status, &[])), expected);
         }
+        assert!(node_problems(&ahead(3_600_000), &[])[0].fix.contains("600 min"));
+    }
+
+    #[test]
+    fn restart_is_not_suggested_for_a_revoked_node() {
+        let status = status(true, 1, &[true, true, false]);
+        assert!(node_problems(&status, &[]).iter().all(|problem| problem.fix == RESTART_FIX));
+        let problems = node_problems(&status, &[3]);
+        assert!(problems.iter().all(|problem| problem.fix != RESTART_FIX));
+        assert!(problems[0].fix.contains("haltgate identity reinstate node/3"));
         assert_eq!(
-            wrong_with(&status(true, 1, &[true, true, false]), &[3]).join("; "),
-            "node 3 is revoked: `haltgate identity reinstate node/3`, or `haltgate members remove 3`; 2 of 3 decide still, and \
-             not one fewer"
+            joined(problems),
+            "node 3 is revoked; 2 of 3 voters are up, and one more failure will lose quorum"
         );
+    }
+
+    #[test]
+    fn node_warnings_select_a_fix_by_keyword() {
+        assert_eq!(Problem::from_node("low disk space".to_owned()).fix, DISK_FIX);
+        assert_eq!(Problem::from_node("catching up".to_owned()).fix, LOG_FIX);
     }
 }
