@@ -58,7 +58,7 @@ impl AtomicFile {
 mod tests {
     use std::io::Write as _;
 
-    use super::NewFile;
+    use super::AtomicFile;
 
     #[test]
     fn destination_is_replaced_only_by_finish() {

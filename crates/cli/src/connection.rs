@@ -35,7 +35,7 @@ impl Remote {
     }
 
     /// Fetches all pages of a list.
-    pub async fn list<M: Listed>(&self, request: M) -> Result<Vec<M::Item>, CliError> {
+    pub async fn list<M: Paginated>(&self, request: M) -> Result<Vec<M::Item>, CliError> {
         self.pages(|token| request.clone().page(token), M::items).await
     }
 
@@ -65,7 +65,7 @@ impl Remote {
 }
 
 /// A request for a paginated list.
-pub trait Listed: Unary + Clone {
+pub trait Paginated: Unary + Clone {
     type Item;
 
     /// Returns this request for the page that `token` identifies.
@@ -78,7 +78,7 @@ pub trait Listed: Unary + Clone {
 /// Implements [`Paginated`] for each `Request: response_field of ItemType;` line.
 macro_rules! paginated {
     ($($request:ident: $field:ident of $item:ty;)*) => {$(
-        impl Listed for admin::$request {
+        impl Paginated for admin::$request {
             type Item = $item;
 
             fn page(mut self, page_token: String) -> Self {
@@ -112,7 +112,7 @@ pub fn credentials(args: &args::RemoteArgs) -> Credentials {
 }
 
 /// Parses a positive amount of US dollars.
-pub fn dollars(text: &str) -> Result<NanoUsd, CliError> {
+pub fn parse_dollars(text: &str) -> Result<NanoUsd, CliError> {
     match text.parse::<NanoUsd>() {
         Ok(amount) if amount > NanoUsd::ZERO => Ok(amount),
         Ok(_) => Err(CliError::usage(format!("invalid amount {text:?}: it must be greater than zero"))),

@@ -15,19 +15,19 @@ use crate::connection::Remote;
 use crate::error::CliError;
 
 /// How long to wait for the nodes to start, elect a leader or catch up.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The node processes and their directory. Dropping it kills the processes and removes the
 /// directory. Methods identify a node by its index, which is its ID minus one.
 #[derive(Debug)]
-pub struct Running {
+pub struct ProcessCluster {
     pub dir: TempDir,
     pub layout: Layout,
     nodes: Nodes,
 }
 
-impl Running {
+impl ProcessCluster {
     /// Writes the cluster's files without starting any node. `settings` is appended to each node's
     /// configuration.
     pub fn prepare(name: &str, nodes: usize, settings: &str) -> Result<Self, CliError> {
@@ -39,7 +39,7 @@ impl Running {
         Ok(Self { dir, layout, nodes })
     }
 
-    pub fn places(&self) -> std::ops::Range<usize> {
+    pub fn indexes(&self) -> std::ops::Range<usize> {
         0..self.nodes.len()
     }
 
@@ -53,7 +53,7 @@ impl Running {
         let config = self.node(0)?.config.clone();
         bootstrap(&Init {
             config,
-            timeout: PATIENCE,
+            timeout: CLUSTER_TIMEOUT,
         })
         .await
         .map(drop)
@@ -72,7 +72,7 @@ impl Running {
     pub fn remote(&self, client: &str) -> Result<Remote, CliError> {
         Ok(Remote {
             pool: Pool::open(&self.layout.endpoints(), &self.layout.credentials(client)?)?,
-            timeout: PATIENCE,
+            timeout: CLUSTER_TIMEOUT,
         })
     }
 
@@ -83,9 +83,9 @@ impl Running {
 
     /// Waits for a leader and returns its index.
     pub async fn leader(&self) -> Result<usize, CliError> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
         while Instant::now() < deadline {
-            for index in self.places() {
+            for index in self.indexes() {
                 if self.nodes.runs(index)
                     && let Ok(status) = self.status(index).await
                     && status.role() == admin::NodeRole::Leader
@@ -99,10 +99,10 @@ impl Running {
     }
 
     /// Waits until every node has applied all entries that the leader has applied.
-    pub async fn all_even(&self) -> Result<(), CliError> {
+    pub async fn wait_for_catch_up(&self) -> Result<(), CliError> {
         let target = self.status(self.leader().await?).await?.applied_index;
-        let deadline = Instant::now() + PATIENCE;
-        for index in self.places() {
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        for index in self.indexes() {
             while self.status(index).await.map_or(0, |status| status.applied_index) < target {
                 if Instant::now() > deadline {
                     return Err(CliError::failure(format!("timed out waiting for node {} to catch up", index + 1)));
@@ -122,15 +122,15 @@ impl Running {
 
     /// Prints the last lines of each node's log.
     pub fn print_logs(&self) {
-        for index in self.places() {
+        for index in self.indexes() {
             crate::output::note(&self.nodes.log_end(index));
         }
     }
 }
 
-impl Drop for Running {
+impl Drop for ProcessCluster {
     fn drop(&mut self) {
-        for index in self.places() {
+        for index in self.indexes() {
             let _ = self.nodes.kill(index);
         }
     }

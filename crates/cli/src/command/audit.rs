@@ -1,4 +1,5 @@
-//! `haltgate audit`: follow the log, take it home, and check it without trusting anyone.
+//! `haltgate audit`: reads, exports and verifies the audit log. This file implements `tail` and
+//! `export`.
 
 use std::collections::VecDeque;
 use std::io::Write as _;
@@ -14,11 +15,11 @@ use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use wire::proto::shackle::v1::AuditEntry;
 
 use crate::args::{Audit, Output};
-use crate::atomic_file::NewFile;
+use crate::atomic_file::AtomicFile;
 use crate::connection::Remote;
-use crate::error::{CliError, ExitStatus, file_error};
+use crate::error::{CliError, file_error};
 use crate::export::{EntryLine, KeyLine, Line, SealLine};
-use crate::output;
+use crate::export::{EntryLine, KeyLine, Line, SealLine};
 
 mod checkpoint;
 pub mod explain;
@@ -27,10 +28,10 @@ mod proof;
 pub mod verify;
 pub mod witness;
 
-/// Entries that `tail` shows when it is not told where to begin.
-const TAIL: u64 = 10;
-/// The same where it looks for what is about one scope.
-const LOOKED_THROUGH: u64 = 10_000;
+/// The number of recent entries that `tail` prints without `--from`.
+const TAIL_ENTRIES: u64 = 10;
+/// The number of recent entries that `tail` searches for a scope without `--from`.
+const TAIL_SEARCH_ENTRIES: u64 = 10_000;
 
 pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
     match command {
@@ -41,9 +42,10 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
             no_follow,
         } => {
             if scope.as_ref().is_some_and(|scope| scope.contains("/guard/")) {
-                return Err(CliError::usage("name an organization, an agent or a session"));
+                return Err(CliError::usage("the audit log cannot be filtered by guard")
+                    .with_hint("pass the scope of an organization, an agent or a session"));
             }
-            let of = scope.map(|scope| {
+            let filter = scope.map(|scope| {
                 scope
                     .parse::<Scope>()
                     .map_err(CliError::usage)
@@ -51,7 +53,7 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
             tail(
                 &Remote::open(&remote)?,
                 from,
-                of.transpose()?.as_ref(),
+                filter.transpose()?.as_ref(),
                 !no_follow,
                 output,
             )
@@ -60,8 +62,8 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
         Audit::Verify(args) => verify::run(&args, output),
         Audit::Export { remote, to } => {
             let entries = export(&Remote::open(&remote)?, &to).await?;
-            let words = format!("{entries} entries in {}, each of them signed", to.display());
-            output::done(output, &json!({ "file": to, "entries": entries }), &words);
+            let message = format!("exported {entries} signed entries to {}", to.display());
+            output::summary(output, &json!({ "file": to, "entries": entries }), &message);
             Ok(())
         }
         Audit::Checkpoint(args) => Box::pin(checkpoint::run(&args, output)).await,
@@ -79,11 +81,11 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
     }
 }
 
-/// Whether an entry is about a scope, or what is below it.
+/// Returns whether an entry concerns `scope` or a scope below it.
 fn is_about(entry: &Entry, scope: &Scope) -> bool {
-    // What people ordered about it begins with its name.
-    let named = entry.detail.split(' ').next().unwrap_or_default();
-    if named
+    // The detail of an admin command starts with the scope that it targets.
+    let target = entry.detail.split(' ').next().unwrap_or_default();
+    if target
         .strip_prefix(&scope.to_string())
         .is_some_and(|below| below.is_empty() || below.starts_with(['/', '#']))
     {
@@ -102,22 +104,22 @@ fn is_about(entry: &Entry, scope: &Scope) -> bool {
 async fn tail(
     remote: &Remote,
     from: Option<u64>,
-    of: Option<&Scope>,
+    filter: Option<&Scope>,
     follow: bool,
     output: Output,
 ) -> Result<(), CliError> {
     let from_sequence = match from {
         Some(from) => from.max(1),
-        None => checkpoint::of_one(remote, 0)
+        None => checkpoint::fetch(remote, 0)
             .await?
             .size
-            .saturating_sub(if of.is_some() { LOOKED_THROUGH } else { TAIL })
+            .saturating_sub(if filter.is_some() { TAIL_SEARCH_ENTRIES } else { TAIL_ENTRIES })
             .saturating_add(1),
     };
     let to_sequence = if follow {
         0
     } else {
-        checkpoint::of_one(remote, 0).await?.size
+        checkpoint::fetch(remote, 0).await?.size
     };
     if !follow && from_sequence > to_sequence {
         return Ok(());
@@ -135,8 +137,8 @@ async fn tail(
         let Some(Item::Entry(message)) = item.item else {
             continue;
         };
-        let entry = wire::audit::entry(&message).map_err(malformed)?;
-        let is_wanted = of.is_none_or(|scope| is_about(&entry, scope));
+        let entry = wire::audit::entry(&message).map_err(CliError::failure)?;
+        let is_wanted = filter.is_none_or(|scope| is_about(&entry, scope));
         match output {
             _ if !is_wanted => {}
             Output::Json => output::outln!("{}", to_json(&Line::Entry(Box::new(EntryLine::from(&entry))))?),
@@ -149,44 +151,43 @@ async fn tail(
     Ok(())
 }
 
-/// Reads the entry that follows so many.
+/// Decodes a streamed entry, and checks that it directly follows the first `entries` entries.
 fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, CliError> {
-    let entry = wire::audit::entry(message).map_err(malformed)?;
+    let entry = wire::audit::entry(message).map_err(CliError::failure)?;
     if entry.sequence != entries.saturating_add(1) {
-        return Err(CliError::failure(
-            "this certificate sees the entries of its organization only: the whole chain is a cluster auditor's",
-        ));
+        return Err(CliError::failure("this certificate can read only its own organization's audit entries")
+            .with_hint("use a cluster auditor's certificate to read the entire log"));
     }
     Ok(entry)
 }
 
-/// Writes the whole chain as it is now, with its keys; gives the number of entries. Where no node signs any more, what is
-/// signed is written all the same.
+/// Exports the current audit log with its keys, and returns the number of entries. If the nodes
+/// have stopped signing, this writes the signed entries and then fails.
 pub async fn export(remote: &Remote, to: &Path) -> Result<u64, CliError> {
-    let size = match checkpoint::of_one(remote, 0).await {
+    let size = match checkpoint::fetch(remote, 0).await {
         Ok(checkpoint) => checkpoint.size,
-        Err(failed) => unsigned_size(remote).await.ok_or(failed)?,
+        Err(error) => unsigned_size(remote).await.ok_or(error)?,
     };
     let mut export = Export::to(to)?;
-    let mut items = remote.follow(from_the_first(true)).await?;
-    let mut signs_until = Instant::now() + remote.timeout;
+    let mut items = remote.follow(stream_from_start(true)).await?;
+    let mut seal_deadline = Instant::now() + remote.timeout;
     while export.sealed < size {
-        let Ok(item) = tokio::time::timeout_at(signs_until, items.message()).await else {
+        let Ok(item) = tokio::time::timeout_at(seal_deadline, items.message()).await else {
             break;
         };
         let Some(item) = item? else {
             return Err(CliError::failure(
-                "the node ended the stream before all entries were signed",
+                "the node closed the stream before all entries were signed",
             ));
         };
         if matches!(item.item, Some(Item::Seal(_))) {
-            signs_until = Instant::now() + remote.timeout;
+            seal_deadline = Instant::now() + remote.timeout;
         }
-        export.take(item)?;
+        export.push(item)?;
     }
     let sealed = export.sealed;
     if sealed == 0 {
-        return Err(not_sealed(size, "nothing was written"));
+        return Err(not_sealed(size, "no file was written"));
     }
     export.finish()?;
     if sealed < size {
@@ -196,12 +197,13 @@ pub async fn export(remote: &Remote, to: &Path) -> Result<u64, CliError> {
     Ok(sealed)
 }
 
-/// Writes all that one node has, also what nobody has signed: without a quorum nobody will. Gives the number of entries.
-pub async fn export_alone(remote: &Remote, to: &Path) -> Result<u64, CliError> {
+/// Exports one node's entries, including unsigned ones, which cannot be signed without a quorum.
+/// Returns the number of entries.
+pub async fn export_local(remote: &Remote, to: &Path) -> Result<u64, CliError> {
     let mut export = Export::to(to)?;
-    let mut items = remote.follow(from_the_first(false)).await?;
+    let mut items = remote.follow(stream_from_start(false)).await?;
     while let Some(item) = items.message().await? {
-        export.take(item)?;
+        export.push(item)?;
     }
     while let Some(entry) = export.unsealed.pop_front() {
         export.write(&Line::Entry(Box::new(EntryLine::from(&entry))))?;
@@ -210,7 +212,7 @@ pub async fn export_alone(remote: &Remote, to: &Path) -> Result<u64, CliError> {
     export.finish().map(|()| entries)
 }
 
-fn from_the_first(follow: bool) -> proto::AuditStreamRequest {
+fn stream_from_start(follow: bool) -> proto::AuditStreamRequest {
     proto::AuditStreamRequest {
         from_sequence: 1,
         follow,
@@ -218,12 +220,12 @@ fn from_the_first(follow: bool) -> proto::AuditStreamRequest {
     }
 }
 
-/// A file of the chain, as far as it has come.
+/// An export file that is being written.
 struct Export<'p> {
     to: &'p Path,
-    new: NewFile,
+    new: AtomicFile,
     keys: KeyRing,
-    /// Entries whose seal is still to come: they are written with it.
+    /// Entries that are buffered until their seal arrives.
     unsealed: VecDeque<Entry>,
     entries: u64,
     sealed: u64,
@@ -233,7 +235,7 @@ impl<'p> Export<'p> {
     fn to(to: &'p Path) -> Result<Self, CliError> {
         Ok(Self {
             to,
-            new: NewFile::create(to).map_err(file_error(to))?,
+            new: AtomicFile::create(to).map_err(file_error(to))?,
             keys: KeyRing::default(),
             unsealed: VecDeque::new(),
             entries: 0,
@@ -241,7 +243,7 @@ impl<'p> Export<'p> {
         })
     }
 
-    fn take(&mut self, item: proto::AuditStreamResponse) -> Result<(), CliError> {
+    fn push(&mut self, item: proto::AuditStreamResponse) -> Result<(), CliError> {
         match item.item {
             Some(Item::Entry(message)) => {
                 let entry = next_entry(&message, self.entries)?;
@@ -249,7 +251,7 @@ impl<'p> Export<'p> {
                 self.unsealed.push_back(entry);
             }
             Some(Item::Seal(message)) => {
-                let seal = wire::audit::seal(&message).map_err(malformed)?;
+                let seal = wire::audit::seal(&message).map_err(CliError::failure)?;
                 while let Some(entry) = self.unsealed.pop_front_if(|entry| entry.sequence <= seal.to) {
                     self.keys.learn(&entry)?;
                     self.write(&Line::Entry(Box::new(EntryLine::from(&entry))))?;
@@ -274,7 +276,8 @@ impl<'p> Export<'p> {
     }
 }
 
-/// How long the chain is where there is a quorum, and no node that could sign a checkpoint.
+/// Returns the length of the audit log if the cluster has a leader. This is the fallback when no
+/// node can sign a checkpoint.
 async fn unsigned_size(remote: &Remote) -> Option<u64> {
     let status = remote.call(admin::ClusterStatusRequest::default()).await.ok()?;
     let head = status.chain_head.filter(|_| status.leader_id != 0)?;
@@ -282,45 +285,39 @@ async fn unsigned_size(remote: &Remote) -> Option<u64> {
 }
 
 fn not_sealed(entries: u64, written: &str) -> CliError {
-    let words = format!(
-        "the last {entries} entries are not sealed, and no node signs them: {written}; see `haltgate audit key list`"
-    );
-    CliError::new(ExitStatus::Unavailable, words)
-}
-
-fn malformed(error: wire::ValidationError) -> CliError {
-    CliError::failure(error)
+    CliError::unavailable(format!("no node has signed the last {entries} entries; {written}"))
+        .with_hint("check the signing keys with `haltgate audit key list`")
 }
 
 fn to_json(line: &impl serde::Serialize) -> Result<Value, CliError> {
     serde_json::to_value(line).map_err(CliError::failure)
 }
 
-const HEADER: [&str; 7] = ["SEQUENCE", "TIME", "KIND", "WHO", "VERDICT", "REASON", "DETAIL"];
+const HEADER: [&str; 7] = ["ACTOR", "TIME", "KIND", "WHO", "VERDICT", "REASON", "DETAIL"];
 
-/// One line of `tail`. Its columns have fixed widths: what follows is not known yet.
-fn columns([sequence, time, kind, who, verdict, reason, detail]: [&str; 7]) -> String {
-    format!("{sequence:>8}  {time:20}  {kind:21}  {who:28}  {verdict:7}  {reason:24}  {detail}")
+/// Formats a line of `tail`. The columns have fixed widths, because later rows are not known yet.
+fn columns([sequence, time, kind, actor, verdict, reason, detail]: [&str; 7]) -> String {
+    format!("{sequence:>8}  {time:20}  {kind:21}  {actor:28}  {verdict:7}  {reason:24}  {detail}")
         .trim_end()
         .to_owned()
 }
 
 fn row(entry: &Entry) -> String {
-    let [who, reason, detail] =
-        [who(entry), entry.reason.clone(), detail(entry)].map(|text| output::one_line(&text));
+    let [actor, reason, detail] =
+        [actor(entry), entry.reason.clone(), detail(entry)].map(|text| output::one_line(&text));
     columns([
         &entry.sequence.to_string(),
         &output::utc(i128::from(entry.timestamp.nanos())),
         entry.kind.as_str(),
-        &who,
+        &actor,
         entry.verdict.map_or("-", decision::Verdict::as_str),
         or_dash(&reason),
         or_dash(&detail),
     ])
 }
 
-/// The person or node that acted, else the agent.
-fn who(entry: &Entry) -> String {
+/// Returns the user or node that acted, or else the agent.
+fn actor(entry: &Entry) -> String {
     let (operator, organization, agent) = (&entry.operator_id, &entry.organization_id, &entry.agent_id);
     match (operator.is_empty(), organization.is_empty(), agent.is_empty()) {
         (false, _, _) => operator.clone(),
@@ -330,7 +327,7 @@ fn who(entry: &Entry) -> String {
     }
 }
 
-/// Which call it was, and what the other columns do not say.
+/// Returns the call, tool, approval, session and detail of an entry, omitting those that are empty.
 fn detail(entry: &Entry) -> String {
     let call = match entry.call_number {
         0 => String::new(),
@@ -356,12 +353,12 @@ fn or_dash(text: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::row;
-    use crate::output::tests::{HOSTILE, assert_harmless};
+    use crate::output::tests::{HOSTILE, assert_sanitized};
     use audit::{Entry, Kind};
     use decision::Timestamp;
 
     #[test]
-    fn a_row_of_hostile_names_is_one_harmless_line() {
+    fn row_escapes_hostile_names() {
         let entry = Entry {
             operator_id: HOSTILE.to_owned(),
             tool_name: HOSTILE.to_owned(),
@@ -369,13 +366,13 @@ mod tests {
             detail: HOSTILE.to_owned(),
             ..Entry::blank(Kind::Verdict, Timestamp::from_nanos(1))
         };
-        assert_harmless(&row(&entry));
+        assert_sanitized(&row(&entry));
         let agent = Entry {
             operator_id: String::new(),
             agent_id: HOSTILE.to_owned(),
             organization_id: HOSTILE.to_owned(),
             ..entry
         };
-        assert_harmless(&row(&agent));
+        assert_sanitized(&row(&agent));
     }
 }

@@ -10,7 +10,7 @@ use wire::proto::haltgate::admin::v1::account::Limit as AccountLimit;
 use wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
 
 use crate::args::{Budget, Meter, Output, SetMeter};
-use crate::connection::{Remote, dollars};
+use crate::connection::{Remote, parse_dollars};
 use crate::error::CliError;
 use crate::output;
 
@@ -50,7 +50,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             let request = admin::BudgetsGrantRequest {
                 request_id: request_id(),
                 scope,
-                amount_nanos: dollars(&amount)?.nanos(),
+                amount_nanos: parse_dollars(&amount)?.nanos(),
                 justification,
             };
             Remote::open(&remote)?.call(request).await?.account
@@ -82,7 +82,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
                 request_id: request_id(),
                 scope: target.scope,
                 guard_id: guard,
-                amount_nanos: dollars(&amount)?.nanos(),
+                amount_nanos: parse_dollars(&amount)?.nanos(),
                 justification: target.justification,
             };
             Remote::open(&target.remote)?.call(request).await?.allocation
@@ -137,7 +137,7 @@ fn build_meter(set: &SetMeter) -> Result<admin::Meter, CliError> {
         tools: set.tool.clone(),
         models: set.model.clone(),
         amount: match set.unit {
-            Unit::Usd => dollars(&set.amount)?.nanos(),
+            Unit::Usd => parse_dollars(&set.amount)?.nanos(),
             Unit::Tokens | Unit::Calls => set.amount.parse().map_err(invalid)?,
         },
         alerts: set.alert.clone(),
@@ -184,7 +184,7 @@ fn parse_limit(text: &str) -> Result<Limit, CliError> {
     Ok(match text {
         "unlimited" => Limit::Unlimited(()),
         "suspended" => Limit::Suspended(()),
-        amount => Limit::AmountNanos(dollars(amount)?.nanos()),
+        amount => Limit::AmountNanos(parse_dollars(amount)?.nanos()),
     })
 }
 

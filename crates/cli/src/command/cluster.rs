@@ -18,23 +18,23 @@ use crate::error::CliError;
 use crate::output;
 
 pub async fn init(args: Init, output: Output) -> Result<(), CliError> {
-    let answer = form(&args).await?;
-    let members: Vec<String> = answer
+    let response = bootstrap(&args).await?;
+    let members: Vec<String> = response
         .members
         .iter()
         .map(|member| member.grpc_addr.clone())
         .collect();
-    let words = match answer.created {
-        true => format!("a cluster of {} members: {}", members.len(), members.join(", ")),
-        false => format!("it was formed before, with the members {}", members.join(", ")),
+    let message = match response.created {
+        true => format!("initialized a cluster with {} members: {}", members.len(), members.join(", ")),
+        false => format!("the cluster is already initialized, with members {}", members.join(", ")),
     };
-    let value = json!({ "cluster_id": answer.cluster_id, "created": answer.created, "members": members });
-    output::done(output, &value, &words);
+    let value = json!({ "cluster_id": response.cluster_id, "created": response.created, "members": members });
+    output::summary(output, &value, &message);
     Ok(())
 }
 
-/// Forms the cluster: asks the node of the configuration, with that node's own certificate.
-pub async fn form(args: &Init) -> Result<admin::ClusterInitResponse, CliError> {
+/// Bootstraps the cluster through the configured node, authenticating with that node's certificate.
+pub async fn bootstrap(args: &Init) -> Result<admin::ClusterInitResponse, CliError> {
     let config = Config::load(&args.config)?;
     let credentials = Credentials {
         ca: config.tls.ca.clone(),
@@ -54,19 +54,19 @@ pub async fn transfer_leader(args: TransferLeader, output: Output) -> Result<(),
         request_id: request_id(),
         to_raft_id: args.to.unwrap_or(0),
     };
-    let answer = Remote::open(&args.remote)?.call(request).await?;
-    let words = format!("the member with the Raft id {} leads now", answer.leader_id);
-    output::done(
+    let response = Remote::open(&args.remote)?.call(request).await?;
+    let message = format!("leadership transferred to the member with Raft ID {}", response.leader_id);
+    output::summary(
         output,
-        &json!({ "leader_id": answer.leader_id, "term": answer.term }),
-        &words,
+        &json!({ "leader_id": response.leader_id, "term": response.term }),
+        &message,
     );
     Ok(())
 }
 
 pub async fn activate_version(args: ActivateVersion, output: Output) -> Result<(), CliError> {
     let remote = Remote::open(&args.remote)?;
-    // What is signed names the version.
+    // Resolve the default here, because the signed command must state the version.
     let version = match args.version {
         Some(version) => version,
         None => {
@@ -80,15 +80,15 @@ pub async fn activate_version(args: ActivateVersion, output: Output) -> Result<(
         request_id: request_id(),
         version,
     };
-    let answer = remote.call(request).await?;
-    let words = format!(
-        "version {} of the rules is active since log entry {}",
-        answer.version, answer.log_index
+    let response = remote.call(request).await?;
+    let message = format!(
+        "state machine version {} is active (log index {})",
+        response.version, response.log_index
     );
-    output::done(
+    output::summary(
         output,
-        &json!({ "version": answer.version, "log_index": answer.log_index }),
-        &words,
+        &json!({ "version": response.version, "log_index": response.log_index }),
+        &message,
     );
     Ok(())
 }

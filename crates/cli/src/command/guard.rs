@@ -1,4 +1,5 @@
-//! `haltgate guard`: the limits that sessions run under, as files that `show` prints and `put` takes.
+//! `haltgate guard`: reads and writes guards, in the TOML format that `show` prints and `put`
+//! accepts.
 
 mod bundle;
 pub mod files;
@@ -28,10 +29,10 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
         } => {
             let config = files::read(&path)?;
             let remote = Remote::open(&remote)?;
-            let lost = match replaced(&remote, &scope).await? {
-                Some(before) => lost(&before, &config),
+            let warnings = match replaced(&remote, &scope).await? {
+                Some(before) => removals(&before, &config),
                 None => vec![format!(
-                    "{scope} had no guard of its own before: is that its name?"
+                    "{scope} had no guard before; check that the name is correct"
                 )],
             };
             let request = admin::GuardsPutRequest {
@@ -41,22 +42,22 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
                 justification,
                 signature: bundle::signature(&signature)?,
             };
-            let answer = remote.call(request).await?;
-            lost.iter().for_each(|words| output::note(words));
-            bundle::note_lint_warnings(&answer.lint_warnings);
-            let guard = answer.guard.unwrap_or_default();
+            let response = remote.call(request).await?;
+            warnings.iter().for_each(|warning| output::warning(warning));
+            bundle::print_lint_warnings(&response.lint_warnings);
+            let guard = response.guard.unwrap_or_default();
             let GuardConfig {
                 version,
                 rules,
                 tools,
                 ..
             } = guard.config.clone().unwrap_or_default();
-            let words = format!(
-                "{scope} is at version {version} (rules: {}, tools: {})",
+            let message = format!(
+                "guard {scope} saved as version {version} (rules: {}, tools: {})",
                 rules.len(),
                 tools.len()
             );
-            output::done(output, &json(guard)?, &words);
+            output::summary(output, &json(guard)?, &message);
             Ok(())
         }
         Guard::Preset { presets } => {
@@ -70,8 +71,8 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
                 scope: scope.clone(),
                 effective: true,
             };
-            let answer = Remote::open(&remote)?.call(request).await?;
-            show(output, &scope, answer.guard)
+            let response = Remote::open(&remote)?.call(request).await?;
+            show(output, &scope, response.guard)
         }
         Guard::List { remote } => {
             let guards = Remote::open(&remote)?
@@ -87,7 +88,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
     }
 }
 
-/// The guard that held until now, which a put replaces whole: the scope's own, else the one above it.
+/// Returns the guard that a put will replace: the scope's own guard, or else the inherited one.
 async fn replaced(remote: &Remote, scope: &str) -> Result<Option<GuardConfig>, CliError> {
     for effective in [false, true] {
         let request = admin::GuardsGetRequest {
@@ -95,16 +96,16 @@ async fn replaced(remote: &Remote, scope: &str) -> Result<Option<GuardConfig>, C
             effective,
         };
         match remote.call(request).await {
-            Ok(answer) => return Ok(answer.guard.and_then(|guard| guard.config)),
-            Err(failed) if failed.status() == ExitStatus::Failure => {}
-            Err(failed) => return Err(failed),
+            Ok(response) => return Ok(response.guard.and_then(|guard| guard.config)),
+            Err(error) if error.status() == ExitStatus::Failure => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(None)
 }
 
-/// What was there, and is not in the file.
-fn lost(before: &GuardConfig, after: &GuardConfig) -> Vec<String> {
+/// Describes the restrictions that are in `before` but not in `after`.
+fn removals(before: &GuardConfig, after: &GuardConfig) -> Vec<String> {
     let rules = before
         .rules
         .iter()
@@ -119,14 +120,14 @@ fn lost(before: &GuardConfig, after: &GuardConfig) -> Vec<String> {
         .filter(|row| after.tools.iter().all(|kept| kept.tool != row.tool));
     let every_tool = before.allowed_tools.is_some() && after.allowed_tools.is_none();
     rules
-        .map(|rule| format!("removes rule {} from what held here", rule.id))
-        .chain(tools.map(|tool| format!("removes the limits of tool {}", tool.tool)))
-        .chain(rows.map(|row| format!("removes what the catalogue says of tool {}", row.tool)))
-        .chain(every_tool.then(|| "removes the list of allowed tools: every tool is allowed".to_owned()))
+        .map(|rule| format!("the new guard removes rule {}", rule.id))
+        .chain(tools.map(|tool| format!("the new guard removes the limits for tool {}", tool.tool)))
+        .chain(rows.map(|row| format!("the new guard removes the catalog entry for tool {}", row.tool)))
+        .chain(every_tool.then(|| "the new guard removes allowed_tools, so every tool is allowed".to_owned()))
         .collect()
 }
 
-/// Prints a guard: for people the file that `put` takes back.
+/// Prints a guard as JSON, or as a file that `put` accepts.
 fn show(output: Output, scope: &str, guard: Option<admin::Guard>) -> Result<(), CliError> {
     let guard = guard.unwrap_or_default();
     match output {
@@ -136,22 +137,23 @@ fn show(output: Output, scope: &str, guard: Option<admin::Guard>) -> Result<(), 
     Ok(())
 }
 
-/// The guard as a file. Where another guard is in force, its version is not the one that a put would replace.
+/// Formats a guard as TOML. The version of an inherited guard is reset to 0, because a put for this
+/// scope would not replace that version.
 fn as_file(scope: &str, guard: admin::Guard) -> Result<String, CliError> {
     let mut config = guard.config.unwrap_or_default();
     let mut head = format!("# {}, version {}\n", guard.scope, config.version);
     if guard.scope != scope {
-        head = format!("# {scope} has no guard of its own; in force is\n{head}");
+        head = format!("# {scope} has no guard of its own and inherits this one:\n{head}");
         config.version = 0;
     }
-    let file = toml::to_string(&config).map_err(newer)?;
+    let file = toml::to_string(&config).map_err(display_error)?;
     Ok(head + &file)
 }
 
-/// The same keys as in a file, and whose guard it is.
+/// Returns the guard with the same keys as in a file, plus its scope and version.
 fn json(guard: admin::Guard) -> Result<Value, CliError> {
     let config = guard.config.unwrap_or_default();
-    let mut value = serde_json::to_value(&config).map_err(newer)?;
+    let mut value = serde_json::to_value(&config).map_err(display_error)?;
     if let Some(fields) = value.as_object_mut() {
         fields.insert("scope".to_owned(), Value::from(guard.scope));
         fields.insert("version".to_owned(), Value::from(config.version));
@@ -159,7 +161,7 @@ fn json(guard: admin::Guard) -> Result<Value, CliError> {
     Ok(value)
 }
 
-/// A table has room for how many there are.
+/// Replaces the rules with their count, which fits in a table cell.
 fn count_rules(row: &mut Value) {
     if let Some(fields) = row.as_object_mut() {
         let rules = fields.get("rules").and_then(Value::as_array).map_or(0, Vec::len);
@@ -167,18 +169,18 @@ fn count_rules(row: &mut Value) {
     }
 }
 
-fn newer(error: impl std::fmt::Display) -> CliError {
-    CliError::failure(format!("the guard cannot be shown: {error}"))
+fn display_error(error: impl std::fmt::Display) -> CliError {
+    CliError::failure(format!("cannot display the guard: {error}"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{as_file, lost};
+    use super::{as_file, removals};
     use wire::proto::haltgate::admin::v1 as admin;
     use wire::proto::shackle::v1::GuardConfig;
 
     #[test]
-    fn what_a_new_file_leaves_out_is_named() {
+    fn removed_restrictions_are_reported() {
         let file = |text: &str| toml::from_str::<GuardConfig>(text).unwrap();
         let before = file(
             r#"
@@ -189,19 +191,19 @@ mod tests {
         );
         let after = file(r#"rules = [{ id = "b", effect = "ask" }]"#);
         assert_eq!(
-            lost(&before, &after),
+            removals(&before, &after),
             [
-                "removes rule a from what held here",
-                "removes the limits of tool pay",
-                "removes the list of allowed tools: every tool is allowed"
+                "the new guard removes rule a",
+                "the new guard removes the limits for tool pay",
+                "the new guard removes allowed_tools, so every tool is allowed"
             ]
         );
-        assert!(lost(&before, &before).is_empty());
-        assert!(lost(&after, &before).is_empty());
+        assert!(removals(&before, &before).is_empty());
+        assert!(removals(&after, &before).is_empty());
     }
 
     #[test]
-    fn what_show_prints_is_what_put_takes() {
+    fn guard_show_output_round_trips() {
         let config = GuardConfig {
             version: 3,
             ..wire::guard_config::shipped()

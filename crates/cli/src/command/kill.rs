@@ -15,7 +15,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::HaltMode;
 
 use crate::args::{Kill, KillMode, Output};
-use crate::connection::{Listed as _, Remote};
+use crate::connection::{Paginated as _, Remote};
 use crate::error::{CliError, ExitStatus};
 use crate::output::{self, Style};
 

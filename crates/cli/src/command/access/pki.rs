@@ -34,7 +34,7 @@ const CA_FILE_NAME: &str = "ca";
 pub fn run(command: Pki, output: Output) -> Result<(), CliError> {
     match command {
         Pki::Init { dir } => {
-            let authority = Authority::create(&dir)?;
+            let authority = CertificateAuthority::create(&dir)?;
             let files = json!({ "ca": authority.cert_path(), "key": dir.join("ca.key") });
             output::object(output, &files, "ca key");
         }
@@ -46,19 +46,19 @@ pub fn run(command: Pki, output: Output) -> Result<(), CliError> {
                     .with_hint(format!("use a file name without a directory, other than {CA_FILE_NAME:?}")));
             }
             let days = Duration::days(i64::from(issue.days));
-            let lasts = match issue.ttl {
-                Some(lasts) => {
-                    Duration::try_from(lasts).map_err(|_| CliError::usage("--ttl is too long"))?
+            let lifetime = match issue.ttl {
+                Some(lifetime) => {
+                    Duration::try_from(lifetime).map_err(|_| CliError::usage("--ttl is too long"))?
                 }
                 None => days,
             };
-            let authority = Authority::open(&issue.dir)?;
+            let authority = CertificateAuthority::open(&issue.dir)?;
             let files = authority.issue(
                 &CertificateSpec {
                     identity: &issue.identity,
                     agents: &issue.agent,
                     hosts: &issue.host,
-                    lasts,
+                    lifetime,
                     replace: issue.force,
                 },
                 &issue.dir.join(name),
@@ -72,7 +72,7 @@ pub fn run(command: Pki, output: Output) -> Result<(), CliError> {
 }
 
 /// A CA whose certificate and key are stored in a directory as `ca.crt` and `ca.key`.
-pub struct Authority {
+pub struct CertificateAuthority {
     dir: PathBuf,
     issuer: Issuer<'static, KeyPair>,
 }
@@ -84,7 +84,7 @@ pub struct CertificateSpec<'w> {
     /// The agents that a sidecar may act as. A trailing `*` matches any suffix.
     pub agents: &'w [String],
     pub hosts: &'w [String],
-    pub lasts: Duration,
+    pub lifetime: Duration,
     /// Whether to overwrite existing files.
     pub replace: bool,
 }
@@ -96,7 +96,7 @@ pub struct Files {
     pub key: PathBuf,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates a CA and its directory. Fails if the directory already contains a CA.
     pub fn create(dir: &Path) -> Result<Self, CliError> {
         create_private_dir(dir)?;
@@ -159,7 +159,7 @@ impl Authority {
                 .extended_key_usages
                 .push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        set_validity(&mut params, spec.lasts);
+        set_validity(&mut params, spec.lifetime);
         let key = KeyPair::generate().map_err(CliError::failure)?;
         let cert = params.signed_by(&key, &self.issuer).map_err(CliError::failure)?;
         let files = Files::named(name);
@@ -260,10 +260,10 @@ fn address(bytes: &[u8]) -> String {
 }
 
 /// Sets the validity period. It starts an hour in the past to tolerate clock skew.
-fn set_validity(params: &mut CertificateParams, lasts: Duration) {
+fn set_validity(params: &mut CertificateParams, lifetime: Duration) {
     let now = OffsetDateTime::now_utc();
     params.not_before = now.saturating_sub(Duration::hours(1));
-    params.not_after = now.saturating_add(lasts);
+    params.not_after = now.saturating_add(lifetime);
 }
 
 /// Creates a directory that only its owner can access. An existing directory is left unchanged.
@@ -305,7 +305,7 @@ mod tests {
     use time::Duration;
     use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-    use super::{Authority, CertificateSpec, Pki, run};
+    use super::{CertificateAuthority, CertificateSpec, Pki, run};
     use crate::args::Output;
     use crate::args::PkiIssue;
 
@@ -314,7 +314,7 @@ mod tests {
             identity,
             agents: &[],
             hosts: &[],
-            lasts: Duration::days(1),
+            lifetime: Duration::days(1),
             replace: false,
         }
     }
@@ -322,7 +322,7 @@ mod tests {
     #[test]
     fn only_node_certificates_allow_server_auth() {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create(dir.path()).unwrap();
+        let authority = CertificateAuthority::create(dir.path()).unwrap();
         for (index, (identity, is_server)) in [
             ("node/1", true),
             ("org/acme/agent/bot-1", false),
@@ -334,7 +334,7 @@ mod tests {
         .enumerate()
         {
             let files = authority
-                .issue(&spec(identity), &dir.0.join(index.to_string()))
+                .issue(&spec(identity), &dir.path().join(index.to_string()))
                 .unwrap();
             let (_, pem) = x509_parser::pem::parse_x509_pem(&std::fs::read(files.cert).unwrap()).unwrap();
             let (_, cert) = X509Certificate::from_der(&pem.contents).unwrap();
@@ -346,7 +346,7 @@ mod tests {
     #[test]
     fn invalid_identities_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create(dir.path()).unwrap();
+        let authority = CertificateAuthority::create(dir.path()).unwrap();
         let agents = ["bot-*".to_owned()];
         for identity in [
             "",
@@ -357,7 +357,7 @@ mod tests {
             "org/acme/agent/*",
         ] {
             assert!(
-                authority.issue(&spec(identity), &dir.0.join("x")).is_err(),
+                authority.issue(&spec(identity), &dir.path().join("x")).is_err(),
                 "{identity}"
             );
         }
@@ -365,8 +365,8 @@ mod tests {
             agents: &agents,
             ..spec("org/acme/admin/ann")
         };
-        assert!(authority.issue(&admin, &dir.0.join("x")).is_err());
-        assert!(!dir.0.join("x.key").exists());
+        assert!(authority.issue(&admin, &dir.path().join("x")).is_err());
+        assert!(!dir.path().join("x.key").exists());
     }
 
     #[test]
@@ -376,7 +376,7 @@ mod tests {
         let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
         let issue = |name: &str, force| {
             let issue = PkiIssue {
-                dir: dir.0.clone(),
+                dir: dir.clone(),
                 identity: "node/1".to_owned(),
                 agent: Vec::new(),
                 host: Vec::new(),
@@ -387,12 +387,12 @@ mod tests {
             };
             run(Pki::Issue(issue), Output::Json)
         };
-        let init = || run(Pki::Init { dir: dir.0.clone() }, Output::Json);
+        let init = || run(Pki::Init { dir: dir.clone() }, Output::Json);
         init().unwrap();
-        assert_eq!(mode(&dir.0), 0o700);
-        let authority = std::fs::read(dir.0.join("ca.key")).unwrap();
+        assert_eq!(mode(&dir), 0o700);
+        let authority = std::fs::read(dir.join("ca.key")).unwrap();
         issue("node", false).unwrap();
-        let key = dir.0.join("node.key");
+        let key = dir.join("node.key");
         let first = std::fs::read(&key).unwrap();
         assert!(init().is_err());
         assert!(issue("node", false).is_err());
@@ -400,14 +400,14 @@ mod tests {
             assert!(issue(name, true).is_err(), "{name}");
         }
         assert_eq!(std::fs::read(&key).unwrap(), first);
-        assert_eq!(std::fs::read(dir.0.join("ca.key")).unwrap(), authority);
+        assert_eq!(std::fs::read(dir.join("ca.key")).unwrap(), authority);
 
         // --force creates new files, so they do not inherit permissive modes.
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).unwrap();
         issue("node", true).unwrap();
         assert_ne!(std::fs::read(&key).unwrap(), first);
         for name in ["ca.key", "ca.crt", "node.key", "node.crt"] {
-            assert_eq!(mode(&dir.0.join(name)), 0o600, "{name}");
+            assert_eq!(mode(&dir.join(name)), 0o600, "{name}");
         }
     }
 }

@@ -124,7 +124,7 @@ async fn submit_decision(
         "approval request {} is {status} (log index {})",
         response.approval_id, response.log_index
     );
-    output::done(output, &value, &message);
+    output::summary(output, &value, &message);
     Ok(())
 }
 
@@ -216,12 +216,12 @@ fn status_name(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::{admin, summary_line};
-    use crate::output::tests::{HOSTILE, assert_harmless};
+    use crate::output::tests::{HOSTILE, assert_sanitized};
 
     #[test]
     fn summary_line_escapes_hostile_names() {
         let name = || HOSTILE.to_owned();
-        assert_harmless(&summary_line(&admin::Approval {
+        assert_sanitized(&summary_line(&admin::Approval {
             approval_id: name(),
             organization_id: name(),
             agent_id: name(),

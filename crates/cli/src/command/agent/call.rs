@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use wire::proto::shackle::v1 as sp;
 
 use crate::args::{Call, Output};
-use crate::connection::{Remote, credentials, dollars};
+use crate::connection::{Remote, credentials, parse_dollars};
 use crate::error::{CliError, ExitStatus};
 use crate::export::hex;
 use crate::output::{self, Style};
@@ -38,7 +38,7 @@ pub async fn run(call: Call, output: Output) -> Result<(), CliError> {
 /// Builds the request. The same arguments and request ID always produce the same request.
 async fn build_request(call: &Call) -> Result<sp::PreExecRequest, CliError> {
     let estimated_cost_nanos = match &call.cost {
-        Some(cost) => Some(dollars(cost)?.nanos()),
+        Some(cost) => Some(parse_dollars(cost)?.nanos()),
         None => None,
     };
     let request_id = call.request_id.clone().unwrap_or_else(request_id);

@@ -9,7 +9,7 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::args::{Output, ResetCircuit, Session, SessionLabels};
 use crate::command::budget;
-use crate::connection::{Listed as _, Remote, credentials};
+use crate::connection::{Paginated as _, Remote, credentials};
 use crate::error::CliError;
 use crate::output;
 
@@ -49,7 +49,7 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
                 ..Registration::default()
             };
             let session = client.register(&registration).await?.session_id;
-            output::done(output, &json!({ "session": session }), &session);
+            output::summary(output, &json!({ "session": session }), &session);
         }
         Session::List { remote, scope } => list(&Remote::open(&remote)?, &scope, output).await?,
         Session::Show(args) => {
@@ -146,7 +146,7 @@ async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
         true => "The session has no labels.".to_owned(),
         false => wire::agent::labels::in_words(&[], &state.labels),
     };
-    output::done(
+    output::summary(
         output,
         &json!({ "session": state.session_id, "labels": state.labels }),
         &message,
@@ -187,7 +187,7 @@ async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), CliErr
         return Ok(());
     }
     let message = format!("circuit breaker of {scope} reset (log index {})", response.log_index);
-    output::done(
+    output::summary(
         output,
         &json!({ "scope": scope, "log_index": response.log_index }),
         &message,
@@ -233,7 +233,7 @@ fn report_status(output: Output, session: &str, status: i32, log_index: u64) {
     let status = status_name(status);
     let message = format!("session {session} is {status} (log index {log_index})");
     let value = json!({ "session": session, "status": status, "log_index": log_index });
-    output::done(output, &value, &message);
+    output::summary(output, &value, &message);
 }
 
 fn status_name(status: i32) -> String {

@@ -1,4 +1,5 @@
-//! `haltgate audit checkpoint`: signed by one node or by each, and shown to witnesses.
+//! `haltgate audit checkpoint`: fetches a checkpoint, and collects signatures from the nodes and
+//! from external witnesses.
 
 use audit::transparency::merkle::Prover;
 use audit::transparency::signed_note::NoteSignature;
@@ -11,7 +12,7 @@ use wire::proto::haltgate::audit::v1 as proto;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 
 use crate::args::{self, Output, TakeCheckpoint};
-use crate::atomic_file::NewFile;
+use crate::atomic_file::AtomicFile;
 use crate::command::audit::{key, next_entry};
 use crate::command::audit::witness as witness_server;
 use crate::connection::Remote;
@@ -19,8 +20,8 @@ use crate::error::{CliError, ExitStatus, file_error};
 use crate::export::hex;
 use crate::output;
 
-/// How often nodes or a witness are asked where the chain has moved on meanwhile.
-const ROUNDS: usize = 4;
+/// The number of attempts to make with the nodes or a witness, because the log can grow meanwhile.
+const ATTEMPTS_MAX: usize = 4;
 
 pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> {
     let witnesses = args
@@ -32,10 +33,10 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
     let witnesses: Result<Vec<(_, WitnessKey)>, audit::Error> = witnesses.collect();
     let witnesses = witnesses.map_err(CliError::usage)?;
     let (remote, mut checkpoint) = if args.cosigned || !witnesses.is_empty() {
-        of_each(&args.remote).await?
+        fetch_cosigned(&args.remote).await?
     } else {
         let remote = Remote::open(&args.remote)?;
-        let checkpoint = of_one(&remote, 0).await?;
+        let checkpoint = fetch(&remote, 0).await?;
         (remote, checkpoint)
     };
     let mut keys = audit::KeyRing::default();
@@ -60,16 +61,14 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
             Ok(line) => {
                 checkpoint
                     .signatures
-                    .retain(|it| (&it.name, it.key_hash) != (&line.name, line.key_hash));
+                    .retain(|signature| (&signature.name, signature.key_hash) != (&line.name, line.key_hash));
                 checkpoint.signatures.push(line);
             }
-            Err(failed) => failures.push(CliError::new(
-                failed.status(),
-                format!("witness {}: {failed}", key.name()),
-            )),
+            Err(error) => failures.push(error.context(format!("witness {}", key.name()))),
         }
     }
-    // Also one that was refused: beside the witness's own it is the evidence.
+    // Print the checkpoint even if a witness rejected it. Together with the witness's own
+    // checkpoint, it is evidence of a fork.
     let note = checkpoint.to_note();
     match output {
         Output::Table => output::outln!("{}", note.trim_end()),
@@ -82,92 +81,95 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
             })
         ),
     }
-    // A witness that is away does not hide one that refuses.
-    failures.sort_by_key(|failed| failed.status() == ExitStatus::Failure);
+    // A rejection determines the exit status in preference to an unreachable witness.
+    failures.sort_by_key(|error| error.status() == ExitStatus::Failure);
     if let Some(worst) = failures.pop() {
-        failures
-            .iter()
-            .for_each(|failed| output::note(&failed.to_string()));
+        failures.iter().for_each(output::error);
         return Err(worst);
     }
-    let keep = |path| NewFile::write(path, &machine::row::bytes(&tree)).map_err(file_error(path));
-    args.cache.as_deref().map_or(Ok(()), keep)
+    let save_cache = |path| AtomicFile::write(path, &machine::row::bytes(&tree)).map_err(file_error(path));
+    args.cache.as_deref().map_or(Ok(()), save_cache)
 }
 
-/// Of so many entries; 0 for all.
-pub async fn of_one(remote: &Remote, size: u64) -> Result<Checkpoint, CliError> {
-    let answer = remote.call(proto::AuditGetCheckpointRequest { size }).await?;
-    let checkpoint = Checkpoint::parse(&answer.checkpoint.unwrap_or_default().note)?;
+/// Fetches one node's checkpoint of the first `size` entries, or of all entries if `size` is 0.
+pub async fn fetch(remote: &Remote, size: u64) -> Result<Checkpoint, CliError> {
+    let response = remote.call(proto::AuditGetCheckpointRequest { size }).await?;
+    let checkpoint = Checkpoint::parse(&response.checkpoint.unwrap_or_default().note)?;
     if ![0, checkpoint.size].contains(&size) {
-        return Err(CliError::failure("its release signs the newest entry only"));
+        return Err(CliError::failure("the node returned a checkpoint of a different size than requested"));
     }
     Ok(checkpoint)
 }
 
-/// One checkpoint with the signature of every node that answers, and one of these nodes.
-async fn of_each(all: &args::RemoteArgs) -> Result<(Remote, Checkpoint), CliError> {
-    let reach = async |endpoint: &String| {
+/// Returns a checkpoint signed by every reachable node, and a connection to one of those nodes.
+async fn fetch_cosigned(all: &args::RemoteArgs) -> Result<(Remote, Checkpoint), CliError> {
+    let connect = async |endpoint: &String| {
         let remote = Remote::open(&args::RemoteArgs {
             endpoints: vec![endpoint.clone()],
             ..all.clone()
         })?;
-        of_one(&remote, 0)
+        fetch(&remote, 0)
             .await
             .map(|checkpoint| (remote, checkpoint.size))
     };
-    let lacks = |endpoint: &str, why: &CliError| output::note(&format!("{endpoint} has not signed: {why}"));
-    // Those that are away are waited for first: the size must be fresh when the others hear of it.
+    let warn_unsigned = |endpoint: &str, error: &CliError| output::warning(&format!("{endpoint} did not sign: {error}"));
+    // Wait for unreachable nodes first, so that the size chosen below is still recent when the
+    // others receive it.
     let mut others = Vec::new();
     for (endpoint, reached) in all
         .endpoints
         .iter()
-        .zip(join_all(all.endpoints.iter().map(reach)).await)
+        .zip(join_all(all.endpoints.iter().map(connect)).await)
     {
         match reached {
             Ok((remote, size)) => others.push((endpoint, remote, size)),
-            Err(why) => lacks(endpoint, &why),
+            Err(error) => warn_unsigned(endpoint, &error),
         }
     }
-    // The shortest chain is one that all can be compared with.
+    // Use the shortest log, because every node can sign a checkpoint of that size.
     others.sort_by_key(|(.., size)| std::cmp::Reverse(*size));
     let longest = others.first().map(|(endpoint, _, size)| (*endpoint, *size));
-    let too_few = || CliError::new(ExitStatus::Unavailable, "no majority of --endpoints has signed");
+    let too_few = || {
+        CliError::unavailable("no majority of the nodes in --endpoints signed the checkpoint")
+            .with_hint("run `haltgate status` to find the unreachable nodes")
+    };
     let (first, remote, _) = others.pop().ok_or_else(too_few)?;
-    let mut rounds = 1..ROUNDS;
+    let mut retries = 1..ATTEMPTS_MAX;
     loop {
-        let mut checkpoint = of_one(&remote, 0).await?;
+        let mut checkpoint = fetch(&remote, 0).await?;
         let size = checkpoint.size;
-        let answers = join_all(others.iter().map(|(_, other, _)| of_one(other, size))).await;
+        let responses = join_all(others.iter().map(|(_, other, _)| fetch(other, size))).await;
         let mut missing = Vec::new();
-        for ((endpoint, ..), answer) in others.iter().zip(answers) {
-            match answer {
+        for ((endpoint, ..), response) in others.iter().zip(responses) {
+            match response {
                 Ok(same) if same.body() == checkpoint.body() => {
                     same.signatures.into_iter().for_each(|line| checkpoint.add(line))
                 }
                 Ok(other) => {
                     output::outln!("{}\n{}", checkpoint.to_note(), other.to_note().trim_end());
                     return Err(CliError::failure(format!(
-                        "{first} and {endpoint} have signed different chains of {size} entries"
+                        "the audit log has forked: {first} and {endpoint} signed different checkpoints of {size} entries"
                     )));
                 }
-                Err(why) => missing.push((endpoint, why)),
+                Err(error) => missing.push((endpoint, error)),
             }
         }
-        // Reads are linearizable: no node is merely behind.
+        // Reads are linearizable, so a shorter log cannot be explained by replication lag.
         if let Some((other, before)) = longest.filter(|(_, before)| *before > size) {
             return Err(CliError::failure(format!(
-                "{first} has {size} entries, after {other} had {before}"
+                "the audit logs differ: {first} has {size} entries, but {other} already had {before}"
             )));
         }
-        if missing.is_empty() || rounds.next().is_none() {
-            missing.iter().for_each(|(endpoint, why)| lacks(endpoint, why));
+        if missing.is_empty() || retries.next().is_none() {
+            missing.iter().for_each(|(endpoint, error)| warn_unsigned(endpoint, error));
             let is_majority = others.len() + 1 - missing.len() > all.endpoints.len() / 2;
             return is_majority.then_some((remote, checkpoint)).ok_or_else(too_few);
         }
     }
 }
 
-/// Has a witness cosign. Its first answer says how far it has come.
+/// Obtains a witness's co-signature. The witness's first response reports the size of its latest
+/// checkpoint, from which a consistency proof is then built.
 async fn submit(
     remote: &Remote,
     checkpoint: &Checkpoint,
@@ -175,10 +177,10 @@ async fn submit(
     tree: &mut Frontier,
 ) -> Result<NoteSignature, CliError> {
     let (mut old, mut proof) = (0, Vec::new());
-    for _ in 0..ROUNDS {
-        let (status, text) = witness_server::ask(
+    for _ in 0..ATTEMPTS_MAX {
+        let (status, text) = witness_server::send_request(
             url,
-            witness_server::ADD,
+            witness_server::ADD_CHECKPOINT_PATH,
             Some(witness::request(old, &proof, checkpoint)),
         )
         .await?;
@@ -188,12 +190,12 @@ async fn submit(
                 return Ok(key.cosignature(&checkpoint.body(), &lines)?.0.clone());
             }
             (StatusCode::CONFLICT, Ok(seen)) if seen > checkpoint.size => {
-                let now = of_one(remote, 0).await?.size;
+                let now = fetch(remote, 0).await?.size;
                 if seen <= now {
                     break;
                 }
                 return Err(CliError::failure(format!(
-                    "the chain was rolled back: {seen} entries were seen, and it has {now}"
+                    "the audit log was rolled back: the witness has seen {seen} entries, but the log has {now}"
                 )));
             }
             (StatusCode::CONFLICT, Ok(seen)) if seen != old => {
@@ -201,36 +203,35 @@ async fn submit(
             }
             (StatusCode::CONFLICT, Ok(_)) | (StatusCode::UNPROCESSABLE_ENTITY, _) => {
                 return Err(CliError::failure(format!(
-                    "the chain has forked: its first {old} entries are not those that were seen"
+                    "the audit log has forked: its first {old} entries differ from those that the witness has seen"
                 )));
             }
             _ => {
-                let end = if matches!(status.as_u16(), 408 | 429 | 500..) {
+                let exit_status = if matches!(status.as_u16(), 408 | 429 | 500..) {
                     ExitStatus::Unavailable
                 } else {
                     ExitStatus::Failure
                 };
                 return Err(CliError::new(
-                    end,
+                    exit_status,
                     format!("{status}: {:.200}", output::one_line(text.trim_end())),
                 ));
             }
         }
     }
-    Err(CliError::new(
-        ExitStatus::Unavailable,
-        "somebody else has shown it a newer checkpoint meanwhile: try again",
-    ))
+    Err(CliError::unavailable("another client submitted a newer checkpoint meanwhile")
+        .with_hint("run the command again"))
 }
 
-/// Proves that a checkpoint goes on from `old` entries, and brings the tree up to it. A tree that leads elsewhere is dropped.
+/// Builds a consistency proof from `old` entries to the checkpoint `to`, and advances `tree` to it.
+/// A cached tree that does not match the checkpoint is discarded.
 async fn prove(
     remote: &Remote,
     old: u64,
     to: &Checkpoint,
     tree: &mut Frontier,
 ) -> Result<Vec<[u8; 32]>, CliError> {
-    let ended = || CliError::new(ExitStatus::Unavailable, "the node did not send all entries");
+    let ended = || CliError::unavailable("the node did not send all audit entries");
     loop {
         let mut prover = Prover::consistency(old, to.size, std::mem::take(tree));
         let known = prover.tree().size();
@@ -258,7 +259,7 @@ async fn prove(
             }
             None if known == 0 => {
                 return Err(CliError::failure(
-                    "the node's entries are not those of its checkpoint",
+                    "the node's audit entries do not match its checkpoint",
                 ));
             }
             None => {}

@@ -1,4 +1,4 @@
-//! `haltgate explain`: what one entry was made from, for people.
+//! `haltgate explain`: prints an audit entry with its recorded facts, and recomputes its verdict.
 
 use std::collections::BTreeMap;
 use std::io::BufReader;
@@ -22,8 +22,8 @@ use crate::error::{CliError, file_error};
 use crate::export::Line;
 use crate::output::{self, Style};
 
-const FIELDS: &str = "sequence kind time by signed organization agent session tool verdict reason rule why noticed matched \
-     all_reasons detail policy_digest";
+const FIELDS: &str = "sequence kind time actor signed organization agent session tool verdict reason rule \
+     explanation findings matched_rules all_reasons detail policy_digest";
 
 type Guards = BTreeMap<Digest, Guard>;
 
@@ -33,11 +33,11 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let entry = match (&args.file, &args.remote) {
         (Some(path), _) => find(path, sequence, &mut guards)?,
         (None, Some(remote)) => fetch(&Remote::open(remote)?, sequence, &mut guards).await?,
-        (None, None) => return Err(CliError::usage("name a cluster, or a --file")),
+        (None, None) => return Err(CliError::usage("either --file or the connection options are required")),
     };
     let unreadable = || {
-        wrong(format!(
-            "entry {sequence}: its facts are damaged, or of a newer release"
+        CliError::failure(format!(
+            "cannot decode the facts of entry {sequence}: they are corrupt or were written by a newer version"
         ))
     };
     let facts = audit::facts::lines(&entry).ok_or_else(unreadable)?;
@@ -45,100 +45,98 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
         .guard_body()
         .map(|body| Guard::from_body(body).ok_or_else(unreadable));
     let guard = guard.transpose()?.as_ref().map(guard_config);
-    let again = (entry.kind == Kind::Verdict && entry.facts.is_some()).then(|| decide_again(&entry));
-    let decision = again.iter().flatten().next().map(|(decision, _)| decision);
+    let replayed = (entry.kind == Kind::Verdict && entry.facts.is_some()).then(|| decide_again(&entry));
+    let decision = replayed.iter().flatten().next().map(|(decision, _)| decision);
     let facts = Value::from_iter(facts.into_iter().filter(|(name, _)| name != "rules"));
     let about = DecisionInputs::of(&entry).unwrap_or_default().about;
     let rules = matched(&entry, &about, &guards);
-    let noticed = Findings {
+    let findings = Findings {
         signals: about.signals,
         labels: about.labels,
     };
-    let why = decision.map(|it| match (it.rule, facts.get("exceeded_meter")) {
+    let explanation = decision.map(|decision| match (decision.rule, facts.get("exceeded_meter")) {
         (Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2, Some(_)) => {
-            "An account or a meter has too little left: see the facts."
+            "An account or a meter has too little budget left; see the facts below."
         }
-        _ => it.reason.text(),
+        _ => decision.reason.text(),
     });
-    // As the entry has it: `audit verify` checks it.
+    // The signature is only displayed here. `audit verify` verifies it.
     let proof = entry.signed_command.as_deref().and_then(Proof::parse);
     let signed = proof.and_then(|proof| {
-        let how = if proof.signed.len() > 1 {
-            "in a browser, for"
-        } else {
-            "with"
-        };
+        let method = if proof.signed.len() > 1 { "signed in the console for" } else { "signed with" };
         let serial = marks(proof.certificates.first()?).into_iter().next()?;
         Some(format!(
-            "{} {how} the certificate {serial}",
+            "{} command, {method} certificate {serial}",
             proof.signed.last()?.0.order.verb
         ))
     });
-    let shown = json!({
+    let value = json!({
         "sequence": sequence, "kind": entry.kind.as_str(), "time_ns": entry.timestamp.nanos(),
-        "by": entry.operator_id, "organization": entry.organization_id, "agent": entry.agent_id,
-        "session": entry.session_id, "tool": entry.tool_name, "verdict": entry.verdict.map(|it| it.as_str()),
+        "actor": entry.operator_id, "organization": entry.organization_id, "agent": entry.agent_id,
+        "session": entry.session_id, "tool": entry.tool_name, "verdict": entry.verdict.map(|verdict| verdict.as_str()),
         "reason": entry.reason, "all_reasons": entry.all_reasons, "detail": entry.detail,
-        "rule": decision.map(|it| format!("{:?}", it.rule)), "why": why,
+        "rule": decision.map(|decision| format!("{:?}", decision.rule)), "explanation": explanation,
         "signed": signed,
-        "noticed": noticed.to_string(), "matched": rules,
+        "findings": findings.to_string(), "matched_rules": rules,
         "policy_digest": hex(&entry.policy_digest), "facts": facts, "guard": guard,
     });
-    let nothing = [json!(null), json!(""), json!([])];
-    let says = |field: &&str| shown.get(field).is_none_or(|value| !nothing.contains(value));
+    let empty = [json!(null), json!(""), json!([])];
+    let is_set = |field: &&str| value.get(field).is_none_or(|value| !empty.contains(value));
     output::object(
         output,
-        &shown,
-        &Vec::from_iter(FIELDS.split(' ').filter(says)).join(" "),
+        &value,
+        &Vec::from_iter(FIELDS.split(' ').filter(is_set)).join(" "),
     );
     match guard {
         _ if output == Output::Json => {}
-        Some(guard) => output::outln!("\n{}", toml::to_string(&guard).map_err(wrong)?.trim_end()),
-        None if entry.facts.is_none() => output::outln!("\nThis entry has no facts."),
+        Some(guard) => output::outln!("\n{}", toml::to_string(&guard).map_err(CliError::failure)?.trim_end()),
+        None if entry.facts.is_none() => output::outln!("\nThis entry has no recorded facts."),
         None => {
-            output::headline(Style::Heading, "\nFacts (what is not named was unset)");
+            output::headline(Style::Heading, "\nFacts (unset values are omitted)");
             output::object(output, &facts, "");
         }
     }
-    match again {
-        Some(Err(how)) => Err(wrong(format!("entry {sequence}: {how}"))),
+    match replayed {
+        Some(Err(mismatch)) => Err(CliError::failure(format!("entry {sequence}: {mismatch}"))),
         Some(Ok(_)) | None => Ok(()),
     }
 }
 
-/// The rules that matched, or could not be judged: by their ids, or by their numbers where their guard is not at hand.
+/// Returns the policy rules that matched or could not be evaluated. A rule is identified by its ID,
+/// or by its position if its guard is not available.
 fn matched(entry: &Entry, about: &CallMetadata<'_>, guards: &Guards) -> Vec<String> {
-    let only = Digest::from_slice(&entry.policy_digest);
-    let mut said = Vec::new();
-    for (digest, hits) in about.guards.iter().chain(&only).zip(&about.rules) {
-        for place in
-            (0..decision::policy::RULES_MAX).filter(|place| (hits.hold | hits.unjudged) >> place & 1 == 1)
+    let single_guard = Digest::from_slice(&entry.policy_digest);
+    let mut rules = Vec::new();
+    for (digest, hits) in about.guards.iter().chain(&single_guard).zip(&about.rules) {
+        for index in
+            (0..decision::policy::RULES_MAX).filter(|index| (hits.hold | hits.unjudged) >> index & 1 == 1)
         {
             let named = guards
                 .get(digest)
-                .and_then(|guard| Some(guard.rules.get(place)?.id.to_string()));
+                .and_then(|guard| Some(guard.rules.get(index)?.id.to_string()));
             let numbered = || {
                 format!(
-                    "rule {} of the guard {digest} (an export has its body: --file)",
-                    place + 1
+                    "rule {} of guard {digest} (use --file with an export to see its ID)",
+                    index + 1
                 )
             };
-            let how = if hits.unjudged >> place & 1 == 1 {
-                " (could not be judged)"
+            let remark = if hits.unjudged >> index & 1 == 1 {
+                " (could not be evaluated)"
             } else {
                 ""
             };
-            said.push(named.unwrap_or_else(numbered) + how);
+            rules.push(named.unwrap_or_else(numbered) + remark);
         }
     }
-    said
+    rules
 }
 
-/// An entry of a cluster; where rules had a say, with the guards that are in force.
+/// Fetches an entry from the cluster. If policy rules were evaluated for it, this also loads the
+/// current guards.
 async fn fetch(remote: &Remote, sequence: u64, guards: &mut Guards) -> Result<Entry, CliError> {
-    let answer = remote.call(AuditGetEntryRequest { sequence }).await?;
-    let entry = wire::audit::entry(&answer.entry.unwrap_or_default()).map_err(wrong)?;
-    if DecisionInputs::of(&entry).is_some_and(|grounds| !grounds.about.rules.is_empty()) {
+    let response = remote.call(AuditGetEntryRequest { sequence }).await?;
+    let entry = wire::audit::entry(&response.entry.unwrap_or_default()).map_err(CliError::failure)?;
+    if DecisionInputs::of(&entry).is_some_and(|inputs| !inputs.about.rules.is_empty()) {
         for listed in remote.list(GuardsListRequest::default()).await? {
             if let Ok(guard) = wire::guard_config::guard(&listed.config.unwrap_or_default()) {
                 guards.insert(guard.digest(), guard);
@@ -148,15 +146,16 @@ async fn fetch(remote: &Remote, sequence: u64, guards: &mut Guards) -> Result<En
     Ok(entry)
 }
 
-/// An entry of an export, and the guards before it, as they stand there: `audit verify` says whether the file is whole.
+/// Finds an entry in an export, and loads the guards recorded before it. The export is not
+/// verified.
 fn find(path: &Path, sequence: u64, guards: &mut Guards) -> Result<Entry, CliError> {
     let lines = BufReader::new(std::fs::File::open(path).map_err(file_error(path))?);
     for line in serde_json::Deserializer::from_reader(lines).into_iter() {
-        let Line::Entry(line) = line.map_err(wrong)? else {
+        let Line::Entry(line) = line.map_err(CliError::failure)? else {
             continue;
         };
         if line.sequence == sequence {
-            return Entry::try_from(*line).map_err(wrong);
+            return Entry::try_from(*line).map_err(CliError::failure);
         }
         if let Ok(entry) = Entry::try_from(*line)
             && let Some(guard) = entry.guard_body().and_then(Guard::from_body)
@@ -164,9 +163,5 @@ fn find(path: &Path, sequence: u64, guards: &mut Guards) -> Result<Entry, CliErr
             guards.insert(guard.digest(), guard);
         }
     }
-    Err(wrong(format!("{} has no entry {sequence}", path.display())))
-}
-
-fn wrong(why: impl std::fmt::Display) -> CliError {
-    CliError::failure(why)
+    Err(CliError::failure(format!("{} has no entry {sequence}", path.display())))
 }

@@ -1,4 +1,4 @@
-//! `haltgate audit key`: which node signs with what, and the end of a key that was lost.
+//! `haltgate audit key`: lists, rotates and retires the keys that sign the audit log.
 
 use std::time::Duration;
 
@@ -10,14 +10,16 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::audit::v1 as proto;
 
 use crate::args::{AuditKey, Output};
-use crate::command::audit::{malformed, to_json};
+use crate::command::audit::to_json;
 use crate::connection::Remote;
 use crate::error::CliError;
 use crate::export::KeyLine;
 use crate::output;
 
-/// How long a node may take to make a new key: it looks each second whether it must.
-const NEW_KEY: Duration = Duration::from_secs(10);
+/// How long to wait for a node to generate a new key. It checks once per second whether it needs
+/// one.
+const NEW_KEY_TIMEOUT: Duration = Duration::from_secs(10);
+const NEW_KEY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub async fn run(command: AuditKey, output: Output) -> Result<(), CliError> {
     match command {
@@ -35,9 +37,9 @@ pub async fn run(command: AuditKey, output: Output) -> Result<(), CliError> {
             justification,
         } => {
             let log_index = retire(&Remote::open(&remote)?, &key_id, justification).await?;
-            let words = format!("key {key_id} signs nothing after log index {log_index}");
+            let message = format!("signing key {key_id} retired (log index {log_index})");
             let value = json!({ "key_id": key_id, "retired": true, "log_index": log_index });
-            output::done(output, &value, &words);
+            output::summary(output, &value, &message);
             Ok(())
         }
         AuditKey::Rotate {
@@ -57,45 +59,47 @@ async fn retire(remote: &Remote, key_id: &str, justification: String) -> Result<
     Ok(remote.call(request).await?.log_index)
 }
 
-/// Retires every key that a node may sign with, that of a lost disk too, and waits for the one that it makes in their place.
+/// Retires all of a node's active keys, including any from a lost disk, and waits for its new key.
 async fn rotate(remote: &Remote, node: &str, justification: String, output: Output) -> Result<(), CliError> {
     let known = keys(remote).await?;
-    let of_node = |key: &&PublicKey| key.node == node && key.retired_at.is_none();
+    let is_active_key = |key: &&PublicKey| key.node == node && key.retired_at.is_none();
     if !known.iter().any(|key| key.node == node) {
-        return Err(CliError::failure(format!("no node {node} has ever had a key")));
+        return Err(CliError::failure(format!("node {node} has never had a signing key"))
+            .with_hint("run `haltgate audit key list` to see the nodes and their keys"));
     }
     let mut retired = Vec::new();
-    // Without one it is about to make another: its key was retired a moment ago.
-    for old in known.iter().filter(of_node) {
+    // There is no active key if it was just retired. The node then generates one anyway.
+    for old in known.iter().filter(is_active_key) {
         retire(remote, &old.key_id, justification.clone()).await?;
         retired.push(&old.key_id);
     }
-    let deadline = Instant::now() + NEW_KEY;
+    let deadline = Instant::now() + NEW_KEY_TIMEOUT;
     let new = loop {
-        let new = keys(remote).await?.iter().find(of_node).cloned();
+        let new = keys(remote).await?.iter().find(is_active_key).cloned();
         let sealed_to = remote
             .call(admin::ClusterStatusRequest::default())
             .await?
             .sealed_to;
-        // Once another key has signed that this one came, the next node's may be changed.
-        let is_vouched_for = new.as_ref().is_some_and(|key| key.registered_at <= sealed_to);
-        if is_vouched_for || Instant::now() >= deadline {
+        // Wait until the new key's registration is sealed. After that it is safe to rotate the next
+        // node's key.
+        let is_sealed = new.as_ref().is_some_and(|key| key.registered_at <= sealed_to);
+        if is_sealed || Instant::now() >= deadline {
             break new.map(|key| key.key_id);
         }
-        tokio::time::sleep(NEW_KEY / 40).await;
+        tokio::time::sleep(NEW_KEY_POLL_INTERVAL).await;
     };
-    let words = match &new {
-        Some(new) => format!("node {node} signs with key {new} now; keep the new list elsewhere"),
-        None => format!("node {node} does not answer: it makes a new key when it starts"),
+    let message = match &new {
+        Some(new) => format!("node {node} now signs with key {new}; update your stored copy of the key list"),
+        None => format!("node {node} is unreachable; it will generate a new key when it starts"),
     };
     let value = json!({ "node": node, "retired": retired, "key_id": new });
-    output::done(output, &value, &words);
+    output::summary(output, &value, &message);
     Ok(())
 }
 
-/// The public keys that have signed the chain or may do so.
+/// Returns all current and retired public signing keys.
 pub async fn keys(remote: &Remote) -> Result<Vec<PublicKey>, CliError> {
-    let answer = remote.call(proto::AuditListKeysRequest {}).await?;
-    let keys = answer.keys.iter().map(wire::audit::key);
-    keys.collect::<Result<_, _>>().map_err(malformed)
+    let response = remote.call(proto::AuditListKeysRequest {}).await?;
+    let keys = response.keys.iter().map(wire::audit::key);
+    keys.collect::<Result<_, _>>().map_err(CliError::failure)
 }

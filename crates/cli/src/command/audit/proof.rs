@@ -1,4 +1,5 @@
-//! `haltgate audit prove` and `verify-proof`: one entry, for somebody who may not see the others.
+//! `haltgate audit prove` and `verify-proof`: Merkle inclusion proofs, which disclose one entry
+//! without revealing the others.
 
 use std::fs::{self, File};
 use std::io::BufReader;
@@ -19,26 +20,26 @@ pub fn prove(sequence: u64, export: &Path, checkpoint: &Path, output: Output) ->
     let checkpoint = trust_anchors::checkpoint(checkpoint)?;
     let size = checkpoint.size;
     let index = sequence.checked_sub(1).filter(|index| *index < size);
-    let index = index.ok_or_else(|| CliError::usage(format!("the checkpoint has entries 1 to {size}")))?;
-    let wrong = |why: &dyn std::fmt::Display| CliError::failure(format!("{}: {why}", export.display()));
+    let index = index.ok_or_else(|| CliError::usage(format!("entry {sequence} is not in the checkpoint, which covers entries 1 to {size}")))?;
+    let invalid = |reason: &dyn std::fmt::Display| CliError::failure(format!("{}: {reason}", export.display()));
     let reader = BufReader::new(File::open(export).map_err(file_error(export))?);
     let mut lines = serde_json::Deserializer::from_reader(reader).into_iter();
     let (mut prover, mut extra) = (Prover::inclusion(index, size), Vec::new());
     while prover.tree().size() < size
         && let Some(line) = lines.next()
     {
-        if let Line::Entry(line) = line.map_err(|why| wrong(&why))? {
+        if let Line::Entry(line) = line.map_err(|reason| invalid(&reason))? {
             if prover.tree().size() == index {
                 extra = to_json(&line)?.to_string().into_bytes();
             }
             prover.push(&canonical::hash(
-                &Entry::try_from(*line).map_err(|why| wrong(&why))?,
+                &Entry::try_from(*line).map_err(|reason| invalid(&reason))?,
             ));
         }
     }
     let hashes = prover
         .proof(&checkpoint.root)
-        .ok_or_else(|| wrong(&"it does not have the entries of the checkpoint"))?;
+        .ok_or_else(|| invalid(&"the export does not contain the entries that the checkpoint covers"))?;
     let proof = Inclusion {
         extra,
         index,
@@ -54,14 +55,14 @@ pub fn prove(sequence: u64, export: &Path, checkpoint: &Path, output: Output) ->
 }
 
 pub fn verify(path: &Path, keys: &Path, witnesses: &[WitnessKey], output: Output) -> Result<(), CliError> {
-    let wrong = |why| CliError::failure(format!("{}: {why}", path.display()));
+    let invalid = |reason| CliError::failure(format!("{}: {reason}", path.display()));
     let text = fs::read_to_string(path).map_err(file_error(path))?;
-    let proof = Inclusion::parse(&text).ok_or_else(|| wrong("this is no proof"))?;
+    let proof = Inclusion::parse(&text).ok_or_else(|| invalid("not a valid tlog-proof file"))?;
     let line = serde_json::from_slice::<EntryLine>(&proof.extra).ok();
     let entry = line
         .and_then(|line| Entry::try_from(line).ok())
         .filter(|entry| proof.shows(entry));
-    let entry = entry.ok_or_else(|| wrong("its entry is not in its checkpoint"))?;
+    let entry = entry.ok_or_else(|| invalid("the entry is not included in the proof's checkpoint"))?;
     let key_ids = proof.checkpoint.verify(&trust_anchors::keys(keys)?)?;
     let witnesses = trust_anchors::witnessed(&proof.checkpoint, witnesses)?;
     let size = proof.checkpoint.size;
@@ -75,7 +76,7 @@ pub fn verify(path: &Path, keys: &Path, witnesses: &[WitnessKey], output: Output
         ),
         Output::Table => {
             output::outln!(
-                "one of {size} entries of chain {}, signed by {}",
+                "verified: the entry is in a checkpoint of {size} entries of chain {}, signed by {}",
                 entry.chain_id,
                 key_ids.join(", ")
             );

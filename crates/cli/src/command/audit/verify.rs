@@ -1,11 +1,16 @@
-//! `haltgate audit verify`: an export, checked line by line, and what vouches for it besides itself.
+//! `haltgate audit verify`: verifies an audit export offline.
+//!
+//! Verification has two parts. Integrity means that every hash, link and signature in the file is
+//! consistent. An attacker can create a consistent file with new keys, so authenticity also
+//! requires a trust anchor that was stored outside the cluster: public keys, a checkpoint or the
+//! genesis hash.
 
 use std::io::{BufRead, BufReader, Read as _};
 use std::path::Path;
 
 use audit::replay::{Replayed, Replayer};
 use audit::{Checkpoint, KeyRing, Start, TrustAnchor, Unsealed, Verified, Verifier};
-use machine::signed_command::SignedCommandVerifier;
+use machine::signed_command::{SignedCommandError, SignedCommandVerifier};
 use serde_json::{Value, json};
 
 use crate::args::{Output, VerifyAudit};
@@ -16,70 +21,78 @@ use crate::trust_anchors::{self, Witnessed};
 
 mod restore_link;
 
-/// A line of an export is one seal of 4,096 signatures at the most.
+/// The maximum length of a line in bytes. The longest line is a seal with 4,096 signatures.
 const LINE_MAX: u64 = 4 << 20;
 
-/// A key, and the last entry that it counts for where it was retired.
-type KnownKey = ([u8; 32], Option<u64>);
+/// A public key and, if it was retired, the last entry that it may sign.
+type TrustedKey = ([u8; 32], Option<u64>);
 
-/// What is known of a chain from elsewhere.
+/// The trust anchors that the user supplied.
 #[derive(Debug, Default)]
-pub struct Known {
-    keys: Vec<KnownKey>,
+pub struct TrustedInputs {
+    keys: Vec<TrustedKey>,
     genesis: Option<[u8; 32]>,
     chain: Option<String>,
     checkpoint: Option<Checkpoint>,
     witnesses: Vec<Witnessed>,
-    /// Where the keys and the checkpoint came from.
+    /// The sources of the keys and of the checkpoint, for the report.
     sources: [String; 2],
 }
 
 pub fn run(args: &VerifyAudit, output: Output) -> Result<(), CliError> {
-    let known = Known::read(args)?;
+    let trusted = TrustedInputs::read(args)?;
     let unsealed = if args.allow_unsealed {
         Unsealed::Allow
     } else {
         Unsealed::Refuse
     };
-    let (verified, orders, replayed) =
-        verify_file(&args.file, Reading::new(&known)?.replaying(args.replay), unsealed)?;
-    let alone = not_vouched(&verified);
-    let restores = restore_link::Restores::of(&args.file, args.restored_as.as_deref())?;
+    let (verified, commands, replayed) =
+        verify_file(&args.file, ExportChecker::new(&trusted)?.replaying(args.replay), unsealed)?;
+    let unauthenticated = not_authenticated(&verified);
+    let restores = restore_link::Restores::load(&args.file, args.restored_as.as_deref())?;
     match output {
         Output::Json => {
-            let statement = statement(&verified, &orders, replayed, &known, alone.as_deref());
-            output::outln!("{}", restores.added_to(statement));
+            let report = report_json(&verified, &commands, replayed, &trusted, unauthenticated.as_deref());
+            output::outln!("{}", restores.add_to_json(report));
         }
         Output::Table => {
-            for line in in_words(&verified, &known)
+            for line in describe(&verified, &trusted)
                 .into_iter()
-                .chain([orders_in_words(&orders)])
-                .chain(replayed.map(replay_in_words))
-                .chain(restores.in_words())
+                .chain([describe_commands(&commands)])
+                .chain(replayed.map(describe_replay))
+                .chain(restores.describe())
             {
                 output::outln!("{line}");
             }
         }
     }
-    let doubts = [
-        (alone, args.self_signed_ok),
-        (not_witnessed(&verified, &known), args.allow_unwitnessed),
+    let gaps = [
+        (
+            unauthenticated,
+            args.self_signed_ok,
+            "pass --keys or --checkpoint with a file that you stored outside the cluster",
+        ),
+        (
+            not_witnessed(&verified, &trusted),
+            args.allow_unwitnessed,
+            "pass a newer witnessed checkpoint, or --allow-unwitnessed",
+        ),
     ];
-    for doubt in doubts {
-        match doubt {
-            (Some(words), true) => output::note(&words),
-            (Some(words), false) => return Err(CliError::new(ExitStatus::NotAuthenticated, words)),
-            (None, _) => {}
+    for (gap, is_accepted, hint) in gaps {
+        match gap {
+            Some(message) if is_accepted => output::warning(&message),
+            Some(message) => return Err(CliError::new(ExitStatus::NotAuthenticated, message).with_hint(hint)),
+            None => {}
         }
     }
     Ok(())
 }
 
-impl Known {
+impl TrustedInputs {
     fn read(args: &VerifyAudit) -> Result<Self, CliError> {
         let hash = |text: &String, flag: &'static str| {
             fixed(text, flag)
-                .map_err(|_| CliError::usage(format!("{flag} is not 64 hexadecimal digits in lower case")))
+                .map_err(|_| CliError::usage(format!("invalid {flag}: expected 64 lowercase hexadecimal digits")))
         };
         let mut keys = args
             .key
@@ -100,7 +113,7 @@ impl Known {
             .transpose()?;
         let witnesses = checkpoint
             .as_ref()
-            .map(|it| trust_anchors::witnessed(it, &args.witness_key));
+            .map(|checkpoint| trust_anchors::witnessed(checkpoint, &args.witness_key));
         Ok(Self {
             keys,
             genesis: args
@@ -118,7 +131,7 @@ impl Known {
         })
     }
 
-    /// Only keys, as a cluster listed them before.
+    /// Trusts only the given public keys.
     pub fn keys(keys: Vec<[u8; 32]>) -> Self {
         Self {
             keys: keys.into_iter().map(|key| (key, None)).collect(),
@@ -128,13 +141,12 @@ impl Known {
 
     fn verifier(&self) -> Result<Verifier, CliError> {
         let mut ring = KeyRing::default();
-        let wrong = |error: audit::Error| CliError::usage(error);
         for (key, retired) in &self.keys {
-            ring.trust(*key, "").map_err(wrong)?;
-            // Whoever has a retired key signs no later entry with it, whatever the file leaves out.
+            ring.trust(*key, "").map_err(CliError::usage)?;
+            // A retired key must not sign later entries, even if the file omits its retirement.
             if let Some(sequence) = retired {
                 ring.retire(&audit::crypto::signer::key_id(key), *sequence)
-                    .map_err(wrong)?;
+                    .map_err(CliError::usage)?;
             }
         }
         let mut verifier = Verifier::new(Start::Genesis, ring);
@@ -151,69 +163,67 @@ impl Known {
     }
 }
 
-/// Checks an export.
-pub fn verify(path: &Path, known: &Known, unsealed: Unsealed) -> Result<Verified, CliError> {
-    Ok(verify_file(path, Reading::new(known)?, unsealed)?.0)
+/// Verifies an export file without replaying its verdicts.
+pub fn verify(path: &Path, trusted: &TrustedInputs, unsealed: Unsealed) -> Result<Verified, CliError> {
+    Ok(verify_file(path, ExportChecker::new(trusted)?, unsealed)?.0)
 }
 
 type Checked = Result<(Verified, SignedCommandVerifier, Option<Replayed>), CliError>;
 
-fn verify_file(path: &Path, reading: Reading, unsealed: Unsealed) -> Checked {
+fn verify_file(path: &Path, checker: ExportChecker, unsealed: Unsealed) -> Checked {
     let lines = BufReader::new(std::fs::File::open(path).map_err(file_error(path))?);
-    verify_lines(lines, reading, unsealed)
-        .map_err(|broken| CliError::failure(format!("{}: {broken}", path.display())))
+    verify_lines(lines, checker, unsealed)
+        .map_err(|error| error.context(path.display()))
 }
 
-/// Checks the lines of an export.
-///
-/// # Errors
-/// What is wrong, and where.
-fn verify_lines(mut lines: impl BufRead, mut reading: Reading, unsealed: Unsealed) -> Checked {
+/// Verifies the lines of an export. An error identifies the line or entry that is invalid.
+fn verify_lines(mut lines: impl BufRead, mut checker: ExportChecker, unsealed: Unsealed) -> Checked {
     let mut line = String::new();
     loop {
         line.clear();
         let read = lines.by_ref().take(LINE_MAX).read_line(&mut line);
         match read {
             Ok(0) => {
-                let replayed = reading.replayer.take().map(Replayer::finish);
-                let orders = std::mem::replace(&mut reading.orders, Ok(SignedCommandVerifier::default()))
-                    .map_err(CliError::failure);
-                let verified = reading.finish(unsealed)?;
-                return Ok((verified, orders?, replayed.transpose().map_err(broken)?));
+                let replayed = checker.replayer.take().map(Replayer::finish);
+                let commands = std::mem::replace(&mut checker.commands, Ok(SignedCommandVerifier::default()))
+                    .map_err(|(sequence, error)| CliError::failure(format!("entry {sequence}: {error}")));
+                let verified = checker.finish(unsealed)?;
+                return Ok((verified, commands?, replayed.transpose().map_err(CliError::failure)?));
             }
-            Ok(_) => reading.line(&line)?,
+            Ok(_) => checker.line(&line)?,
             Err(error) => return Err(CliError::failure(error)),
         }
     }
 }
 
-/// A file, read so far.
+/// The state of the verification after the lines that have been read so far.
 #[derive(Clone)]
-struct Reading {
+struct ExportChecker {
     verifier: Verifier,
     replayer: Option<Replayer>,
-    /// Or the first that is wrong. It is told last: an entry that was altered has more wrong with it.
-    orders: Result<SignedCommandVerifier, String>,
-    /// Lines so far, and the entry that came last.
-    number: u64,
-    last: u64,
-    /// The line of a seal that does not stand right behind its last entry.
-    apart: Option<u64>,
-    /// Key lines say nothing that the chain does not say: they are for other tools. They stand together, at the end of the
-    /// file; earlier releases wrote them first.
+    /// The verifier of signed commands, or the first error and the sequence number of its entry.
+    /// That error is reported last, because a modified entry also causes a more specific error.
+    commands: Result<SignedCommandVerifier, (u64, SignedCommandError)>,
+    line_number: u64,
+    last_sequence: u64,
+    /// The line number of the first seal that does not directly follow its last entry.
+    misplaced_seal: Option<u64>,
+    /// The key lines, which repeat the keys registered in the chain for the benefit of other tools.
+    /// They must be contiguous, at either the start or the end of the file.
     keys: Vec<KeyLine>,
+    /// The line number of the first key line.
     keys_from: Option<u64>,
 }
 
-impl Reading {
-    fn new(known: &Known) -> Result<Self, CliError> {
+impl ExportChecker {
+    fn new(trusted: &TrustedInputs) -> Result<Self, CliError> {
         Ok(Self {
-            verifier: known.verifier()?,
+            verifier: trusted.verifier()?,
             replayer: None,
-            orders: Ok(SignedCommandVerifier::default()),
-            number: 0,
-            last: 0,
-            apart: None,
+            commands: Ok(SignedCommandVerifier::default()),
+            line_number: 0,
+            last_sequence: 0,
+            misplaced_seal: None,
             keys: Vec::new(),
             keys_from: None,
         })
@@ -225,52 +235,52 @@ impl Reading {
     }
 
     fn line(&mut self, line: &str) -> Result<(), CliError> {
-        self.number = self.number.saturating_add(1);
-        let number = self.number;
+        self.line_number = self.line_number.saturating_add(1);
+        let number = self.line_number;
         let at = |error: &dyn std::fmt::Display| CliError::failure(format!("line {number}: {error}"));
         let parsed: Line = serde_json::from_str(line).map_err(|error| at(&error))?;
         if !matches!(parsed, Line::Key(_)) && self.keys_from.is_some_and(|from| from > 1) {
-            return Err(at(&"it stands behind the keys, which end a file"));
+            return Err(at(&"unexpected line after the keys at the end of the file"));
         }
         match parsed {
             Line::Key(key) => {
                 let from = *self.keys_from.get_or_insert(number);
                 let before = u64::try_from(self.keys.len()).unwrap_or(u64::MAX);
                 if from.saturating_add(before) != number {
-                    return Err(at(&"a key stands apart from the others"));
+                    return Err(at(&"the key lines are not contiguous"));
                 }
                 self.keys.push(key);
             }
             Line::Entry(entry) => {
-                self.last = entry.sequence;
-                let of = format!("entry {}", entry.sequence);
+                self.last_sequence = entry.sequence;
+                let sequence = entry.sequence;
                 let entry: audit::Entry = (*entry)
                     .try_into()
-                    .map_err(|error| CliError::failure(format!("{of}: {error}")))?;
-                self.verifier.push_entry(&entry).map_err(broken)?;
-                if let Ok(Err(why)) = self.orders.as_mut().map(|orders| orders.push(&entry)) {
-                    self.orders = Err(format!("{of}: {why}"));
+                    .map_err(|error| CliError::failure(format!("entry {sequence}: {error}")))?;
+                self.verifier.push_entry(&entry).map_err(CliError::failure)?;
+                if let Ok(Err(error)) = self.commands.as_mut().map(|commands| commands.push(&entry)) {
+                    self.commands = Err((sequence, error));
                 }
                 if let Some(replayer) = &mut self.replayer {
-                    replayer.push(&entry).map_err(broken)?;
+                    replayer.push(&entry).map_err(CliError::failure)?;
                 }
             }
             Line::Seal(seal) => {
-                if seal.to != self.last {
-                    self.apart.get_or_insert(number);
+                if seal.to != self.last_sequence {
+                    self.misplaced_seal.get_or_insert(number);
                 }
                 let seal = seal.try_into().map_err(|error| at(&error))?;
-                self.verifier.push_seal(&seal).map_err(broken)?;
+                self.verifier.push_seal(&seal).map_err(CliError::failure)?;
             }
         }
         Ok(())
     }
 
     fn finish(self, unsealed: Unsealed) -> Result<Verified, CliError> {
-        let verified = self.verifier.finish(unsealed).map_err(broken)?;
-        if let (Some(2..), Some(seal)) = (self.keys_from, self.apart) {
+        let verified = self.verifier.finish(unsealed).map_err(CliError::failure)?;
+        if let (Some(2..), Some(seal)) = (self.keys_from, self.misplaced_seal) {
             return Err(CliError::failure(format!(
-                "line {seal}: a seal does not follow the last entry that it covers"
+                "line {seal}: the seal does not directly follow the last entry that it covers"
             )));
         }
         let registered = verified.ring.iter().filter(|key| key.registered_at > 0);
@@ -282,52 +292,45 @@ impl Reading {
         let added = self.keys.iter().find(|key| !registered.contains(key));
         Err(CliError::failure(match (missing, added) {
             (Some(key), _) => format!(
-                "the chain registers key {}, and no line says the same of it",
+                "key {} is registered in the chain but has no matching key line",
                 key.key_id
             ),
             (None, Some(key)) => format!(
-                "a line lists key {}, which the chain does not register",
+                "key {} has a key line but is not registered in the chain",
                 key.key_id
             ),
-            (None, None) => "its keys are listed twice, or in another order".to_owned(),
+            (None, None) => "the key lines are duplicated or out of order".to_owned(),
         }))
     }
 }
 
-fn broken(broken: impl std::fmt::Display) -> CliError {
-    CliError::failure(broken)
-}
-
-/// What stands on the file's own word alone.
-fn not_vouched(verified: &Verified) -> Option<String> {
+/// Describes the sealed entries that no trust anchor covers, if there are any.
+fn not_authenticated(verified: &Verified) -> Option<String> {
     let sealed = verified.last.saturating_sub(verified.unsealed);
     match verified.vouched.to {
         to if to >= sealed => None,
-        0 => Some(
-            "nothing outside the file vouches for it: whoever made it may have made it up. \
-             Give --keys or a --checkpoint that was kept elsewhere"
-                .to_owned(),
-        ),
+        0 => Some("the export is not authenticated by a trusted key or checkpoint, so it could be forged".to_owned()),
         to => Some(format!(
-            "nothing outside the file vouches for entries {} to {sealed}",
+            "entries {} to {sealed} are not authenticated by a trusted key or checkpoint",
             to.saturating_add(1)
         )),
     }
 }
 
-/// Whoever has the nodes' keys can put any end behind a checkpoint that was witnessed.
-fn not_witnessed(verified: &Verified, known: &Known) -> Option<String> {
-    let (to, last) = (known.witnesses.first()?.to, verified.last);
+/// Describes the entries after the witnessed checkpoint, if there are any. An attacker who has the
+/// nodes' keys could have written any entries there.
+fn not_witnessed(verified: &Verified, trusted: &TrustedInputs) -> Option<String> {
+    let (to, last) = (trusted.witnesses.first()?.to, verified.last);
     (to < last).then(|| {
         format!(
-            "no witness vouches for entries {} to {last}: others may have been shown different ones",
+            "entries {} to {last} are not witnessed, so other auditors may have been shown different entries",
             to + 1
         )
     })
 }
 
-fn in_words(verified: &Verified, known: &Known) -> Vec<String> {
-    let [keys, checkpoint] = &known.sources;
+fn describe(verified: &Verified, trusted: &TrustedInputs) -> Vec<String> {
+    let [keys, checkpoint] = &trusted.sources;
     let Verified {
         entries,
         last,
@@ -335,69 +338,69 @@ fn in_words(verified: &Verified, known: &Known) -> Vec<String> {
         ..
     } = verified;
     let mut lines = vec![format!(
-        "whole: {entries} entries of chain {}, every hash, link and signature of them",
+        "integrity: verified the hashes, links and signatures of {entries} entries of chain {}",
         verified.head.chain_id
     )];
     if *unsealed > 0 {
-        lines.push(format!("not signed yet: the last {unsealed}"));
+        lines.push(format!("unsigned: the last {unsealed} entries"));
     }
-    for (voucher, to) in &verified.vouched.by {
-        lines.push(match voucher {
+    for (anchor, to) in &verified.vouched.by {
+        lines.push(match anchor {
             TrustAnchor::Checkpoint(size) => {
-                format!("vouched for by the checkpoint of {checkpoint}: entries 1 to {size} of {last}")
+                format!("authenticity: the checkpoint from {checkpoint} covers entries 1 to {size} of {last}")
             }
-            TrustAnchor::Key(id) => format!("vouched for by key {id} of {keys}: entries 1 to {to}"),
+            TrustAnchor::Key(id) => format!("authenticity: key {id} from {keys} covers entries 1 to {to}"),
             TrustAnchor::Genesis => {
-                format!("vouched for by the given name or first entry of the chain: entries 1 to {to}")
+                format!("authenticity: the given chain ID or genesis hash covers entries 1 to {to}")
             }
-            TrustAnchor::Head => format!("goes on from entry {to}"),
+            TrustAnchor::Head => format!("authenticity: the export continues from trusted entry {to}"),
         });
     }
     let by = &verified.vouched.by;
     if by.values().max().is_some_and(|to| *to < verified.vouched.to) {
         lines.push(format!(
-            "and up to entry {} by keys that those entries register",
+            "authenticity: keys registered in those entries cover the entries up to {}",
             verified.vouched.to
         ));
     }
-    lines.extend(known.witnesses.iter().map(ToString::to_string));
-    lines.push(format!("head {}", hex(&verified.head.hash)));
+    lines.extend(trusted.witnesses.iter().map(ToString::to_string));
+    lines.push(format!("head hash: {}", hex(&verified.head.hash)));
     if let Some(genesis) = &verified.genesis {
-        lines.push(format!("genesis {}", hex(genesis)));
+        lines.push(format!("genesis hash: {}", hex(genesis)));
     }
     lines
 }
 
-fn orders_in_words(SignedCommandVerifier { signed, vouched, .. }: &SignedCommandVerifier) -> String {
-    format!("orders that do more than stop: {signed} signed by who gave them, {vouched} on a node's word")
+fn describe_commands(SignedCommandVerifier { signed, vouched, .. }: &SignedCommandVerifier) -> String {
+    format!("admin commands (other than stops): {signed} signed by their issuer, {vouched} authenticated only by a node")
 }
 
-fn replay_in_words(
+fn describe_replay(
     Replayed {
         verdicts,
         without_facts,
     }: Replayed,
 ) -> String {
-    let words = format!("replayed: {verdicts} verdicts were decided again from their facts, 0 differences");
+    let message = format!("replay: recomputed {verdicts} verdicts from their facts, 0 differences");
     match without_facts {
-        0 => words,
-        older => format!("{words}; not replayed: {older} from before facts were recorded"),
+        0 => message,
+        skipped => format!("{message}; skipped {skipped} verdicts without recorded facts"),
     }
 }
 
-fn statement(
+fn report_json(
     verified: &Verified,
-    orders: &SignedCommandVerifier,
+    commands: &SignedCommandVerifier,
     replayed: Option<Replayed>,
-    known: &Known,
-    alone: Option<&str>,
+    trusted: &TrustedInputs,
+    unauthenticated: Option<&str>,
 ) -> Value {
-    let [keys, checkpoint] = &known.sources;
-    let by = verified.vouched.by.iter().map(|(voucher, to)| match voucher {
-        TrustAnchor::Checkpoint(_) => json!({ "what": "checkpoint", "from": checkpoint, "to": to }),
-        TrustAnchor::Key(id) => json!({ "what": "key", "key_id": id, "from": keys, "to": to }),
-        TrustAnchor::Genesis => json!({ "what": "genesis", "to": to }),
-        TrustAnchor::Head => json!({ "what": "head", "to": to }),
+    let [keys, checkpoint] = &trusted.sources;
+    let by = verified.vouched.by.iter().map(|(anchor, to)| match anchor {
+        TrustAnchor::Checkpoint(_) => json!({ "kind": "checkpoint", "source": checkpoint, "to": to }),
+        TrustAnchor::Key(id) => json!({ "kind": "key", "key_id": id, "source": keys, "to": to }),
+        TrustAnchor::Genesis => json!({ "kind": "genesis", "to": to }),
+        TrustAnchor::Head => json!({ "kind": "head", "to": to }),
     });
     json!({
         "verified": true,
@@ -408,13 +411,13 @@ fn statement(
         "head_hash": hex(&verified.head.hash),
         "genesis_hash": verified.genesis.map(|hash| hex(&hash)),
         "chain_id": verified.head.chain_id,
-        "vouched_to": verified.vouched.to,
-        "authenticated_by_node": by.collect::<Vec<_>>(),
-        "not_vouched": alone,
-        "witnesses": known.witnesses,
-        "not_witnessed": not_witnessed(verified, known),
-        "orders": { "signed": orders.signed, "on_a_nodes_word": orders.vouched },
-        "replayed": replayed.map(|it| json!({ "verdicts": it.verdicts, "without_facts": it.without_facts })),
+        "authenticated_to": verified.vouched.to,
+        "trust_anchors": by.collect::<Vec<_>>(),
+        "not_authenticated": unauthenticated,
+        "witnesses": trusted.witnesses,
+        "not_witnessed": not_witnessed(verified, trusted),
+        "admin_commands": { "signed": commands.signed, "unsigned": commands.vouched },
+        "replayed": replayed.map(|replayed| json!({ "verdicts": replayed.verdicts, "without_facts": replayed.without_facts })),
     })
 }
 

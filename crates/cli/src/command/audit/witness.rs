@@ -1,4 +1,8 @@
-//! `haltgate witness`: remembers how far a chain has come, where those who run the cluster cannot make it forget.
+//! `haltgate witness`: a C2SP tlog-witness server and client.
+//!
+//! A witness stores the latest checkpoint that it co-signed, outside the control of the cluster's
+//! operators. It co-signs a new checkpoint only with a proof that it extends the stored one, so a
+//! rollback or a fork of the audit log is detected.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -20,11 +24,11 @@ use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 
 use crate::args::{self, Output, ServeWitness};
-use crate::atomic_file::NewFile;
-use crate::error::{CliError, ExitStatus, file_error};
+use crate::atomic_file::AtomicFile;
+use crate::error::{CliError, file_error};
 use crate::{output, trust_anchors};
 
-pub const ADD: &str = "/add-checkpoint";
+pub const ADD_CHECKPOINT_PATH: &str = "/add-checkpoint";
 
 pub async fn run(command: args::Witness, output: Output) -> Result<(), CliError> {
     match command {
@@ -34,10 +38,10 @@ pub async fn run(command: args::Witness, output: Output) -> Result<(), CliError>
             chain,
             witness_key,
         } => {
-            let (status, note) = ask(&url, &path_of_latest(&chain), None).await?;
-            let read = Checkpoint::parse(&note).ok().filter(|it| it.chain_id == chain);
-            let checkpoint = read.ok_or_else(|| {
-                CliError::failure(format!("{url} gave no checkpoint of that chain ({status})"))
+            let (status, note) = send_request(&url, &latest_checkpoint_path(&chain), None).await?;
+            let parsed = Checkpoint::parse(&note).ok().filter(|checkpoint| checkpoint.chain_id == chain);
+            let checkpoint = parsed.ok_or_else(|| {
+                CliError::failure(format!("{url} returned no checkpoint for chain {chain} (HTTP status {status})"))
             })?;
             let witnesses = trust_anchors::witnessed(&checkpoint, &[witness_key])?;
             match output {
@@ -52,82 +56,84 @@ pub async fn run(command: args::Witness, output: Output) -> Result<(), CliError>
     }
 }
 
-fn path_of_latest(chain_id: &str) -> String {
+fn latest_checkpoint_path(chain_id: &str) -> String {
     format!(
         "/{}/checkpoint",
         Digest::of(Checkpoint::origin_of(chain_id).as_bytes())
     )
 }
 
-/// Asks a witness, once more where no answer comes: no request does harm a second time.
-pub async fn ask(url: &str, path: &str, body: Option<String>) -> Result<(StatusCode, String), CliError> {
-    let out = HttpClient::new(None, true).map_err(CliError::usage)?;
+/// Sends a request to a witness, and retries once if it fails. All requests are idempotent.
+pub async fn send_request(url: &str, path: &str, body: Option<String>) -> Result<(StatusCode, String), CliError> {
+    let client = HttpClient::new(None, true).map_err(CliError::usage)?;
     let request = Request::builder()
         .method(if body.is_some() { "POST" } else { "GET" })
         .uri(format!("{}{path}", url.trim_end_matches('/')))
         .body(body.unwrap_or_default().into_bytes())
         .map_err(|error| CliError::usage(format!("{url}: {error}")))?;
-    let answer = match out.send(request.clone()).await {
-        Err(_) => out.send(request).await,
-        answer => answer,
+    let response = match client.send(request.clone()).await {
+        Err(_) => client.send(request).await,
+        response => response,
     };
-    let answer = answer.map_err(|error| CliError::new(ExitStatus::Unavailable, format!("{url}: {error}")))?;
+    let response = response.map_err(|error| CliError::unavailable(error).context(url))?;
     Ok((
-        answer.status(),
-        String::from_utf8_lossy(answer.body()).into_owned(),
+        response.status(),
+        String::from_utf8_lossy(response.body()).into_owned(),
     ))
 }
 
 async fn serve(args: ServeWitness, output: Output) -> Result<(), CliError> {
-    let desk = WitnessServer::open(&args)?;
-    let no_port = |error| CliError::failure(format!("{}: {error}", args.listen));
-    let listener = TcpListener::bind(args.listen).await.map_err(no_port)?;
-    let url = format!("http://{}", listener.local_addr().map_err(no_port)?);
-    let key = desk.witness.key.to_string();
-    output::done(
+    let server = WitnessServer::open(&args)?;
+    let listen_error = |error| CliError::failure(format!("cannot listen on {}: {error}", args.listen));
+    let listener = TcpListener::bind(args.listen).await.map_err(listen_error)?;
+    let url = format!("http://{}", listener.local_addr().map_err(listen_error)?);
+    let key = server.witness.key.to_string();
+    output::summary(
         output,
         &json!({ "url": url, "witness_key": key }),
         &format!("ready: --witness {url} {key}"),
     );
     let routes = Router::new()
         .route(
-            ADD,
-            post(async |State(desk), body: String| in_turn(desk, move |it| it.add(&body)).await),
+            ADD_CHECKPOINT_PATH,
+            post(async |State(server), body: String| serialized(server, move |server| server.add(&body)).await),
         )
         .route(
-            &path_of_latest(&args.chain),
-            get(async |State(desk)| in_turn(desk, WitnessServer::show).await),
+            &latest_checkpoint_path(&args.chain),
+            get(async |State(server)| serialized(server, WitnessServer::show).await),
         )
         .layer(DefaultBodyLimit::max(NOTE_BYTES_MAX))
-        .with_state(Arc::new(Mutex::new(desk)));
+        .with_state(Arc::new(Mutex::new(server)));
     axum::serve(daemon::LimitedListener::new(listener), routes)
         .await
-        .map_err(no_port)
+        .map_err(listen_error)
 }
 
-/// One request at a time, and each to its end: two that began from the same checkpoint could be signed both.
-async fn in_turn(
-    desk: Arc<Mutex<WitnessServer>>,
+/// Handles one request at a time, without cancellation. Otherwise two conflicting checkpoints that
+/// extend the same stored one could both be co-signed.
+async fn serialized(
+    server: Arc<Mutex<WitnessServer>>,
     work: impl FnOnce(&WitnessServer) -> Result<Response, CliError>,
 ) -> Response {
-    let desk = desk.lock().await;
-    tokio::task::block_in_place(|| work(&desk)).unwrap_or_else(|failed| {
-        output::note(&failed.to_string());
+    let server = server.lock().await;
+    tokio::task::block_in_place(|| work(&server)).unwrap_or_else(|error| {
+        output::error(&error);
         StatusCode::INTERNAL_SERVER_ERROR.into_response()
     })
 }
 
-/// A witness and its files, which are all that it remembers.
+/// A witness and the files that contain all of its state.
 struct WitnessServer {
     witness: Witness,
-    /// Locked.
+    /// The state directory, which is locked to exclude other witness processes.
     dir: File,
     latest: PathBuf,
     keys: PathBuf,
 }
 
-/// What stands in place of the first checkpoint. A file that is empty or gone was lost.
-const NOTHING_YET: &str = "nothing yet\n";
+/// The content of the checkpoint file before the first co-signature. It distinguishes a new witness
+/// from one whose file was truncated or deleted.
+const NO_CHECKPOINT: &str = "no checkpoint yet\n";
 
 impl WitnessServer {
     fn open(args: &ServeWitness) -> Result<Self, CliError> {
@@ -138,9 +144,9 @@ impl WitnessServer {
         dir.try_lock()
             .map_err(|_| CliError::failure(format!("{} is in use by another witness", args.dir.display())))?;
         let [latest, secret] = ["checkpoint", "witness.key"].map(|name| args.dir.join(name));
-        // INVARIANT: only a new key begins from nothing.
+        // Only a witness with a new key may start without a checkpoint.
         if !secret.exists() && !latest.exists() {
-            NewFile::write(&latest, NOTHING_YET.as_bytes()).map_err(file_error(&latest))?;
+            AtomicFile::write(&latest, NO_CHECKPOINT.as_bytes()).map_err(file_error(&latest))?;
         }
         let seed = daemon::signing_seed(&secret).map_err(CliError::usage)?;
         dir.sync_all().map_err(file_error(&args.dir))?;
@@ -152,25 +158,25 @@ impl WitnessServer {
             chain_id: args.chain.clone(),
             signers: args.signers.get(),
         };
-        let desk = Self {
+        let server = Self {
             witness,
             dir,
             latest,
             keys: args.keys.clone(),
         };
-        desk.latest().map(|_| desk)
+        server.latest().map(|_| server)
     }
 
     fn latest(&self) -> Result<Option<Checkpoint>, CliError> {
         let note = fs::read_to_string(&self.latest).map_err(file_error(&self.latest))?;
         let Witness { key, chain_id, .. } = &self.witness;
         match Checkpoint::parse(&note) {
-            Ok(it) if it.chain_id == *chain_id && key.cosignature(&it.body(), &it.signatures).is_ok() => {
-                Ok(Some(it))
+            Ok(checkpoint) if checkpoint.chain_id == *chain_id && key.cosignature(&checkpoint.body(), &checkpoint.signatures).is_ok() => {
+                Ok(Some(checkpoint))
             }
-            _ if note == NOTHING_YET => Ok(None),
+            _ if note == NO_CHECKPOINT => Ok(None),
             _ => Err(CliError::usage(format!(
-                "{} is damaged, or of another chain, name or key",
+                "{} is corrupt, or belongs to a different chain, witness name or key",
                 self.latest.display()
             ))),
         }
@@ -179,7 +185,7 @@ impl WitnessServer {
     fn show(&self) -> Result<Response, CliError> {
         Ok(self
             .latest()?
-            .map(|it| it.to_note())
+            .map(|checkpoint| checkpoint.to_note())
             .ok_or(StatusCode::NOT_FOUND)
             .into_response())
     }
@@ -191,19 +197,21 @@ impl WitnessServer {
             .witness
             .add(&trust_anchors::keys(&self.keys)?, latest.as_ref(), request, now);
         let cosigned = match (added, latest) {
-            (Err(why), _) => {
-                if why == Declined::Inconsistent {
-                    output::note(&format!("{why}: {:.4000}", output::one_line(request)));
+            (Err(reason), _) => {
+                if reason == Declined::Inconsistent {
+                    output::warning(&format!("{reason}: {:.4000}", output::one_line(request)));
                 }
-                return Ok(declined(why));
+                return Ok(declined(reason));
             }
-            // Anybody can send it again: that makes it no younger.
-            (Ok(again), Some(latest)) if again.size == latest.size => latest,
+            // Any client can resubmit the latest checkpoint, so that must not refresh its
+            // timestamp.
+            (Ok(repeated), Some(latest)) if repeated.size == latest.size => latest,
             (Ok(new), _) => {
-                NewFile::write(&self.latest, new.to_note().as_bytes()).map_err(file_error(&self.latest))?;
+                AtomicFile::write(&self.latest, new.to_note().as_bytes()).map_err(file_error(&self.latest))?;
                 if let Err(error) = self.dir.sync_all() {
-                    // The next request would be shown a cosignature that a power cut takes back.
-                    output::note(&file_error(&self.latest)(error).to_string());
+                    // Exit, because the next request would otherwise return a co-signature that a
+                    // power failure could undo.
+                    output::error(&file_error(&self.latest)(error));
                     std::process::exit(1);
                 }
                 new
@@ -218,13 +226,13 @@ impl WitnessServer {
     }
 }
 
-fn declined(why: Declined) -> Response {
-    let (status, form) = match why {
+fn declined(reason: Declined) -> Response {
+    let (status, content_type) = match reason {
         Declined::Malformed => (StatusCode::BAD_REQUEST, "text/plain"),
         Declined::Unsigned => (StatusCode::FORBIDDEN, "text/plain"),
         Declined::OtherChain => (StatusCode::NOT_FOUND, "text/plain"),
         Declined::Has(_) => (StatusCode::CONFLICT, "text/x.tlog.size"),
         Declined::Inconsistent => (StatusCode::UNPROCESSABLE_ENTITY, "text/plain"),
     };
-    (status, [(header::CONTENT_TYPE, form)], format!("{why}\n")).into_response()
+    (status, [(header::CONTENT_TYPE, content_type)], format!("{reason}\n")).into_response()
 }

@@ -1,4 +1,7 @@
-//! `haltgate backup`, `haltgate restore`: a cluster in a folder, and a new one from that.
+//! `haltgate backup` and `haltgate restore`.
+//!
+//! A backup is a directory with a snapshot of the state and, optionally, an export of the audit
+//! log.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::Write as _;
@@ -11,55 +14,54 @@ use store::Backup;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{self, Output};
-use crate::command::audit::{export, export_alone};
+use crate::command::audit::{export, export_local};
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
 use crate::export::hex;
 use crate::output;
 
-/// The files of a folder. The state gets its name last: a folder that has it is a whole backup.
-const STATE: &str = "state";
-const RECORD: &str = "audit.jsonl";
+/// The snapshot is renamed to this last, so a directory that contains it is a complete backup.
+const STATE_FILE: &str = "state";
+const AUDIT_FILE: &str = "audit.jsonl";
 
 pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> {
     if args.local && args.remote.endpoints.len() != 1 {
-        return Err(CliError::usage("--local asks one node: name it with --endpoints"));
+        return Err(CliError::usage("--local requires exactly one node").with_hint("select it with --endpoints"));
     }
-    let (folder, remote) = (&args.dir, Remote::open(&args.remote)?);
-    let (state, record) = (folder.join(STATE), folder.join(RECORD));
+    let (dir, remote) = (&args.dir, Remote::open(&args.remote)?);
+    let (state, audit_log) = (dir.join(STATE_FILE), dir.join(AUDIT_FILE));
     let part = state.with_extension("part");
-    // But for what a try left that failed.
-    if state.exists() || record.exists() && !part.exists() {
-        let there = folder.display();
-        return Err(CliError::usage(format!(
-            "a backup is there already, in {there}: name another folder"
-        )));
+    // The leftovers of a failed attempt may be overwritten.
+    if state.exists() || audit_log.exists() && !part.exists() {
+        return Err(CliError::usage(format!("{} already contains a backup", dir.display()))
+            .with_hint("choose another directory"));
     }
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-    made.map_err(file_error(folder))?;
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(file_error(dir))?;
     receive(&remote, args.local, &part).await?;
     let backup = open(&part)?;
-    // After the state, so that it has the entry that a restore will name.
+    // Export the audit log after the state, so that it includes the entry that a restore continues
+    // from.
     let entries = match (args.state_only, args.local) {
         (true, _) => None,
-        (false, true) => Some(export_alone(&remote, &record).await?),
-        (false, false) => Some(export(&remote, &record).await?),
+        (false, true) => Some(export_local(&remote, &audit_log).await?),
+        (false, false) => Some(export(&remote, &audit_log).await?),
     };
     if let Some(entries) = entries.filter(|entries| *entries < backup.head.sequence) {
-        let why = format!("the node ended its audit log with entry {entries}, before the state's: try again");
-        return Err(CliError::failure(why));
+        let message = format!("the exported audit log ends at entry {entries}, which is older than the state");
+        return Err(CliError::failure(message).with_hint("run the backup again"));
     }
-    let named = fs::rename(&part, &state).and_then(|()| File::open(folder)?.sync_all());
-    named.map_err(file_error(&state))?;
-    tell(output, &backup, None);
+    let renamed = fs::rename(&part, &state).and_then(|()| File::open(dir)?.sync_all());
+    renamed.map_err(file_error(&state))?;
+    report(output, &backup, None);
     Ok(())
 }
 
-async fn receive(remote: &Remote, alone: bool, to: &Path) -> Result<(), CliError> {
-    let mut parts = remote.follow(admin::ClusterBackupRequest { local: alone }).await?;
-    let mut private = OpenOptions::new();
-    private.write(true).create(true).truncate(true).mode(0o600);
-    let mut out = private.open(to).map_err(file_error(to))?;
+async fn receive(remote: &Remote, local: bool, to: &Path) -> Result<(), CliError> {
+    let mut parts = remote.follow(admin::ClusterBackupRequest { local }).await?;
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let mut out = options.open(to).map_err(file_error(to))?;
     while let Some(part) = parts.message().await? {
         out.write_all(&part.data).map_err(file_error(to))?;
     }
@@ -67,21 +69,21 @@ async fn receive(remote: &Remote, alone: bool, to: &Path) -> Result<(), CliError
 }
 
 pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError> {
-    let backup = open(&args.dir.join(STATE))?;
+    let backup = open(&args.dir.join(STATE_FILE))?;
     let digest = backup.digest().to_string();
-    if args.digest.is_some_and(|wanted| wanted != digest) {
+    if args.digest.is_some_and(|expected| expected != digest) {
         return Err(CliError::failure(format!(
-            "this is another backup: its digest is {digest}"
+            "the backup's digest is {digest}, which does not match --digest"
         )));
     }
     let (false, Some(config), Some(justification)) = (args.check, args.config, args.justification) else {
-        tell(output, &backup, None);
+        report(output, &backup, None);
         return Ok(());
     };
     let config = Config::load(&config)?;
     let restored = daemon::restore(&config, &backup, justification, &args.revoke).await;
     let cluster_id = restored.map_err(CliError::failure)?;
-    tell(output, &backup, Some(&cluster_id));
+    report(output, &backup, Some(&cluster_id));
     Ok(())
 }
 
@@ -89,22 +91,25 @@ fn open(state: &Path) -> Result<Backup, CliError> {
     Backup::open(state).map_err(CliError::failure)
 }
 
-/// Says what a backup is, and which cluster was made of it.
-fn tell(output: Output, backup: &Backup, restored_as: Option<&str>) {
+/// Describes a backup and, after a restore, the new cluster.
+fn report(output: Output, backup: &Backup, restored_as: Option<&str>) {
     let (head, time, digest) = (&backup.head, backup.time.utc(), backup.digest().to_string());
-    let mut words = format!(
-        "a whole backup of {} up to audit entry {}, {time}; digest {digest}",
+    let mut message = format!(
+        "backup is complete\ncluster ID        {}\nlast audit entry  {} ({time})\ndigest            {digest}",
         head.chain_id, head.sequence
     );
     if let Some(cluster_id) = restored_as {
-        words = format!(
-            "restored as {cluster_id}, and halted: {words}. What was spent, stopped, revoked or put after that is NOT in it. \
-             Start this node, let the others join, and see to that before `haltgate kill release global`"
-        );
+        message += &format!("\nrestored as       {cluster_id} (with a global halt)");
     }
     let value = json!({
         "chain_id": head.chain_id, "head_sequence": head.sequence, "head_hash": hex(&head.hash), "time": time,
         "version": backup.version, "digest": digest, "restored_as": restored_as,
     });
-    output::done(output, &value, &words);
+    output::summary(output, &value, &message);
+    if restored_as.is_some() {
+        output::warning("spending, halts, revocations and guard changes made after the backup are NOT restored");
+        output::hint(
+            "start this node, join the others and reapply those changes, and then run `haltgate kill release global`",
+        );
+    }
 }

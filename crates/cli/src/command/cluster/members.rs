@@ -1,4 +1,4 @@
-//! `haltgate members`, `haltgate join`: who belongs to the cluster, and votes.
+//! `haltgate members` and `haltgate join`: list and change the cluster's membership.
 
 use std::time::Duration;
 
@@ -14,86 +14,83 @@ use crate::error::{CliError, ExitStatus};
 use crate::output;
 
 const COLUMNS: &str = "node role reachable matched_index grpc peer http raft_id";
-/// How often a node that joins is looked after.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+/// How often `join` checks the new node's progress.
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn run(args: Members, output: Output) -> Result<(), CliError> {
     let remote = Remote::open(&args.remote)?;
-    let answer = remote.call(admin::ClusterMembersRequest {}).await?;
-    let named = || match args.member {
-        Some(id) => raft_id(&answer.members, id),
-        None => Err(CliError::usage("name the member, by its node id or its Raft id")),
+    let response = remote.call(admin::ClusterMembersRequest {}).await?;
+    let selected = || match args.member {
+        Some(id) => raft_id(&response.members, id),
+        None => Err(CliError::usage("no member was specified").with_hint("pass a node ID or a Raft ID")),
     };
     match args.action {
-        MemberAction::List if answer.members.is_empty() => Err(CliError::failure(
-            "the node that was asked is in no cluster: name others with --endpoints",
-        )),
+        MemberAction::List if response.members.is_empty() => {
+            Err(CliError::failure("the node is not a member of a cluster")
+                .with_hint("select other nodes with --endpoints"))
+        }
         MemberAction::List => {
-            match output {
-                Output::Json => output::outln!("{}", Value::from(rows(&answer.members, answer.leader_id))),
-                Output::Table => table(&answer.members, answer.leader_id),
-            }
+            output::list(output, &rows(&response.members, response.leader_id), COLUMNS);
             Ok(())
         }
         MemberAction::Promote => {
-            let raft_id = named()?;
+            let raft_id = selected()?;
             let request = admin::ClusterPromoteRequest {
                 request_id: request_id(),
                 raft_id,
             };
             let log_index = remote.call(request).await?.log_index;
-            let words = format!("the member with the Raft id {raft_id} votes (log index {log_index})");
+            let message = format!("member with Raft ID {raft_id} promoted to voter (log index {log_index})");
             let value = json!({ "raft_id": raft_id, "voter": true, "log_index": log_index });
-            output::done(output, &value, &words);
+            output::summary(output, &value, &message);
             Ok(())
         }
         MemberAction::Remove => {
-            let is_it = |member: &admin::Member| args.member.is_some_and(|id| is_named(member, id));
-            if args.ignore_not_found && !answer.members.iter().any(is_it) {
-                output::done(output, &json!({ "removed": false }), "there is no such member");
+            let is_target = |member: &admin::Member| args.member.is_some_and(|id| has_id(member, id));
+            if args.ignore_not_found && !response.members.iter().any(is_target) {
+                output::summary(output, &json!({ "removed": false }), "member not found; nothing to remove");
                 return Ok(());
             }
-            let raft_id = named()?;
-            let why = args
+            let raft_id = selected()?;
+            let justification = args
                 .justification
-                .ok_or_else(|| CliError::usage("remove needs a --justification"))?;
+                .ok_or_else(|| CliError::usage("`members remove` requires --justification"))?;
             let request = admin::ClusterRemoveRequest {
                 request_id: request_id(),
                 raft_id,
-                justification: why,
+                justification,
                 force: args.force,
             };
             let log_index = remote.call(request).await?.log_index;
-            let words = format!(
-                "the member with the Raft id {raft_id} is removed for good (log index {log_index}); its node comes back \
-                 with an empty data directory and `haltgate join`"
+            let message = format!(
+                "member with Raft ID {raft_id} removed (log index {log_index}); to add the node again, empty its \
+                 data directory and run `haltgate join`"
             );
             let value = json!({ "raft_id": raft_id, "removed": true, "log_index": log_index });
-            output::done(output, &value, &words);
+            output::summary(output, &value, &message);
             Ok(())
         }
     }
 }
 
-fn is_named(member: &admin::Member, id: u64) -> bool {
+fn has_id(member: &admin::Member, id: u64) -> bool {
     member.raft_id == id || member.node_id == id
 }
 
-/// Finds a member by either of its ids. A node that lost its data may be listed twice under one node id.
+/// Resolves a node ID or a Raft ID to a Raft ID. A node that lost its data can be listed twice with
+/// the same node ID.
 fn raft_id(members: &[admin::Member], id: u64) -> Result<u64, CliError> {
-    let named: Vec<u64> = members
+    let matching: Vec<u64> = members
         .iter()
-        .filter(|member| is_named(member, id))
+        .filter(|member| has_id(member, id))
         .map(|member| member.raft_id)
         .collect();
-    match named.as_slice() {
+    match matching.as_slice() {
         [one] => Ok(*one),
-        [] => Err(CliError::failure(format!(
-            "there is no member {id}: see `haltgate members`"
-        ))),
-        several => Err(CliError::usage(format!(
-            "node {id} is there with the Raft ids {several:?}: name one of them"
-        ))),
+        [] => Err(CliError::failure(format!("member {id} not found"))
+            .with_hint("run `haltgate members` to list the members")),
+        several => Err(CliError::usage(format!("node {id} has several Raft IDs: {several:?}"))
+            .with_hint("pass the Raft ID instead of the node ID")),
     }
 }
 
@@ -101,69 +98,70 @@ pub fn table(members: &[admin::Member], leader_id: u64) {
     output::table(&rows(members, leader_id), COLUMNS);
 }
 
-fn rows(members: &[admin::Member], leader_id: u64) -> Vec<Value> {
+pub fn rows(members: &[admin::Member], leader_id: u64) -> Vec<Value> {
     members.iter().map(|member| row(member, leader_id)).collect()
 }
 
-pub fn row(member: &admin::Member, leader_id: u64) -> Value {
-    let leads = member.raft_id == leader_id;
-    let role = match (leads, member.voter) {
+fn row(member: &admin::Member, leader_id: u64) -> Value {
+    let is_leader = member.raft_id == leader_id;
+    let role = match (is_leader, member.voter) {
         (true, _) => "leader",
         (false, true) => "voter",
         (false, false) => "learner",
     };
     json!({
         "node": member.node_id, "raft_id": member.raft_id, "grpc": member.grpc_addr, "peer": member.peer_addr,
-        "http": member.http_addr, "voter": member.voter, "leader": leads, "role": role,
+        "http": member.http_addr, "voter": member.voter, "leader": is_leader, "role": role,
         "reachable": member.reachable,
-        // Only the leader knows.
+        // Only the leader knows this.
         "matched_index": (member.matched_index > 0).then_some(member.matched_index),
     })
 }
 
-/// Takes a running, pristine node in, and waits until it votes. What was begun goes on by itself where this ends early.
+/// Adds a running node with an empty data directory, and waits until it is a voter. The cluster
+/// continues the join even if this command is interrupted.
 pub async fn join(args: Join, output: Output) -> Result<(), CliError> {
     let config = Config::load(&args.config)?;
-    let own = Remote::open(&RemoteArgs {
+    let new_node = Remote::open(&RemoteArgs {
         endpoints: vec![config.member().client],
         ..args.remote.clone()
     })?;
     let addresses = config.member();
-    let pristine = own.call(admin::ClusterStatusRequest::default()).await?;
+    let initial = new_node.call(admin::ClusterStatusRequest::default()).await?;
     let member = admin::Member {
-        node_id: pristine.node_id,
-        raft_id: pristine.raft_id,
+        node_id: initial.node_id,
+        raft_id: initial.raft_id,
         grpc_addr: addresses.client,
         peer_addr: addresses.peer,
         http_addr: addresses.http,
         ..admin::Member::default()
     };
-    let log_index = voting(&Remote::open(&args.remote)?, &member, args.wait).await?;
-    // An old data directory has the id of a member that was removed for good.
-    let status = own.call(admin::ClusterStatusRequest::default()).await;
+    let log_index = wait_until_voter(&Remote::open(&args.remote)?, &member, args.wait).await?;
+    // The node is not ready if, for example, its data directory belongs to a removed member.
+    let status = new_node.call(admin::ClusterStatusRequest::default()).await;
     if let Ok(status) = status
         && !status.not_ready.is_empty()
     {
-        output::note(&format!(
-            "node {}: NOT READY yet: {}",
+        output::warning(&format!(
+            "node {} is not ready yet: {}",
             member.node_id,
             status.not_ready.join(", ")
         ));
     }
-    let words = format!("node {} is in, and votes", member.node_id);
+    let message = format!("node {} joined the cluster as a voter", member.node_id);
     let value = json!({ "raft_id": member.raft_id, "voter": true, "log_index": log_index });
-    output::done(output, &value, &words);
+    output::summary(output, &value, &message);
     Ok(())
 }
 
-/// Asks for the next step until the node votes, and says what it waits for. A step may take longer than its request: then
-/// the list of members says how it ended.
-async fn voting(remote: &Remote, joining: &admin::Member, within: Duration) -> Result<u64, CliError> {
-    let until = Instant::now() + within;
-    let mut told = String::new();
+/// Adds the node as a learner and then promotes it, printing progress. A step can outlast its
+/// request, so the member list determines which step is next.
+async fn wait_until_voter(remote: &Remote, joining: &admin::Member, timeout: Duration) -> Result<u64, CliError> {
+    let deadline = Instant::now() + timeout;
+    let mut last_progress = String::new();
     loop {
         let listed = remote.call(admin::ClusterMembersRequest {}).await;
-        let waits = match listed {
+        let progress = match listed {
             Ok(listed) => {
                 let found = listed
                     .members
@@ -174,34 +172,33 @@ async fn voting(remote: &Remote, joining: &admin::Member, within: Duration) -> R
                     Some(_) => promote(remote, joining).await,
                     None => add(remote, joining).await,
                 };
-                let waits = match found {
-                    Some(_) => "it receives the log, and votes once it has caught up",
-                    None => "the cluster takes it in",
+                let progress = match found {
+                    Some(_) => "catching up as a learner before promotion to voter",
+                    None => "adding it as a learner",
                 };
-                step.map(|()| waits.to_owned())
+                step.map(|()| progress.to_owned())
             }
-            Err(failed) => Err(failed),
+            Err(error) => Err(error),
         };
-        let waits = match waits {
-            Ok(waits) => waits,
-            // A node that is busy or away, or another change of members that is under way.
-            Err(failed) if failed.status() == ExitStatus::Unavailable => format!("waits: {failed}"),
-            // The node asks to be let in itself: what it has reached meanwhile is looked at before this counts.
-            Err(failed) if !told.ends_with(&failed.to_string()) => format!("refused: {failed}"),
-            Err(failed) => return Err(failed),
+        let progress = match progress {
+            Ok(progress) => progress,
+            // A node is busy or unreachable, or another membership change is in progress.
+            Err(error) if error.status() == ExitStatus::Unavailable => format!("waiting: {error}"),
+            // The new node also requests to join by itself, which can make a step fail. Check its
+            // progress once more before giving up.
+            Err(error) if !last_progress.ends_with(&error.to_string()) => format!("retrying: {error}"),
+            Err(error) => return Err(error),
         };
-        if waits != told {
-            output::note(&format!("node {}: {waits}", joining.node_id));
-            told = waits;
+        if progress != last_progress {
+            output::note(&format!("node {}: {progress}", joining.node_id));
+            last_progress = progress;
         }
-        if Instant::now() >= until {
-            let words = format!(
-                "node {} does not vote yet ({told}); what was begun goes on",
-                joining.node_id
-            );
-            return Err(CliError::new(ExitStatus::Unavailable, words));
+        if Instant::now() >= deadline {
+            let message = format!("timed out before node {} became a voter ({last_progress})", joining.node_id);
+            return Err(CliError::unavailable(message)
+                .with_hint("the join continues in the background; check it with `haltgate members`"));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(JOIN_POLL_INTERVAL).await;
     }
 }
 
@@ -226,7 +223,7 @@ mod tests {
     use super::{admin, raft_id};
 
     #[test]
-    fn a_member_is_found_by_either_id_and_never_guessed() {
+    fn member_lookup_accepts_either_id_and_rejects_ambiguity() {
         let member = |node_id, raft_id| admin::Member {
             node_id,
             raft_id,

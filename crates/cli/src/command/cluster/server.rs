@@ -1,4 +1,5 @@
-//! `haltgate server`: one node in the foreground; `haltgate probe`: how it is, for whoever looks after it.
+//! `haltgate server`, which runs a node in the foreground, and `haltgate probe`, which checks its
+//! health.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,38 +14,37 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::args::{Probe, Server};
-use crate::error::{CliError, ExitStatus};
+use crate::error::CliError;
 use crate::output;
 
-/// Longest answer of a node, bytes.
-const ANSWER_MAX: u64 = 64 << 10;
-/// How long a node may take to say how it is.
-const PROBE: Duration = Duration::from_secs(2);
+/// The maximum size of a probe response.
+const RESPONSE_BYTES_MAX: u64 = 64 << 10;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(args: Server) -> Result<(), CliError> {
     let config = Config::load(&args.config)?;
     if args.check {
         daemon::check(&config).map_err(CliError::usage)?;
-        output::outln!("{}: valid", args.config.display());
+        output::outln!("{}: configuration is valid", args.config.display());
         return Ok(());
     }
-    let listens = || {
-        output::tell("ready");
-        if let Err(error) = tell_manager() {
-            output::note(&format!("NOTIFY_SOCKET: {error}"));
+    let on_listening = || {
+        output::announce("ready");
+        if let Err(error) = notify_service_manager() {
+            output::warning(&format!("cannot notify the service manager through NOTIFY_SOCKET: {error}"));
         }
     };
-    daemon::run(config, listens)
+    daemon::run(config, on_listening)
         .await
         .map_err(CliError::failure)
 }
 
-/// Tells the service manager that the node listens, where it waits for that (systemd's `Type=notify`).
-fn tell_manager() -> io::Result<()> {
+/// Notifies the service manager that the node is listening (systemd's `Type=notify`).
+fn notify_service_manager() -> io::Result<()> {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else {
         return Ok(());
     };
-    // A name that begins with `@` is no file.
+    // A leading `@` denotes a socket in the abstract namespace.
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => net::SocketAddr::from_abstract_name(name),
         None => net::SocketAddr::from_pathname(&socket),
@@ -53,21 +53,20 @@ fn tell_manager() -> io::Result<()> {
     Ok(())
 }
 
-/// Asks the node of this machine, by its HTTP port. What it says is said again.
+/// Requests `/readyz` or `/livez` from the local node and prints the response body.
 pub async fn probe(args: Probe) -> Result<(), CliError> {
     let mut http = Config::load(&args.config)?.listen.http;
     if http.ip().is_unspecified() {
         http.set_ip(IpAddr::V4(Ipv4Addr::LOCALHOST));
     }
     let path = if args.live { "/livez" } else { "/readyz" };
-    let unavailable = |why: String| CliError::new(ExitStatus::Unavailable, why);
-    let answer = timeout(PROBE, look(http, path)).await;
-    let answer = answer.map_err(|_elapsed| unavailable(format!("{http} says nothing")))?;
-    let answer = answer.map_err(|error| unavailable(format!("{http}: {error}")))?;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
-    let is_well = matches!(body.lines().next(), Some("ready" | "ok"));
-    if !head.starts_with("HTTP/1.") || head.split(' ').nth(1) != Some("200") || !is_well {
-        return Err(unavailable(output::one_line(answer.trim_end())));
+    let response = timeout(PROBE_TIMEOUT, http_get(http, path)).await;
+    let response = response.map_err(|_elapsed| CliError::unavailable(format!("the request to {http} timed out")))?;
+    let response = response.map_err(|error| CliError::unavailable(format!("cannot reach {http}: {error}")))?;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
+    let is_healthy = matches!(body.lines().next(), Some("ready" | "ok"));
+    if !head.starts_with("HTTP/1.") || head.split(' ').nth(1) != Some("200") || !is_healthy {
+        return Err(CliError::unavailable(output::one_line(response.trim_end())).context("the probe failed"));
     }
     for line in body.lines() {
         output::outln!("{}", output::one_line(line));
@@ -75,11 +74,11 @@ pub async fn probe(args: Probe) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn look(at: SocketAddr, path: &str) -> io::Result<String> {
-    let mut node = TcpStream::connect(at).await?;
+async fn http_get(address: SocketAddr, path: &str) -> io::Result<String> {
+    let mut node = TcpStream::connect(address).await?;
     let request = format!("GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n");
     node.write_all(request.as_bytes()).await?;
-    let mut answer = String::new();
-    node.take(ANSWER_MAX).read_to_string(&mut answer).await?;
-    Ok(answer)
+    let mut response = String::new();
+    node.take(RESPONSE_BYTES_MAX).read_to_string(&mut response).await?;
+    Ok(response)
 }

@@ -1,5 +1,8 @@
-//! `haltgate bench`: the workload authorize-v1 (docs/internals/benchmark-method.md) on three nodes of its own, every verdict checked:
-//! one request after another on each connection, at a given rate, or in streams.
+//! `haltgate bench`: runs the authorize-v1 workload on a temporary three-node cluster and checks
+//! every verdict.
+//!
+//! The load is a closed loop (one request at a time per connection), an open loop (a fixed rate) or
+//! pipelined over streams. docs/internals/benchmark-method.md describes the workload.
 
 mod resource_usage;
 mod sessions;
@@ -21,25 +24,26 @@ use workload::{Call, Calls, Decider, Measured, Pool, Shared, Verdict, ask};
 use crate::args::{Bench, Output};
 use crate::error::CliError;
 use crate::output;
-use crate::process_cluster::Running;
+use crate::process_cluster::ProcessCluster;
 
-use resource_usage::Spent;
+use resource_usage::ResourceUsage;
 use sessions::Sessions;
 
 const NODES: usize = 3;
-/// Calls of one connection in an open loop; the next ones wait, and are late for it.
-const UNDER_WAY_MAX: usize = 256;
-/// Sessions are registered as fast as the nodes can.
+/// The maximum number of in-flight calls per connection in an open loop. Further calls are delayed,
+/// and the delay counts toward their latency.
+const IN_FLIGHT_MAX: usize = 256;
+/// Disables the rate limits, so that they do not affect the setup or the measurement.
 const SETTINGS: &str = "\n[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n\
      calls_per_second_per_session = 0\n";
 
 pub async fn run(args: Bench, output: Output) -> Result<(), CliError> {
     if args.connections == 0 || args.seconds == 0 || args.repeat == 0 || args.repeat > 4 {
         return Err(CliError::usage(
-            "--connections and --seconds must be above 0, --repeat 1 to 4",
+            "--connections and --seconds must be greater than 0, and --repeat must be from 1 to 4",
         ));
     }
-    let mut cluster = Running::prepare("bench", NODES, SETTINGS)?;
+    let mut cluster = ProcessCluster::prepare("bench", NODES, SETTINGS)?;
     let measured = measure(&mut cluster, &args).await;
     if measured.is_err() {
         cluster.print_logs();
@@ -47,24 +51,24 @@ pub async fn run(args: Bench, output: Output) -> Result<(), CliError> {
     report(&args, output, measured?)
 }
 
-/// What came of a run.
-struct Ran {
+/// The measurements of a run.
+struct RunResult {
     measured: Measured,
-    spent: Spent,
-    /// Registrations a second, of the healthy sessions.
+    usage: ResourceUsage,
+    /// Registrations per second while the healthy sessions were opened.
     registered_s: u128,
 }
 
-/// Sets up, which is not timed, and runs.
-async fn measure(cluster: &mut Running, args: &Bench) -> Result<Ran, CliError> {
-    for place in cluster.places() {
-        cluster.spawn(place)?;
+/// Sets up the cluster and the sessions, and then runs the timed workload.
+async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<RunResult, CliError> {
+    for index in cluster.indexes() {
+        cluster.spawn(index)?;
     }
-    cluster.form().await?;
+    cluster.bootstrap().await?;
     let sessions = sessions::open(cluster, args).await?;
     let shared = Arc::new(Shared::default());
     let connections = usize::try_from(args.connections).unwrap_or(usize::MAX);
-    // The last one counts what the run takes.
+    // This task also waits at the barrier, because it measures the resource usage.
     let barrier = Arc::new(Barrier::new(connections.saturating_add(1)));
     let (warmup, window) = (
         Duration::from_secs(args.warmup_seconds),
@@ -90,16 +94,16 @@ async fn measure(cluster: &mut Running, args: &Bench) -> Result<Ran, CliError> {
                 Arc::clone(&shared),
             ),
         };
-        let pace = match (args.stream, args.rate) {
-            (0, 0) => Pace::Answers,
-            (0, rate) => Pace::Clock {
+        let schedule = match (args.stream, args.rate) {
+            (0, 0) => Schedule::ClosedLoop,
+            (0, rate) => Schedule::OpenLoop {
                 first: Duration::from_secs(number) / rate,
-                every: Duration::from_secs(1) * args.connections / rate,
+                interval: Duration::from_secs(1) * args.connections / rate,
             },
-            (in_flight, _) => Pace::Stream(in_flight),
+            (in_flight, _) => Schedule::Stream(in_flight),
         };
         connections.push(tokio::spawn(connection.run(
-            pace,
+            schedule,
             barrier.clone(),
             warmup,
             window,
@@ -108,10 +112,10 @@ async fn measure(cluster: &mut Running, args: &Bench) -> Result<Ran, CliError> {
     barrier.wait().await;
     tokio::time::sleep(warmup).await;
     let leader = cluster.process_id(cluster.leader().await?).unwrap_or_default();
-    output::note(&format!("the clock runs; process {leader} leads"));
-    let before = Spent::so_far(cluster).await?;
+    output::note(&format!("measurement started; the leader is process {leader}"));
+    let before = ResourceUsage::measure(cluster).await?;
     tokio::time::sleep(window).await;
-    let spent = Spent::so_far(cluster).await?.since(before);
+    let usage = ResourceUsage::measure(cluster).await?.since(before);
     let mut all = Measured::default();
     for connection in connections {
         all.add(
@@ -120,20 +124,20 @@ async fn measure(cluster: &mut Running, args: &Bench) -> Result<Ran, CliError> {
                 .map_err(CliError::failure)?,
         );
     }
-    Ok(Ran {
+    Ok(RunResult {
         measured: all,
-        spent,
+        usage,
         registered_s: sessions.registered_s,
     })
 }
 
-fn report(args: &Bench, output: Output, ran: Ran) -> Result<(), CliError> {
-    let Ran {
+fn report(args: &Bench, output: Output, result: RunResult) -> Result<(), CliError> {
+    let RunResult {
         measured,
-        spent,
+        usage,
         registered_s,
-    } = ran;
-    let counts = measured.counts();
+    } = result;
+    let is_valid = measured.counts();
     let mut result = json!({
         "workload": match (args.echo, args.hot) {
             (true, _) => "echo",
@@ -145,21 +149,21 @@ fn report(args: &Bench, output: Output, ran: Ran) -> Result<(), CliError> {
         "stream": args.stream,
         "rate": args.rate,
         "seconds": args.seconds,
-        "spent_each": spent.each(measured.count()),
+        "usage_per_verdict": usage.per_verdict(measured.count()),
         "idle": args.idle,
         "registered_s": registered_s,
-        "leader_resident_kib": spent.leader_resident_kib,
-        "unsealed": spent.unsealed,
+        "leader_resident_kib": usage.leader_resident_kib,
+        "unsealed": usage.unsealed,
     });
     if let Some(result) = result.as_object_mut() {
         result.extend(measured.figures(Duration::from_secs(args.seconds)));
     }
     output::object(output, &result, "");
-    if counts {
+    if is_valid {
         Ok(())
     } else {
         Err(CliError::failure(
-            "the run does not count: mismatches, errors, or no operation at all",
+            "the run is invalid: it had unexpected verdicts, errors or no completed calls",
         ))
     }
 }
@@ -169,7 +173,7 @@ struct Connection {
     calls: Calls,
 }
 
-/// Whom a connection asks.
+/// The clients through which a connection sends its requests.
 #[derive(Clone)]
 struct Node {
     client: ShackleDaemonClient<tonic::transport::Channel>,
@@ -177,26 +181,26 @@ struct Node {
     sessions: Arc<Sessions>,
 }
 
-/// When a connection asks next.
+/// When a connection sends its next request.
 #[derive(Debug, Clone, Copy)]
-enum Pace {
-    /// Once it was answered.
-    Answers,
-    /// At its times, answered or not: an open loop.
-    Clock { first: Duration, every: Duration },
-    /// With so many questions under way.
+enum Schedule {
+    /// After the previous response has arrived.
+    ClosedLoop,
+    /// On a fixed schedule, regardless of responses.
+    OpenLoop { first: Duration, interval: Duration },
+    /// Whenever fewer than this many requests are in flight on the stream.
     Stream(usize),
 }
 
 impl Connection {
     async fn run(
         mut self,
-        pace: Pace,
+        schedule: Schedule,
         barrier: Arc<Barrier>,
         warmup: Duration,
         window: Duration,
     ) -> Measured {
-        // The connection is open before the clock starts.
+        // Establish the connection before the measurement starts.
         let first = sp::GetSessionStateRequest {
             session_id: self.node.sessions.id(Pool::Healthy, 0),
             allow_stale: true,
@@ -205,76 +209,76 @@ impl Connection {
         barrier.wait().await;
         let start = Instant::now() + warmup;
         let end = start + window;
-        let mut measured = match pace {
-            Pace::Answers => ask(&mut self.node, &mut self.calls, start, end).await,
-            Pace::Clock { first, every } => self.by_clock(Instant::now() + first, every, start, end).await,
-            Pace::Stream(in_flight) => self.in_stream(in_flight, start, end).await,
+        let mut measured = match schedule {
+            Schedule::ClosedLoop => ask(&mut self.node, &mut self.calls, start, end).await,
+            Schedule::OpenLoop { first, interval } => self.run_open_loop(Instant::now() + first, interval, start, end).await,
+            Schedule::Stream(in_flight) => self.run_stream(in_flight, start, end).await,
         };
         if let Err(status) = opened {
-            measured.error(words(&status));
+            measured.error(describe(&status));
         }
         measured
     }
 
-    /// A call that this process is too slow to send in time is as late as its answer says.
-    async fn by_clock(
+    /// Latency is measured from each call's scheduled time, which avoids coordinated omission.
+    async fn run_open_loop(
         &mut self,
         mut due: Instant,
-        every: Duration,
+        interval: Duration,
         start: Instant,
         end: Instant,
     ) -> Measured {
-        let (mut measured, mut under_way) = (Measured::default(), JoinSet::new());
+        let (mut measured, mut in_flight) = (Measured::default(), JoinSet::new());
         loop {
             tokio::select! {
                 biased;
-                Some(done) = under_way.join_next() => match done {
+                Some(done) = in_flight.join_next() => match done {
                     Ok((pool, due, Ok(verdict))) => measured.take(pool, verdict, due, start),
-                    Ok((_, due, Err(status))) if is_refusal(&status) => measured.refused(due, start),
-                    Ok((.., Err(status))) => measured.error(words(&status)),
+                    Ok((_, due, Err(status))) if is_overload(&status) => measured.refused(due, start),
+                    Ok((.., Err(status))) => measured.error(describe(&status)),
                     Err(error) => measured.error(error.to_string()),
                 },
-                () = tokio::time::sleep_until(due.into()), if due < end && under_way.len() < UNDER_WAY_MAX => {
+                () = tokio::time::sleep_until(due.into()), if due < end && in_flight.len() < IN_FLIGHT_MAX => {
                     let (mut node, call) = (self.node.clone(), self.calls.next());
-                    under_way.spawn(async move { (call.pool, due, node.ask(&call).await) });
-                    due += every;
+                    in_flight.spawn(async move { (call.pool, due, node.send(&call).await) });
+                    due += interval;
                 }
                 else => return measured,
             }
         }
     }
 
-    async fn in_stream(&mut self, most: usize, start: Instant, end: Instant) -> Measured {
+    async fn run_stream(&mut self, max_in_flight: usize, start: Instant, end: Instant) -> Measured {
         let mut measured = Measured::default();
-        let streaming = self.answers_in_stream(&mut measured, most, start, end);
+        let streaming = self.drive_stream(&mut measured, max_in_flight, start, end);
         if let Err(status) = streaming.await {
-            measured.error(words(&status));
+            measured.error(describe(&status));
         }
         measured
     }
 
-    async fn answers_in_stream(
+    async fn drive_stream(
         &mut self,
         measured: &mut Measured,
-        most: usize,
+        max_in_flight: usize,
         start: Instant,
         end: Instant,
     ) -> Result<(), tonic::Status> {
         let ended = || tonic::Status::unavailable("the stream has ended");
-        let (questions, asked) = tokio::sync::mpsc::channel(most);
-        let asked = tokio_stream::wrappers::ReceiverStream::new(asked);
-        let mut answers = self.node.client.pre_exec_stream(asked).await?.into_inner();
-        let mut under_way = VecDeque::new();
+        let (sender, receiver) = tokio::sync::mpsc::channel(max_in_flight);
+        let receiver = tokio_stream::wrappers::ReceiverStream::new(receiver);
+        let mut responses = self.node.client.pre_exec_stream(receiver).await?.into_inner();
+        let mut in_flight = VecDeque::new();
         while Instant::now() < end {
-            while under_way.len() < most {
+            while in_flight.len() < max_in_flight {
                 let call = self.calls.next();
-                under_way.push_back((call.pool, Instant::now()));
-                let question = question(&self.node.sessions, &call);
-                questions.send(question).await.map_err(|_closed| ended())?;
+                in_flight.push_back((call.pool, Instant::now()));
+                let request = build_request(&self.node.sessions, &call);
+                sender.send(request).await.map_err(|_closed| ended())?;
             }
-            let answer = answers.message().await?.ok_or_else(ended)?;
-            let (pool, since) = under_way.pop_front().ok_or_else(ended)?;
-            measured.take(pool, Some(verdict(answer)), since, start);
+            let response = responses.message().await?.ok_or_else(ended)?;
+            let (pool, since) = in_flight.pop_front().ok_or_else(ended)?;
+            measured.take(pool, Some(verdict(response)), since, start);
         }
         Ok(())
     }
@@ -282,25 +286,24 @@ impl Connection {
 
 impl Decider for Node {
     async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, String> {
-        self.ask(&call).await.map_err(|status| words(&status))
+        self.send(&call).await.map_err(|status| describe(&status))
     }
 }
 
 impl Node {
-    async fn ask(&mut self, call: &Call) -> Result<Option<Verdict>, tonic::Status> {
+    async fn send(&mut self, call: &Call) -> Result<Option<Verdict>, tonic::Status> {
         match &mut self.echo {
             Some(echo) => echo.check(HealthCheckRequest::default()).await.map(|_| None),
             None => {
-                let question = question(&self.sessions, call);
-                let answered = self.client.pre_exec(question).await;
-                answered.map(|answer| Some(verdict(answer.into_inner())))
+                let response = self.client.pre_exec(build_request(&self.sessions, call)).await;
+                response.map(|response| Some(verdict(response.into_inner())))
             }
         }
     }
 }
 
-fn question(sessions: &Sessions, call: &Call) -> sp::PreExecRequest {
-    let (tool_params_hash, params_json) = match sessions.bring_arguments {
+fn build_request(sessions: &Sessions, call: &Call) -> sp::PreExecRequest {
+    let (tool_params_hash, params_json) = match sessions.send_params {
         true => {
             let start = format!(
                 r#"{{"command":"grep -rn timeout src/main.rs","of":{},"why":"Find where it is set"#,
@@ -322,19 +325,20 @@ fn question(sessions: &Sessions, call: &Call) -> sp::PreExecRequest {
     }
 }
 
-fn verdict(answer: sp::PreExecResponse) -> Verdict {
+fn verdict(response: sp::PreExecResponse) -> Verdict {
     Verdict {
-        allows: answer.verdict() == sp::Verdict::Allow,
-        reason: answer.reason,
+        allows: response.verdict() == sp::Verdict::Allow,
+        reason: response.reason,
     }
 }
 
-/// A full queue says when to come again, and soon; a node that is gone, or has no leader, does not.
-fn is_refusal(status: &tonic::Status) -> bool {
+/// Returns whether the call was shed because of overload. A full queue returns a short retry delay,
+/// but an unreachable or leaderless node does not.
+fn is_overload(status: &tonic::Status) -> bool {
     status.code() == tonic::Code::Unavailable
         && (1..=100).contains(&wire::RpcError::from_status(status).retry_after_ms)
 }
 
-fn words(status: &tonic::Status) -> String {
+fn describe(status: &tonic::Status) -> String {
     format!("{}: {}", status.code(), status.message())
 }

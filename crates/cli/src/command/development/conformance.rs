@@ -1,4 +1,4 @@
-//! `haltgate conformance run`: the published vectors against the decision core.
+//! `haltgate conformance run`: checks the decision logic against SP/1.0 test vectors.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -7,23 +7,22 @@ use flate2::read::GzDecoder;
 
 use crate::error::{CliError, file_error};
 
-/// A file of vectors larger than this is none.
-const FILE_MAX: u64 = 1 << 30;
+/// The maximum number of bytes to decompress from a vector file.
+const FILE_BYTES_MAX: u64 = 1 << 30;
 
 pub fn run(path: &Path) -> Result<(), CliError> {
     let bytes = std::fs::read(path).map_err(file_error(path))?;
     let bytes = if bytes.starts_with(&[0x1f, 0x8b]) {
         let mut plain = Vec::new();
         GzDecoder::new(&*bytes)
-            .take(FILE_MAX)
+            .take(FILE_BYTES_MAX)
             .read_to_end(&mut plain)
             .map_err(file_error(path))?;
         plain
     } else {
         bytes
     };
-    let outcomes = conformance::run_file(&bytes)
-        .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
+    let outcomes = conformance::run_file(&bytes).map_err(file_error(path))?;
     let passed = outcomes.iter().filter(|outcome| outcome.passed()).count();
     for outcome in &outcomes {
         crate::output::outln!("{outcome}");
@@ -34,7 +33,7 @@ pub fn run(path: &Path) -> Result<(), CliError> {
         Ok(())
     } else {
         Err(CliError::failure(format!(
-            "{}: {failed} of {} vectors differ",
+            "{}: {failed} of {} vectors failed",
             path.display(),
             outcomes.len()
         )))

@@ -1,4 +1,5 @@
-//! `haltgate demo`: three real nodes on loopback, and what the whole thing is for, as it happens.
+//! `haltgate demo`: demonstrates the main features on three real node processes, and fails if any
+//! of them does not behave as described.
 
 use std::time::Instant;
 
@@ -10,95 +11,95 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::command::audit::export;
 use crate::command::audit::key::keys;
-use crate::command::audit::verify::{Known, verify};
+use crate::command::audit::verify::{TrustedInputs, verify};
 use crate::connection::Remote;
-use crate::error::CliError;
-use crate::process_cluster::{PATIENCE, Running};
+use crate::error::{CliError, file_error};
+use crate::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 
 const NODES: usize = 3;
 
 pub async fn run() -> Result<(), CliError> {
-    let mut show = Demo::start()?;
-    let outcome = show.play().await;
+    let mut demo = Demo::start()?;
+    let outcome = demo.run_all().await;
     match &outcome {
-        Ok(()) => what_next(),
-        Err(_) => show.cluster.print_logs(),
+        Ok(()) => print_next_steps(),
+        Err(_) => demo.cluster.print_logs(),
     }
     outcome
 }
 
-/// As a shell reads it, from the clone or from anywhere.
-fn what_next() {
-    let me =
+/// Prints the next command to try. It includes this binary's path, which may not be in `PATH`.
+fn print_next_steps() {
+    let binary =
         std::env::current_exe().map_or_else(|_| "haltgate".to_owned(), |path| path.display().to_string());
-    chapter("Your own agent next");
-    say(&format!("{me} dev /tmp/haltgate"));
-    say("starts one node with a funded agent, and prints what to paste for curl, Python and Claude Code");
+    section("Next: try it with your own agent");
+    step(&format!("{binary} dev /tmp/haltgate"));
+    step("This starts a single node and prints examples for curl, Python and Claude Code.");
 }
 
 struct Demo {
-    cluster: Running,
+    cluster: ProcessCluster,
     operator: Remote,
 }
 
 impl Demo {
     fn start() -> Result<Self, CliError> {
-        let cluster = Running::prepare("demo", NODES, "")?;
+        let cluster = ProcessCluster::prepare("demo", NODES, "")?;
         let operator = cluster.remote("admin")?;
         Ok(Self { cluster, operator })
     }
 
-    async fn play(&mut self) -> Result<(), CliError> {
-        self.form_the_cluster().await?;
-        self.loop_of_death().await?;
-        self.to_the_nano_dollar().await?;
-        self.leader_dies().await?;
-        self.organization_is_stopped().await?;
-        self.chain_verifies().await
+    async fn run_all(&mut self) -> Result<(), CliError> {
+        self.start_cluster().await?;
+        self.stop_loop().await?;
+        self.enforce_budget().await?;
+        self.kill_leader().await?;
+        self.engage_kill_switch().await?;
+        self.verify_audit_log().await
     }
 
-    async fn form_the_cluster(&mut self) -> Result<(), CliError> {
-        chapter("Three nodes, mutual TLS, one Raft log");
-        for place in self.cluster.places() {
-            self.cluster.spawn(place)?;
-            say(&format!(
-                "node {} listens on {}",
-                place + 1,
-                self.cluster.node(place)?.grpc
+    async fn start_cluster(&mut self) -> Result<(), CliError> {
+        section("Starting a three-node Raft cluster with mutual TLS");
+        for index in self.cluster.indexes() {
+            self.cluster.spawn(index)?;
+            step(&format!(
+                "node {} is listening on {}",
+                index + 1,
+                self.cluster.node(index)?.grpc
             ));
         }
-        self.cluster.form().await?;
-        say("formed; an organization needs money before it may spend: acme gets 5.00");
+        self.cluster.bootstrap().await?;
+        step("cluster initialized; the organization acme gets a budget of $5.00");
         self.set_budget("org/acme", "5.00").await
     }
 
-    async fn loop_of_death(&self) -> Result<(), CliError> {
-        chapter("An agent in the loop of death");
+    async fn stop_loop(&self) -> Result<(), CliError> {
+        section("Stopping an agent that repeats a failing call");
         let agent = self.agent("agent", "bot-1").await?;
         for attempt in 1..=5_u32 {
             let call =
                 Call::new("web_search", json!({ "query": "why does this fail" })).estimated(usd("0.01")?);
-            let ran = agent
+            let result = agent
                 .run(call, |_params| async {
                     Err::<ToolOutput<()>, _>(ToolFailed("401 unauthorized"))
                 })
                 .await;
-            match ran {
-                Err(RunError::Tool(error)) => say(&format!("call {attempt}: ALLOW, ran, failed: {error}")),
-                Err(refused) => say(&format!("call {attempt}: {refused}")),
-                Ok(()) => return Err(CliError::failure("a tool that fails succeeded")),
+            match result {
+                Err(RunError::Tool(error)) => step(&format!("call {attempt}: ALLOW, but the tool failed: {error}")),
+                Err(denial) => step(&format!("call {attempt}: {denial}")),
+                Ok(()) => return Err(CliError::failure("the failing tool unexpectedly succeeded")),
             }
-            if attempt == 5 && ran_is_allowed(&agent).await {
-                return Err(CliError::failure("the loop of death was not stopped"));
+            if attempt == 5 && loop_continues(&agent).await {
+                return Err(CliError::failure("the looping agent was not stopped"));
             }
         }
         Ok(())
     }
 
-    async fn to_the_nano_dollar(&self) -> Result<(), CliError> {
-        chapter("A budget, to the nano-dollar");
+    async fn enforce_budget(&self) -> Result<(), CliError> {
+        section("Enforcing a budget exactly");
         self.set_budget("org/acme/agent/bot-2", "0.500000001").await?;
-        say("bot-2 may spend 0.500000001");
+        step("agent bot-2 gets a budget of $0.500000001");
         let agent = self.agent("agent2", "bot-2").await?;
         let calls = [
             ("0.25", true),
@@ -110,31 +111,31 @@ impl Demo {
         for (number, (cost, expected)) in (1_u32..).zip(calls) {
             let amount = usd(cost)?;
             let call = Call::new("buy", json!({ "item": number })).estimated(amount);
-            let ran = agent
+            let result = agent
                 .run(call, |_| async move {
                     Ok::<_, ToolFailed>(ToolOutput::new(()).cost(amount))
                 })
                 .await;
-            match &ran {
-                Ok(()) => say(&format!("{cost:>11}: ALLOW")),
-                Err(refused) => say(&format!("{cost:>11}: {refused}")),
+            match &result {
+                Ok(()) => step(&format!("call costing ${cost:<11}  ALLOW")),
+                Err(denial) => step(&format!("call costing ${cost:<11}  {denial}")),
             }
-            if ran.is_ok() != expected {
+            if result.is_ok() != expected {
                 return Err(CliError::failure(format!(
-                    "the call of {cost} should have been the other way"
+                    "the call costing ${cost} got an unexpected verdict"
                 )));
             }
         }
         Ok(())
     }
 
-    async fn leader_dies(&mut self) -> Result<(), CliError> {
-        chapter("The leader is killed (SIGKILL)");
+    async fn kill_leader(&mut self) -> Result<(), CliError> {
+        section("Killing the leader with SIGKILL");
         let leader = self.cluster.leader().await?;
         let agent = self.agent("agent", "bot-1").await?;
         self.cluster.kill(leader)?;
         let killed = Instant::now();
-        say(&format!("node {} led, and is dead", leader + 1));
+        step(&format!("killed node {}, which was the leader", leader + 1));
         let amount = usd("0.01")?;
         for number in 0..u32::MAX {
             let call = Call::new("read_file", json!({ "attempt": number })).estimated(amount);
@@ -145,27 +146,27 @@ impl Demo {
                 .await
             {
                 Ok(()) => break,
-                Err(refused) if killed.elapsed() > PATIENCE => {
-                    return Err(CliError::failure(format!("no leader took over: {refused}")));
+                Err(denial) if killed.elapsed() > CLUSTER_TIMEOUT => {
+                    return Err(CliError::failure(format!("no new leader was elected: {denial}")));
                 }
-                Err(_asked_again) => {}
+                Err(_) => {}
             }
         }
-        let silence = killed.elapsed();
+        let downtime = killed.elapsed();
         let next = self.cluster.leader().await?;
-        say("until then every call was denied here: daemon_unavailable");
-        say(&format!(
-            "the next ALLOW came after {} ms; node {} leads now",
-            silence.as_millis(),
+        step("until a new leader is elected, calls fail closed with daemon_unavailable");
+        step(&format!(
+            "calls were allowed again after {} ms; node {} is the new leader",
+            downtime.as_millis(),
             next + 1
         ));
         self.cluster.spawn(leader)?;
-        say(&format!("node {} is started again and catches up", leader + 1));
-        self.cluster.all_even().await
+        step(&format!("restarted node {}, which is catching up", leader + 1));
+        self.cluster.wait_for_catch_up().await
     }
 
-    async fn organization_is_stopped(&self) -> Result<(), CliError> {
-        chapter("Stop everything of one organization");
+    async fn engage_kill_switch(&self) -> Result<(), CliError> {
+        section("Engaging the kill switch for the organization");
         let agent = self.agent("agent", "bot-1").await?;
         let request = admin::HaltsEngageRequest {
             request_id: request_id(),
@@ -177,16 +178,16 @@ impl Demo {
             two_person: false,
         };
         let engaged = self.operator.call(request).await?;
-        say(&format!(
-            "kill engaged: log index {}, halt epoch {}",
+        step(&format!(
+            "halt committed (log index {}, halt epoch {})",
             engaged.log_index, engaged.halt_epoch
         ));
         for node in &engaged.nodes {
             let confirmed = node.reachable && node.applied_epoch >= engaged.halt_epoch;
-            say(&format!(
-                "node {} says: {}",
+            step(&format!(
+                "node {}: {}",
                 node.node_id,
-                if confirmed { "stopped" } else { "not confirmed" }
+                if confirmed { "confirmed" } else { "not confirmed" }
             ));
         }
         let call = Call::new("web_search", json!({ "query": "still there?" })).estimated(usd("0.01")?);
@@ -194,39 +195,37 @@ impl Demo {
             .run(call, |_| async { Ok::<_, ToolFailed>(ToolOutput::new(())) })
             .await
         {
-            Err(refused) => say(&format!("bot-1: {refused}")),
-            Ok(()) => return Err(CliError::failure("a call ran in a stopped organization")),
+            Err(denial) => step(&format!("next call from bot-1: {denial}")),
+            Ok(()) => return Err(CliError::failure("a call was allowed despite the halt")),
         }
         Ok(())
     }
 
-    async fn chain_verifies(&self) -> Result<(), CliError> {
-        chapter("The record");
-        let file = self.cluster.dir.join("audit.jsonl");
+    async fn verify_audit_log(&self) -> Result<(), CliError> {
+        section("Verifying the audit log");
+        let file = self.cluster.dir.path().join("audit.jsonl");
         let entries = export(&self.operator, &file).await?;
-        // An auditor has kept them since the cluster was formed: those of the file prove nothing.
+        // A real auditor would have stored these keys earlier. The keys inside the export prove
+        // nothing.
         let keys = keys(&self.operator).await?;
-        let known = Known::keys(keys.iter().map(|key| key.public).collect());
-        let verified = verify(&file, &known, Unsealed::Refuse)?;
-        say(&format!(
-            "{entries} entries exported; {} verified with the nodes' keys: hashes, links, signatures",
+        let trusted = TrustedInputs::keys(keys.iter().map(|key| key.public).collect());
+        let verified = verify(&file, &trusted, Unsealed::Refuse)?;
+        step(&format!(
+            "exported {entries} entries and verified the hashes, links and signatures of {}",
             verified.vouched.to
         ));
-        let spoiled = self.cluster.dir.join("spoiled.jsonl");
-        let text = std::fs::read_to_string(&file).map_err(crate::error::file_error(&file))?;
+        let tampered = self.cluster.dir.path().join("tampered.jsonl");
+        let text = std::fs::read_to_string(&file).map_err(file_error(&file))?;
         let changed = text.replacen("\"verdict\":\"DENY\"", "\"verdict\":\"ALLOW\"", 1);
-        std::fs::write(&spoiled, changed).map_err(crate::error::file_error(&spoiled))?;
-        match verify(&spoiled, &known, Unsealed::Refuse) {
-            Err(broken) => {
-                let broken = broken.to_string();
-                say(&format!(
-                    "one DENY changed to ALLOW in a copy: {}",
-                    broken.rsplit_once(": ").map_or(&*broken, |_| broken
-                        .trim_start_matches(&format!("{}: ", spoiled.display())))
-                ));
+        std::fs::write(&tampered, changed).map_err(file_error(&tampered))?;
+        match verify(&tampered, &trusted, Unsealed::Refuse) {
+            Err(error) => {
+                let (error, prefix) = (error.to_string(), format!("{}: ", tampered.display()));
+                step("changed one DENY to ALLOW in a copy of the export");
+                step(&format!("verification of the copy fails: {}", error.trim_start_matches(&prefix)));
                 Ok(())
             }
-            Ok(_) => Err(CliError::failure("a forged record verified")),
+            Ok(_) => Err(CliError::failure("the tampered export passed verification")),
         }
     }
 
@@ -254,8 +253,8 @@ impl Demo {
     }
 }
 
-/// Another attempt of the loop: it must not run.
-async fn ran_is_allowed(agent: &GuardedSession) -> bool {
+/// Repeats the looping call once more, and returns whether it was not denied.
+async fn loop_continues(agent: &GuardedSession) -> bool {
     let call = Call::new("web_search", json!({ "query": "why does this fail" }));
     !matches!(
         agent
@@ -274,10 +273,10 @@ fn usd(text: &str) -> Result<NanoUsd, CliError> {
         .map_err(|error| CliError::failure(format!("{text}: {error}")))
 }
 
-fn chapter(title: &str) {
+fn section(title: &str) {
     crate::output::outln!("\n== {title}");
 }
 
-fn say(line: &str) {
+fn step(line: &str) {
     crate::output::outln!("   {line}");
 }

@@ -1,4 +1,5 @@
-//! `haltgate dev`: one node with everything it needs in a directory, and an agent that can begin at once.
+//! `haltgate dev`: runs a single node from a self-contained directory, with a funded organization
+//! and an API key so that an agent can connect immediately.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -7,63 +8,64 @@ use std::time::Duration;
 use client::{Credentials, Pool, request_id};
 use daemon::Config;
 use serde_json::json;
+use tempfile::TempDir;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Dev, Output};
 use crate::command::development::local_cluster::{self, Ports};
 use crate::command::access::pki;
-use crate::connection::{Remote, dollars};
+use crate::connection::{Remote, parse_dollars};
 use crate::error::{CliError, file_error};
 use crate::output::{self, outln};
 
 const ORGANIZATION: &str = "acme";
 const AGENT: &str = "bot-1";
-/// What the organization may spend at first.
-const DOLLARS: &str = "5.00";
-const KEY_DAYS: u32 = 365;
-/// Where everybody looks for them.
-const PORTS: Ports = Ports {
+/// The organization's initial budget.
+const INITIAL_BUDGET_USD: &str = "5.00";
+const API_KEY_LIFETIME_DAYS: u32 = 365;
+/// The ports that the documentation and the clients' defaults assume.
+const DEFAULT_PORTS: Ports = Ports {
     grpc: 9000,
     peer: 9001,
     http: 9002,
     https: 8443,
 };
-/// How long the node may take to decide its first call.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// What an agent's clients read from the environment.
-const ENVIRONMENT: &str = "agent-env";
-const KEY: &str = "HALTGATE_API_KEY";
+/// How long to wait for the node to become ready.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The file that sets the environment variables for an agent.
+const AGENT_ENV_FILE: &str = "agent-env";
+const API_KEY_VARIABLE: &str = "HALTGATE_API_KEY";
 
 pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
     let file = args.dir.join("node-1.toml");
     if !file.exists() {
         let ports = match args.base_port {
-            None => vec![PORTS],
+            None => vec![DEFAULT_PORTS],
             Some(base) => local_cluster::ports(base, 1)?,
         };
         local_cluster::write(&args.dir, &ports, "\n[cluster]\nbootstrap = true\n")?;
     }
     let mut config = Config::load(&file)?;
-    let made_for = config.listen.grpc.port();
-    if args.base_port.is_some_and(|base| base != 0 && base != made_for) {
-        return Err(CliError::usage(format!(
-            "{} was made for --base-port {made_for}: use that, or another directory",
-            args.dir.display()
-        )));
+    let configured_port = config.listen.grpc.port();
+    if args.base_port.is_some_and(|base| base != 0 && base != configured_port) {
+        let message = format!("{} was created with --base-port {configured_port}", args.dir.display());
+        return Err(CliError::usage(message).with_hint("use that port or a different directory"));
     }
-    let memory = args.memory.then(Memory::new).transpose()?;
+    let memory = args.memory.then(MemoryDir::new).transpose()?;
     if let Some(memory) = &memory {
-        let kept = std::mem::replace(&mut config.node.data_dir, memory.dir.join("data"));
-        // `haltgate panic` finds the node by its file.
-        daemon::emergency_stop::redirect_socket(&kept, &config.node.data_dir).map_err(crate::error::file_error(&kept))?;
+        let configured = std::mem::replace(&mut config.node.data_dir, memory.dir.path().join("data"));
+        // `haltgate emergency-stop` looks for the node's control socket in the configured
+        // directory.
+        daemon::emergency_stop::redirect_socket(&configured, &config.node.data_dir)
+            .map_err(file_error(&configured))?;
     }
-    // Relative to where the command runs, not to the configuration.
+    // Resolve the path relative to the working directory, not to the configuration file.
     if let Some(socket) = args.socket {
         let socket = std::path::absolute(socket);
         config.listen.socket = Some(socket.map_err(|error| CliError::usage(format!("--socket: {error}")))?);
     }
-    let dir = args.dir.canonicalize().map_err(crate::error::file_error(&args.dir))?;
-    let hosted = Hosted {
+    let dir = args.dir.canonicalize().map_err(file_error(&args.dir))?;
+    let dev_node = DevNode {
         grpc: config.member().client,
         https: config
             .listen
@@ -72,29 +74,29 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
             .unwrap_or_default(),
         http: config.member().http,
         socket: config.listen.socket.clone(),
-        keeps: memory.is_none(),
+        is_persistent: memory.is_none(),
         dir,
     };
     let node = daemon::run(config, || {});
     tokio::pin!(node);
     tokio::select! {
-        ended = &mut node => return ended.map_err(CliError::failure),
-        welcomed = hosted.welcome(output) => welcomed?,
+        result = &mut node => return result.map_err(CliError::failure),
+        result = dev_node.set_up(output) => result?,
     }
     node.await.map_err(CliError::failure)
 }
 
-const PREFIX: &str = "haltgate-dev-";
-/// Locked while a node uses the directory that it is in.
-const LOCK: &str = "in-use";
+const MEMORY_DIR_PREFIX: &str = "haltgate-dev-";
+/// A file in a [`MemoryDir`] that is locked while a node is using the directory.
+const LOCK_FILE: &str = "in-use";
 
-/// A data directory in memory, gone with the node.
-struct Memory {
-    dir: PathBuf,
+/// A temporary data directory, in shared memory if that is available.
+struct MemoryDir {
+    dir: TempDir,
     _lock: File,
 }
 
-impl Memory {
+impl MemoryDir {
     fn new() -> Result<Self, CliError> {
         let shared = Path::new("/dev/shm");
         let parent = if shared.is_dir() {
@@ -102,46 +104,41 @@ impl Memory {
         } else {
             std::env::temp_dir()
         };
-        // Those of nodes that were killed.
+        // Remove the directories left behind by nodes that were killed.
         for entry in std::fs::read_dir(&parent).map_err(file_error(&parent))?.flatten() {
-            let is_ours = entry.file_name().to_string_lossy().starts_with(PREFIX);
+            let is_ours = entry.file_name().to_string_lossy().starts_with(MEMORY_DIR_PREFIX);
             let is_free = |lock: File| lock.try_lock().is_ok();
-            if is_ours && File::open(entry.path().join(LOCK)).is_ok_and(is_free) {
-                let _removed = std::fs::remove_dir_all(entry.path());
+            if is_ours && File::open(entry.path().join(LOCK_FILE)).is_ok_and(is_free) {
+                let _ = std::fs::remove_dir_all(entry.path());
             }
         }
-        let dir = parent.join(format!("{PREFIX}{}", request_id()));
-        pki::folder(&dir)?;
-        let unlocked = dir.join("new");
+        let dir = pki::private_temp_dir(&parent, MEMORY_DIR_PREFIX)?;
+        // Lock the file before giving it its final name, so that another process never finds it
+        // unlocked.
+        let unlocked = dir.path().join("new");
         let lock = File::create(&unlocked).map_err(file_error(&unlocked))?;
         lock.lock()
-            .and_then(|()| std::fs::rename(&unlocked, dir.join(LOCK)))
+            .and_then(|()| std::fs::rename(&unlocked, dir.path().join(LOCK_FILE)))
             .map_err(file_error(&unlocked))?;
         Ok(Self { dir, _lock: lock })
     }
 }
 
-impl Drop for Memory {
-    fn drop(&mut self) {
-        let _removed = std::fs::remove_dir_all(&self.dir);
-    }
-}
-
-/// The node that is starting, as agents and people reach it.
-struct Hosted {
+/// The addresses and files through which clients reach the node.
+struct DevNode {
     dir: PathBuf,
     grpc: String,
     https: String,
     http: String,
     socket: Option<PathBuf>,
-    /// Its data is still there at the next start.
-    keeps: bool,
+    /// Whether the node's data survives a restart.
+    is_persistent: bool,
 }
 
-impl Hosted {
-    /// Gives the agent money and a key, and says how to begin.
-    async fn welcome(&self, output: Output) -> Result<(), CliError> {
-        let admin = |end| self.dir.join(format!("clients/admin.{end}"));
+impl DevNode {
+    /// Creates the budget and the API key, and prints instructions for connecting.
+    async fn set_up(&self, output: Output) -> Result<(), CliError> {
+        let admin = |extension| self.dir.join(format!("clients/admin.{extension}"));
         let credentials = Credentials {
             ca: self.dir.join("ca.crt"),
             cert: admin("crt"),
@@ -149,11 +146,11 @@ impl Hosted {
         };
         let remote = Remote {
             pool: Pool::open(std::slice::from_ref(&self.grpc), &credentials)?,
-            timeout: PATIENCE,
+            timeout: STARTUP_TIMEOUT,
         };
         let key = self.key(&remote).await?;
         match output {
-            Output::Json => output::tell(
+            Output::Json => output::announce(
                 &json!({
                     "grpc": self.grpc, "https": self.https, "http": self.http, "ca": credentials.ca, "key": key,
                     "organization": ORGANIZATION, "agent": AGENT, "socket": self.socket,
@@ -165,18 +162,19 @@ impl Hosted {
         Ok(())
     }
 
-    /// The agent's key: that of an earlier start where it still holds.
+    /// Returns the API key from an earlier start if it is still valid, and otherwise issues a new
+    /// one.
     async fn key(&self, remote: &Remote) -> Result<String, CliError> {
-        let path = self.dir.join(ENVIRONMENT);
-        let before = std::fs::read_to_string(&path).ok().filter(|_| self.keeps);
-        if let Some(key) = before.as_deref().and_then(key_in) {
-            let held = remote.list(admin::CredentialsListRequest::default()).await?;
-            if held.iter().any(|one| key.contains(&one.key_id)) {
+        let path = self.dir.join(AGENT_ENV_FILE);
+        let before = std::fs::read_to_string(&path).ok().filter(|_| self.is_persistent);
+        if let Some(key) = before.as_deref().and_then(parse_api_key) {
+            let valid = remote.list(admin::CredentialsListRequest::default()).await?;
+            if valid.iter().any(|credential| key.contains(&credential.key_id)) {
                 return Ok(key.to_owned());
             }
         }
         if before.is_none() {
-            let amount = dollars(DOLLARS)?.nanos();
+            let amount = parse_dollars(INITIAL_BUDGET_USD)?.nanos();
             let fund = admin::BudgetsSetRequest {
                 request_id: request_id(),
                 scope: format!("org/{ORGANIZATION}"),
@@ -189,52 +187,47 @@ impl Hosted {
             request_id: request_id(),
             identity: format!("org/{ORGANIZATION}/agent/{AGENT}"),
             agents: Vec::new(),
-            ttl_seconds: KEY_DAYS * 86_400,
+            ttl_seconds: API_KEY_LIFETIME_DAYS * 86_400,
         };
         let issued = remote.call(issue).await?;
-        let _gone = std::fs::remove_file(&path);
+        let _ = std::fs::remove_file(&path);
         let text = format!(
-            "export HALTGATE_URL='https://{}'\nexport HALTGATE_CA='{}'\nexport {KEY}='{}'\n",
+            "export HALTGATE_URL='https://{}'\nexport HALTGATE_CA='{}'\nexport {API_KEY_VARIABLE}='{}'\n",
             self.https,
             self.dir.join("ca.crt").display(),
             issued.key
         );
-        pki::own(&path, &text)?;
+        pki::write_private_file(&path, &text)?;
         Ok(issued.key)
     }
 
     fn print(&self) {
         let dir = self.dir.display();
-        outln!("one node in {dir}:");
-        outln!("  agents                 https://{}", self.https);
+        outln!("Haltgate is running as a single node in {dir}\n");
+        outln!("  HTTP API   https://{}", self.https);
         if let Some(socket) = &self.socket {
-            outln!("                         unix://{}", socket.display());
+            outln!("  Socket     unix://{}", socket.display());
         }
-        outln!(
-            "  operators, and gRPC    {}, as root after `. {dir}/env`",
-            self.grpc
-        );
-        outln!(
-            "  people                 https://{}/console, by `haltgate console`",
-            self.https
-        );
-        outln!("  metrics and probes     http://{}/metrics", self.http);
-        outln!("org/{ORGANIZATION} began with {DOLLARS} to spend, and {AGENT} has a key. To use it:\n");
-        outln!("  . {dir}/{ENVIRONMENT}\n");
-        outln!("May a call run? The first of a new node may; for the second too little money is left:\n");
+        outln!("  gRPC       {}", self.grpc);
+        outln!("  Console    https://{}/console (sign in with `haltgate console`)", self.https);
+        outln!("  Metrics    http://{}/metrics\n", self.http);
+        outln!("To run `haltgate` commands as the cluster admin, load its credentials:\n");
+        outln!("  . {dir}/env\n");
+        outln!("The organization {ORGANIZATION} starts with a budget of ${INITIAL_BUDGET_USD}.");
+        outln!("To act as its agent {AGENT}, load the agent's API key:\n");
+        outln!("  . {dir}/{AGENT_ENV_FILE}\n");
+        outln!("Run this request twice. The first call is allowed, and the second exceeds the budget:\n");
         outln!("{CURL}\n");
         outln!("In Python, after `pip install ./sdk/python`:\n");
         outln!("{PYTHON}\n");
-        outln!(
-            "Claude Code, started with NODE_EXTRA_CA_CERTS=$HALTGATE_CA, with this in .claude/settings.json:\n"
-        );
+        outln!("Claude Code needs NODE_EXTRA_CA_CERTS=$HALTGATE_CA and this in .claude/settings.json:\n");
         outln!("{}", CLAUDE_CODE.replace("HOST", &self.https));
     }
 }
 
-/// The key in the file that an earlier start wrote.
-fn key_in(environment: &str) -> Option<&str> {
-    let (_, rest) = environment.split_once(&format!("{KEY}='"))?;
+/// Extracts the API key from the contents of the agent's environment file.
+fn parse_api_key(environment: &str) -> Option<&str> {
+    let (_, rest) = environment.split_once(&format!("{API_KEY_VARIABLE}='"))?;
     rest.split_once('\'').map(|(key, _)| key)
 }
 

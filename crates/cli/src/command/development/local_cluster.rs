@@ -1,5 +1,5 @@
-//! `haltgate local-cluster`: configurations, an authority, node certificates and credentials for a cluster on
-//! this machine. It starts nothing.
+//! `haltgate local-cluster`: generates the configurations, CA and certificates of a cluster on this
+//! machine, without starting it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,15 +9,15 @@ use serde_json::{Value, json};
 use time::Duration;
 
 use crate::args::{LocalCluster, Output};
-use crate::command::access::pki::{Authority, CertificateSpec, Files, folder};
+use crate::command::access::pki::{CertificateAuthority, CertificateSpec, Files, create_private_dir};
 use crate::error::{CliError, file_error};
 
-/// Ports between one node's and the next one's.
+/// The distance between the ports of consecutive nodes.
 const PORT_STEP: u16 = 10;
 const LOOPBACK: &str = "127.0.0.1";
-const LASTS: Duration = Duration::days(365);
+const CERTIFICATE_LIFETIME: Duration = Duration::days(365);
 
-/// Where a cluster's files are.
+/// The files and addresses of a generated cluster.
 #[derive(Debug, Clone)]
 pub struct Layout {
     pub nodes: Vec<Node>,
@@ -63,7 +63,7 @@ pub fn run(args: &LocalCluster, output: Output) -> Result<(), CliError> {
                 crate::output::outln!("haltgate init --config {}", first.config.display());
             }
             crate::output::outln!(
-                ". {}    # who you are: a cluster-wide admin",
+                ". {}    # sets the connection variables for a cluster admin",
                 args.dir.join("env").display()
             );
         }
@@ -71,18 +71,19 @@ pub fn run(args: &LocalCluster, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The ports of so many nodes; 0: whatever is free.
+/// Returns the ports of each node, starting at `base`. If `base` is 0, free ports are selected.
 pub fn ports(base: u16, nodes: u16) -> Result<Vec<Ports>, CliError> {
     match base {
-        0 => free(usize::from(nodes)),
+        0 => free_ports(usize::from(nodes)),
         base => {
-            from(base, nodes).ok_or_else(|| CliError::usage("--base-port is too high for that many nodes"))
+            consecutive_ports(base, nodes)
+                .ok_or_else(|| CliError::usage(format!("--base-port {base} is too high for {nodes} nodes")))
         }
     }
 }
 
-/// Ports that follow from the first.
-fn from(base: u16, nodes: u16) -> Option<Vec<Ports>> {
+/// Returns `None` if a port would exceed 65535.
+fn consecutive_ports(base: u16, nodes: u16) -> Option<Vec<Ports>> {
     let ports = (0..nodes).map(|node| {
         let grpc = base.checked_add(node.checked_mul(PORT_STEP)?)?;
         Some(Ports {
@@ -95,25 +96,25 @@ fn from(base: u16, nodes: u16) -> Option<Vec<Ports>> {
     ports.collect()
 }
 
-/// Ports that are free now.
-pub fn free(nodes: usize) -> Result<Vec<Ports>, CliError> {
+/// Returns ports that are currently unused.
+pub fn free_ports(nodes: usize) -> Result<Vec<Ports>, CliError> {
     let ports = local::free_ports(nodes.saturating_mul(4));
-    let ports = ports.map_err(|error| CliError::failure(format!("no free port: {error}")))?;
-    let (fours, _) = ports.as_chunks::<4>();
-    let four = |&[grpc, peer, http, https]: &[u16; 4]| Ports {
+    let ports = ports.map_err(|error| CliError::failure(format!("cannot find free ports: {error}")))?;
+    let (groups, _) = ports.as_chunks::<4>();
+    let to_ports = |&[grpc, peer, http, https]: &[u16; 4]| Ports {
         grpc,
         peer,
         http,
         https,
     };
-    Ok(fours.iter().map(four).collect())
+    Ok(groups.iter().map(to_ports).collect())
 }
 
-/// Writes everything into a directory; `settings` are further lines of every node's configuration.
+/// Writes the cluster's files to `dir`. `settings` is appended to each node's configuration.
 pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, CliError> {
-    folder(&dir.join("clients"))?;
+    create_private_dir(&dir.join("clients"))?;
     let dir = &dir.canonicalize().map_err(file_error(dir))?;
-    let authority = Authority::create(dir)?;
+    let authority = CertificateAuthority::create(dir)?;
     let hosts = [LOOPBACK.to_owned(), "localhost".to_owned()];
     let mut nodes = Vec::new();
     for (id, ports) in (1_u16..).zip(ports) {
@@ -124,7 +125,7 @@ pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, CliE
                 identity: &identity,
                 agents: &[],
                 hosts: &hosts,
-                lasts: LASTS,
+                lifetime: CERTIFICATE_LIFETIME,
                 replace: false,
             },
             &dir.join(&name),
@@ -162,7 +163,7 @@ fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
         ..
     } = node;
     let mut text = format!(
-        "# One node of a cluster on this machine. docs/reference/configuration.md describes every key.\n\n\
+        "# A node of a local cluster. docs/reference/configuration.md describes every setting.\n\n\
          [node]\nid = {id}\ndata_dir = \"data-{id}\"\n\n\
          [listen]\ngrpc = \"{grpc}\"\npeer = \"{peer}\"\nhttp = \"{http}\"\nhttps = \"{https}\"\n\n\
          [tls]\nca = \"ca.crt\"\ncert = \"node-{id}.crt\"\nkey = \"node-{id}.key\"\n"
@@ -171,8 +172,8 @@ fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
         id, grpc, peer, http, ..
     } in nodes
     {
-        // Writing into a string cannot fail.
-        let _written = write!(
+        // Writing to a `String` cannot fail.
+        let _ = write!(
             text,
             "\n[[cluster.members]]\nid = {id}\ngrpc = \"{grpc}\"\npeer = \"{peer}\"\nhttp = \"{http}\"\n"
         );
@@ -181,20 +182,20 @@ fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
     text
 }
 
-/// Someone for every role.
-fn clients(authority: &Authority, dir: &Path) -> Result<BTreeMap<&'static str, Client>, CliError> {
+/// Issues a client certificate for each role.
+fn clients(authority: &CertificateAuthority, dir: &Path) -> Result<BTreeMap<&'static str, Client>, CliError> {
     let bench_agents = ["agt-*".to_owned()];
     let mut clients = BTreeMap::new();
     let mut issue = |name: &'static str, identity: &str, org, agent| {
         let agents: &[String] = if name == "sidecar" { &bench_agents } else { &[] };
-        let wanted = CertificateSpec {
+        let spec = CertificateSpec {
             identity,
             agents,
             hosts: &[],
-            lasts: LASTS,
+            lifetime: CERTIFICATE_LIFETIME,
             replace: false,
         };
-        let files = authority.issue(&wanted, &dir.join(name))?;
+        let files = authority.issue(&spec, &dir.join(name))?;
         clients.insert(name, Client { files, org, agent });
         Ok::<(), CliError>(())
     };
@@ -241,17 +242,17 @@ impl Layout {
         json!({ "nodes": nodes, "ca": self.ca, "clients": clients })
     }
 
-    /// The addresses where clients reach the nodes.
+    /// Returns the gRPC addresses of the nodes.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.grpc.clone()).collect()
     }
 
-    /// What a client shows, by its name in the layout.
+    /// Returns the credentials of the client called `name`.
     pub fn credentials(&self, name: &str) -> Result<client::Credentials, CliError> {
         let client = self
             .clients
             .get(name)
-            .ok_or_else(|| CliError::failure(format!("no client {name}")))?;
+            .ok_or_else(|| CliError::failure(format!("the local cluster has no client named {name}")))?;
         Ok(client::Credentials {
             ca: self.ca.clone(),
             cert: client.files.cert.clone(),
@@ -266,7 +267,7 @@ impl Layout {
             self.ca.display()
         );
         if let Some(admin) = self.clients.get("admin") {
-            let _written = write!(
+            let _ = write!(
                 text,
                 "export HALTGATE_CERT='{}'\nexport HALTGATE_KEY='{}'\n",
                 admin.files.cert.display(),

@@ -1,4 +1,4 @@
-//! `haltgate guard bundle`: guards that are put together, and signed by whoever answers for them.
+//! `haltgate guard bundle`: updates several guards atomically, and signs them offline.
 
 use std::path::Path;
 
@@ -29,45 +29,45 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
                 justification,
                 signature: signature(&signed)?,
             };
-            let answer = Remote::open(&remote)?.call(request).await?;
-            note_lint_warnings(&answer.lint_warnings);
-            let row = |guard: admin::Guard| json!({ "scope": guard.scope, "version": guard.config.map(|it| it.version) });
+            let response = Remote::open(&remote)?.call(request).await?;
+            print_lint_warnings(&response.lint_warnings);
+            let row = |guard: admin::Guard| json!({ "scope": guard.scope, "version": guard.config.map(|config| config.version) });
             output::list(
                 output,
-                &Vec::from_iter(answer.guards.into_iter().map(row)),
+                &Vec::from_iter(response.guards.into_iter().map(row)),
                 "scope version",
             );
         }
         Bundle::Sign { with, guards } => {
-            // A name that is mistyped makes no new key.
+            // `signer` would generate a new key if the path were misspelled.
             std::fs::metadata(&with).map_err(file_error(&with))?;
             let guards = wire::admin::bundle::guards(&read(guards)?)
                 .map_err(CliError::usage)?;
             let bundle = PutBundle::signed(&guards);
             let signature = hex(&bundle.sign(&signer(&with)?));
-            output::done(
+            output::summary(
                 output,
-                &json!({ "signature": signature, "over": bundle.text() }),
+                &json!({ "signature": signature, "signed_text": bundle.text() }),
                 &signature,
             );
         }
         Bundle::Key { file } => {
             let public = hex(&signer(&file)?.public());
-            output::done(output, &json!({ "public_key": public }), &public);
+            output::summary(output, &json!({ "public_key": public }), &public);
         }
     }
     Ok(())
 }
 
 fn read(guards: Vec<(String, String)>) -> Result<Vec<admin::Guard>, CliError> {
-    let one = |(scope, path): (String, String)| {
+    let read_one = |(scope, path): (String, String)| {
         Ok(admin::Guard {
             scope,
             config: Some(files::read(Path::new(&path))?),
             ..admin::Guard::default()
         })
     };
-    guards.into_iter().map(one).collect()
+    guards.into_iter().map(read_one).collect()
 }
 
 fn signer(path: &Path) -> Result<Signer, CliError> {
@@ -76,10 +76,9 @@ fn signer(path: &Path) -> Result<Signer, CliError> {
 }
 
 pub fn signature(digits: &str) -> Result<Vec<u8>, CliError> {
-    unhex(digits).ok_or_else(|| CliError::usage("--signature is 128 hexadecimal digits"))
+    unhex(digits).ok_or_else(|| CliError::usage("invalid --signature: expected 128 hexadecimal digits"))
 }
 
-pub fn note_lint_warnings(said: &[String]) {
-    said.iter()
-        .for_each(|words| output::note(&format!("lint_warnings: {words}")));
+pub fn print_lint_warnings(warnings: &[String]) {
+    warnings.iter().for_each(|warning| output::warning(&format!("ineffective setting: {warning}")));
 }

@@ -1,4 +1,4 @@
-//! Files of guards: those that people write, and the presets.
+//! Reads guard files and assembles the built-in presets.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,35 +8,46 @@ use wire::proto::shackle::v1::GuardConfig;
 use crate::args::Preset;
 use crate::error::{CliError, file_error};
 
-/// What a node would refuse is refused here with the file's name, before anything is sent.
-pub fn read(path: &Path) -> Result<GuardConfig, CliError> {
-    let text = std::fs::read_to_string(path).map_err(file_error(path))?;
-    parse(&text).map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
+/// The reason that the text of a guard file is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum GuardFileError {
+    #[error("the file is empty; set at least one key, because an empty guard would apply all defaults")]
+    Empty,
+    #[error(transparent)]
+    Syntax(#[from] toml::de::Error),
+    #[error(transparent)]
+    Invalid(#[from] wire::ValidationError),
 }
 
-pub fn parse(text: &str) -> Result<GuardConfig, String> {
+/// Reads a guard file and validates it as a node would, so that an error can name the file.
+pub fn read(path: &Path) -> Result<GuardConfig, CliError> {
+    let text = std::fs::read_to_string(path).map_err(file_error(path))?;
+    parse(&text).map_err(|error| file_error(path)(error).with_hint("docs/reference/guard-file.md describes the format"))
+}
+
+pub fn parse(text: &str) -> Result<GuardConfig, GuardFileError> {
     if text.trim().is_empty() {
-        return Err("it is empty, which would be the shipped guard: name one setting at least".to_owned());
+        return Err(GuardFileError::Empty);
     }
-    let config = toml::from_str(text).map_err(|error| error.to_string())?;
-    wire::guard_config::guard(&config).map_err(|error| error.to_string())?;
+    let config = toml::from_str(text)?;
+    wire::guard_config::guard(&config)?;
     Ok(config)
 }
 
-/// The rules of presets, and of those that they build on, each once.
-pub fn presets(named: &[Preset]) -> String {
-    let builds_on = |preset: &Preset| -> &'static [Preset] {
+/// Returns the TOML of the given presets and of those that they include, without duplicates.
+pub fn presets(selected: &[Preset]) -> String {
+    let includes = |preset: &Preset| -> &'static [Preset] {
         match preset {
             Preset::Content | Preset::Flow => &[],
             Preset::Solo | Preset::Repo | Preset::Team => &[Preset::Content],
             Preset::Prod => &[Preset::Content, Preset::Flow, Preset::Team],
         }
     };
-    let all: BTreeSet<_> = named
+    let all: BTreeSet<_> = selected
         .iter()
-        .flat_map(builds_on)
+        .flat_map(includes)
         .copied()
-        .chain(named.iter().copied())
+        .chain(selected.iter().copied())
         .collect();
     let text = |preset: &Preset| match preset {
         Preset::Content => include_str!("../../../presets/content.toml"),
@@ -56,14 +67,14 @@ mod tests {
     use super::{Preset, parse, presets};
 
     #[test]
-    fn content_has_one_rule_for_each_bad_sign() {
+    fn content_preset_has_one_rule_per_risk_signal() {
         let rules = parse(&presets(&[Preset::Content])).unwrap().rules;
         for signal in Signal::ALL {
-            let is_bad = !Signals::PROOFS.has(*signal) && !signal.as_str().contains(".un");
-            let own = rules
+            let is_risk = !Signals::PROOFS.has(*signal) && !signal.as_str().contains(".un");
+            let matching = rules
                 .iter()
                 .filter(|rule| rule.id == signal.as_str() && rule.signals == [signal.as_str()]);
-            assert_eq!(own.count(), usize::from(is_bad), "{signal}");
+            assert_eq!(matching.count(), usize::from(is_risk), "{signal}");
         }
     }
 }

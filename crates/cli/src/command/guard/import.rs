@@ -1,4 +1,5 @@
-//! `haltgate guard tools import`: a draft of catalogue rows from what an MCP server says of its tools.
+//! `haltgate guard tools import`: drafts tool catalog entries from an MCP server's `tools/list`
+//! response.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,36 +11,54 @@ use super::files;
 use crate::error::{CliError, file_error};
 use crate::output;
 
-const HEAD: &str = "# A draft. Hints are the server's own claims, and inspections are guessed from names: check each row, add\n\
-    # `allowlist` entries, and `private` to the `adds_labels` of tools that see what must stay inside.\n";
+const DRAFT_HEADER: &str = "\
+# Review this draft before use. It trusts the server's own annotations and guesses inspectors from
+# parameter names. Add an `allowlist` to each inspector, and add `private` to `adds_labels` for
+# tools that read confidential data.
+";
+
+/// The reason that a `tools/list` response cannot be imported.
+#[derive(Debug, thiserror::Error)]
+enum ImportError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("the response has no `tools` array")]
+    MissingTools,
+    #[error("every tool must have a `name` that does not contain `*`")]
+    InvalidName,
+    #[error(transparent)]
+    Toml(#[from] toml::ser::Error),
+    #[error(transparent)]
+    Guard(#[from] files::GuardFileError),
+}
 
 pub fn run(path: &Path, prefix: &str) -> Result<(), CliError> {
     let text = std::fs::read_to_string(path).map_err(file_error(path))?;
-    let draft =
-        draft(&text, prefix).map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
-    output::outln!("{HEAD}\n{}", draft.trim_end());
+    let draft = draft(&text, prefix).map_err(file_error(path))?;
+    output::outln!("{DRAFT_HEADER}\n{}", draft.trim_end());
     Ok(())
 }
 
-/// Takes the JSON-RPC answer, or its result alone.
-fn draft(json: &str, prefix: &str) -> Result<String, String> {
-    let answer: Value = serde_json::from_str(json).map_err(|error| error.to_string())?;
-    let result = answer.get("result").unwrap_or(&answer);
+/// Returns the catalog entries as TOML. Accepts a JSON-RPC response or just its `result`.
+fn draft(json: &str, prefix: &str) -> Result<String, ImportError> {
+    let response: Value = serde_json::from_str(json)?;
+    let result = response.get("result").unwrap_or(&response);
     let tools = result
         .get("tools")
         .and_then(Value::as_array)
-        .ok_or("it has no list `tools`")?;
+        .ok_or(ImportError::MissingTools)?;
     let rows: Vec<_> = tools
         .iter()
         .map(|tool| row(tool, prefix))
         .collect::<Result<_, _>>()?;
-    let draft = toml::to_string(&BTreeMap::from([("tools", rows)])).map_err(|error| error.to_string())?;
-    files::parse(&draft).map(|_| draft)
+    let draft = toml::to_string(&BTreeMap::from([("tools", rows)]))?;
+    files::parse(&draft)?;
+    Ok(draft)
 }
 
-/// What a server does not say is taken at its worst, as MCP has it.
-fn row(tool: &Value, prefix: &str) -> Result<ToolFact, &'static str> {
-    // A name with a star would speak for the tools of other servers.
+/// Converts one tool. A missing annotation gets its most dangerous value, as MCP specifies.
+fn row(tool: &Value, prefix: &str) -> Result<ToolFact, ImportError> {
+    // A `*` is a wildcard in the catalog, so the entry would also match other servers' tools.
     let name = tool
         .get("name")
         .and_then(Value::as_str)
@@ -48,19 +67,16 @@ fn row(tool: &Value, prefix: &str) -> Result<ToolFact, &'static str> {
     let read_only = hint("readOnlyHint") == Some(true);
     let destroys = !read_only && hint("destructiveHint") != Some(false);
     let is_open = hint("openWorldHint") != Some(false);
-    let words = |words: &[(&str, bool)]| {
-        words
-            .iter()
-            .filter(|(_, holds)| *holds)
-            .map(|(word, _)| (*word).to_owned())
-            .collect()
+    let selected = |candidates: &[(&str, bool)]| {
+        let applicable = candidates.iter().filter(|(_, applies)| *applies);
+        applicable.map(|(name, _)| (*name).to_owned()).collect()
     };
     let arguments = tool.pointer("/inputSchema/properties").and_then(Value::as_object);
     let required = tool.pointer("/inputSchema/required").and_then(Value::as_array);
     Ok(ToolFact {
-        tool: format!("{prefix}{}", name.ok_or("each tool has a `name`, without `*`")?),
-        adds_labels: words(&[("untrusted", is_open)]),
-        sinks: words(&[
+        tool: format!("{prefix}{}", name.ok_or(ImportError::InvalidName)?),
+        adds_labels: selected(&[("untrusted", is_open)]),
+        sinks: selected(&[
             ("egress", is_open && !read_only),
             ("write", !read_only),
             ("destroy", destroys),
@@ -70,7 +86,7 @@ fn row(tool: &Value, prefix: &str) -> Result<ToolFact, &'static str> {
         inspect: arguments
             .into_iter()
             .flatten()
-            .filter_map(|(key, _)| inspect(key, required.is_some_and(|keys| keys.iter().any(|it| it == key))))
+            .filter_map(|(key, _)| inspect(key, required.is_some_and(|keys| keys.iter().any(|name| name == key))))
             .collect(),
         ..ToolFact::default()
     })
@@ -88,7 +104,8 @@ fn inspect(key: &str, is_required: bool) -> Option<Inspect> {
     Some(Inspect {
         path: vec![key.to_owned()],
         r#as: kind.to_owned(),
-        // A tool that runs without its command has it from somewhere else.
+        // A command, statement or recipient is never optional, because a tool that is called
+        // without one must get it from a source that is not inspected.
         optional: !is_required && matches!(kind, "path" | "url"),
         ..Inspect::default()
     })
@@ -99,7 +116,7 @@ mod tests {
     use super::{draft, files};
 
     #[test]
-    fn what_a_server_does_not_say_is_taken_at_its_worst() {
+    fn missing_annotations_default_to_the_most_dangerous() {
         let listed = r#"{"result": {"tools": [
             {"name": "run", "inputSchema": {"properties": {"command": {}, "path": {}, "url": {}, "why": {}}, "required": ["url"]}},
             {"name": "look", "annotations": {"readOnlyHint": true, "openWorldHint": false}},
@@ -113,12 +130,12 @@ mod tests {
             files::parse(&draft(listed, "x.").unwrap()).unwrap(),
             files::parse(expected).unwrap()
         );
-        for wrong in [
+        for invalid in [
             r#"{"tools": [{"name": "*"}]}"#,
             r#"{"tools": [{"name": "a\nb"}]}"#,
             "{}",
         ] {
-            assert!(draft(wrong, "").is_err(), "{wrong}");
+            assert!(draft(invalid, "").is_err(), "{invalid}");
         }
     }
 }

@@ -1,5 +1,8 @@
-//! `haltgate breakers try`: how often the loop breakers would have stopped agents, on a file of what they did. Each call is
-//! decided by the machine's own rules and counters.
+//! `haltgate breakers simulate`: measures how often a guard's circuit breakers would have stopped
+//! recorded agent sessions.
+//!
+//! The calls go through the state machine's own breakers. The text output is in Markdown, because
+//! docs/internals/loop-detection.md contains the same tables.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,22 +20,24 @@ use crate::args::{Breakers, Output};
 use crate::error::{CliError, file_error};
 use crate::output::{self, outln};
 
-/// A file larger than this is none of sessions.
-const FILE_MAX: u64 = 1 << 30;
-/// A real loop: this many calls in a row …
+/// The maximum number of bytes to read from the sessions file, after decompression.
+const FILE_BYTES_MAX: u64 = 1 << 30;
+/// A real loop is this many consecutive calls with at most [`LOOP_DISTINCT_MAX`] distinct ones.
 const LOOP_CALLS: usize = 8;
-/// … with at most so many different ones, their results included; caught, where it is stopped so soon after them.
-const LOOP_KINDS: usize = 3;
-const CAUGHT_WITHIN: usize = 12;
+/// Calls are distinct if their tool, arguments or result differ.
+const LOOP_DISTINCT_MAX: usize = 3;
+/// A real loop is caught if the session is stopped within this many further calls.
+const CAUGHT_WITHIN_CALLS: usize = 12;
 
-/// A line of the file.
+/// One line of the sessions file.
 #[derive(Deserialize)]
 struct Line {
     src: String,
     id: Value,
-    /// None where nobody has judged it.
+    /// Whether the agent solved its task, or `None` if that is unknown.
     solved: Option<bool>,
-    /// Tool, arguments, success, result, numbers, error signal: only equality is looked at.
+    /// The tool, arguments, success flag, result, an unused field, and a nonzero value if the
+    /// result contained an error. Arguments and results are only compared for equality.
     calls: Vec<(String, Value, Option<bool>, Value, Value, u8)>,
 }
 
@@ -46,30 +51,30 @@ struct Session {
 struct Call {
     tool: ToolName,
     arguments: Digest,
-    /// None where nobody reported.
+    /// `None` if no outcome was reported.
     failed: Option<bool>,
     signal: bool,
     result: Option<Digest>,
 }
 
-/// What the agents are supposed to have reported.
+/// How completely and accurately the simulated agents report their outcomes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reported {
     AsRecorded,
     TenthFlipped,
-    SuccessAlone,
+    SuccessOnly,
     Nothing,
 }
 
-const REPORTED: [(Reported, &str); 4] = [
+const REPORTING_MODES: [(Reported, &str); 4] = [
     (Reported::AsRecorded, "as recorded"),
-    (Reported::TenthFlipped, "10 % of outcomes flipped"),
-    (Reported::SuccessAlone, "success alone"),
-    (Reported::Nothing, "nothing"),
+    (Reported::TenthFlipped, "10% of outcomes inverted"),
+    (Reported::SuccessOnly, "success flag only"),
+    (Reported::Nothing, "no outcomes"),
 ];
 
-/// A file's sessions, with how their tools are named.
-type Named = (&'static str, Vec<Session>);
+/// A label for a way of naming tools, and the sessions with their tools named that way.
+type Naming = (&'static str, Vec<Session>);
 
 pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
     let Breakers::Simulate {
@@ -87,7 +92,7 @@ pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
     if *each_session {
         let [(_, sessions), _] = &namings;
         for session in sessions {
-            stopped.extend(stop_of(session, &guard)?);
+            stopped.extend(first_stop(session, &guard)?);
         }
     }
     if output == Output::Json {
@@ -97,7 +102,7 @@ pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
             Vec::new()
         };
         let rates =
-            REPORTED.map(|(reported, words)| rates_json(&namings, &guard, reported, "reported", words));
+            REPORTING_MODES.map(|(reported, label)| rates_json(&namings, &guard, reported, "reported", label));
         let settings = settings
             .iter()
             .map(|(name, varied)| rates_json(&namings, varied, Reported::AsRecorded, "setting", name));
@@ -109,22 +114,22 @@ pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
         outln!("{all}");
         return Ok(());
     }
-    outln!("| tools | reported | solved: stopped (tripped) | never repeating | all | real loops caught |");
+    outln!("| Tool names | Reported outcomes | Solved: stopped (tripped) | No repeats: stopped | All: stopped | Loops caught |");
     outln!("|---|---|---|---|---|---|");
     for (naming, sessions) in &namings {
-        for (reported, words) in REPORTED {
-            let rates = Rates::of(sessions, &guard, reported)?;
-            outln!("| {naming} | {words} | {} |", rates.cells());
+        for (reported, label) in REPORTING_MODES {
+            let rates = Rates::measure(sessions, &guard, reported)?;
+            outln!("| {naming} | {label} | {} |", rates.cells());
         }
     }
     if *each_setting {
         outln!(
-            "\n| setting | tools | solved: stopped (tripped) | never repeating | all | real loops caught | nothing \
-             reported: never repeating |"
+            "\n| Setting | Tool names | Solved: stopped (tripped) | No repeats: stopped | All: stopped | Loops caught | \
+             No repeats, no outcomes: stopped |"
         );
         outln!("|---|---|---|---|---|---|---|");
         for (name, varied) in variations(&guard) {
-            rows_of(&namings, &name, &varied)?
+            setting_rows(&namings, &name, &varied)?
                 .iter()
                 .for_each(|row| outln!("{row}"));
         }
@@ -136,43 +141,43 @@ pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-/// What one setting does, in one row where both namings fare alike.
-fn rows_of(namings: &[Named], name: &str, varied: &Guard) -> Result<Vec<String>, CliError> {
+/// Returns the table rows for one setting. The two tool namings share a row if their results agree.
+fn setting_rows(namings: &[Naming], name: &str, varied: &Guard) -> Result<Vec<String>, CliError> {
     let rows = namings.iter().map(|(naming, sessions)| {
-        let silent = Rates::of(sessions, varied, Reported::Nothing)?;
-        let reported = Rates::of(sessions, varied, Reported::AsRecorded)?;
-        Ok((*naming, reported.cells(), silent.fresh.to_string()))
+        let unreported = Rates::measure(sessions, varied, Reported::Nothing)?;
+        let reported = Rates::measure(sessions, varied, Reported::AsRecorded)?;
+        Ok((*naming, reported.cells(), unreported.non_repeating.to_string()))
     });
     Ok(match rows.collect::<Result<Vec<_>, CliError>>()?.as_slice() {
-        [(_, one, silent), (_, other, renamed)] if one == other && silent == renamed => {
-            vec![format!("| {name} | both | {one} | {silent} |")]
+        [(_, one, unreported), (_, other, renamed)] if one == other && unreported == renamed => {
+            vec![format!("| {name} | both | {one} | {unreported} |")]
         }
-        [(_, one, silent), (_, other, renamed)] if one == other => {
-            vec![format!("| {name} | both | {one} | {silent} · {renamed} |")]
+        [(_, one, unreported), (_, other, renamed)] if one == other => {
+            vec![format!("| {name} | both | {one} | {unreported} · {renamed} |")]
         }
         rows => rows
             .iter()
-            .map(|(naming, cells, silent)| format!("| {name} | {naming} | {cells} | {silent} |"))
+            .map(|(naming, cells, unreported)| format!("| {name} | {naming} | {cells} | {unreported} |"))
             .collect(),
     })
 }
 
-/// A row for each naming; `what` names the column that says what was changed or reported.
+/// Returns one JSON row per tool naming. `label` is stored under the key `label_key`.
 fn rates_json(
-    namings: &[Named],
+    namings: &[Naming],
     guard: &Guard,
     reported: Reported,
-    what: &str,
-    words: &str,
+    label_key: &str,
+    label: &str,
 ) -> Result<Vec<Value>, CliError> {
     let count =
         |count: Count| json!({ "stopped": count.stopped, "tripped": count.tripped, "all": count.all });
-    let row = |(naming, sessions): &Named| {
-        let rates = Rates::of(sessions, guard, reported)?;
+    let row = |(naming, sessions): &Naming| {
+        let rates = Rates::measure(sessions, guard, reported)?;
         Ok(json!({
-            // Without the marks that a table has.
-            what: words.replace(['*', '`'], ""), "tools": naming,
-            "solved": count(rates.solved), "never_repeating": count(rates.fresh), "all": count(rates.all),
+            // Remove the Markdown formatting.
+            label_key: label.replace(['*', '`'], ""), "tools": naming,
+            "solved": count(rates.solved), "never_repeating": count(rates.non_repeating), "all": count(rates.all),
             "loops": rates.loops, "loops_caught": rates.caught,
         }))
     };
@@ -181,20 +186,19 @@ fn rates_json(
 
 fn read_guard(path: &Path) -> Result<Guard, CliError> {
     let text = std::fs::read_to_string(path).map_err(file_error(path))?;
-    let wrong = |error: &dyn std::fmt::Display| CliError::usage(format!("{}: {error}", path.display()));
-    let config = toml::from_str(&text).map_err(|error| wrong(&error))?;
-    wire::guard_config::guard(&config).map_err(|error| wrong(&error))
+    let config = toml::from_str(&text).map_err(file_error(path))?;
+    wire::guard_config::guard(&config).map_err(file_error(path))
 }
 
-/// The sessions as they are, and as they would be of an agent that does everything with one tool, a shell: that is where
-/// breakers that count names fail.
-fn read(path: &Path) -> Result<[Named; 2], CliError> {
+/// Reads the sessions twice: with their original tool names, and as if a single shell tool made
+/// every call. Breakers that only count tool names perform badly in the second case.
+fn read(path: &Path) -> Result<[Naming; 2], CliError> {
     let bytes = std::fs::read(path).map_err(file_error(path))?;
     let mut text = String::new();
     let read = if bytes.starts_with(&[0x1f, 0x8b]) {
-        GzDecoder::new(&*bytes).take(FILE_MAX).read_to_string(&mut text)
+        GzDecoder::new(&*bytes).take(FILE_BYTES_MAX).read_to_string(&mut text)
     } else {
-        (&*bytes).take(FILE_MAX).read_to_string(&mut text)
+        (&*bytes).take(FILE_BYTES_MAX).read_to_string(&mut text)
     };
     read.map_err(file_error(path))?;
     let (mut named, mut renamed) = (Vec::new(), Vec::new());
@@ -215,7 +219,7 @@ fn read(path: &Path) -> Result<[Named; 2], CliError> {
         let one_tool = ToolName::parse("bash").map_err(|error| at(&error))?;
         renamed.push(session(&line, Some(&one_tool)).map_err(|error| at(&error))?);
     }
-    Ok([("as named", named), ("one for everything", renamed)])
+    Ok([("original", named), ("single tool", renamed)])
 }
 
 fn session(line: &Line, tool: Option<&ToolName>) -> Result<Session, decision::InvalidId> {
@@ -250,7 +254,7 @@ fn session(line: &Line, tool: Option<&ToolName>) -> Result<Session, decision::In
     })
 }
 
-/// Of some sessions those that were stopped, those whose circuit tripped, and all.
+/// The number of sessions in a group that were stopped, that tripped their breaker, and in total.
 #[derive(Default, Clone, Copy)]
 struct Count {
     stopped: usize,
@@ -261,22 +265,22 @@ struct Count {
 #[derive(Default)]
 struct Rates {
     solved: Count,
-    /// Made no call twice.
-    fresh: Count,
+    /// The sessions that never repeated a call.
+    non_repeating: Count,
     all: Count,
     caught: usize,
     loops: usize,
 }
 
 impl Rates {
-    fn of(sessions: &[Session], guard: &Guard, reported: Reported) -> Result<Self, CliError> {
+    fn measure(sessions: &[Session], guard: &Guard, reported: Reported) -> Result<Self, CliError> {
         let mut rates = Self::default();
         for session in sessions {
             let (stopped, tripped) =
                 replay(session, guard, reported).map_err(CliError::failure)?;
             let groups = [
                 (session.solved, &mut rates.solved),
-                (!session.repeats(), &mut rates.fresh),
+                (!session.repeats(), &mut rates.non_repeating),
                 (true, &mut rates.all),
             ];
             for (_, count) in groups.into_iter().filter(|(belongs, _)| *belongs) {
@@ -286,7 +290,7 @@ impl Rates {
             }
             if let Some(seen) = session.real_loop() {
                 rates.loops = rates.loops.saturating_add(1);
-                let caught = stopped.is_some_and(|stopped| stopped <= seen.saturating_add(CAUGHT_WITHIN));
+                let caught = stopped.is_some_and(|stopped| stopped <= seen.saturating_add(CAUGHT_WITHIN_CALLS));
                 rates.caught = rates.caught.saturating_add(usize::from(caught));
             }
         }
@@ -296,12 +300,12 @@ impl Rates {
     fn cells(&self) -> String {
         let Self {
             solved,
-            fresh,
+            non_repeating,
             all,
             caught,
             loops,
         } = self;
-        format!("{solved} | {fresh} | {all} | {caught} of {loops}")
+        format!("{solved} | {non_repeating} | {all} | {caught} of {loops}")
     }
 }
 
@@ -318,8 +322,8 @@ impl fmt::Display for Count {
     }
 }
 
-/// The call at which a session was first denied, and whether its circuit tripped. A denied call does not run; the session
-/// goes on with its next one.
+/// Returns the number of the first denied call, and whether the breaker tripped. A denied call does
+/// not run, and the session continues with its next call.
 fn replay(
     session: &Session,
     guard: &Guard,
@@ -327,10 +331,10 @@ fn replay(
 ) -> Result<(Option<usize>, bool), decision::InvalidId> {
     let mut replay = Replay::new(guard)?;
     let mut stopped = None;
-    for (place, call) in session.calls.iter().enumerate() {
-        let number = u64::try_from(place).unwrap_or(u64::MAX).saturating_add(1);
+    for (index, call) in session.calls.iter().enumerate() {
+        let number = u64::try_from(index).unwrap_or(u64::MAX).saturating_add(1);
         if !replay.ask(number, call.tool.clone(), call.arguments).is_empty() {
-            stopped.get_or_insert(place.saturating_add(1));
+            stopped.get_or_insert(index.saturating_add(1));
             if replay.tripped {
                 break;
             }
@@ -339,49 +343,49 @@ fn replay(
         let Some(failed) = call.failed.filter(|_| reported != Reported::Nothing) else {
             continue;
         };
-        let flipped = reported == Reported::TenthFlipped && is_of_a_tenth(&session.name, number);
+        let flipped = reported == Reported::TenthFlipped && is_sampled(&session.name, number);
         let failed = if flipped { !failed } else { failed || call.signal };
-        let result = call.result.filter(|_| reported != Reported::SuccessAlone);
+        let result = call.result.filter(|_| reported != Reported::SuccessOnly);
         replay.report(number, failed, result);
     }
     Ok((stopped, replay.tripped))
 }
 
-/// Sets a setting; 0 switches it off.
-type Set = fn(&mut Guard, u32);
+/// Changes one setting of a guard. Zero disables it.
+type Setter = fn(&mut Guard, u32);
 
-/// Every setting that stops a session.
-const SETTINGS: [(&str, Set); 11] = [
+/// The settings that can stop a session.
+const SETTINGS: [(&str, Setter); 11] = [
     ("max_repeat_calls", |guard, value| {
-        guard.max_repeat_calls = on(value)
+        guard.max_repeat_calls = nonzero(value)
     }),
     ("tool_overrides", |guard, _| guard.tool_limits.clear()),
     ("name_streak", |guard, value| {
-        guard.breakers.name_streak = on(value)
+        guard.breakers.name_streak = nonzero(value)
     }),
     ("storm_calls", |guard, value| {
-        guard.breakers.storm = on(value).map(|calls| Storm {
+        guard.breakers.storm = nonzero(value).map(|calls| Storm {
             calls,
             ..Storm::default()
         });
     }),
     ("cycle_longest", |guard, value| {
-        guard.breakers.cycle = on(value).map(|longest| Cycle { longest, rounds: 2 });
+        guard.breakers.cycle = nonzero(value).map(|longest| Cycle { longest, rounds: 2 });
     }),
-    ("loop_repeats", |guard, value| loops(guard).repeats = on(value)),
-    ("max_repeats_same_result", |guard, value| loops(guard).max_repeats_same_result = on(value)),
-    ("max_repeats_any_result", |guard, value| loops(guard).max_repeats_any_result = on(value)),
-    ("max_polling_repeats", |guard, value| loops(guard).max_polling_repeats = on(value)),
+    ("loop_repeats", |guard, value| loops(guard).repeats = nonzero(value)),
+    ("max_repeats_same_result", |guard, value| loops(guard).max_repeats_same_result = nonzero(value)),
+    ("max_repeats_any_result", |guard, value| loops(guard).max_repeats_any_result = nonzero(value)),
+    ("max_polling_repeats", |guard, value| loops(guard).max_polling_repeats = nonzero(value)),
     ("unreported_streak_threshold", |guard, value| {
-        loops(guard).unreported_streak_threshold = on(value)
+        loops(guard).unreported_streak_threshold = nonzero(value)
     }),
     ("failure_excess_threshold", |guard, value| {
-        loops(guard).failure_excess_threshold = on(value)
+        loops(guard).failure_excess_threshold = nonzero(value)
     }),
 ];
 
-/// What is tried of a setting, around where it is.
-const TRIED: [(&str, &[u32]); 9] = [
+/// The values that `--each-setting` tries, chosen around the defaults.
+const TRIED_VALUES: [(&str, &[u32]); 9] = [
     ("max_repeat_calls", &[2, 3, 4, 5]),
     ("warnings_before_trip", &[0, 1, 2, 4]),
     ("loop_repeats", &[4, 5, 6, 0]),
@@ -393,20 +397,21 @@ const TRIED: [(&str, &[u32]); 9] = [
     ("storm_calls", &[0, 5]),
 ];
 
-/// Where a session is first stopped, and by which settings: those that stop it there alone, too.
-fn stop_of(session: &Session, guard: &Guard) -> Result<Option<Value>, CliError> {
-    let play = |guard: &Guard| {
+/// Returns the call at which a session is first stopped, and the settings that would each stop it
+/// there on their own.
+fn first_stop(session: &Session, guard: &Guard) -> Result<Option<Value>, CliError> {
+    let simulate = |guard: &Guard| {
         replay(session, guard, Reported::AsRecorded).map_err(CliError::failure)
     };
-    let (Some(at), tripped) = play(guard)? else {
+    let (Some(at), tripped) = simulate(guard)? else {
         return Ok(None);
     };
     let mut by = Vec::new();
     for (name, _) in SETTINGS {
-        let mut alone = guard.clone();
+        let mut isolated = guard.clone();
         let others = SETTINGS.iter().filter(|(other, _)| *other != name);
-        others.for_each(|(_, set)| set(&mut alone, 0));
-        if play(&alone)?.0 == Some(at) {
+        others.for_each(|(_, set)| set(&mut isolated, 0));
+        if simulate(&isolated)?.0 == Some(at) {
             by.push(name);
         }
     }
@@ -419,8 +424,8 @@ fn stop_of(session: &Session, guard: &Guard) -> Result<Option<Value>, CliError> 
     })))
 }
 
-/// The same tenth each time.
-fn is_of_a_tenth(session: &str, number: u64) -> bool {
+/// Selects about a tenth of the calls, deterministically.
+fn is_sampled(session: &str, number: u64) -> bool {
     let digest = Digest::of(format!("{session}/{number}").as_bytes());
     digest.as_bytes().first().is_some_and(|byte| byte % 10 == 0)
 }
@@ -435,36 +440,37 @@ impl Session {
         made.len() < self.calls.len()
     }
 
-    /// The eighth call of its first real loop.
+    /// Returns the number of the call that completes the session's first real loop.
     fn real_loop(&self) -> Option<usize> {
         let is_loop = |calls: &[Call]| {
             let kinds: BTreeSet<_> = calls
                 .iter()
                 .map(|call| (&call.tool, call.arguments, call.result))
                 .collect();
-            kinds.len() <= LOOP_KINDS
+            kinds.len() <= LOOP_DISTINCT_MAX
         };
         let first = self.calls.windows(LOOP_CALLS).position(is_loop)?;
         Some(first.saturating_add(LOOP_CALLS))
     }
 }
 
-/// Each setting by itself.
+/// Returns copies of the guard that each differ in one setting, with Markdown labels. The label of
+/// the guard's current value is bold.
 fn variations(guard: &Guard) -> Vec<(String, Guard)> {
     let mut varied = Vec::new();
-    for (name, values) in TRIED {
-        // Warnings are not among them: they stop nobody, and only come before a trip.
+    for (name, values) in TRIED_VALUES {
+        // `warnings_before_trip` is not in `SETTINGS`, because it only delays a trip.
         let known = SETTINGS.iter().find(|(known, _)| *known == name);
-        let set: Set = match known {
+        let set: Setter = match known {
             Some((_, set)) => *set,
             None => |guard, value| loops(guard).warnings_before_trip = value,
         };
         for value in values {
             let mut changed = guard.clone();
             set(&mut changed, *value);
-            let shown = on(*value).map_or("off".to_owned(), |value| value.to_string());
-            let mark = if changed == *guard { "**" } else { "" };
-            varied.push((format!("{mark}`{name}` {shown}{mark}"), changed));
+            let shown = nonzero(*value).map_or("off".to_owned(), |value| value.to_string());
+            let emphasis = if changed == *guard { "**" } else { "" };
+            varied.push((format!("{emphasis}`{name}` {shown}{emphasis}"), changed));
         }
     }
     varied
@@ -474,7 +480,7 @@ fn loops(guard: &mut Guard) -> &mut Loops {
     guard.breakers.loops.get_or_insert_default()
 }
 
-fn on(value: u32) -> Option<u32> {
+fn nonzero(value: u32) -> Option<u32> {
     (value > 0).then_some(value)
 }
 
@@ -484,13 +490,13 @@ mod tests {
 
     use machine::Guard;
 
-    use super::{REPORTED, Rates, Reported, read, replay, rows_of, stop_of, variations};
+    use super::{REPORTING_MODES, Rates, Reported, read, replay, setting_rows, first_stop, variations};
 
-    /// Sessions that were made up: three that are at work, and the ways in which agents turn in place.
+    /// Synthetic sessions: three productive ones, and one for each kind of loop.
     const SESSIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sessions.jsonl");
 
     #[test]
-    fn work_goes_on_and_what_turns_in_place_is_stopped() {
+    fn default_guard_stops_loops_but_not_productive_sessions() {
         let guard = Guard::default();
         for (naming, sessions) in read(Path::new(SESSIONS)).unwrap() {
             let first = sessions.iter().map(|session| {
@@ -501,34 +507,34 @@ mod tests {
                 ("fix", None),
                 ("crawl", None),
                 ("edit and test", None),
-                ("the same error", Some(3)),
-                ("three tools in a circle", Some(8)),
+                ("cycle of three tools", Some(3)),
+                ("cycle of five tools", Some(8)),
                 ("five tools in a circle", Some(13)),
-                ("the result is a counter", Some(21)),
+                ("no outcomes reported", Some(21)),
                 ("nobody reports", Some(36)),
                 ("a file, paged, wrapped and paged again", Some(28)),
             ];
             assert_eq!(first.collect::<Vec<_>>(), expected, "{naming}");
-            let rates = Rates::of(&sessions, &guard, Reported::AsRecorded).unwrap();
+            let rates = Rates::measure(&sessions, &guard, Reported::AsRecorded).unwrap();
             assert_eq!((rates.solved.stopped, rates.solved.all), (0, 3), "{naming}");
             assert_eq!((rates.caught, rates.loops), (2, 2), "{naming}");
         }
     }
 
-    /// docs/internals/loop-detection.md says how often the shipped guard stops real agents: what it says is what comes out.
+    /// Checks that the tables in docs/internals/loop-detection.md match the measured results.
     #[test]
-    #[ignore = "needs the real sessions, which are no part of the project: HALTGATE_CONFORMANCE"]
-    fn published_sessions_are_stopped_as_seldom_as_the_page_says() {
-        let beside = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
-        let folder = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| beside.to_owned());
+    #[ignore = "needs the recorded sessions, which are not in the repository; set HALTGATE_CONFORMANCE"]
+    fn documented_stop_rates_match_the_recorded_sessions() {
+        let default_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
+        let dir = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| default_dir.to_owned());
         let page = concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/../../docs/internals/loop-detection.md"
         );
         let page = std::fs::read_to_string(page).unwrap();
-        let namings = read(&Path::new(&folder).join("sessions_dev.jsonl.gz")).unwrap();
+        let namings = read(&Path::new(&dir).join("sessions_dev.jsonl.gz")).unwrap();
         for (name, varied) in variations(&Guard::default()) {
-            for row in rows_of(&namings, &name, &varied).unwrap() {
+            for row in setting_rows(&namings, &name, &varied).unwrap() {
                 assert!(
                     page.contains(&row),
                     "docs/internals/loop-detection.md has no row\n{row}"
@@ -536,16 +542,16 @@ mod tests {
             }
         }
         for (naming, sessions) in namings {
-            for (reported, words) in REPORTED {
-                let rates = Rates::of(&sessions, &Guard::default(), reported).unwrap();
-                for (who, count) in [("solved", rates.solved), ("never repeating", rates.fresh)] {
+            for (reported, label) in REPORTING_MODES {
+                let rates = Rates::measure(&sessions, &Guard::default(), reported).unwrap();
+                for (group, count) in [("solved", rates.solved), ("never repeating", rates.non_repeating)] {
                     assert!(
                         count.stopped * 20 <= count.all,
-                        "{naming}, {words}: {who} {count}"
+                        "{naming}, {label}: {group} {count}"
                     );
                 }
-                assert_eq!(rates.caught, rates.loops, "{naming}, {words}");
-                let row = format!("| {naming} | {words} | {} |", rates.cells());
+                assert_eq!(rates.caught, rates.loops, "{naming}, {label}");
+                let row = format!("| {naming} | {label} | {} |", rates.cells());
                 assert!(
                     page.contains(&row),
                     "docs/internals/loop-detection.md has no row\n{row}"
@@ -555,11 +561,11 @@ mod tests {
     }
 
     #[test]
-    fn who_stops_a_session_is_named() {
+    fn responsible_setting_is_identified() {
         let [(_, sessions), _] = read(Path::new(SESSIONS)).unwrap();
         let stops = sessions
             .iter()
-            .flat_map(|session| stop_of(session, &Guard::default()).unwrap());
+            .flat_map(|session| first_stop(session, &Guard::default()).unwrap());
         let by: Vec<_> = stops.map(|stop| stop["by"].to_string()).collect();
         assert_eq!(
             by,

@@ -1,4 +1,5 @@
-//! `haltgate policy test`: calls with the answers that they should get.
+//! `haltgate policy test`: runs a file of calls against a guard and compares the verdicts with the
+//! expected ones.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -10,14 +11,14 @@ use wire::proto::shackle::v1::{GuardConfig, PreExecRequest};
 
 use crate::args::Output;
 use crate::command::guard::files;
-use crate::connection::dollars;
+use crate::connection::parse_dollars;
 use crate::error::{CliError, file_error};
 use crate::output;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Cases {
-    /// Relative to this file.
+    /// The guard file, relative to the test file.
     guard: Option<PathBuf>,
     org: Option<String>,
     agent: Option<String>,
@@ -27,7 +28,8 @@ struct Cases {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Case {
-    /// Calls that name the same one follow each other in it; any other call has one of its own.
+    /// Calls with the same session name run in order in one session. A call without a name gets a
+    /// new session.
     session: Option<String>,
     tool: String,
     #[serde(default)]
@@ -42,25 +44,26 @@ struct Case {
 }
 
 pub fn run(path: &Path, guard: Option<PathBuf>, output: Output) -> Result<(), CliError> {
-    let wrong = |error: &dyn std::fmt::Display| CliError::usage(format!("{}: {error}", path.display()));
     let text = std::fs::read_to_string(path).map_err(file_error(path))?;
-    let cases: Cases = toml::from_str(&text).map_err(|error| wrong(&error))?;
+    let cases: Cases = toml::from_str(&text).map_err(file_error(path))?;
     let guard = guard.or_else(|| Some(path.parent()?.join(cases.guard.as_ref()?)));
-    let guard = files::read(&guard.ok_or_else(|| wrong(&"it names no `guard`, nor does --guard"))?)?;
+    let guard = files::read(&guard.ok_or_else(|| {
+        CliError::usage("no guard file was specified").with_hint("pass --guard, or set `guard` in the test file")
+    })?)?;
     let (count, failed) = (cases.calls.len(), failures(cases, &guard)?);
-    failed.iter().for_each(|words| output::note(words));
-    let words = format!(
-        "{} of {count} calls get the expected answer",
+    failed.iter().for_each(|failure| output::error(&CliError::failure(failure)));
+    let message = format!(
+        "{} of {count} calls got the expected verdict",
         count - failed.len()
     );
-    output::done(output, &json!({ "calls": count, "failed": failed }), &words);
+    output::summary(output, &json!({ "calls": count, "failed": failed }), &message);
     match failed.is_empty() && count > 0 {
         true => Ok(()),
-        false => Err(CliError::failure(format!("{} does not pass", path.display()))),
+        false => Err(CliError::failure(format!("{}: the policy test failed", path.display()))),
     }
 }
 
-/// Says of each call that gets another answer which one that is.
+/// Runs the calls and returns a description of each one whose verdict or reason is unexpected.
 fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> {
     let (mut sessions, mut failed) = (BTreeMap::new(), Vec::new());
     let open = || {
@@ -72,9 +75,9 @@ fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> 
     };
     for (number, case) in (1..).zip(cases.calls) {
         let row = format!("call {number} ({})", case.tool);
-        let wrong = |failure: wire::RpcError| CliError::usage(format!("{row}: {failure}"));
-        let known = case.session.as_ref().and_then(|name| sessions.remove(name));
-        let mut session = known.map_or_else(open, Ok).map_err(wrong)?;
+        let invalid = |failure: wire::RpcError| CliError::usage(format!("{row}: {failure}"));
+        let existing = case.session.as_ref().and_then(|name| sessions.remove(name));
+        let mut session = existing.map_or_else(open, Ok).map_err(invalid)?;
         let call = PreExecRequest {
             tool_name: case.tool,
             params_json: Value::Object(case.params).to_string().into_bytes(),
@@ -83,19 +86,19 @@ fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> 
             estimated_cost_nanos: case
                 .cost
                 .as_deref()
-                .map(dollars)
+                .map(parse_dollars)
                 .transpose()?
                 .map(|cost| cost.nanos()),
             ..PreExecRequest::default()
         };
-        let (answer, signals) = session.decide(call).map_err(wrong)?;
-        let (verdict, reason) = (answer.verdict().as_str_name(), answer.reason);
+        let (response, signals) = session.decide(call).map_err(invalid)?;
+        let (verdict, reason) = (response.verdict().as_str_name(), response.reason);
         if !verdict.eq_ignore_ascii_case(&case.verdict)
             || case.reason.as_ref().is_some_and(|expected| *expected != reason)
         {
             let expected = format!("{} {}", case.verdict, case.reason.unwrap_or_default());
             failed.push(format!(
-                "{row}: {verdict} {reason}, not {}; signals: [{signals}]",
+                "{row}: expected {}, got {verdict} {reason} (signals: [{signals}])",
                 expected.trim_end()
             ));
         }
@@ -114,17 +117,17 @@ mod tests {
     use crate::args::Preset;
 
     #[test]
-    fn each_preset_answers_its_cases() {
+    fn each_preset_passes_its_test_cases() {
         let mut cases: BTreeMap<String, Cases> =
             toml::from_str(include_str!("../../../presets/tests/calls.toml")).unwrap();
         for preset in Preset::value_variants() {
             let guard =
                 include_str!("../../../presets/tests/tools.toml").to_owned() + &files::presets(&[*preset]);
-            let own = cases
+            let preset_cases = cases
                 .remove(preset.to_possible_value().unwrap().get_name())
                 .unwrap();
             assert_eq!(
-                failures(own, &files::parse(&guard).unwrap()).unwrap(),
+                failures(preset_cases, &files::parse(&guard).unwrap()).unwrap(),
                 [""; 0],
                 "{preset:?}"
             );

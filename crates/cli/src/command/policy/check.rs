@@ -1,4 +1,5 @@
-//! `haltgate check`: one text through the inspectors and rules that a node has, without a node.
+//! `haltgate check`: runs one piece of text through the inspectors and policy rules, without a
+//! cluster.
 
 use daemon::Offline;
 use decision::labels::Findings;
@@ -7,7 +8,7 @@ use wire::proto::shackle::v1::{Inspect, PreExecRequest, ToolFact};
 
 use crate::args::{Check, Output, Preset};
 use crate::command::guard::files;
-use crate::command::policy::ended;
+use crate::command::policy::verdict_result;
 use crate::error::{CliError, ExitStatus};
 use crate::output;
 
@@ -16,14 +17,14 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
         Some(path) => files::read(path)?,
         None => files::parse(&files::presets(&[Preset::Team])).map_err(CliError::usage)?,
     };
-    let of_kind = |inspect: &&Inspect| inspect.r#as == check.kind;
-    let described = guard.tools.iter().find_map(|row| {
+    let has_kind = |inspect: &&Inspect| inspect.r#as == check.kind;
+    let cataloged = guard.tools.iter().find_map(|row| {
         Some((
             row.tool.replace('*', "x"),
-            row.inspect.iter().find(of_kind)?.path.clone(),
+            row.inspect.iter().find(has_kind)?.path.clone(),
         ))
     });
-    let (tool_name, keys) = described.unwrap_or_else(|| {
+    let (tool_name, keys) = cataloged.unwrap_or_else(|| {
         let keys = vec!["text".to_owned()];
         let inspect = Inspect {
             path: keys.clone(),
@@ -47,27 +48,27 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
         params_json: params.to_string().into_bytes(),
         ..PreExecRequest::default()
     };
-    let asked = Offline::new(&guard, "local", "agent").and_then(|mut session| session.decide(call));
-    let (answer, signals) = asked.map_err(CliError::usage)?;
-    let noticed = Findings {
+    let result = Offline::new(&guard, "local", "agent").and_then(|mut session| session.decide(call));
+    let (response, signals) = result.map_err(CliError::usage)?;
+    let findings = Findings {
         signals,
         ..Findings::default()
     };
-    let shown = json!({
-        "verdict": answer.verdict().as_str_name(),
-        "reason": answer.reason,
+    let value = json!({
+        "verdict": response.verdict().as_str_name(),
+        "reason": response.reason,
         "signals": signals.words(),
-        "noticed": noticed.to_string(),
+        "findings": findings.to_string(),
     });
-    output::object(output, &shown, "verdict reason signals noticed");
-    ended(answer.verdict())?;
+    output::object(output, &value, "verdict reason signals findings");
+    verdict_result(response.verdict())?;
     match signals
         .iter()
         .any(|signal| signal.as_str().ends_with(".unresolved"))
     {
         true => Err(CliError::new(
             ExitStatus::NeedsApproval,
-            "the guard allows it, and nobody can tell what it does",
+            "the guard allows the call, but the inspector cannot determine what it does",
         )),
         false => Ok(()),
     }

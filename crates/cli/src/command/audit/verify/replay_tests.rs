@@ -1,4 +1,5 @@
-//! I16: random commands, their export, and what a forger who has the key makes of it.
+//! Tests invariant I16: every verdict can be recomputed from an export. Replay must also detect
+//! entries that an attacker with the signing key has modified and signed again.
 
 #[path = "../../../../../machine/tests/properties/generator.rs"]
 mod generator;
@@ -20,24 +21,25 @@ use proptest::collection::vec;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
 
-use super::{Known, Reading, verify_lines};
+use super::{TrustedInputs, ExportChecker, verify_lines};
+use crate::error::CliError;
 use crate::export::{EntryLine, KeyLine, Line, SealLine};
 
 fn signer() -> Signer {
     Signer::from_seed(&[9; 32])
 }
 
-/// The entries of so many commands.
+/// Returns the audit entries produced by `count` random commands.
 fn chain(count: usize) -> Vec<Entry> {
     let (mut runner, steps) = (TestRunner::deterministic(), vec(step::step(), 1..9));
     let (mut rows, mut cast, mut now) = (generator::Rows::new(), generator::Cast::default(), 1);
-    let (mut commands, mut chain, mut drawn) = (generator::Cast::form(0), Vec::new(), 0);
+    let (mut commands, mut chain, mut generated) = (generator::Cast::form(0), Vec::new(), 0);
     let (node, public) = ("exporter".to_owned(), signer().public());
     commands.push(Command::RegisterKey(RegisterKey { node, public }));
-    while drawn < count {
-        let batch = log::batch(drawn, now, commands);
-        let applied = log::run(&mut rows, &chain, drawn, &batch);
-        drawn += batch.commands.len();
+    while generated < count {
+        let batch = log::batch(generated, now, commands);
+        let applied = log::run(&mut rows, &chain, generated, &batch);
+        generated += batch.commands.len();
         chain.extend(applied.entries);
         let answered = batch.commands.iter().zip(&applied.replies);
         answered.for_each(|(command, reply)| cast.learn(&rows, command, reply));
@@ -51,8 +53,8 @@ fn chain(count: usize) -> Vec<Entry> {
     chain
 }
 
-/// Links and seals entries, whatever they say, and verifies their export.
-fn verified(entries: &[Entry], replay: bool) -> Result<Option<Replayed>, String> {
+/// Links and seals the entries without validating them, and verifies the resulting export.
+fn verified(entries: &[Entry], replay: bool) -> Result<Option<Replayed>, CliError> {
     let (mut head, mut ring, mut file) = (ChainHead::empty("chain"), KeyRing::default(), String::new());
     let mut write = |line| file += &(serde_json::to_string::<Line>(&line).unwrap() + "\n");
     for range in entries.chunks(1_000) {
@@ -66,22 +68,20 @@ fn verified(entries: &[Entry], replay: bool) -> Result<Option<Replayed>, String>
         write(Line::Seal(SealLine::from(&seal(&signer(), &range).unwrap())));
     }
     ring.iter().for_each(|key| write(Line::Key(KeyLine::from(key))));
-    let reading = Reading::new(&Known::default()).unwrap().replaying(replay);
-    let checked = verify_lines(file.as_bytes(), reading, Unsealed::Refuse);
-    checked
-        .map(|(_, _, replayed)| replayed)
-        .map_err(|failed| failed.to_string())
+    let checker = ExportChecker::new(&TrustedInputs::default()).unwrap().replaying(replay);
+    let checked = verify_lines(file.as_bytes(), checker, Unsealed::Refuse);
+    checked.map(|(_, _, replayed)| replayed)
 }
 
 #[test]
-fn the_verdicts_of_a_hundred_thousand_random_commands_follow_from_their_export() {
+fn verdicts_of_random_commands_replay_from_the_export() {
     let chain = chain(100_000);
     let verdicts = Vec::from_iter(chain.iter().filter(|entry| entry.kind == Kind::Verdict));
     let all = Replayed {
         verdicts: verdicts.len().try_into().unwrap(),
         without_facts: 0,
     };
-    assert_eq!(verified(&chain, true), Ok(Some(all)));
+    assert_eq!(verified(&chain, true).unwrap(), Some(all));
     assert!(verdicts.iter().any(|entry| entry.reason.starts_with("observe:")));
     for entry in &chain {
         assert!(audit::facts::lines(entry).is_some(), "{entry:?}");
@@ -93,51 +93,51 @@ fn the_verdicts_of_a_hundred_thousand_random_commands_follow_from_their_export()
     }
     let mut sizes = Vec::from_iter(verdicts.iter().map(|entry| entry.facts().len()));
     sizes.sort_unstable();
-    let (median, most) = (sizes[sizes.len() / 2], sizes[sizes.len() - 1]);
-    crate::output::outln!("{all:?}; bytes of facts: {median} at the median, {most} at most");
-    assert!(median <= 300 && most <= 2_048);
+    let (median, max) = (sizes[sizes.len() / 2], sizes[sizes.len() - 1]);
+    crate::output::outln!("{all:?}; size of facts: median {median} bytes, maximum {max} bytes");
+    assert!(median <= 300 && max <= 2_048);
 }
 
 fn with_facts(entry: &mut Entry, change: fn(&mut DecisionInputs<'_>)) {
-    let mut grounds = DecisionInputs::of(entry).unwrap();
-    change(&mut grounds);
+    let mut inputs = DecisionInputs::of(entry).unwrap();
+    change(&mut inputs);
     let digest = decision::Digest::from_slice(&entry.tool_params_hash);
-    entry.facts = Some(grounds.bytes(entry.nonce, digest));
+    entry.facts = Some(inputs.bytes(entry.nonce, digest));
 }
 
 #[test]
-fn what_was_forged_and_signed_anew_is_named() {
+fn replay_identifies_forged_and_re_signed_entries() {
     let chain = chain(300);
-    let has_guards = |entry: &Entry| DecisionInputs::of(entry).is_some_and(|it| !it.about.guards.is_empty());
+    let has_guards = |entry: &Entry| DecisionInputs::of(entry).is_some_and(|value| !value.about.guards.is_empty());
     let verdict = chain.iter().position(has_guards).unwrap();
     let guard = chain
         .iter()
         .position(|entry| entry.kind == Kind::GuardPut)
         .unwrap();
-    let named = |place: usize, blamed: usize, forge: fn(&mut Entry)| {
+    let assert_detected = |index: usize, blamed: usize, forge: fn(&mut Entry)| {
         let mut forged = chain.clone();
-        forge(&mut forged[place]);
-        assert_eq!(verified(&forged, false), Ok(None));
-        let said = verified(&forged, true).unwrap_err();
-        assert!(said.starts_with(&format!("entry {}: ", blamed + 1)), "{said}");
+        forge(&mut forged[index]);
+        assert_eq!(verified(&forged, false).unwrap(), None);
+        let message = verified(&forged, true).unwrap_err().to_string();
+        assert!(message.starts_with(&format!("entry {}: ", blamed + 1)), "{message}");
     };
-    named(verdict, verdict, |it| {
-        with_facts(it, |it| it.enforced.circuit_tripped ^= true)
+    assert_detected(verdict, verdict, |value| {
+        with_facts(value, |value| value.enforced.circuit_tripped ^= true)
     });
-    named(verdict, verdict, |it| {
-        with_facts(it, |it| it.about.guards.truncate(1))
+    assert_detected(verdict, verdict, |value| {
+        with_facts(value, |value| value.about.guards.truncate(1))
     });
-    named(verdict, verdict, |it| it.facts = None);
-    named(verdict, verdict, |it| it.reason = "timeout".to_owned());
-    named(verdict, verdict, |it| it.all_reasons.push("timeout".to_owned()));
-    named(verdict, verdict, |it| it.verdict = None);
-    named(guard, guard, |it| it.facts.as_mut().unwrap()[30] ^= 1);
-    named(guard, guard, |it| it.facts = None);
-    named(guard, verdict, |it| it.kind = Kind::AccessDenied);
-    named(0, guard, |it| it.facts = None);
-    let bare = Vec::from_iter(chain.iter().map(|it| Entry {
+    assert_detected(verdict, verdict, |value| value.facts = None);
+    assert_detected(verdict, verdict, |value| value.reason = "timeout".to_owned());
+    assert_detected(verdict, verdict, |value| value.all_reasons.push("timeout".to_owned()));
+    assert_detected(verdict, verdict, |value| value.verdict = None);
+    assert_detected(guard, guard, |value| value.facts.as_mut().unwrap()[30] ^= 1);
+    assert_detected(guard, guard, |value| value.facts = None);
+    assert_detected(guard, verdict, |value| value.kind = Kind::AccessDenied);
+    assert_detected(0, guard, |value| value.facts = None);
+    let bare = Vec::from_iter(chain.iter().map(|value| Entry {
         facts: None,
-        ..it.clone()
+        ..value.clone()
     }));
-    assert!(verified(&bare, true).unwrap_err().contains("no facts to replay"));
+    assert!(verified(&bare, true).unwrap_err().to_string().contains("no facts to replay"));
 }

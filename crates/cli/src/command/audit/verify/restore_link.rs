@@ -1,4 +1,7 @@
-//! A chain that was restored from another: whether the two fit, and what the newer one does not know.
+//! Checks the link between a restored cluster's audit log and the log that it was restored from.
+//!
+//! The first entry of a restored log records the head of the backup. Entries that the old log has
+//! after that head were lost in the restore.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -8,11 +11,11 @@ use std::path::Path;
 use audit::{ChainHead, Detail, Entry};
 use serde_json::{Value, json};
 
-use super::{LINE_MAX, broken};
+use super::LINE_MAX;
 use crate::error::{CliError, file_error};
 use crate::export::{Line, hex};
 
-/// What comes before a chain, and what after it.
+/// The log that an export was restored from, and the log that was restored from it, if any.
 pub struct Restores {
     from: Option<ChainHead>,
     into: Option<Successor>,
@@ -20,86 +23,88 @@ pub struct Restores {
 
 struct Successor {
     chain_id: String,
-    /// The last entry that it knows of.
+    /// The last entry of the old log that the restore included.
     sequence: u64,
-    /// Those after it, by kind.
-    unknown: BTreeMap<&'static str, u64>,
+    /// The number of later entries of each kind.
+    lost: BTreeMap<&'static str, u64>,
 }
 
 impl Restores {
-    /// Of an export that is whole, and the export that is said to go on from it.
-    pub fn of(export: &Path, restored_as: Option<&Path>) -> Result<Self, CliError> {
-        // What came through a pipe cannot be read again.
+    /// Reads the links of a verified export. `restored_as` is an export that claims to continue it.
+    pub fn load(export: &Path, restored_as: Option<&Path>) -> Result<Self, CliError> {
+        // A pipe cannot be read a second time.
         let first = export.is_file().then(|| entries(export)).transpose()?;
         let first = first.and_then(|mut entries| entries.next()).transpose()?;
         Ok(Self {
             from: first.as_ref().and_then(origin),
             into: restored_as
-                .map(|newer| Successor::of(export, newer))
+                .map(|newer| Successor::load(export, newer))
                 .transpose()?,
         })
     }
 
-    pub fn in_words(&self) -> impl Iterator<Item = String> {
+    pub fn describe(&self) -> impl Iterator<Item = String> {
         let from = self.from.as_ref().map(|head| {
             let (chain, sequence) = (&head.chain_id, head.sequence);
-            format!("restored from chain {chain} at its entry {sequence}: verify that one with --restored-as")
+            format!("restored from chain {chain} at entry {sequence}; verify that chain with --restored-as to check the link")
         });
-        let into = self.into.as_ref().map(|it| {
-            let counts = it.unknown.iter().map(|(kind, count)| format!("{count} {kind}"));
-            let unknown = match counts.collect::<Vec<_>>().join(", ") {
-                none if none.is_empty() => "this file has no later one".to_owned(),
-                some => format!("it does NOT know what came after: {some}"),
+        let into = self.into.as_ref().map(|successor| {
+            let counts = successor.lost.iter().map(|(kind, count)| format!("{count} {kind}"));
+            let lost = match counts.collect::<Vec<_>>().join(", ") {
+                counts if counts.is_empty() => "no entries were lost".to_owned(),
+                counts => format!("later entries were LOST: {counts}"),
             };
             format!(
-                "restored as chain {} at entry {}; {unknown}",
-                it.chain_id, it.sequence
+                "restored as chain {} at entry {}; {lost}",
+                successor.chain_id, successor.sequence
             )
         });
         from.into_iter().chain(into)
     }
 
-    pub fn added_to(&self, mut statement: Value) -> Value {
+    pub fn add_to_json(&self, mut report: Value) -> Value {
         let from = self.from.as_ref().map(
             |head| json!({ "chain_id": head.chain_id, "sequence": head.sequence, "hash": hex(&head.hash) }),
         );
         let into = self.into.as_ref();
         let into =
-            into.map(|it| json!({ "chain_id": it.chain_id, "sequence": it.sequence, "unknown": it.unknown }));
-        if let Some(fields) = statement.as_object_mut() {
+            into.map(|successor| json!({
+                "chain_id": successor.chain_id, "sequence": successor.sequence, "lost": successor.lost,
+            }));
+        if let Some(fields) = report.as_object_mut() {
             fields.insert("restored_from".to_owned(), from.into());
             fields.insert("restored_as".to_owned(), into.into());
         }
-        statement
+        report
     }
 }
 
 impl Successor {
-    fn of(export: &Path, newer: &Path) -> Result<Self, CliError> {
+    fn load(export: &Path, newer: &Path) -> Result<Self, CliError> {
         let first = entries(newer)?.next().transpose()?;
         let (Some(head), Some(first)) = (first.as_ref().and_then(origin), first) else {
-            return Err(broken(format!("{} was restored from nothing", newer.display())));
+            return Err(CliError::failure(format!("{} is not the audit log of a restored cluster", newer.display())));
         };
-        let (mut fits, mut unknown) = (false, BTreeMap::new());
+        let (mut is_linked, mut lost) = (false, BTreeMap::new());
         for entry in entries(export)? {
             let entry = entry?;
             if entry.sequence == head.sequence {
-                fits = ChainHead::at(&entry) == head;
+                is_linked = ChainHead::at(&entry) == head;
             } else if entry.sequence > head.sequence {
-                *unknown.entry(entry.kind.as_str()).or_default() += 1;
+                *lost.entry(entry.kind.as_str()).or_default() += 1;
             }
         }
-        if !fits {
+        if !is_linked {
             let (newer, export, chain, sequence) =
                 (newer.display(), export.display(), head.chain_id, head.sequence);
-            return Err(broken(format!(
-                "{newer} was restored from an entry {sequence} of chain {chain} that {export} does not have"
+            return Err(CliError::failure(format!(
+                "{newer} was restored from entry {sequence} of chain {chain}, which {export} does not contain"
             )));
         }
         Ok(Self {
             chain_id: first.chain_id,
             sequence: head.sequence,
-            unknown,
+            lost,
         })
     }
 }
@@ -124,8 +129,8 @@ fn entries(export: &Path) -> Result<impl Iterator<Item = Result<Entry, CliError>
         {
             return Ok(None);
         }
-        if let Line::Entry(entry) = serde_json::from_str(&line).map_err(broken)? {
-            return Entry::try_from(*entry).map(Some).map_err(broken);
+        if let Line::Entry(entry) = serde_json::from_str(&line).map_err(CliError::failure)? {
+            return Entry::try_from(*entry).map(Some).map_err(CliError::failure);
         }
     };
     Ok(std::iter::from_fn(move || next().transpose()))

@@ -1,21 +1,22 @@
-//! Whatever is changed in an export is found, or named as not vouched for.
+//! Tests that every modification of an export is either detected or reported as not authenticated.
 
 use audit::{ChainHead, Checkpoint, Entry, Frontier, KeyChange, KeyRing, Kind, Signer, Unsealed, link, seal};
 use decision::{NanoUsd, Timestamp, Verdict};
 use serde_json::{Value, json};
 
-use super::{Known, Reading, not_vouched, verify_lines};
+use super::{TrustedInputs, ExportChecker, not_authenticated, verify_lines};
 use crate::export::{EntryLine, KeyLine, Line, SealLine};
 
 const ENTRIES: u64 = 300;
-/// Entries of one seal.
-const RANGE: u64 = 10;
+/// The number of entries per seal.
+const SEAL_ENTRIES: u64 = 10;
 
 fn signer(number: u8) -> Signer {
     Signer::from_seed(&[number; 32])
 }
 
-/// Entries as a cluster makes them: a genesis, three keys, of which one ends, and calls.
+/// Returns an entry of a realistic log: a genesis, three key registrations, and then verdicts with
+/// one key retirement among them.
 fn entry(sequence: u64, keys: &[Signer; 3]) -> Entry {
     let blank = |kind| Entry::blank(kind, Timestamp::from_nanos(1_700_000_000_000_000_000 + sequence));
     let key = usize::try_from(sequence)
@@ -53,7 +54,8 @@ fn entry(sequence: u64, keys: &[Signer; 3]) -> Entry {
     }
 }
 
-/// The lines of an export whose ranges these keys sealed in turn.
+/// Returns the lines and the checkpoint of an export whose seals are signed by the keys in
+/// rotation.
 fn export(keys: &[Signer; 3]) -> (Vec<Value>, Checkpoint) {
     let (mut head, mut tree, mut ring) = (
         ChainHead::empty("chain-1"),
@@ -69,10 +71,10 @@ fn export(keys: &[Signer; 3]) -> (Vec<Value>, Checkpoint) {
         ring.learn(&linked.entry).unwrap();
         write(&Line::Entry(Box::new(EntryLine::from(&linked.entry))));
         range.push(linked.entry);
-        if sequence % RANGE == 0 {
-            // The third key has ended half-way.
-            let turn = usize::try_from(sequence / RANGE).unwrap() % if sequence < 150 { 3 } else { 2 };
-            write(&Line::Seal(SealLine::from(&seal(&keys[turn], &range).unwrap())));
+        if sequence % SEAL_ENTRIES == 0 {
+            // The third key is retired halfway through.
+            let key_index = usize::try_from(sequence / SEAL_ENTRIES).unwrap() % if sequence < 150 { 3 } else { 2 };
+            write(&Line::Seal(SealLine::from(&seal(&keys[key_index], &range).unwrap())));
             range.clear();
         }
     }
@@ -86,7 +88,7 @@ fn text(lines: &[Value]) -> Vec<String> {
     lines.iter().map(Value::to_string).collect()
 }
 
-/// Another value of the same form.
+/// Returns a different value of the same type.
 fn altered(value: &Value) -> Value {
     match value {
         Value::Null => json!(1),
@@ -104,121 +106,122 @@ fn altered(value: &Value) -> Value {
     }
 }
 
-/// One line with one of its fields altered, removed, doubled, or exchanged with the next one.
-fn spoiled_fields(line: &Value) -> Vec<(String, String)> {
+/// Returns the variants of a line in which one field is altered, removed, duplicated or swapped
+/// with the next, each with a description.
+fn tampered_fields(line: &Value) -> Vec<(String, String)> {
     let (kind, fields) = line.as_object().unwrap().iter().next().unwrap();
     let fields = fields.as_object().unwrap();
-    let mut spoiled = Vec::new();
-    let mut keep = |what: String, fields: &serde_json::Map<String, Value>| {
-        spoiled.push((what, json!({ kind.as_str(): fields }).to_string()));
+    let mut tampered = Vec::new();
+    let mut add = |description: String, fields: &serde_json::Map<String, Value>| {
+        tampered.push((description, json!({ kind.as_str(): fields }).to_string()));
     };
     for ((name, value), (next, other)) in fields.iter().zip(fields.iter().skip(1).chain(fields.iter())) {
         let mut changed = fields.clone();
         changed.insert(name.clone(), altered(value));
-        keep(format!("{name} altered"), &changed);
+        add(format!("{name} altered"), &changed);
         changed.remove(name);
-        keep(format!("{name} removed"), &changed);
+        add(format!("{name} removed"), &changed);
         if value != other {
             let mut changed = fields.clone();
             changed.insert(name.clone(), other.clone());
             changed.insert(next.clone(), value.clone());
-            keep(format!("{name} and {next} exchanged"), &changed);
+            add(format!("{name} and {next} exchanged"), &changed);
         }
     }
     for (name, value) in fields {
         let twice = line
             .to_string()
             .replacen(":{", &format!(":{{\"{name}\":{value},"), 1);
-        spoiled.push((format!("{name} doubled"), twice));
+        tampered.push((format!("{name} doubled"), twice));
     }
-    spoiled
+    tampered
 }
 
 #[test]
-fn every_spoiled_field_line_and_key_is_found() {
+fn every_tampered_field_line_and_key_is_detected() {
     let keys = [signer(1), signer(2), signer(3)];
     let (values, checkpoint) = export(&keys);
     let lines = text(&values);
-    let covering = || Known {
+    let covering = || TrustedInputs {
         checkpoint: Some(checkpoint.clone()),
-        ..Known::default()
+        ..TrustedInputs::default()
     };
-    for (known, vouched) in [(Known::default(), 0), (covering(), ENTRIES)] {
-        // What was read before each line, so that only the rest is read again.
-        let mut before = vec![Reading::new(&known).unwrap()];
+    for (trusted, authenticated) in [(TrustedInputs::default(), 0), (covering(), ENTRIES)] {
+        // Save the checker's state before each line, so that each case rereads only the rest.
+        let mut before = vec![ExportChecker::new(&trusted).unwrap()];
         for line in &lines {
-            let mut reading = before.last().unwrap().clone();
-            reading.line(line).unwrap();
-            before.push(reading);
+            let mut checker = before.last().unwrap().clone();
+            checker.line(line).unwrap();
+            before.push(checker);
         }
         let verified = before.last().unwrap().clone().finish(Unsealed::Refuse).unwrap();
-        assert_eq!((verified.entries, verified.vouched.to), (ENTRIES, vouched));
+        assert_eq!((verified.entries, verified.vouched.to), (ENTRIES, authenticated));
 
         let mut count = 0;
-        let mut is_found = |place: usize, what: &str, rest: Vec<&str>| {
-            let mut reading = before[place].clone();
-            let read = rest.into_iter().try_for_each(|line| reading.line(line));
-            let outcome = read.and_then(|()| reading.finish(Unsealed::Refuse));
-            assert!(outcome.is_err(), "line {}: {what}", place + 1);
+        let mut assert_detected = |index: usize, description: &str, rest: Vec<&str>| {
+            let mut checker = before[index].clone();
+            let read = rest.into_iter().try_for_each(|line| checker.line(line));
+            let outcome = read.and_then(|()| checker.finish(Unsealed::Refuse));
+            assert!(outcome.is_err(), "line {}: {description}", index + 1);
             count += 1;
         };
-        let from = |place: usize| lines[place.min(lines.len())..].iter().map(String::as_str);
-        for (place, line) in values.iter().enumerate() {
-            let own = lines[place].as_str();
-            is_found(place, "removed", from(place + 1).collect());
-            is_found(
-                place,
+        let from = |index: usize| lines[index.min(lines.len())..].iter().map(String::as_str);
+        for (index, line) in values.iter().enumerate() {
+            let current = lines[index].as_str();
+            assert_detected(index, "removed", from(index + 1).collect());
+            assert_detected(
+                index,
                 "doubled",
-                [own, own].into_iter().chain(from(place + 1)).collect(),
+                [current, current].into_iter().chain(from(index + 1)).collect(),
             );
-            if let Some(next) = lines.get(place + 1) {
-                is_found(
-                    place,
+            if let Some(next) = lines.get(index + 1) {
+                assert_detected(
+                    index,
                     "swapped",
-                    [next, own].into_iter().chain(from(place + 2)).collect(),
+                    [next, current].into_iter().chain(from(index + 2)).collect(),
                 );
             }
-            for (what, spoiled) in spoiled_fields(line) {
-                let rest = std::iter::once(spoiled.as_str()).chain(from(place + 1));
-                is_found(place, &what, rest.collect());
+            for (description, tampered) in tampered_fields(line) {
+                let rest = std::iter::once(tampered.as_str()).chain(from(index + 1));
+                assert_detected(index, &description, rest.collect());
             }
         }
-        println!("{count} spoilings, all found; vouched for: {vouched} entries");
+        println!("detected all {count} modifications, with {authenticated} entries authenticated");
         assert!(count > 25_000, "{count}");
     }
 }
 
 #[test]
-fn a_forgery_is_found_or_named_as_not_vouched_for() {
+fn forged_export_is_rejected_or_not_authenticated() {
     let keys = [signer(1), signer(2), signer(3)];
     let (_, checkpoint) = export(&keys);
     let forged = text(&export(&[signer(4), signer(5), signer(6)]).0).join("\n");
-    let read = |known: &Known| {
-        verify_lines(forged.as_bytes(), Reading::new(known)?, Unsealed::Refuse).map(|(verified, ..)| verified)
+    let read = |trusted: &TrustedInputs| {
+        verify_lines(forged.as_bytes(), ExportChecker::new(trusted)?, Unsealed::Refuse).map(|(verified, ..)| verified)
     };
-    let alone = not_vouched(&read(&Known::default()).unwrap()).unwrap();
+    let message = not_authenticated(&read(&TrustedInputs::default()).unwrap()).unwrap();
     assert!(
-        alone.starts_with("nothing outside the file vouches for it"),
-        "{alone}"
+        message.starts_with("the export is not authenticated"),
+        "{message}"
     );
-    // The honest keys seal nothing in it.
-    let honest = Known::keys(keys.iter().map(Signer::public).collect());
-    assert!(not_vouched(&read(&honest).unwrap()).is_some());
-    let other = Known {
+    // The genuine keys signed nothing in the forged export.
+    let genuine = TrustedInputs::keys(keys.iter().map(Signer::public).collect());
+    assert!(not_authenticated(&read(&genuine).unwrap()).is_some());
+    let other = TrustedInputs {
         checkpoint: Some(checkpoint),
-        ..Known::default()
+        ..TrustedInputs::default()
     };
     assert!(read(&other).is_err());
-    for known in [
-        Known {
+    for trusted in [
+        TrustedInputs {
             genesis: Some([1; 32]),
-            ..Known::default()
+            ..TrustedInputs::default()
         },
-        Known {
+        TrustedInputs {
             chain: Some("chain-2".to_owned()),
-            ..Known::default()
+            ..TrustedInputs::default()
         },
     ] {
-        assert!(read(&known).is_err());
+        assert!(read(&trusted).is_err());
     }
 }

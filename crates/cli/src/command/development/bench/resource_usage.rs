@@ -1,56 +1,59 @@
-//! What a run took of the machine: unlike its speed, that hardly depends on who else is at work there.
+//! Measures the CPU time, disk writes and context switches of a run. Unlike throughput, these
+//! hardly depend on other load on the machine.
 
 use serde_json::json;
 
 use crate::error::CliError;
-use crate::process_cluster::Running;
+use crate::process_cluster::ProcessCluster;
 
-/// Processor time in microseconds, threads of all kinds and the kernel's part included, and what causes much of it.
+/// Resource counters. `client`, `leader` and `followers` are CPU time in microseconds, summed over
+/// all threads and including kernel time.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Spent {
+pub struct ResourceUsage {
     client: u64,
     leader: u64,
     followers: u64,
     log_entries: u64,
-    /// What the leader had written to its disk, in whole pages: a small append that is synced is one of 4 KiB.
+    /// The bytes that the leader wrote to disk, in whole pages. A small synced append counts as 4
+    /// KiB.
     leader_bytes: u64,
-    /// Of all nodes' threads.
+    /// The context switches of all nodes' threads.
     switches: u64,
-    /// Audit entries of the leader that nobody has signed yet: as they are, not as they grew.
+    /// The current number of unsigned audit entries on the leader. This is a gauge, not a counter.
     pub unsealed: u64,
-    /// As it is, too.
+    /// The leader's current resident memory, also a gauge.
     pub leader_resident_kib: u64,
 }
 
-/// `proc(5)` counts in hundredths of a second on every Linux that we run on.
+/// The length of a clock tick in `proc(5)`, which is 1/100 second on all supported platforms.
 const TICK_US: u64 = 10_000;
 
-impl Spent {
-    /// Since the processes began.
-    pub async fn so_far(cluster: &Running) -> Result<Self, CliError> {
-        let leading = cluster.leader().await?;
-        let status = cluster.status(leading).await?;
+impl ResourceUsage {
+    /// Returns the usage since the processes started.
+    pub async fn measure(cluster: &ProcessCluster) -> Result<Self, CliError> {
+        let leader_index = cluster.leader().await?;
+        let status = cluster.status(leader_index).await?;
         let head = status.chain_head.map_or(0, |head| head.sequence);
-        let mut spent = Self {
-            client: of_process(std::process::id()),
+        let mut usage = Self {
+            client: cpu_time_us(std::process::id()),
             log_entries: status.last_log_index,
             unsealed: head.saturating_sub(status.sealed_to),
             ..Self::default()
         };
-        for place in cluster.places() {
-            let id = cluster.process_id(place);
-            let took = id.map_or(0, of_process);
-            spent.switches = spent.switches.saturating_add(id.map_or(0, switches_of));
-            let part = if place == leading {
-                spent.leader_bytes = id.map_or(0, |id| figure(id, "io", "write_bytes:"));
-                spent.leader_resident_kib = id.map_or(0, |id| figure(id, "status", "VmRSS:"));
-                &mut spent.leader
+        for index in cluster.indexes() {
+            let id = cluster.process_id(index);
+            let cpu_time = id.map_or(0, cpu_time_us);
+            usage.switches = usage.switches.saturating_add(id.map_or(0, context_switches));
+            let part = if index == leader_index {
+                usage.leader_bytes = id.map_or(0, |id| proc_field(id, "io", "write_bytes:"));
+                usage.leader_resident_kib = id.map_or(0, |id| proc_field(id, "status", "VmRSS:"));
+                &mut usage.leader
             } else {
-                &mut spent.followers
+                &mut usage.followers
             };
-            *part = part.saturating_add(took);
+            *part = part.saturating_add(cpu_time);
         }
-        Ok(spent)
+        Ok(usage)
     }
 
     pub fn since(self, before: Self) -> Self {
@@ -65,24 +68,26 @@ impl Spent {
         }
     }
 
-    /// For each verdict of the run: microseconds, bytes, and thousandths of a log entry and of a task switch.
-    pub fn each(self, verdicts: u64) -> serde_json::Value {
-        let each = |sum: u64| sum / verdicts.max(1);
+    /// Divides the counters by the number of verdicts. Log entries and context switches are
+    /// reported in thousandths.
+    pub fn per_verdict(self, verdicts: u64) -> serde_json::Value {
+        let per_verdict = |sum: u64| sum / verdicts.max(1);
         json!({
-            "client_us": each(self.client),
-            "leader_us": each(self.leader),
-            "followers_us": each(self.followers),
-            "all_us": each(self.client.saturating_add(self.leader).saturating_add(self.followers)),
-            "log_entries_milli": each(self.log_entries.saturating_mul(1_000)),
-            "leader_bytes": each(self.leader_bytes),
-            "switches_milli": each(self.switches.saturating_mul(1_000)),
+            "client_us": per_verdict(self.client),
+            "leader_us": per_verdict(self.leader),
+            "followers_us": per_verdict(self.followers),
+            "all_us": per_verdict(self.client.saturating_add(self.leader).saturating_add(self.followers)),
+            "log_entries_milli": per_verdict(self.log_entries.saturating_mul(1_000)),
+            "leader_bytes": per_verdict(self.leader_bytes),
+            "switches_milli": per_verdict(self.switches.saturating_mul(1_000)),
         })
     }
 }
 
-fn of_process(id: u32) -> u64 {
+fn cpu_time_us(id: u32) -> u64 {
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
-    // The name may have spaces and parentheses. After it, time as a user and in the kernel are the 12th and 13th.
+    // The process name can contain spaces and parentheses. `utime` and `stime` are the 12th and
+    // 13th fields after it.
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     let ticks = fields
         .skip(11)
@@ -91,23 +96,23 @@ fn of_process(id: u32) -> u64 {
     ticks.sum::<u64>().saturating_mul(TICK_US)
 }
 
-/// The number behind a name in a file of `proc(5)`.
-fn figure(id: u32, file: &str, name: &str) -> u64 {
+/// Returns the number that follows `name` in `/proc/ID/FILE`.
+fn proc_field(id: u32, file: &str, name: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{id}/{file}")).unwrap_or_default();
     let read = |line: &str| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok();
     text.lines().find_map(read).unwrap_or_default()
 }
 
-/// How often the threads of a process have given up their processor, or lost it. Those that have ended are not counted.
-fn switches_of(id: u32) -> u64 {
+/// Returns the voluntary and involuntary context switches of a process's live threads.
+fn context_switches(id: u32) -> u64 {
     let tasks = std::fs::read_dir(format!("/proc/{id}/task"))
         .into_iter()
         .flatten();
     let statuses = tasks.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("status")).ok());
-    statuses.map(|status| switches_in(&status)).sum()
+    statuses.map(|status| parse_context_switches(&status)).sum()
 }
 
-fn switches_in(status: &str) -> u64 {
+fn parse_context_switches(status: &str) -> u64 {
     let lines = status
         .lines()
         .filter_map(|line| line.split_once("ctxt_switches:"));

@@ -1,4 +1,4 @@
-//! The sessions of authorize-v1, opened through the front door as agents and operators would.
+//! Opens the sessions of the authorize-v1 workload through the public API.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -14,25 +14,25 @@ use crate::args::{Bench, Preset};
 use crate::command::guard::files;
 use crate::connection::Remote;
 use crate::error::CliError;
-use crate::process_cluster::{PATIENCE, Running};
+use crate::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 
 const ORGANIZATION: &str = "org-0001";
-const NANOS: i64 = 1_000_000_000;
-/// Of the organization, dollars.
-const ALL: i64 = 1_000_000_000;
-/// Of a session, dollars.
-const EACH: f64 = 1_000_000.0;
-/// Sessions that are set up side by side.
-const AT_ONCE: u64 = 64;
+const NANOS_PER_USD: i64 = 1_000_000_000;
+/// The organization's budget.
+const ORGANIZATION_BUDGET_USD: i64 = 1_000_000_000;
+/// Each session's budget.
+const SESSION_BUDGET_USD: f64 = 1_000_000.0;
+/// The number of sessions that are set up concurrently.
+const SETUP_CONCURRENCY: u64 = 64;
 
-/// The sessions that call.
+/// The sessions that make calls.
 #[derive(Debug, Default)]
 pub struct Sessions {
-    /// Of each pool, by their numbers.
+    /// The session IDs of each [`Pool`], indexed by session number.
     ids: [Vec<String>; 4],
-    /// How many of the healthy ones were registered in a second.
+    /// Registrations per second while the healthy sessions were opened.
     pub registered_s: u128,
-    pub bring_arguments: bool,
+    pub send_params: bool,
 }
 
 impl Sessions {
@@ -49,8 +49,8 @@ impl Sessions {
     }
 }
 
-/// Opens all pools, after so many sessions that never call.
-pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, CliError> {
+/// Opens the idle sessions, and then the sessions of every pool.
+pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions>, CliError> {
     const TOOLS: &str = r#"tools = [{ tool = "*", adds_labels = ["private"], inspect = [{ path = ["command"], as = "shell", allowlist = ["grep *"] }] }]"#;
     let guard = match args.presets {
         true => files::parse(&format!(
@@ -61,12 +61,12 @@ pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, CliE
         false => shipped(),
     };
     let admin = cluster.remote("admin")?;
-    limit(&admin, &format!("org/{ORGANIZATION}"), ALL).await?;
+    limit(&admin, &format!("org/{ORGANIZATION}"), ORGANIZATION_BUDGET_USD).await?;
     let put = admin::GuardsPutRequest {
         request_id: request_id(),
         scope: format!("org/{ORGANIZATION}"),
         config: Some(sp::GuardConfig {
-            budget_usd: EACH,
+            budget_usd: SESSION_BUDGET_USD,
             max_sessions_per_organization: u32::MAX,
             ..guard
         }),
@@ -76,7 +76,7 @@ pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, CliE
     admin.call(put).await?;
     open_pool(cluster, Pool::Healthy, args.idle).await?;
     let mut sessions = Sessions {
-        bring_arguments: args.arguments || args.presets,
+        send_params: args.arguments || args.presets,
         ..Sessions::default()
     };
     for (pool, ids) in Pool::ALL.into_iter().zip(&mut sessions.ids) {
@@ -86,21 +86,21 @@ pub async fn open(cluster: &Running, args: &Bench) -> Result<Arc<Sessions>, CliE
             sessions.registered_s = u128::from(pool.sessions()) * 1_000 / began.elapsed().as_millis().max(1);
         }
     }
-    cluster.all_even().await?;
+    cluster.wait_for_catch_up().await?;
     Ok(Arc::new(sessions))
 }
 
-async fn open_pool(cluster: &Running, pool: Pool, count: u64) -> Result<Vec<String>, CliError> {
+async fn open_pool(cluster: &ProcessCluster, pool: Pool, count: u64) -> Result<Vec<String>, CliError> {
     let mut opening = JoinSet::new();
-    for first in 0..AT_ONCE.min(count) {
+    for first in 0..SETUP_CONCURRENCY.min(count) {
         let (admin, endpoints) = (cluster.remote("admin")?, cluster.layout.endpoints());
-        let client = Client::open(&endpoints, &cluster.layout.credentials("sidecar")?)?.within(PATIENCE);
+        let client = Client::open(&endpoints, &cluster.layout.credentials("sidecar")?)?.within(CLUSTER_TIMEOUT);
         opening.spawn(async move {
             let mut opened = Vec::new();
             let mut number = first;
             while number < count {
                 opened.push((number, open_one(&client, &admin, pool, number).await?));
-                number = number.saturating_add(AT_ONCE);
+                number = number.saturating_add(SETUP_CONCURRENCY);
             }
             Ok::<_, CliError>(opened)
         });
@@ -113,7 +113,7 @@ async fn open_pool(cluster: &Running, pool: Pool, count: u64) -> Result<Vec<Stri
     Ok(all.into_iter().map(|(_, id)| id).collect())
 }
 
-/// Opens one session and brings it into its pool's state.
+/// Opens a session and puts it in the state that its pool requires.
 async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> Result<String, CliError> {
     let registration = Registration {
         organization: ORGANIZATION.to_owned(),
@@ -139,13 +139,13 @@ async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> R
                 session_id: session.clone(),
                 call_number: 1,
                 success: true,
-                actual_cost_nanos: Some(NANOS),
+                actual_cost_nanos: Some(NANOS_PER_USD),
                 request_id: request_id(),
                 ..sp::PostExecNotification::default()
             };
             client.post_exec(&report).await?;
         }
-        // The fourth of the same call is a loop.
+        // The fourth identical call trips the circuit breaker.
         Pool::Tripped => {
             for number in 1..=4 {
                 client.pre_exec(call(number, 0.001, nonce())).await?;
@@ -158,8 +158,8 @@ async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> R
     Ok(session)
 }
 
-async fn limit(admin: &Remote, scope: &str, dollars: i64) -> Result<(), CliError> {
-    let nanos = dollars.saturating_mul(NANOS);
+async fn limit(admin: &Remote, scope: &str, usd_amount: i64) -> Result<(), CliError> {
+    let nanos = usd_amount.saturating_mul(NANOS_PER_USD);
     let set = admin::BudgetsSetRequest {
         request_id: request_id(),
         scope: scope.to_owned(),
