@@ -123,7 +123,7 @@ def systemctl(verb: str) -> None:
 
 
 def healthy() -> bool:
-    return "nothing is wrong" in subprocess.run(["haltgate", "status"], text=True, capture_output=True).stdout
+    return "healthy" in subprocess.run(["haltgate", "status"], text=True, capture_output=True).stdout
 
 
 def keep_asking() -> None:

@@ -54,7 +54,7 @@ fn operators_are_told_what_is_so() {
     let drilled = cluster.cli("admin", &["kill", "drill", "--timeout", "20s"]);
     assert!(drilled.status.success(), "{}", out(&drilled));
     assert!(
-        out(&drilled).contains("denies already (DENY run_halted:global)"),
+        out(&drilled).contains("a wider halt was already active (DENY run_halted:global)"),
         "{}",
         out(&drilled)
     );
@@ -88,12 +88,12 @@ fn operators_are_told_what_is_so() {
         }
     }
 
-    // The first line says what is wrong.
-    let first = |output: &Output| out(output).lines().next().unwrap_or_default().to_owned();
+    // The output starts with the most severe problem.
+    let first = |output: &Output| Vec::from_iter(out(output).lines().take(2)).join("\n");
     let well = cluster.cli_on(0, "admin", &["status"]);
     assert_eq!(
         first(&well),
-        "node 1: org/acme is stopped, org/amce is stopped: `haltgate kill list`"
+        "node 1: needs attention\nproblem: the kill switch is engaged: org/acme (halt), org/amce (halt)"
     );
 
     // A certificate that was stolen, and a key that was lost.
@@ -174,7 +174,7 @@ fn operators_are_told_what_is_so() {
     cluster.wipe(2);
     let ill = cluster.wait_for("a node that does not answer", || {
         Some(cluster.cli_on(0, "admin", &["status"]))
-            .filter(|output| first(output).contains("node 3 does not answer"))
+            .filter(|output| first(output).contains("node 3 is unreachable"))
     });
     assert!(ill.status.success());
     let reason = ["--justification", "its disk died"];
@@ -221,20 +221,20 @@ fn a_file_that_nothing_vouches_for_ends_with_five() {
     let (code, words) = verify(&[]);
     assert_eq!(code, 5, "{words}");
     assert!(
-        words.contains("nothing outside the file vouches for it"),
+        words.contains("the export is not authenticated"),
         "{words}"
     );
     let (code, words) = verify(&["--self-signed-ok"]);
     assert_eq!(code, 0, "{words}");
     let (code, words) = verify(&["--checkpoint", checkpoint.to_str().unwrap()]);
     assert_eq!(code, 0, "{words}");
-    assert!(words.contains("checkpoint: entries 1 to "), "{words}");
+    assert!(words.contains("checkpoint covers entries 1 to "), "{words}");
     let keys = cluster.json("cluster_auditor", &["audit", "key", "list"]);
     let key = keys[0]["public_key"].as_str().expect("a key");
     let (code, words) = verify(&["--key", key, "--output", "json"]);
     let verified: serde_json::Value = serde_json::from_str(&words).expect("the output should be JSON");
     assert_eq!((code, &verified["verified"]), (0, &true.into()), "{words}");
-    assert!(verified["vouched_to"].as_u64() > Some(0), "{words}");
+    assert!(verified["authenticated_to"].as_u64() > Some(0), "{words}");
     let (code, words) = verify(&["--genesis", &"0".repeat(64)]);
     assert_eq!(code, 1, "{words}");
 }
@@ -351,12 +351,12 @@ fn the_doctor_is_silent_until_there_is_something_to_see_to() {
     assert!(cluster.cli("admin", &issue).status.success());
     cluster.kill((cluster.leader() + 1) % 3);
     let wanted = [
-        "guard org/acme only observes",
-        "of org/acme/agent/bot-1 holds until",
-        "in HALTGATE_API_KEY was revoked",
-        "where no node answers, the hook lets the tool run",
-        "does not answer",
-        "2 of 3 decide still, and not one fewer",
+        "guard org/acme is in observe mode",
+        "of org/acme/agent/bot-1 expires at",
+        "in HALTGATE_API_KEY is revoked",
+        "the hook fails open",
+        "is unreachable",
+        "2 of 3 voters are up, and one more failure will lose quorum",
     ];
     let (code, said) = cluster.wait_for("all faults", || {
         let found = examine(&cluster, &["--api-key", "hg_gone_secret"]);
@@ -365,5 +365,6 @@ fn the_doctor_is_silent_until_there_is_something_to_see_to() {
             .all(|words| found.1.contains(words))
             .then_some(found)
     });
-    assert_eq!((code, said.lines().count()), (Some(1), wanted.len()), "{said}");
+    // Each problem is followed by a line with its fix.
+    assert_eq!((code, said.lines().count()), (Some(1), 2 * wanted.len()), "{said}");
 }

@@ -129,6 +129,6 @@ async fn what_a_trip_stops_is_listed_when_its_session_is_gone() {
         let gone = !sessions.to_string().contains(&session);
         let status = cluster.cli("admin", &["status"]);
         let said = String::from_utf8_lossy(&status.stdout).into_owned();
-        (gone && said.contains("an earlier trip still stops org/acme/agent/bot-1")).then_some(())
+        (gone && said.contains("a tripped circuit breaker still blocks org/acme/agent/bot-1")).then_some(())
     });
 }

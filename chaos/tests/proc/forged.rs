@@ -274,7 +274,7 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
         .output();
     let verified: Value = serde_json::from_slice(&verified.unwrap().stdout).unwrap();
     assert_eq!(
-        verified["orders"],
-        serde_json::json!({ "signed": 3, "on_a_nodes_word": 5 })
+        verified["admin_commands"],
+        serde_json::json!({ "signed": 3, "unsigned": 5 })
     );
 }

@@ -89,10 +89,10 @@ async fn a_backup_becomes_a_halted_cluster_that_no_old_node_joins() {
     assert!((0..3).map(age).all(f64::is_nan));
     said(&cluster, "haltgate backup /backups/last", 0);
     cluster.wait_for("a backup's age", || (0..3).map(age).find(|age| *age >= 0.0));
-    assert!(said(&cluster, "haltgate backup /backups/last", 2).contains("is there already"));
+    assert!(said(&cluster, "haltgate backup /backups/last", 2).contains("already contains a backup"));
     let restore = "haltgate restore /backups/last --config /etc/haltgate/node.toml --justification why";
     assert!(said(&cluster, restore, 1).contains("stop every node"));
-    assert!(said(&cluster, &format!("{restore} --digest 00"), 1).contains("another backup"));
+    assert!(said(&cluster, &format!("{restore} --digest 00"), 1).contains("does not match --digest"));
 
     // What no backup knows.
     call(&cluster).await;
@@ -141,12 +141,12 @@ async fn a_backup_becomes_a_halted_cluster_that_no_old_node_joins() {
     let verify = "haltgate audit verify later.jsonl --keys old-keys.json --restored-as";
     let unknown = said(&cluster, &format!("{verify} new.jsonl"), 0);
     assert!(
-        unknown.contains("after: 1 identity_revoked, 1 session_registered, 1 verdict"),
+        unknown.contains("LOST: 1 identity_revoked, 1 session_registered, 1 verdict"),
         "{unknown}"
     );
-    assert!(said(&cluster, &format!("{verify} later.jsonl"), 1).contains("restored from nothing"));
+    assert!(said(&cluster, &format!("{verify} later.jsonl"), 1).contains("not the audit log of a restored cluster"));
     let other = "haltgate audit verify new.jsonl --keys keys.json --restored-as new.jsonl";
-    assert!(said(&cluster, other, 1).contains("does not have"));
+    assert!(said(&cluster, other, 1).contains("does not contain"));
 
     // An old disk comes back.
     cluster.wipe(2);

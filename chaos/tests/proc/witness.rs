@@ -170,12 +170,12 @@ fn a_rollback_a_fork_and_a_split_view_are_found() {
     audit(&copy, 1, "another head hash");
     // An auditor who asks no witness, and takes the checkpoint that comes with the export.
     run(&copy, &verify("forked"), 1, "no cosignature of witness w");
-    run(&copy, &verify("early"), 5, "no witness vouches for entries");
+    run(&copy, &verify("early"), 5, "are not witnessed");
     run(
         &copy,
         &beside(&cluster.endpoint(0)),
         1,
-        "have signed different chains",
+        "signed different checkpoints",
     );
 
     run(&cluster, &show(&witness), 0, "— w ");
@@ -264,5 +264,5 @@ async fn each_node_signs_from_its_own_copy_and_one_entry_is_proven() {
         fs::read_to_string(&proof).unwrap().replace("index 0", "index 1"),
     )
     .unwrap();
-    run(&cluster, &verify, 1, "is not in its checkpoint");
+    run(&cluster, &verify, 1, "is not included in the proof's checkpoint");
 }

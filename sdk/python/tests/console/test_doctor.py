@@ -21,8 +21,10 @@ def wait_for_finding(cluster: Cluster, text: str, user: str = "admin") -> str:
     print(result.stdout)
     assert result.returncode == 1
     lines = result.stdout.splitlines()
-    assert all("`" in line for line in lines)
-    return next(line for line in lines if text in line).split("`")[-2]
+    # Each problem is followed by a line with its fix.
+    findings = list(zip(lines[::2], lines[1::2], strict=True))
+    assert all(problem.startswith("problem: ") and "`" in fix for problem, fix in findings)
+    return next(fix for problem, fix in findings if text in problem + fix).split("`")[-2]
 
 
 def apply_suggested_fix(cluster: Cluster, text: str) -> None:
@@ -42,24 +44,24 @@ def test_doctor_reports_each_fault_until_it_is_fixed(tmp_path: Path) -> None:
         f'[[channel]]\nname = "pager"\nto.command = ["test", "-e", "{tmp_path}/fixed"]'
     ) as cluster:
         until(lambda: has_no_findings(cluster))
-        assert "pki issue" in wait_for_finding(cluster, "cannot be asked as this", user="agent")
+        assert "pki issue" in wait_for_finding(cluster, "cannot query the cluster", user="agent")
 
         cluster.pending_call_url("pay")
         assert "restart" in wait_for_finding(cluster, "channel pager has not accepted")
         (tmp_path / "fixed").touch()
 
         cluster.put_guard('mode = "observe"')
-        apply_suggested_fix(cluster, "only observes")
+        apply_suggested_fix(cluster, "is in observe mode")
 
         settings = cluster.directory / ".claude/settings.json"
         settings.parent.mkdir()
         hook = {"type": "command", "command": "haltgate hook claude-code"}
         settings.write_text(json.dumps({"hooks": {"PreToolUse": [{"hooks": [hook]}]}}))
-        apply_suggested_fix(cluster, "lets the tool run")
+        apply_suggested_fix(cluster, "the hook fails open")
         (cluster.directory / "ada's agent.py").write_text(
             "from haltgate.claude_agent import guard\nguard(ClaudeAgentOptions())"
         )
-        apply_suggested_fix(cluster, "asked for twice")
+        apply_suggested_fix(cluster, "checked twice")
 
         min_free_mib = str(int(shutil.disk_usage(cluster.directory).free * 0.8) >> 20)
         for text, command, environment in [
@@ -70,7 +72,7 @@ def test_doctor_reports_each_fault_until_it_is_fixed(tmp_path: Path) -> None:
             cluster.start(2, **environment)
             assert command in wait_for_finding(cluster, text)
         cluster.kill(2)
-        assert "restart" in wait_for_finding(cluster, "not one fewer")
+        assert "restart" in wait_for_finding(cluster, "will lose quorum")
         cluster.start(2)
         until(lambda: has_no_findings(cluster))
 
@@ -99,7 +101,7 @@ def test_doctor_reports_an_idle_agent_and_an_expired_api_key(
             monkeypatch.setenv(name, value)
         cluster.start(0, 1, 2)
         cluster.pending_call_url("today")
-        apply_suggested_fix(cluster, "bot-1 has asked nothing for a day")
+        apply_suggested_fix(cluster, "bot-1 has made no calls for a day")
         until(lambda: has_no_findings(cluster))
         monkeypatch.setenv("HALTGATE_API_KEY", short_lived_key)
-        assert "api-key issue" in wait_for_finding(cluster, "has ended")
+        assert "api-key issue" in wait_for_finding(cluster, "has expired")

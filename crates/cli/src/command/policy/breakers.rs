@@ -114,7 +114,8 @@ pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
         outln!("{all}");
         return Ok(());
     }
-    outln!("| Tool names | Reported outcomes | Solved: stopped (tripped) | No repeats: stopped | All: stopped | Loops caught |");
+    outln!("| Tools | Reported | Solved sessions stopped (tripped) | Never-repeating sessions stopped (tripped) | \
+         All sessions stopped (tripped) | Real loops caught |");
     outln!("|---|---|---|---|---|---|");
     for (naming, sessions) in &namings {
         for (reported, label) in REPORTING_MODES {
@@ -124,8 +125,8 @@ pub fn run(command: &Breakers, output: Output) -> Result<(), CliError> {
     }
     if *each_setting {
         outln!(
-            "\n| Setting | Tool names | Solved: stopped (tripped) | No repeats: stopped | All: stopped | Loops caught | \
-             No repeats, no outcomes: stopped |"
+            "\n| Setting | Tools | Solved sessions stopped (tripped) | Never-repeating sessions stopped (tripped) | \
+             All sessions stopped (tripped) | Real loops caught | Never-repeating sessions stopped without reports |"
         );
         outln!("|---|---|---|---|---|---|---|");
         for (name, varied) in variations(&guard) {
