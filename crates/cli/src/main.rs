@@ -11,7 +11,6 @@ mod connection;
 mod error;
 mod export;
 mod output;
-mod process_cluster;
 mod trust_anchors;
 
 use std::process::ExitCode;
@@ -33,10 +32,14 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return report_usage(&error),
     };
-    let result = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(command::run(cli)),
-        Err(error) => Err(CliError::failure(error).context("cannot start the async runtime")),
-    };
+    // Report the result before the runtime is dropped, because dropping it waits for blocking tasks.
+    match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+        Ok(runtime) => report_result(runtime.block_on(command::run(cli))),
+        Err(error) => report_result(Err(CliError::failure(error).context("cannot start the async runtime"))),
+    }
+}
+
+fn report_result(result: Result<(), CliError>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -19,7 +19,7 @@ use crate::atomic_file::AtomicFile;
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
 use crate::export::{EntryLine, KeyLine, Line, SealLine};
-use crate::export::{EntryLine, KeyLine, Line, SealLine};
+use crate::output;
 
 mod checkpoint;
 pub mod explain;
@@ -293,7 +293,7 @@ fn to_json(line: &impl serde::Serialize) -> Result<Value, CliError> {
     serde_json::to_value(line).map_err(CliError::failure)
 }
 
-const HEADER: [&str; 7] = ["ACTOR", "TIME", "KIND", "WHO", "VERDICT", "REASON", "DETAIL"];
+const HEADER: [&str; 7] = ["SEQUENCE", "TIME", "KIND", "ACTOR", "VERDICT", "REASON", "DETAIL"];
 
 /// Formats a line of `tail`. The columns have fixed widths, because later rows are not known yet.
 fn columns([sequence, time, kind, actor, verdict, reason, detail]: [&str; 7]) -> String {

@@ -5,3 +5,4 @@ pub mod conformance;
 pub mod demo;
 pub mod dev;
 pub mod local_cluster;
+mod process_cluster;

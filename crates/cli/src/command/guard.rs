@@ -109,15 +109,15 @@ fn removals(before: &GuardConfig, after: &GuardConfig) -> Vec<String> {
     let rules = before
         .rules
         .iter()
-        .filter(|rule| after.rules.iter().all(|kept| kept.id != rule.id));
+        .filter(|rule| after.rules.iter().all(|new| new.id != rule.id));
     let tools = before
         .tool_overrides
         .iter()
-        .filter(|tool| after.tool_overrides.iter().all(|kept| kept.tool != tool.tool));
+        .filter(|tool| after.tool_overrides.iter().all(|new| new.tool != tool.tool));
     let rows = before
         .tools
         .iter()
-        .filter(|row| after.tools.iter().all(|kept| kept.tool != row.tool));
+        .filter(|row| after.tools.iter().all(|new| new.tool != row.tool));
     let every_tool = before.allowed_tools.is_some() && after.allowed_tools.is_none();
     rules
         .map(|rule| format!("the new guard removes rule {}", rule.id))

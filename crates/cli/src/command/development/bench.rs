@@ -24,7 +24,7 @@ use workload::{Call, Calls, Decider, Measured, Pool, Shared, Verdict, ask};
 use crate::args::{Bench, Output};
 use crate::error::CliError;
 use crate::output;
-use crate::process_cluster::ProcessCluster;
+use crate::command::development::process_cluster::ProcessCluster;
 
 use resource_usage::ResourceUsage;
 use sessions::Sessions;

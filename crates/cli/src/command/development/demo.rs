@@ -14,7 +14,7 @@ use crate::command::audit::key::keys;
 use crate::command::audit::verify::{TrustedInputs, verify};
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
-use crate::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
+use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 
 const NODES: usize = 3;
 

@@ -508,11 +508,11 @@ mod tests {
                 ("fix", None),
                 ("crawl", None),
                 ("edit and test", None),
-                ("cycle of three tools", Some(3)),
-                ("cycle of five tools", Some(8)),
-                ("five tools in a circle", Some(13)),
-                ("no outcomes reported", Some(21)),
-                ("nobody reports", Some(36)),
+                ("the same error", Some(3)),
+                ("cycle of three tools", Some(8)),
+                ("cycle of five tools", Some(13)),
+                ("the result is a counter", Some(21)),
+                ("no outcomes reported", Some(36)),
                 ("a file, paged, wrapped and paged again", Some(28)),
             ];
             assert_eq!(first.collect::<Vec<_>>(), expected, "{naming}");

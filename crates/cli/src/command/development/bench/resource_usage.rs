@@ -4,7 +4,7 @@
 use serde_json::json;
 
 use crate::error::CliError;
-use crate::process_cluster::ProcessCluster;
+use crate::command::development::process_cluster::ProcessCluster;
 
 /// Resource counters. `client`, `leader` and `followers` are CPU time in microseconds, summed over
 /// all threads and including kernel time.

@@ -14,7 +14,7 @@ use crate::args::{Bench, Preset};
 use crate::command::guard::files;
 use crate::connection::Remote;
 use crate::error::CliError;
-use crate::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
+use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 
 const ORGANIZATION: &str = "org-0001";
 const NANOS_PER_USD: i64 = 1_000_000_000;
