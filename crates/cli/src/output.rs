@@ -1,4 +1,4 @@
-//! All terminal output: text and tables for people, and JSON with the same field names for programs.
+//! All terminal output: human-readable text and tables, and JSON with the same field names.
 //!
 //! Names and reasons come from agents and other users, so they may contain terminal escape
 //! sequences or invisible characters. This module escapes them as `\uXXXX`, which has the same

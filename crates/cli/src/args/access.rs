@@ -68,7 +68,7 @@ pub enum Identity {
         /// Reason to record in the audit log.
         #[arg(long, value_name = "TEXT", alias = "justification")]
         reason: String,
-        /// Require two people to reinstate the identity.
+        /// Require two different users to reinstate the identity.
         #[arg(long)]
         two_person: bool,
     },

@@ -35,7 +35,7 @@ pub enum Kill {
         /// until it is released.
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         ttl: Option<Duration>,
-        /// Require two people to release this halt.
+        /// Require two different users to release this halt.
         #[arg(long)]
         two_person: bool,
     },

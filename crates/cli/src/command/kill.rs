@@ -146,7 +146,7 @@ async fn release(
         &response.nodes,
     );
     if needs_second_approver {
-        let message = format!("releasing {scope} requires two people");
+        let message = format!("releasing {scope} requires a second user");
         return Err(CliError::new(ExitStatus::NeedsApproval, message)
             .with_hint("ask a second admin to run the same command within one hour"));
     }

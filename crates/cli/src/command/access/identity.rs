@@ -50,7 +50,7 @@ pub async fn run(command: Identity, output: Output) -> Result<(), CliError> {
             };
             let response = Remote::open(&remote)?.call(request).await?;
             if response.needs_second_approver {
-                let message = format!("{identity} is still revoked, because reinstating it requires two people");
+                let message = format!("{identity} is still revoked, because reinstating it requires a second user");
                 return Err(CliError::new(ExitStatus::NeedsApproval, message)
                     .with_hint("ask a second authorized user to run the same command"));
             }
