@@ -130,66 +130,66 @@ fn polling(breakers: Breakers, tool: &str) -> Breakers {
 
 /// Columns: settings | calls, ending with the current call | matching detectors | description.
 const BOUNDARY_CASES: &str = r#"
-strict                  | s/a                                           |        | nothing ran yet
-off                      | s/a~ s/a~ s/a~ s/a~ s/a~ s/a                  |        | off, nothing is looked for
-streak=3                 | s/a s/b s/c                                   |        | as many in a row as may run
-streak=3                 | s/a+ s/b+ s/c+ s/d                            | streak | one more of that tool
+strict                  | s/a                                           |        | no earlier calls
+off                      | s/a~ s/a~ s/a~ s/a~ s/a~ s/a                  |        | all detectors are disabled
+streak=3                 | s/a s/b s/c                                   |        | streak at the limit
+streak=3                 | s/a+ s/b+ s/c+ s/d                            | streak | streak over the limit
 streak=3                 | s/a s/b r/a s/c s/d                           |        | another tool breaks the streak
 streak=3 polling=s*      | s/a s/b s/c s/d                               |        | a polling tool has no streak
-strict                  | s/a~ s/b~ s/c~ s/d                            |        | the fourth of its tool
-strict                  | s/a~ s/b~ s/c~ s/d~ s/e                       | storm  | the fifth of its tool
+strict                  | s/a~ s/b~ s/c~ s/d                            |        | fourth call to the tool
+strict                  | s/a~ s/b~ s/c~ s/d~ s/e                       | storm  | fifth call to the tool
 strict                  | s/a~ r/a s/b~ r/b s/c~ r/c s/d~ r/d s/e       | storm  | other tools in between
-strict                  | s/a~ r/a r/b r/c s/b~ r/d s/c~ r/e r/f s/d~ s/e |        | the first has left the window
+strict                  | s/a~ r/a r/b r/c s/b~ r/d s/c~ r/e r/f s/d~ s/e |        | the first call has left the window
 storm window=5           | s/a~ s/b~ s/c~ r/a s/d~ s/e                   |        | a narrow window
-strict                  | s/a~ s/b~ s/c~ s/d~ s/e~ r/a                  |        | another tool asks
-storm count-alone        | s/#1+ s/#2+ s/#3+ s/#4+ s/#5                  | storm  | the fifth, counted alone
-strict                  | s/#1 s/#2 s/#3 s/#4 s/#5                      |        | pages forward, not ended
-strict                  | s/#2 s/#1 s/#0 s/#-1 s/#-2                    |        | pages backward past zero
-strict                  | s/#1 s/#1.5 s/#2 s/#25e-1 s/#3                |        | pages as floats among integers
-strict                  | s/#1 s/#2 s/#2 s/#3 s/#4                      | storm  | a page twice
-strict                  | s/#1 s/#2 s/#3 s/#4 s/#1                      | storm  | a page back
-strict                  | s/#false s/#true s/#2 s/#3 s/#4               | storm  | a page that is a truth
-strict                  | s/#1 s/#2 s/#"3" s/#4 s/#5                    | storm  | a page that is a text
+strict                  | s/a~ s/b~ s/c~ s/d~ s/e~ r/a                  |        | the current call uses another tool
+storm count-alone        | s/#1+ s/#2+ s/#3+ s/#4+ s/#5                  | storm  | fifth call, ignoring progress
+strict                  | s/#1 s/#2 s/#3 s/#4 s/#5                      |        | increasing pages without outcomes
+strict                  | s/#2 s/#1 s/#0 s/#-1 s/#-2                    |        | decreasing pages past zero
+strict                  | s/#1 s/#1.5 s/#2 s/#25e-1 s/#3                |        | pages mix floats and integers
+strict                  | s/#1 s/#2 s/#2 s/#3 s/#4                      | storm  | a repeated page
+strict                  | s/#1 s/#2 s/#3 s/#4 s/#1                      | storm  | a return to an earlier page
+strict                  | s/#false s/#true s/#2 s/#3 s/#4               | storm  | a Boolean page number
+strict                  | s/#1 s/#2 s/#"3" s/#4 s/#5                    | storm  | a string page number
 strict                  | s/#1 s/#2 s/x s/#3 s/#4                       | storm  | one call without the number
-storm calls=2            | s/#1 s/#2                                     | storm  | two calls are no direction
-storm calls=2            | s/#1 s/#2 s/#3                                |        | three calls are one
+storm calls=2            | s/#1 s/#2                                     | storm  | two calls are not enough for progress
+storm calls=2            | s/#1 s/#2 s/#3                                |        | three calls are enough for progress
 strict                  | s/#1+ s/#2+ s/#3~ s/#4 s/#5                   |        | fewer failures than successes
 strict                  | s/#1+ s/#2+ s/#3~ s/#4~ s/#5                  | storm  | as many failures as successes
 strict                  | s/#1~ s/#2~ s/#3~ s/#4~ s/#5                  | storm  | a counter in a failing call
-storm failing-progress   | s/#1~ s/#2~ s/#3~ s/#4~ s/#5                  |        | a counter in a failing call, where that is progress
+storm failing-progress   | s/#1~ s/#2~ s/#3~ s/#4~ s/#5                  |        | a counter in a failing call, with failing_progress
 strict                  | s/a+ s/b s/c+ s/d s/e                         |        | distinct and two succeeded
 strict                  | s/a+ s/b s/c s/d s/e                          | storm  | distinct and one succeeded
 strict                  | s/a+ s/b+ s/c+ s/d~ s/e                       | storm  | distinct and one failed
 strict                  | s/a+ s/b+ s/c+ s/d+ s/a                       |        | four of five distinct
 strict                  | s/a+ s/b+ s/c+ s/a+ s/b                       | storm  | three of five distinct
-strict                  | s/+ s/+ s/+ s/+ s/                            | storm  | without arguments all are the same
+strict                  | s/+ s/+ s/+ s/+ s/                            | storm  | calls without arguments are identical
 strict                  | s/a+1 s/a+2 s/a+3 s/a+4 s/a                   | storm  | the same call, results change
-strict result-aware     | s/a+1 s/a+2 s/a+3 s/a+4 s/a                   |        | that, result-aware
-strict result-aware     | s/a+1 s/a+1 s/a+2 s/a+3 s/a                   |        | two results alike
-strict result-aware     | s/a+1 s/a+2 s/a+3 s/a+3 s/a                   | storm  | the last results alike
+strict result-aware     | s/a+1 s/a+2 s/a+3 s/a+4 s/a                   |        | changing results, result-aware
+strict result-aware     | s/a+1 s/a+1 s/a+2 s/a+3 s/a                   |        | two earlier results are equal
+strict result-aware     | s/a+1 s/a+2 s/a+3 s/a+3 s/a                   | storm  | the last two results are equal
 strict result-aware     | s/a+ s/a+ s/a+ s/a+ s/a                       | storm  | results unknown
 strict polling=s        | s/a~ s/a~ s/a~ s/a~ s/a                       |        | a polling tool
-strict                  | a/ b/ a/ b/                                   |        | two calls in turn
+strict                  | a/ b/ a/ b/                                   |        | two complete rounds
 strict                  | a/ b/ a/ b/ a/                                | loop   | a third round begins
-strict                  | a/ b/ a/ b/ c/                                |        | a round leaves the circle
-strict                  | a/ b/ a/ b/ a/ b/                             | loop   | and comes to its second call
-cycle=2x2                | s/a s/b s/a s/b s/a                           | loop   | arguments in turn
-cycle=4x2                | a/1 b/1 a/2 b/2 a/3                           |        | other arguments each round
-cycle=4x2                | x/ a/ b/ c/ d/ a/ b/ c/ d/ a/                 | loop   | four in turn
-cycle=3x2                | a/ b/ c/ d/ a/ b/ c/ d/ a/                    |        | four in turn, looked index three
-cycle=4x2                | a/ b/ c/ d/ e/ a/ b/ c/ d/ e/ a/              |        | five in turn
-cycle=4x2                | a/ a/ a/ a/ a/                                |        | one call alone is no circle
+strict                  | a/ b/ a/ b/ c/                                |        | a different call ends the cycle
+strict                  | a/ b/ a/ b/ a/ b/                             | loop   | the third round continues
+cycle=2x2                | s/a s/b s/a s/b s/a                           | loop   | alternating arguments
+cycle=4x2                | a/1 b/1 a/2 b/2 a/3                           |        | different arguments in each round
+cycle=4x2                | x/ a/ b/ c/ d/ a/ b/ c/ d/ a/                 | loop   | cycle of four calls
+cycle=3x2                | a/ b/ c/ d/ a/ b/ c/ d/ a/                    |        | cycle of four calls, longest is three
+cycle=4x2                | a/ b/ c/ d/ e/ a/ b/ c/ d/ e/ a/              |        | cycle of five calls
+cycle=4x2                | a/ a/ a/ a/ a/                                |        | a single repeated call is not a cycle
 cycle=3x2                | a/ a/ b/ a/ a/ b/ a/                          | loop   | a round with one call twice
 cycle=2x3                | a/ b/ a/ b/ a/ b/                             |        | three rounds may run
 cycle=2x3                | a/ b/ a/ b/ a/ b/ a/                          | loop   | three rounds ran
 cycle=2x1                | a/ b/ a/                                      | loop   | one round ran
 strict                  | a/+1 b/+1 a/+2 b/+1 a/                        | loop   | results change each round
-strict result-aware     | a/+1 b/+1 a/+2 b/+1 a/                        |        | that, result-aware
-strict result-aware     | a/+1 b/+1 a/+1 b/+1 a/                        | loop   | results stay, result-aware
-strict polling=b        | a/ b/ a/ b/ a/                                |        | a circle through a polling tool
-shipped                  | s/a s/b s/c s/d s/e                           |        | distinct, and nobody reports
+strict result-aware     | a/+1 b/+1 a/+2 b/+1 a/                        |        | changing results, result-aware
+strict result-aware     | a/+1 b/+1 a/+1 b/+1 a/                        | loop   | constant results, result-aware
+strict polling=b        | a/ b/ a/ b/ a/                                |        | a cycle that includes a polling tool
+shipped                  | s/a s/b s/c s/d s/e                           |        | distinct calls without outcomes
 shipped                  | s/a+ s/b+ s/c~ s/d s/e                        | storm  | one of them failed
-shipped                  | s/a s/b s/a s/b s/a                           | storm loop | few distinct, and nobody reports
+shipped                  | s/a s/b s/a s/b s/a                           | storm loop | few distinct calls without outcomes
 shipped                  | s/a+1 s/a+2 s/a+3 s/a+4 s/a                   |        | a poller
 "#;
 
@@ -240,13 +240,13 @@ fn repeat_count_restarts_when_the_result_changes() {
     let aware = || result_aware(shipped());
     // Columns: description, settings, calls, number of preceding identical calls, expected repeats.
     let rows = [
-        ("counted plainly", strict(), "s/a+1 s/a+2 s/a", 2, 2),
-        ("the result stays", aware(), "s/a+1 s/a+1 s/a+1 s/a", 3, 3),
+        ("results are ignored", strict(), "s/a+1 s/a+2 s/a", 2, 2),
+        ("the result is constant", aware(), "s/a+1 s/a+1 s/a+1 s/a", 3, 3),
         ("the last result is new", aware(), "s/a+1 s/a+1 s/a+2 s/a", 3, 1),
-        ("it stayed since", aware(), "s/a+1 s/a+2 s/a+2 s/a", 3, 2),
-        ("it is not known yet", aware(), "s/a+1 s/a+2 s/a? s/a", 3, 2),
+        ("the result is constant after a change", aware(), "s/a+1 s/a+2 s/a+2 s/a", 3, 2),
+        ("the last result is pending", aware(), "s/a+1 s/a+2 s/a? s/a", 3, 2),
         ("no result is known", aware(), "s/a+ s/a+ s/a", 2, 2),
-        ("more than is remembered", aware(), "s/a+1 s/a+1 s/a", 100, 100),
+        ("more repeats than stored calls", aware(), "s/a+1 s/a+1 s/a", 100, 100),
         ("another call between", aware(), "s/a+1 s/b+2 s/a", 0, 0),
         (
             "a change before another call",
@@ -314,7 +314,7 @@ fn productive_sessions_continue_and_loops_are_stopped() {
         ("a poller, declared", polling(shipped(), "stat*"), poll, None),
         ("a poller, result-aware", result_aware(shipped()), poll, None),
         (
-            "a poller whose job stands still",
+            "a poller whose job makes no progress",
             result_aware(shipped()),
             |_| "status/job+7".to_owned(),
             Some(4),
@@ -332,7 +332,7 @@ fn productive_sessions_continue_and_loops_are_stopped() {
             Some(10),
         ),
         (
-            "that, both declared",
+            "a poller that waits, with both tools declared",
             polling(shipped(), "*"),
             |index| {
                 if index % 2 == 0 {
@@ -345,32 +345,32 @@ fn productive_sessions_continue_and_loops_are_stopped() {
         ),
         ("a paginator", shipped(), |index| format!("list/#{index}+"), None),
         (
-            "a paginator whose outcomes nobody tells",
+            "a paginator without reported outcomes",
             shipped(),
             |index| format!("list/#{index}"),
             None,
         ),
         (
-            "a paginator backward",
+            "a paginator in reverse order",
             shipped(),
             |index| format!("list/#{}+", 50 - i64::from(index)),
             None,
         ),
         (
-            "a paginator that fails now and then",
+            "a paginator with occasional failures",
             shipped(),
             |index| format!("list/#{index}{}", if index % 4 == 3 { "~" } else { "+" }),
             None,
         ),
         ("a crawler", shipped(), |index| format!("fetch/page{index}+"), None),
         (
-            "a crawler that meets failures",
+            "a crawler whose calls fail",
             shipped(),
             |index| format!("fetch/page{index}~"),
             Some(5),
         ),
         (
-            "the loop of death",
+            "the same failing call repeated",
             shipped(),
             |_| "search/latest~".to_owned(),
             Some(4),

@@ -252,7 +252,7 @@ fn effects_of_all_rules_are_combined() {
         assert!(!matched.params_needed);
     }
     assert_eq!(
-        Reason::Policy(RuleId::error().as_str().to_owned()).operator(),
+        Reason::Policy(RuleId::error().as_str().to_owned()).word(),
         "policy:error"
     );
 }

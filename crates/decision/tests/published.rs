@@ -25,13 +25,13 @@ use decision::value::pattern::ToolPattern;
 use decision::{Signal, Signals};
 
 #[test]
-#[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
+#[ignore = "requires external test data in the directory HALTGATE_CONFORMANCE"]
 fn published_vectors_pass_with_their_digests() {
     let data_dir = data_dir();
     let mut vectors = 0;
     for name in ["conformance.json", "conformance-1.0.1.json"] {
         let text = std::fs::read(data_dir.join(name)).expect("failed to read the test vector file");
-        for outcome in conformance::run_file(&text).expect("JSON") {
+        for outcome in conformance::run_file(&text).expect("invalid JSON") {
             assert!(outcome.passed(), "{outcome:#?}");
             assert_eq!(outcome.canonical_hash, Check::Equal, "{}", outcome.name);
             assert_eq!(outcome.vector_hash, Check::Equal, "{}", outcome.name);
@@ -42,13 +42,13 @@ fn published_vectors_pass_with_their_digests() {
 }
 
 #[test]
-#[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
+#[ignore = "requires external test data in the directory HALTGATE_CONFORMANCE"]
 fn published_reference_results_match_for_10000_random_cases() {
     let data_dir = data_dir();
     let text = decompress(&data_dir.join("decide_vectors.jsonl.gz"));
     let mut cases = 0;
     for line in text.lines() {
-        for outcome in conformance::run_file(line.as_bytes()).expect("JSON") {
+        for outcome in conformance::run_file(line.as_bytes()).expect("invalid JSON") {
             assert!(outcome.passed(), "{line}\n{outcome:#?}");
             assert_eq!(outcome.reason, Check::Equal);
             cases += 1;
@@ -58,19 +58,19 @@ fn published_reference_results_match_for_10000_random_cases() {
 }
 
 #[test]
-#[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
+#[ignore = "requires external test data in the directory HALTGATE_CONFORMANCE"]
 fn published_agentbrake_results_match_for_1500_sequences() {
     let data_dir = data_dir();
     let text = decompress(&data_dir.join("detector_vectors.jsonl.gz"));
     let mut steps = 0;
     for line in text.lines() {
-        steps += check_sequence(&Value::parse(line.as_bytes(), 64).expect("JSON"));
+        steps += check_sequence(&Value::parse(line.as_bytes(), 64).expect("invalid JSON"));
     }
     assert_eq!((text.lines().count(), steps), (1_500, 12_697));
 }
 
 fn check_sequence(case: &Value<'_>) -> usize {
-    let config = case.field("config").expect("config");
+    let config = case.field("config").expect("missing field `config`");
     let loop_threshold: u32 = number(config, "loop_threshold");
     let budget: NanoUsd = number(config, "budget_usd");
     let breakers = Breakers {
@@ -86,7 +86,7 @@ fn check_sequence(case: &Value<'_>) -> usize {
     assert_eq!(breakers.check(), Ok(()));
     let allowed: Vec<ToolPattern> = items(config, "allowed_tools")
         .iter()
-        .map(|tool| ToolPattern::parse(tool.as_str().expect("a name")).expect("invalid tool pattern"))
+        .map(|tool| ToolPattern::parse(tool.as_str().expect("the tool name is not a string")).expect("invalid tool pattern"))
         .collect();
 
     let (mut recent, mut consecutive, mut spent) = (Vec::<RecentCall>::new(), 0, NanoUsd::ZERO);
@@ -114,7 +114,7 @@ fn check_sequence(case: &Value<'_>) -> usize {
             ("retry_storm", breakers.retry_storm(&recent, &candidate)),
             ("budget", spent > budget),
         ];
-        let expected = step.field("expect").expect("expect");
+        let expected = step.field("expect").expect("missing field `expect`");
         for (flag, set) in rows {
             assert_eq!(
                 Some(&Value::Bool(set)),
@@ -131,7 +131,7 @@ fn check_sequence(case: &Value<'_>) -> usize {
 }
 
 fn call(step: &Value<'_>) -> RecentCall {
-    let arguments = canonical_json(step.field("args").expect("args")).expect("the arguments contain a non-finite number");
+    let arguments = canonical_json(step.field("args").expect("missing field `args`")).expect("the arguments contain a non-finite number");
     let inspected = inspect(arguments.as_bytes());
     RecentCall {
         tool: ToolName::parse(text(step, "name")).expect("invalid tool name"),
@@ -171,11 +171,11 @@ fn decompress(path: &Path) -> String {
 }
 
 #[test]
-#[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
+#[ignore = "requires external test data in the directory HALTGATE_CONFORMANCE"]
 fn published_inspector_edge_cases_have_the_expected_signals() {
-    let text = std::fs::read_to_string(data_dir().join("content_edges.jsonl")).expect("a file");
+    let text = std::fs::read_to_string(data_dir().join("content_edges.jsonl")).expect("failed to read the test data");
     for line in text.lines() {
-        let case = Value::parse(line.as_bytes(), 4).expect("JSON");
+        let case = Value::parse(line.as_bytes(), 4).expect("invalid JSON");
         let string = |key| case.field(key).and_then(Value::as_str).unwrap_or_default();
         let strings = |key| {
             case.field(key)
@@ -189,19 +189,19 @@ fn published_inspector_edge_cases_have_the_expected_signals() {
         let expected: Signals = strings("signals")
             .map(|string| Signal::from_word(string).expect("unknown signal name"))
             .collect();
-        let found = signals::detect(inspect.as_ref(), case.field("text").expect("a text").clone());
+        let found = signals::detect(inspect.as_ref(), case.field("text").expect("missing field `text`").clone());
         assert_eq!(found.to_string(), expected.to_string(), "{line}");
     }
     assert!(text.lines().count() > 50);
 }
 
 #[test]
-#[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
+#[ignore = "requires external test data in the directory HALTGATE_CONFORMANCE"]
 fn published_strings_blocked_by_agent_circuit_breaker_are_flagged() {
-    let text = std::fs::read_to_string(data_dir().join("acb_content_vectors.jsonl")).expect("a file");
+    let text = std::fs::read_to_string(data_dir().join("acb_content_vectors.jsonl")).expect("failed to read the test data");
     let (mut blocked, mut allowed) = (0, 0);
     for line in text.lines() {
-        let case = Value::parse(line.as_bytes(), 8).expect("JSON");
+        let case = Value::parse(line.as_bytes(), 8).expect("invalid JSON");
         let string = |key| case.field(key).and_then(Value::as_str).unwrap_or_default();
         let kind = if string("rule").starts_with("sql") {
             Kind::Sql

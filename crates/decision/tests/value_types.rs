@@ -385,7 +385,7 @@ fn every_reason_has_a_code_and_category_and_round_trips() {
     let covered = (0..kinds.len()).filter(is_first).count();
     assert_eq!(covered, Reason::COUNT, "a Reason variant is missing from this table");
     for (reason, code, category) in rows {
-        assert_eq!(reason.code(), code);
+        assert_eq!(reason.word(), code);
         assert_eq!(reason.deny_reason(), category, "{code}");
         assert_eq!(Reason::parse(code).as_ref(), Some(&reason), "{code}");
         assert!(reason.text().ends_with('.'), "{code}");

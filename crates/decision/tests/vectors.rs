@@ -105,7 +105,7 @@ fn published_vectors_have_the_expected_verdicts_and_digests() {
         .lines()
         .filter(|line| !line.starts_with('#'));
     let outcomes: Vec<_> = lines
-        .flat_map(|line| conformance::run_file(line.as_bytes()).expect("JSON"))
+        .flat_map(|line| conformance::run_file(line.as_bytes()).expect("invalid JSON"))
         .collect();
     assert_eq!(outcomes.len(), VECTORS.len());
     for (outcome, (name, verdict, reason)) in outcomes.iter().zip(VECTORS) {
@@ -140,7 +140,7 @@ fn wrong_expectation_does_not_pass() {
         ("{}", false),
     ];
     for (fixture, passes) in rows {
-        let outcomes = conformance::run_file(fixture.as_bytes()).expect("JSON");
+        let outcomes = conformance::run_file(fixture.as_bytes()).expect("invalid JSON");
         assert_eq!(
             outcomes.first().map(|outcome| outcome.passed()),
             Some(passes),
@@ -234,8 +234,8 @@ fn mistyped_fixture_fields_are_coerced_safely() {
         ),
     ];
     for (fixture, verdict, reason) in rows {
-        let outcomes = conformance::run_file(fixture.as_bytes()).expect("JSON");
-        let decision = &outcomes.first().expect("one outcome").decision;
+        let outcomes = conformance::run_file(fixture.as_bytes()).expect("invalid JSON");
+        let decision = &outcomes.first().expect("the fixture produced no outcome").decision;
         assert_eq!(
             (decision.verdict, &*decision.reason.word()),
             (verdict, reason),

@@ -14,7 +14,7 @@ pub fn inspect<'k>(kind: Kind, dialect: Dialect, known: impl IntoIterator<Item =
         .map(|known| Pattern::parse(known).unwrap())
         .collect();
     Inspect {
-        path: vec!["it".to_owned()],
+        path: vec!["arg".to_owned()],
         kind,
         allowlist: known,
         dialect,
@@ -26,7 +26,7 @@ pub fn inspect<'k>(kind: Kind, dialect: Dialect, known: impl IntoIterator<Item =
 pub fn params(value: Value<'_>) -> Value<'_> {
     match value {
         Value::Object(_) => value,
-        _ => Value::Object(vec![("it".into(), value)]),
+        _ => Value::Object(vec![("arg".into(), value)]),
     }
 }
 

@@ -88,14 +88,14 @@ fn each_rule_matches_at_its_boundary() {
         ),
         // R4, before an approver has decided
         (
-            "R4 held call",
+            "R4 pending call",
             paused(true, false),
             Hitl,
             "hitl_pending",
             Rule::R4,
         ),
         (
-            "R4 held call, decision not there",
+            "R4 pending call without a transition",
             paused(true, true),
             Hitl,
             "hitl_pending",
@@ -109,7 +109,7 @@ fn each_rule_matches_at_its_boundary() {
             Rule::R4,
         ),
         (
-            "R4 other call of a decided pause",
+            "R4 other call after a decision",
             paused(false, true),
             Deny,
             "session_paused",
@@ -157,7 +157,7 @@ fn each_rule_matches_at_its_boundary() {
             Rule::P3,
         ),
         (
-            "P3 asks",
+            "P3 requires approval",
             Facts {
                 policy_hitl: Some("p2"),
                 ..core()
@@ -211,7 +211,7 @@ fn each_rule_matches_at_its_boundary() {
             Rule::R5b,
         ),
         (
-            "R5b most of all",
+            "R5b maximum estimate",
             budget(1, 1, i64::MAX),
             Deny,
             "budget_overrun",
@@ -232,7 +232,7 @@ fn each_rule_matches_at_its_boundary() {
             Rule::R10,
         ),
         (
-            "R5 budget that is off",
+            "R5 disabled budget",
             Facts {
                 budget_off: true,
                 ..budget(100, 0, 5)
@@ -263,7 +263,7 @@ fn each_rule_matches_at_its_boundary() {
             Rule::Q1,
         ),
         (
-            "Q1 of a guard that only observes",
+            "Q1 in observe mode",
             Facts {
                 ancestor_observed: Some("g0"),
                 ..core()
@@ -325,14 +325,14 @@ fn each_rule_matches_at_its_boundary() {
         ),
         // R6
         (
-            "R6 third of three",
+            "R6 third call with limit 3",
             repeated(3, 2),
             Allow,
             "within_thresholds",
             Rule::R10,
         ),
         (
-            "R6 fourth of three",
+            "R6 fourth call with limit 3",
             repeated(3, 3),
             Deny,
             "max_repeat_exceeded",
@@ -495,14 +495,14 @@ fn each_rule_matches_at_its_boundary() {
             Rule::R10,
         ),
         (
-            "X not at a fifth",
+            "X not at exactly 20% of the budget",
             drawn(100, 20, 0),
             Allow,
             "within_thresholds",
             Rule::R10,
         ),
         (
-            "X only where the answer would be ALLOW",
+            "X only if the verdict would be ALLOW",
             Facts {
                 opaque: true,
                 ..drawn(100, 19, 0)

@@ -12,7 +12,7 @@ fn approval_overrides_only_session_limits() {
     let approval = approval();
     let rows: Vec<(&str, Facts<'_>, Verdict, &str)> = vec![
         (
-            "own ceilings",
+            "session limits",
             with_limits_exceeded(approved_call(&approval)),
             Allow,
             "hitl_transition:approve",
@@ -99,7 +99,7 @@ fn approval_overrides_only_session_limits() {
             "policy:p",
         ),
         (
-            "P3 asked already",
+            "P3 already approved",
             Facts {
                 policy_hitl: Some("p"),
                 ..approved_call(&approval)

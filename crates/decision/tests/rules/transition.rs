@@ -33,14 +33,14 @@ fn approval_checks_run_in_the_specified_order() {
     };
     let rows = [
         (
-            "unknown before all",
+            "unknown decision is checked first",
             1,
             resumed(D::Unknown),
             Deny,
             "hitl_transition:unknown_decision",
         ),
         (
-            "resumed and spent",
+            "resumed and consumed",
             1,
             resumed(D::Approve),
             Deny,
@@ -108,7 +108,7 @@ fn approval_checks_run_in_the_specified_order() {
             "hitl_transition:modify_successor",
         ),
         (
-            "modified, neither",
+            "modified, with an unrelated nonce",
             3,
             successor,
             Deny,
