@@ -358,12 +358,10 @@ impl Cluster {
         let keys_file = self.dir.join(format!("keys-{}.json", node + 1));
         std::fs::write(&keys_file, keys.stdout).expect("the keys file should be writable");
         let entries = crate::audit_export::read(&file);
-        // `--replay` needs at least one entry with recorded facts.
-        let has_facts = |entry: &Line| entry["facts"].as_str().is_some_and(|facts| !facts.is_empty());
         let verified = haltgate()
             .args(["audit", "verify", &path, "--keys"])
             .arg(keys_file)
-            .args(entries.iter().any(has_facts).then_some("--replay"))
+            .arg("--replay")
             .output()
             .expect("haltgate should run");
         assert!(

@@ -280,8 +280,6 @@ async fn agent(mut client: Client) -> SimResult {
             approval: None,
             numbers: Vec::new(),
             rules: None,
-            any_case: false,
-            streaks_any_case: None,
             follows: None,
             model: None,
             tokens: None,

@@ -100,7 +100,7 @@ fn run_with_corrupted_file(ctx: &mut Injection<'_>, damage: fn(&File, u64)) {
     let (path, bytes) = &candidates[ctx.rng.random_range(0..candidates.len())];
     let offset = ctx.rng.random_range(0..*bytes);
     damage(
-        &File::options().candidates(true).write(true).open(path).expect("the file should open for writing"),
+        &File::options().read(true).write(true).open(path).expect("the file should open for writing"),
         offset,
     );
     let started = host.try_start();

@@ -160,7 +160,6 @@ decision::string_enum! {
         4 HoldExpired "hold_expired",
         5 SessionRegistered "session_registered",
         6 SessionResumed "session_resumed",
-        7 SessionStale "session_stale",
         8 SessionEnded "session_ended",
         9 SessionPaused "session_paused",
         10 SessionUnpaused "session_unpaused",

@@ -161,7 +161,7 @@ maps! {
     // What most calls have comes first: numbers below 24 take one byte.
     Facts<'f> {
         0 budget, 1 estimate, 2 max_repeat, 3 repeats, 4 same_tool, 5 last_error_signal, 6 error_amplification,
-        7 dear_is_final, 8 mode, 9 hitl, 10 on_deny_rules, 11 draw, 12 budget_off, 13 halt, 14 pause, 15 status,
+        8 mode, 9 hitl, 10 on_deny_rules, 11 draw, 12 budget_off, 13 halt, 14 pause, 15 status,
         16 malformed, 17 circuit_tripped, 18 nonce, 19 digest, 20 nonce_seen, 21 transition, 22 delegation_failed,
         23 tool_not_allowed, 24 policy_denied, 25 too_dear, 26 params_missing, 27 ancestor_denied,
         28 ancestor_observed, 29 organization_exceeded, 30 timed_out, 31 rate_exceeded, 32 window_exceeded,

@@ -4,12 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use decision::{Decision, Digest};
 
-use crate::detail::Detail;
 use crate::entry::{Entry, Kind};
 use crate::facts::DecisionInputs;
-
-/// The version of the rules from which entries have facts.
-const FACTS_SINCE: u32 = 10;
 
 /// An entry that does not follow from what is on record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -23,19 +19,16 @@ pub struct ReplayMismatch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Replayed {
     pub verdicts: u64,
-    /// Verdicts from before facts were recorded.
-    pub without_facts: u64,
 }
 
 /// Takes the entries of a chain from its first on. That they are whole is the [`Verifier`](crate::Verifier)'s to say.
 #[derive(Debug, Clone, Default)]
 pub struct Replayer {
     counts: Replayed,
-    /// The chain was founded with facts, or their version was activated: none may be missing from here on.
-    has_facts: bool,
     /// The guards whose bodies came.
     guards: BTreeSet<Digest>,
-    /// Guards that were cited before their bodies came, and by which entry first: after an upgrade, bodies follow.
+    /// Guards that were cited before their bodies came, and by which entry first: after a restore,
+    /// bodies follow.
     awaited: BTreeMap<Digest, u64>,
 }
 
@@ -43,22 +36,8 @@ impl Replayer {
     /// # Errors
     /// The entry says something else than its facts.
     pub fn push(&mut self, entry: &Entry) -> Result<(), ReplayMismatch> {
-        self.has_facts |= match entry.kind {
-            Kind::Genesis => entry.facts.is_some(),
-            Kind::VersionActivated => matches!(
-                Detail::of(entry),
-                Ok(Detail::Activated {
-                    version: FACTS_SINCE..,
-                    ..
-                })
-            ),
-            _ => false,
-        };
         let checked = match entry.kind {
-            _ if entry.facts.is_some() && !self.has_facts => {
-                Err("it has facts, and the entries before it lack theirs".to_owned())
-            }
-            Kind::Genesis | Kind::GuardPut | Kind::GuardRecorded if self.has_facts => self.guard(entry),
+            Kind::Genesis | Kind::GuardPut | Kind::GuardRecorded => self.guard(entry),
             Kind::Verdict => self.verdict(entry),
             _ => Ok(()),
         };
@@ -67,14 +46,8 @@ impl Replayer {
     }
 
     /// # Errors
-    /// A verdict cites a guard whose body never came, or the chain has no facts at all.
+    /// A verdict cites a guard whose body never came.
     pub fn finish(self) -> Result<Replayed, ReplayMismatch> {
-        if !self.has_facts {
-            let how = format!(
-                "this chain has no facts to replay: they begin with version {FACTS_SINCE} of the rules"
-            );
-            return Err(ReplayMismatch { sequence: 1, how });
-        }
         match self.awaited.into_iter().min_by_key(|(_, sequence)| *sequence) {
             None => Ok(self.counts),
             Some((digest, sequence)) => Err(ReplayMismatch {
@@ -97,10 +70,6 @@ impl Replayer {
     }
 
     fn verdict(&mut self, entry: &Entry) -> Result<(), String> {
-        if !self.has_facts {
-            self.counts.without_facts = self.counts.without_facts.saturating_add(1);
-            return Ok(());
-        }
         let (_, cited) = decide_again(entry)?;
         for digest in cited.into_iter().filter(|digest| !self.guards.contains(digest)) {
             self.awaited.entry(digest).or_insert(entry.sequence);

@@ -97,17 +97,6 @@ impl Seal {
         holds.then_some(()).ok_or(Error::EntrySignature)
     }
 
-    /// The same one by one and by stricter rules, as versions of the machine before 5 do.
-    ///
-    /// # Errors
-    /// As `verify`.
-    pub fn verify_strictly(&self, key: &PublicKey, entries: &[Entry]) -> Result<(), Error> {
-        self.verify_chain(key, entries)?;
-        let mut signed = entries.iter().zip(&self.signatures);
-        let holds = signed.all(|(entry, signature)| key.verifies(&canonical::signed_bytes(entry), signature));
-        holds.then_some(()).ok_or(Error::EntrySignature)
-    }
-
     fn verify_chain(&self, key: &PublicKey, entries: &[Entry]) -> Result<(), Error> {
         self.check_shape()?;
         let Some(last) = entries.last().filter(|_| entries.len() == self.signatures.len()) else {

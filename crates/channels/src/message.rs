@@ -193,7 +193,7 @@ impl Message {
 
 /// What else a button's digest is of: a sentence for each, behind a full stop.
 fn grounds(approval: &Approval) -> String {
-    let it = approval.metering.clone().unwrap_or_default();
+    let it = &approval.metering;
     let sentences = [
         approval.noticed.as_ref().map(ToString::to_string),
         (!it.model.is_empty()).then(|| format!("It is for the model {}.", it.model)),

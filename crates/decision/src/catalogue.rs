@@ -11,7 +11,7 @@ use std::sync::Arc;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use crate::value::id::{ToolName, Word};
-use crate::value::pattern::{Called, Pattern, ToolPattern};
+use crate::value::pattern::{Pattern, ToolPattern};
 
 /// The maximum number of entries in one guard's catalog.
 pub const TOOL_ROWS_MAX: usize = 256;
@@ -199,9 +199,8 @@ impl<'c> Tool<'c> {
     ///
     /// Matching ignores ASCII case, so a call to `Send` cannot bypass an entry for `send`.
     pub fn join(&mut self, catalogue: Option<&'c Catalogue>, tool: &ToolName) {
-        let called = Called { tool, any_case: true };
         let rows = catalogue.into_iter().flat_map(|rows| rows.0.iter());
-        for row in rows.filter(|row| row.tool.limits(called)) {
+        for row in rows.filter(|row| row.tool.limits(tool)) {
             self.rows += 1;
             self.is_listed |= row.tool.matches(tool);
             self.types.extend(&row.of_type);

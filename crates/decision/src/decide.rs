@@ -81,7 +81,7 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
         builder.deny(Rule::P3, Reason::Policy(rule_id.to_owned()));
     }
     if facts.too_dear {
-        builder.deny_dear(facts.dear_is_final);
+        builder.deny_final(Rule::P3, Reason::CallLimitExceeded);
     }
     if session_limits_apply && !facts.budget_off {
         let total = facts
@@ -309,12 +309,6 @@ impl DecisionBuilder {
         } else {
             self.deny_final(rule, reason);
         }
-    }
-
-    /// Denies a call whose estimate exceeds the per-call cost limit (rule P3).
-    fn deny_dear(&mut self, is_final: bool) {
-        let deny = if is_final { Self::deny_final } else { Self::deny };
-        deny(self, Rule::P3, Reason::CallLimitExceeded);
     }
 
     /// Records a denial that `on_deny` cannot turn into an approval request.

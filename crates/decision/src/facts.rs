@@ -47,8 +47,6 @@ pub struct Facts<'a> {
     pub policy_denied: Option<&'a str>,
     /// P3: the estimated cost exceeds the per-call limit, `max_call_usd`.
     pub too_dear: bool,
-    /// Then nobody is asked instead.
-    pub dear_is_final: bool,
     /// P3: the guard requires the arguments, but the request does not contain them.
     pub params_missing: bool,
     /// R5, R5b, R8, X: the account's balance, or `None` if there is no account.

@@ -127,7 +127,7 @@ pub use value::id::{
     RuleId, SessionId, SessionKey, ToolName, Word,
 };
 pub use value::money::{Limit, NanoUsd, PerBillion};
-pub use value::pattern::{Called, Pattern, ToolPattern};
+pub use value::pattern::{Pattern, ToolPattern};
 pub use value::period::Period;
 pub use value::time::{DurationNs, Timestamp};
 pub use verdict::{DenyReason, HaltScope, Reason, Verdict};

@@ -35,7 +35,7 @@ use crate::labels::Labels;
 use crate::signal::{Signal, Signals};
 use crate::value::id::{RuleId, Word};
 use crate::value::money::NanoUsd;
-use crate::value::pattern::{Called, Pattern, ToolPattern};
+use crate::value::pattern::{Pattern, ToolPattern};
 
 /// The maximum number of rules in a guard. [`Hits`] has one bit for each.
 pub const RULES_MAX: usize = 64;
@@ -297,11 +297,7 @@ impl Rule {
     fn call_conditions_met(&self, call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Option<bool> {
         // Rules only restrict, so it is safe to ignore case. This prevents bypassing a rule by
         // changing the case of a tool name.
-        let called = Called {
-            tool: call.tool,
-            any_case: true,
-        };
-        let tool_matches = self.tools.is_empty() || self.tools.iter().any(|pattern| pattern.limits(called));
+        let tool_matches = self.tools.is_empty() || self.tools.iter().any(|pattern| pattern.limits(call.tool));
         if !tool_matches || !self.tags.iter().all(|tag| tag.matches(call.tags)) {
             return Some(false);
         }

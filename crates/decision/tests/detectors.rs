@@ -48,7 +48,6 @@ fn candidate(call: &RecentCall) -> Candidate<'_> {
         tool: &call.tool,
         digest: call.digest,
         numbers: &call.numbers,
-        any_case: false,
     }
 }
 
@@ -71,8 +70,14 @@ fn flags(breakers: &Breakers, text: &str) -> String {
     set.join(" ")
 }
 
+/// The storm and cycle detectors, without result-aware loop detection.
 fn shipped() -> Breakers {
-    Breakers::shipped_before_loops()
+    Breakers {
+        storm: Some(Storm::default()),
+        cycle: Some(Cycle::default()),
+        result_aware: true,
+        ..Breakers::off()
+    }
 }
 
 /// Returns AgentBrake's settings, which ignore results and treat distinct calls as progress only if
@@ -84,7 +89,7 @@ fn strict() -> Breakers {
             successes: 2,
             ..Storm::default()
         }),
-        ..Breakers::shipped_before_loops()
+        ..shipped()
     }
 }
 
@@ -459,7 +464,7 @@ fn consecutive_denials_trip_at_the_threshold() {
     };
     assert!(!breakers.denials_exceeded(2));
     assert!(breakers.denials_exceeded(3));
-    assert!(!Breakers::shipped_before_loops().denials_exceeded(u32::MAX));
+    assert!(!shipped().denials_exceeded(u32::MAX));
 }
 
 #[test]
@@ -499,13 +504,13 @@ fn validation_names_the_out_of_range_setting() {
     }
     assert_eq!(cycle(4, 16).check(), Ok(()));
     assert_eq!(Breakers::default().check(), Ok(()));
-    assert_eq!(Breakers::shipped_before_loops().check(), Ok(()));
+    assert_eq!(shipped().check(), Ok(()));
 }
 
 #[test]
 fn recent_needed_matches_the_detector_windows() {
     assert_eq!(Breakers::off().recent_needed(), 0);
-    assert_eq!(Breakers::shipped_before_loops().recent_needed(), 9);
+    assert_eq!(shipped().recent_needed(), 9);
     assert_eq!(streak(20).recent_needed(), 20);
     assert_eq!(cycle(8, 8).recent_needed(), 64);
     assert_eq!(result_aware(Breakers::off()).recent_needed(), 2);
@@ -565,10 +570,10 @@ fn cbor_encoding_is_stable() {
     let bytes = minicbor::to_vec(&one).unwrap();
     assert_eq!(minicbor::decode::<RecentCall>(&bytes).unwrap(), one);
     assert_eq!(hex(bytes), "856173f602f681820120");
-    let bytes = minicbor::to_vec(Breakers::shipped_before_loops()).unwrap();
+    let bytes = minicbor::to_vec(shipped()).unwrap();
     assert_eq!(
         minicbor::decode::<Breakers>(&bytes).unwrap(),
-        Breakers::shipped_before_loops()
+        shipped()
     );
     assert_eq!(hex(bytes), "87f687050af503f41a2faf080000820402f6f6f580");
     let bytes = minicbor::to_vec(Breakers::default()).unwrap();

@@ -242,7 +242,6 @@ impl Call {
             operation_not_allowed: flag(6) && flag(18),
             policy_denied: flag(7).then_some("p1"),
             too_dear: false,
-            dear_is_final: false,
             params_missing: flag(8),
             budget: self.budget,
             budget_off: flag(9),

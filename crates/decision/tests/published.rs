@@ -96,7 +96,6 @@ fn check_sequence(case: &Value<'_>) -> usize {
             tool: &current.tool,
             digest: current.digest,
             numbers: &current.numbers,
-            any_case: false,
         };
         if !recent.last().is_some_and(|last| candidate.is_same(last)) {
             consecutive = 0;

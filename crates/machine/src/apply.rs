@@ -47,10 +47,9 @@ pub fn apply<'c, R: Rows>(
             continue;
         }
         turn.begin(batch, ordinal);
-        let known = version::is_known(command, active).map_err(ApplyError::from);
-        let counts = known.and_then(|()| check_not_revoked(&mut turn, command));
-        let counts = counts.and_then(|()| signature::admit(&mut turn, command));
-        replies.push(match counts.and_then(|()| dispatch(&mut turn, command)) {
+        let admitted = check_not_revoked(&mut turn, command);
+        let admitted = admitted.and_then(|()| signature::admit(&mut turn, command));
+        replies.push(match admitted.and_then(|()| dispatch(&mut turn, command)) {
             Ok(reply) => reply,
             Err(ApplyError::Refused(refusal)) => Reply::Refused(refusal),
             Err(ApplyError::Fault(fault)) => return Err(fault),

@@ -59,8 +59,6 @@ impl<'g> Replay<'g> {
             approval: None,
             numbers: Vec::new(),
             rules: None,
-            any_case: false,
-            streaks_any_case: Some(true),
             follows: None,
             model: None,
             tokens: None,

@@ -2,7 +2,6 @@
 //! verified identity, facts derived from parameters) was put into it, or into its stamp, before it
 //! entered the log.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use audit::Seal;
@@ -11,13 +10,12 @@ use audit::facts::Software;
 use audit::signed_command::TrustStore;
 use decision::policy::{Hits, Matched};
 use decision::{
-    AgentId, ApprovalId, Called, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number,
+    AgentId, ApprovalId, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number,
     OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName, Word,
 };
 use minicbor::bytes::ByteArray;
 
 use crate::row::Guard;
-use crate::row::cluster::AlwaysFalse;
 use crate::row::meter::Meter;
 use crate::scope::{AccountId, GuardScope, Scope};
 
@@ -80,8 +78,6 @@ decision::stored! {
         15 Members(Members),
         /// Records a call that the edge refused for its identity.
         16 Refused(RecordAuthFailure),
-        // 17 loaded sessions of the benchmark: it registers them as everybody does.
-        // 18 brought a held call's arguments: they travel beside the log now (docs/internals/specification.md 8.4).
         /// A person's decision about a held call.
         19 Decide(Decide),
         /// Corrects what an account was charged, by an entry of its own.
@@ -161,7 +157,6 @@ decision::stored! {
         2 default_guard: Guard,
         /// Whether an organization without an account may spend without limit.
         3 allow_unbudgeted_organizations: bool,
-        4 was_fixtures: AlwaysFalse,
         5 authorities: Option<TrustStore>,
     }
 
@@ -213,11 +208,6 @@ decision::stored! {
         11 numbers: Vec<Number>,
         /// What the rules of its guards say, where any has rules.
         12 rules: Option<RuleFacts>,
-        /// What limits tools ignores the case of their names. Set where the command is proposed, by the active rules.
-        #[cbor(default)]
-        13 any_case: bool,
-        /// So do streaks and loops; where its number of identical calls is counted, the name stands as it came.
-        14 streaks_any_case: Option<bool>,
         /// It cannot name an approval: one of this session for the same tool and arguments releases it.
         15 follows: Option<bool>,
         /// The model that the call is for, as its caller says.
@@ -228,30 +218,9 @@ decision::stored! {
 }
 
 impl PreExec {
-    /// The tool, as limits look for it.
-    pub fn called(&self) -> Called<'_> {
-        Called {
-            tool: &self.tool,
-            any_case: self.any_case,
-        }
-    }
-
-    /// The name that the tool's window is counted under.
-    pub fn counted_as(&self) -> Cow<'_, ToolName> {
-        self.named(self.any_case)
-    }
-
-    /// The name that loops are told by.
-    pub fn followed_as(&self) -> Cow<'_, ToolName> {
-        self.named(self.streaks_any_case.is_some())
-    }
-
-    fn named(&self, any_case: bool) -> Cow<'_, ToolName> {
-        let small = || ToolName::parse(&self.tool.as_str().to_ascii_lowercase());
-        match any_case.then(small) {
-            Some(Ok(small)) => Cow::Owned(small),
-            Some(Err(_)) | None => Cow::Borrowed(&self.tool),
-        }
+    /// Returns the tool name in lowercase, under which windows and loops are counted.
+    pub fn lowercase_tool(&self) -> ToolName {
+        ToolName::parse(&self.tool.as_str().to_ascii_lowercase()).unwrap_or_else(|_| self.tool.clone())
     }
 }
 

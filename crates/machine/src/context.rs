@@ -2,7 +2,6 @@
 
 use std::fmt;
 
-use audit::facts::Bytes;
 use audit::{Entry, Kind, Linked, link};
 use decision::{CredentialId, DenyReason, Digest, OrganizationId, RequestId, SessionId, Timestamp, hex};
 
@@ -15,7 +14,6 @@ use crate::row::{
     Row, Rows, Session, Table, Timer,
 };
 use crate::signed_command;
-use crate::version::Feature;
 
 /// Where a batch stands in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -157,7 +155,7 @@ impl<'t> ApplyContext<'t> {
         // INVARIANT: log time never runs backwards, whatever the proposers' clocks do.
         self.cluster.now = self.cluster.now.max(batch.proposed);
         let term = self.context.at.term;
-        if self.has(Feature::SilenceIsRead) && self.cluster.led.is_none_or(|led| led.term != term) {
+        if self.cluster.led.is_none_or(|led| led.term != term) {
             let since = self.cluster.now;
             self.cluster.led = Some(LeaderTerm { term, since });
         }
@@ -180,11 +178,10 @@ impl<'t> ApplyContext<'t> {
     /// Saves what all commands share, once, with the digest of all changes; gives the entries and events they made.
     pub fn close(mut self) -> (Vec<Entry>, Vec<Event>) {
         if self.begun {
-            let are_summed = self.has(Feature::ChangesAreSummed);
             self.rows.put(Key::Cluster, Row::Cluster(self.cluster));
             let mut changes = Vec::new();
             self.rows.append_changes(&mut changes);
-            self.chain.state_moved(&changes, are_summed);
+            self.chain.state_moved(&changes);
             self.rows.put(Key::Chain, Row::Chain(self.chain));
         }
         (self.entries, self.events)
@@ -203,11 +200,6 @@ impl<'t> ApplyContext<'t> {
     /// The version of the rules that is active.
     pub fn version(&self) -> u32 {
         self.cluster.version
-    }
-
-    /// Says whether the active version has a feature.
-    pub fn has(&self, feature: Feature) -> bool {
-        feature.is_in(self.cluster.version)
     }
 
     /// The Raft ids of the voters and learners, in ascending order.
@@ -333,7 +325,7 @@ impl<'t> ApplyContext<'t> {
         absent: Refusal,
     ) -> ApplyError {
         let stop = self.permission_denied(by, what);
-        if self.has(Feature::OthersAreHidden) && !by.reaches(of) {
+        if !by.reaches(of) {
             return absent.into();
         }
         stop
@@ -346,9 +338,7 @@ impl<'t> ApplyContext<'t> {
         entry.detail.clone_from(&what);
         entry.deny_reason = DenyReason::AuthFailed;
         // Its own auditor sees what an identity tried.
-        if self.has(Feature::OthersAreHidden)
-            && let Some(own) = &by.organization
-        {
+        if let Some(own) = &by.organization {
             own.as_str().clone_into(&mut entry.organization_id);
         }
         self.record(entry);
@@ -444,11 +434,6 @@ impl<'t> ApplyContext<'t> {
     /// Records an entry behind those that the command has still to make: a cause stands before its effect.
     pub fn record_after(&mut self, entry: Entry) {
         self.consequences.push(entry);
-    }
-
-    /// An entry's facts, where the active version records any.
-    pub fn facts(&self, bytes: impl FnOnce() -> Bytes) -> Option<Bytes> {
-        self.has(Feature::FactsAreRecorded).then(bytes)
     }
 
     /// Entries that stand, those of this batch included.

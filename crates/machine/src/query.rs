@@ -22,7 +22,6 @@ use crate::row::{
     Run, Session, SessionStatus, SharedGuard, Timer,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
-use crate::version::Feature;
 
 pub use accounts::{AccountsWanted, accounts, open_holds, reaches_account};
 pub use credentials::{CredentialPlace, credential, credentials};
@@ -348,10 +347,8 @@ pub fn awaited<R: Rows>(rows: &R, id: &ApprovalId) -> Result<Option<Approval>, F
     let Some(mut approval) = rows.approval(id)? else {
         return Ok(None);
     };
-    let version = rows.cluster()?.map_or(0, |cluster| cluster.version);
     if approval.status.is_open()
         && matches!(approval.why, Reason::RunHalted(_))
-        && Feature::PausesPass.is_in(version)
         && let Some(session) = rows.session(&approval.session)?
         && halted(rows, &approval.session, &session)?.is_none()
     {

@@ -19,7 +19,7 @@ use crate::row::{
 use crate::scope::{GuardScope, Scope};
 use crate::step::session::{DUE_MAX, forget_run, terminate};
 use crate::step::{credential, guard_audit, hold_expiry};
-use crate::version::{self, Feature};
+use crate::version;
 
 /// Why holds and sessions end, and why all is halted.
 const WHY: &str = "restored from a backup";
@@ -103,7 +103,6 @@ impl Restore {
         let old = std::mem::replace(&mut turn.chain, Chain::empty(&self.chain_id)).head;
         let cluster = &mut turn.cluster;
         cluster.chain_id.clone_from(&self.chain_id);
-        cluster.version = cluster.version.max(Feature::Restores.since());
         cluster.entries_before = Some(cluster.lasting(old.sequence));
         cluster.unrecorded_from = Some(GuardScope::Default);
         self.genesis(turn, old)?;
@@ -125,7 +124,7 @@ impl Restore {
             reason: self.justification.clone(),
             detail: Detail::Restored { head, backup }.to_string(),
             policy_digest: guard.digest().as_bytes().to_vec(),
-            facts: turn.facts(|| guard.body().into()),
+            facts: Some(guard.body().into()),
             signed_command: self.authorities.as_ref().map(|first| first.order().to_string()),
             ..turn.entry(Kind::Genesis)
         });

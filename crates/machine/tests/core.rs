@@ -193,8 +193,6 @@ fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, P
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        any_case: false,
-        streaks_any_case: None,
         follows: None,
         model: None,
         tokens: None,
@@ -330,7 +328,7 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         decided: None,
         successor,
         noticed: None,
-        metering: None,
+        metering: Box::default(),
     };
     let held = approval.transition(Timestamp::from_nanos(1));
     if effect(&held, facts) == effect(transition, facts) {
@@ -476,7 +474,6 @@ fn cluster() -> Rows {
         by: bot(),
         default_guard: Guard::unlimited(),
         allow_unbudgeted_organizations: true,
-        was_fixtures: Default::default(),
         authorities: None,
     });
     let (_, changes) = run(&Rows::new(), init);

@@ -25,8 +25,6 @@ struct Counted {
     reads: Cell<usize>,
     scans: Cell<usize>,
     index: u64,
-    /// Another than the newest.
-    version: Option<u32>,
 }
 
 impl Rows for Counted {
@@ -51,7 +49,7 @@ impl Counted {
         let batch = Batch {
             proposed: Timestamp::from_nanos(1_000),
             seed: u128::from(self.index).to_be_bytes(),
-            version: self.version.unwrap_or(VERSION),
+            version: VERSION,
             authenticated_by_node: Vec::new(),
             clock: None,
             commands,
@@ -164,8 +162,6 @@ fn call(session: &SessionId, number: u64) -> Command {
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        any_case: false,
-        streaks_any_case: None,
         follows: None,
         model: None,
         tokens: None,
@@ -173,20 +169,12 @@ fn call(session: &SessionId, number: u64) -> Command {
 }
 
 fn ready() -> Counted {
-    ready_under(None)
-}
-
-fn ready_under(version: Option<u32>) -> Counted {
-    let mut rows = Counted {
-        version,
-        ..Counted::default()
-    };
+    let mut rows = Counted::default();
     rows.apply(vec![Command::Init(Init {
         chain_id: "chain".into(),
         by: root(),
         default_guard: Guard::default(),
         allow_unbudgeted_organizations: false,
-        was_fixtures: Default::default(),
         authorities: None,
     })]);
     rows.apply(vec![
@@ -244,16 +232,7 @@ fn counted_below(work: &mut dyn FnMut()) {
 #[test]
 #[ignore = "runs under valgrind, as the next test starts it"]
 fn under_valgrind() {
-    count_calls(ready());
-}
-
-#[test]
-#[ignore = "the same"]
-fn under_valgrind_without_facts() {
-    count_calls(ready_under(Some(9)));
-}
-
-fn count_calls(mut rows: Counted) {
+    let mut rows = ready();
     let sessions: Vec<SessionId> = (0..SESSIONS).map(|_| rows.register()).collect();
     for number in 1..=BATCHES * 2 {
         let calls = sessions.iter().map(|session| call(session, number)).collect();
@@ -353,11 +332,6 @@ fn is_allowed(reply: &Reply) -> bool {
 #[test]
 fn a_call_takes_no_more_instructions_and_allocations_than_before() {
     let (instructions, allocations) = counts_of("under_valgrind");
-    let (without, _) = counts_of("under_valgrind_without_facts");
-    println!(
-        "{without} instructions under version 9; facts cost {} more",
-        instructions - without
-    );
     println!("{instructions} instructions, {allocations} allocations a call");
     assert!(instructions * 20 <= INSTRUCTIONS * 21, "{instructions}");
     assert!(allocations * 20 <= ALLOCATIONS * 21, "{allocations}");

@@ -109,7 +109,6 @@ fn begin() -> (World, SessionId) {
             ..Guard::default()
         },
         allow_unbudgeted_organizations: true,
-        was_fixtures: Default::default(),
         authorities: None,
     }));
     let registered = world.apply(Command::Register(Register {
@@ -146,8 +145,6 @@ fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        any_case: true,
-        streaks_any_case: None,
         follows: None,
         model: None,
         tokens: None,

@@ -361,7 +361,7 @@ fn asked(organization: &str) -> Row {
         decided: None,
         successor: None,
         noticed: None,
-        metering: None,
+        metering: Box::default(),
     }))
 }
 
@@ -372,9 +372,7 @@ fn what_meters_count_is_shown_as_these_bytes() {
     };
     let id = decision::ApprovalId::parse("a").unwrap();
     let before = approval.shown(&id);
-    approval.metering = Some(Box::default());
-    assert_eq!(approval.shown(&id), before);
-    let metering = approval.metering.as_mut().unwrap();
+    let metering = &mut approval.metering;
     (metering.model, metering.tokens, metering.exceeded_meter) = ("m".to_owned(), 7, "s".to_owned());
     assert_eq!(
         decision::hex(&minicbor::to_vec(metering).unwrap()),

@@ -61,15 +61,6 @@ fn logs_of_earlier_releases_give_the_state_that_they_gave() {
     assert!(read > 0, "no log of an earlier release");
 }
 
-/// The logs before version 11 have none.
-#[test]
-fn a_link_to_the_console_is_read_as_version_10_wrote_it() {
-    let marks: [&str; 0] = [];
-    let written = minicbor::to_vec((names::root(), "a", decision::Digest::of(&[]), marks)).unwrap();
-    let read: machine::command::OpenConsole = minicbor::decode(&written).unwrap();
-    assert_eq!(machine::row::bytes(&read), written);
-}
-
 #[test]
 #[ignore = "writes a file of the repository"]
 fn writes_a_log() {

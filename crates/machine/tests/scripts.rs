@@ -53,7 +53,6 @@ fn holds(path: &Path) {
 
 struct Script {
     rows: BTreeMap<Key, Row>,
-    version: u32,
     term: u64,
     index: u64,
     now: Timestamp,
@@ -70,7 +69,6 @@ impl Default for Script {
     fn default() -> Self {
         Self {
             rows: BTreeMap::new(),
-            version: VERSION,
             term: 1,
             index: 0,
             now: Timestamp::ZERO,
@@ -97,11 +95,6 @@ impl goldenscript::Runner for Script {
             // Another leader.
             "elect" => {
                 self.term += 1;
-                String::new()
-            }
-            // The rules of an earlier release, from the start.
-            "version" => {
-                self.version = args.next_pos().ok_or("which version?")?.parse()?;
                 String::new()
             }
             "dump" => self.dump(args.next_pos().unwrap_or("accounts")),
@@ -133,7 +126,6 @@ impl Script {
                 chain_id: "chain".to_owned(),
                 by: root(),
                 allow_unbudgeted_organizations: flag(args, "unfunded")?,
-                was_fixtures: Default::default(),
                 authorities: None,
                 default_guard: guard(args)?,
             }),
@@ -308,8 +300,6 @@ impl Script {
                 None => Vec::new(),
             },
             rules: self.rule_facts(args, &session)?,
-            any_case: self.version > 3,
-            streaks_any_case: (self.version > 5).then_some(true),
             approval: args
                 .take_key("approval")
                 .map(|number| self.approval(number))
@@ -472,7 +462,7 @@ impl Script {
         let batch = Batch {
             proposed: self.now,
             seed: u128::from(self.index).to_be_bytes(),
-            version: self.version,
+            version: VERSION,
             authenticated_by_node: Vec::new(),
             clock: None,
             commands,
@@ -558,8 +548,6 @@ impl Script {
                 approval: None,
                 numbers: Vec::new(),
                 rules: None,
-                any_case: true,
-                streaks_any_case: Some(true),
                 follows: None,
                 model: None,
                 tokens: None,

@@ -37,7 +37,6 @@ impl World {
             by: root(),
             default_guard: guard,
             allow_unbudgeted_organizations: true,
-            was_fixtures: Default::default(),
             authorities: None,
         }));
         let registered = world.apply(register());
@@ -79,8 +78,6 @@ impl World {
             approval: None,
             numbers: Vec::new(),
             rules: None,
-            any_case: false,
-            streaks_any_case: None,
             follows: None,
             model: None,
             tokens: None,

@@ -3,17 +3,18 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
 
+#[path = "script/restore.rs"]
+mod restore;
 use std::collections::BTreeMap;
 
 use audit::{Entry, Signer, seal};
 use decision::Timestamp;
 use machine::command::{ActivateVersion, Engage, Init, Members, Principal, RegisterKey, Request};
-use machine::row::{Answer, Fault, HaltMode, Key, Read as _, Row, bytes};
+use machine::row::{Answer, Fault, HaltMode, Key, Read as _, Row};
 use machine::version::OLDEST;
 use machine::{
     ApplyInput, Batch, Change, Command, Guard, Overlay, Position, Refusal, Reply, Scope, VERSION, apply,
 };
-use minicbor::Encode;
 
 const MEMBERS: [u64; 3] = [3, 5, 8];
 
@@ -92,7 +93,6 @@ fn init() -> Command {
         by: root(),
         default_guard: Guard::default(),
         allow_unbudgeted_organizations: false,
-        was_fixtures: Default::default(),
         authorities: None,
     })
 }
@@ -168,6 +168,7 @@ fn a_version_is_raised_where_all_members_have_it_and_never_lowered() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "next-version"), ignore = "needs the `next-version` feature")]
 fn activation_names_exactly_the_members_and_holds_from_the_next_command_on() {
     const NEXT: u32 = OLDEST + 1;
     let mut world = World::founded();
@@ -303,36 +304,6 @@ fn register(seed: u64) -> Command {
     })
 }
 
-/// The row and the order as the release before has them: both are hashed, and read by its nodes.
-#[test]
-fn what_had_a_bool_for_benchmarks_has_the_same_bytes() {
-    #[derive(Encode)]
-    struct ClusterBefore<'c>(
-        #[n(0)] &'c str,
-        #[n(1)] Timestamp,
-        #[n(2)] u64,
-        #[n(3)] bool,
-        #[n(4)] bool,
-        #[n(5)] u32,
-    );
-    #[derive(Encode)]
-    struct InitBefore<'i>(
-        #[n(0)] &'i str,
-        #[n(1)] &'i Principal,
-        #[n(2)] &'i Guard,
-        #[n(3)] bool,
-        #[n(4)] bool,
-    );
-    let cluster = World::founded().rows.cluster().unwrap().unwrap();
-    let before = ClusterBefore("chain", cluster.now, 0, false, false, OLDEST);
-    assert_eq!(bytes(&cluster), bytes(&before));
-    let Command::Init(init) = init() else {
-        unreachable!()
-    };
-    let before = InitBefore("chain", &init.by, &init.default_guard, false, false);
-    assert_eq!(bytes(&init), bytes(&before));
-}
-
 #[test]
 fn an_engagement_brings_its_halt_and_the_retry_memory_keeps_none() {
     let engage = |id: &str| {
@@ -379,7 +350,12 @@ fn an_engagement_brings_its_halt_and_the_retry_memory_keeps_none() {
 #[test]
 fn digests_of_guards_are_golden() {
     let older = || Guard {
-        breakers: decision::Breakers::shipped_before_loops(),
+        breakers: decision::Breakers {
+            storm: Some(Default::default()),
+            cycle: Some(Default::default()),
+            result_aware: true,
+            ..decision::Breakers::off()
+        },
         ..Guard::default()
     };
     let full = Guard {
@@ -399,9 +375,9 @@ fn digests_of_guards_are_golden() {
     );
 }
 
-/// Whichever of them a verdict cites after the upgrade, its body is in the chain.
+/// Whichever guard a verdict cites after a restore, its body is in the new audit log.
 #[test]
-fn guards_from_before_the_upgrade_come_on_record_once_also_those_that_are_replaced_meanwhile() {
+fn restore_records_each_guard_once_even_if_it_is_replaced_meanwhile() {
     let put = |scope: &str, calls: u32| {
         Command::PutGuard(machine::command::PutGuard {
             by: root(),
@@ -418,30 +394,25 @@ fn guards_from_before_the_upgrade_come_on_record_once_also_those_that_are_replac
         })
     };
     let mut world = World::default();
-    world.send(9, vec![init(), put("ceiling", 1)]).unwrap();
-    // With the default these are two turns' worth: the ceiling has one of its own.
+    world.send(VERSION, vec![init(), put("ceiling", 1)]).unwrap();
+    // With the default guard, these fill two batches. The ceiling is recorded in a third.
     world
-        .send(9, (100..227).map(|n| put(&format!("org/o{n}"), n)).collect())
+        .send(VERSION, (100..227).map(|n| put(&format!("org/o{n}"), n)).collect())
         .unwrap();
-    assert!(world.entries.iter().all(|entry| entry.facts.is_none()));
-    world.send(9, vec![activate(10, &MEMBERS)]).unwrap();
-    let older = Vec::from_iter(
-        world
-            .entries
-            .iter()
-            .take(129)
-            .map(|entry| entry.policy_digest.clone()),
-    );
+    let older = Vec::from_iter(world.entries.drain(..).map(|entry| entry.policy_digest));
+    assert_eq!(older.len(), 129);
+    world.entries = restore::restore(&mut world.rows, Timestamp::from_nanos(world.index), 1).unwrap();
     world
-        .send(10, vec![put("org/o100", 2), put("org/o226", 3)])
+        .send(VERSION, vec![put("org/o100", 2), put("org/o226", 3)])
         .unwrap();
     for _ in 0..3 {
-        world.send(10, vec![Command::Due]).unwrap();
+        world.send(VERSION, vec![Command::Due]).unwrap();
     }
     let bodies = Vec::from_iter(
         world
             .entries
             .iter()
+            .filter(|entry| entry.kind != audit::Kind::Genesis)
             .filter_map(Entry::guard_body)
             .map(decision::Digest::of),
     );

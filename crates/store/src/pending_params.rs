@@ -247,8 +247,6 @@ fn read(path: &Path) -> Option<((ApprovalId, ParamsKind), OrganizationId, Vec<u8
     let bytes = bytes.get(1..)?;
     let part = match suffix {
         "call" => ParamsKind::Call,
-        // Of a release that kept one successor.
-        "successor" => ParamsKind::successor(bytes)?,
         digest => ParamsKind::Successor(Digest::from_hex(digest)?),
     };
     Some(((approval, part), organization, bytes.to_vec()))
@@ -278,7 +276,7 @@ mod tests {
         let [edit, older] =
             ["{}", "{\"a\":2}"].map(|params| ParamsKind::successor(params.as_bytes()).unwrap());
         held.put(&acme, &approval(1), edit, b"{}").unwrap();
-        std::fs::write(dir.join("appr-1.x.successor"), "acme\n{\"a\":2}").unwrap();
+        held.put(&acme, &approval(1), older, b"{\"a\":2}").unwrap();
         held.put(&acme, &approval(2), ParamsKind::Call, b"").unwrap();
         std::fs::write(dir.join("appr-3.call"), "cut off").unwrap();
 

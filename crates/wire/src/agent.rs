@@ -196,8 +196,6 @@ pub fn pre_exec(
         approval,
         numbers,
         rules: None,
-        any_case: false,
-        streaks_any_case: None,
         follows: message.follow_approval.then_some(true),
         model: said("model", &message.model)?,
         tokens: (message.estimated_tokens > 0).then_some(message.estimated_tokens),

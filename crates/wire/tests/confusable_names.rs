@@ -102,8 +102,7 @@ fn no_spelling_escapes_what_limits_the_name() {
             refused += 1;
             continue;
         };
-        let mut called = question.call.called();
-        called.any_case = true;
+        let called = &question.call.tool;
         assert_eq!(guard.prices.of_tool(called), Some(NanoUsd::new(7)), "{name:?}");
         assert_eq!(guard.max_repeats_of(called), Some(1), "{name:?}");
         assert_eq!(guard.hitl_of(called), HitlRule::Always, "{name:?}");

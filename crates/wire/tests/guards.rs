@@ -381,7 +381,7 @@ fn a_malformed_guard_is_invalid_and_says_where() {
     ];
     for (field, change) in rows {
         let mut config = guard_config(&Guard {
-            breakers: Breakers::shipped_before_loops(),
+            breakers: Breakers { storm: Some(Default::default()), cycle: Some(Default::default()), result_aware: true, ..Breakers::off() },
             ..Guard::default()
         });
         change(&mut config);

@@ -5,12 +5,9 @@
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test that breaks says where")]
 
-use machine::command::{Command, Principal};
-use machine::version::suited;
 use machine::{Guard, ToolLimit};
 use serde_json::{Map, Value, json};
 use wire::guard_config::{guard, guard_config, keys};
-use wire::proto::haltgate::admin::v1::GuardsPutRequest;
 use wire::proto::shackle::v1::GuardConfig;
 
 /// What two guards of one path come to in a setting.
@@ -251,44 +248,5 @@ fn what_is_wrong_in_a_catalogue_or_a_rule_is_named() {
     for line in REFUSED.trim().lines().chain([too_many.as_str()]) {
         let (field, file) = line.split_once(" | ").unwrap();
         assert_eq!(guard(&toml::from_str(file).unwrap()).unwrap_err().field, field);
-    }
-}
-
-#[test]
-fn nothing_about_content_is_proposed_before_version_ten() {
-    let rule = |more| format!("rules = [{{ id = 'a', {more} }}]");
-    let rules = [
-        "effect = 'note'",
-        "signals = ['*']",
-        "expr = 'true'",
-        "given = {}",
-        "labels = ['a']",
-        "points = 1",
-        "level = 1",
-    ];
-    let others = [
-        "tools = [{ tool = 'a' }]",
-        "allowed_types = ['a']",
-        "label_hold_seconds = 1",
-    ];
-    for file in rules.map(rule).into_iter().chain(others.map(str::to_owned)) {
-        let put = GuardsPutRequest {
-            request_id: "r".to_owned(),
-            scope: "default".to_owned(),
-            config: Some(toml::from_str(&file).unwrap()),
-            ..Default::default()
-        };
-        let by = Principal {
-            name: String::new(),
-            organization: None,
-            agents: Vec::new(),
-            credential: None,
-            signature: None,
-        };
-        let put = Command::PutGuard(wire::admin::put_guard(&put, by).unwrap());
-        assert!(
-            suited(put.clone(), 9).is_err() && suited(put, 10).is_ok(),
-            "{file}"
-        );
     }
 }

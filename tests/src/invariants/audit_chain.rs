@@ -52,10 +52,6 @@ impl ChainAgreement {
 
 /// Checks that every verdict can be recomputed from the facts in its entry (I16).
 pub fn verdicts_follow_from_facts(chain: &[Entry]) -> SimResult {
-    if chain.iter().all(|entry| entry.facts.is_none()) {
-        // Of the release before.
-        return Ok(());
-    }
     let mut replayer = Replayer::default();
     let pushed = chain.iter().try_for_each(|entry| replayer.push(entry));
     pushed

@@ -40,9 +40,13 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// The newest version of the rules that a node's release has.
+    /// Returns the newest state machine version that a node supports. An outdated node differs from
+    /// the others only in a build with the `next-version` feature.
     pub fn newest_version(&self, name: &str) -> u32 {
-        machine::VERSION - u32::from(self.outdated.lock().contains(name))
+        match self.outdated.lock().contains(name) {
+            true => machine::version::OLDEST,
+            false => machine::VERSION,
+        }
     }
 
     /// Returns the running nodes.

@@ -210,8 +210,6 @@ fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResul
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        any_case: false,
-        streaks_any_case: None,
         follows: None,
         model: None,
         tokens: None,

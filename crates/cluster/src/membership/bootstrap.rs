@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use audit::signed_command::TrustStore;
 use machine::command::{Init, Principal};
-use machine::row::cluster::AlwaysFalse;
 use machine::{Command, Guard, Reply};
 use store::Member;
 use tokio::time::Instant;
@@ -105,7 +104,6 @@ impl Bootstrapper {
             by: config.by,
             default_guard: config.default_guard,
             allow_unbudgeted_organizations: config.allow_unbudgeted_organizations,
-            was_fixtures: AlwaysFalse,
             authorities: config.authorities,
         });
         match propose_with_retry(&self.submitter, &init).await? {

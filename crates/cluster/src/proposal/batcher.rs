@@ -78,11 +78,7 @@ pub(crate) struct Queues {
 }
 
 impl Queues {
-    /// Returns the state machine version of a cluster that this node bootstraps.
-    pub fn initial_version(&self) -> u32 {
-        self.initial_version.load(Ordering::Relaxed)
-    }
-
+    /// Sets the state machine version of a cluster that this node bootstraps.
     pub fn set_initial_version(&self, version: u32) {
         self.initial_version.store(version, Ordering::Relaxed);
     }

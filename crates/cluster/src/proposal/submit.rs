@@ -66,15 +66,6 @@ impl Submitter {
     pub async fn propose(&self, command: Command, priority: Priority, timeout: Duration) -> Result<Reply, Unavailable> {
         let deadline = Instant::now() + timeout;
         self.health.check_in_service()?;
-        // A member that runs an older binary would stop on a command that it cannot decode.
-        let version = match self.replica.progress().version {
-            0 => self.queues.initial_version(),
-            active => active,
-        };
-        let command = match machine::version::suited(command, version) {
-            Ok(command) => command,
-            Err(refusal) => return Ok(Reply::Refused(refusal)),
-        };
         let encoded = Bytes::from(machine::row::bytes(&command));
         self.queues.check_size(encoded.len())?;
         self.check_disk_space(&command, priority)?;
@@ -151,7 +142,7 @@ impl Submitter {
         deadline_ms: u32,
     ) -> Result<peer::ForwardResponse, minicbor::decode::Error> {
         let command = minicbor::decode(encoded)?;
-        let result = match check_forwardable(&command, &node, self.replica.progress().version) {
+        let result = match check_forwardable(&command, &node) {
             Err(refusal) => Ok(Reply::Refused(refusal)),
             Ok(()) => {
                 let timeout = Duration::from_millis(u64::from(deadline_ms));
@@ -308,9 +299,8 @@ fn is_idempotent(command: &Command) -> bool {
     }
 }
 
-/// Rejects commands that a correct node never forwards. `active` is the active state machine
-/// version, or 0 before the cluster is initialized.
-fn check_forwardable(command: &Command, from: &str, active: u32) -> Result<(), Refusal> {
+/// Rejects commands that a correct node never forwards.
+fn check_forwardable(command: &Command, from: &str) -> Result<(), Refusal> {
     let reason = match command {
         // The key ring has a fixed capacity and never forgets a key, so a node may only use its own
         // share.
@@ -320,8 +310,6 @@ fn check_forwardable(command: &Command, from: &str, active: u32) -> Result<(), R
         // The first set of CAs cannot be verified against an earlier one, so the leader itself must
         // have seen the client's certificate.
         Command::SetAuthorities(_) => "the command-signing CAs can only be set on the leader".to_owned(),
-        // A member that runs an older binary could not decode a newer command.
-        _ if active > 0 => return machine::version::is_known(command, active),
         _ => return Ok(()),
     };
     Err(Refusal::Invalid(reason))

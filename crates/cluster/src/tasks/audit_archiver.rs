@@ -10,7 +10,6 @@ use std::time::Duration;
 use audit::Entry;
 use audit::seal::Seal;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use machine::version::ARCHIVED_SINCE;
 use store::{Archive, Gap, StoreError};
 use tonic::{Status, Streaming};
 use wire::proto::haltgate::peer::v1 as peer;

@@ -117,17 +117,13 @@ pub fn apply_speculatively<R: Rows, P: Proposal>(
     let mut seed = [0; 16];
     SystemEntropy.fill(&mut seed);
     let cluster = overlay.cluster()?.unwrap_or_default();
-    let command = match machine::version::suited(proposal.command(), cluster.version) {
-        Ok(command) => command,
-        Err(refusal) => return Ok(Err(refusal.into())),
-    };
     let batch = Batch {
         proposed: cluster.now,
         seed,
         version: cluster.version,
         authenticated_by_node: Vec::new(),
         clock: None,
-        commands: vec![command],
+        commands: vec![proposal.command()],
     };
     // Use the current leader's term, because a new term would start a grace period.
     let term = cluster.led.map_or(0, |led| led.term);

@@ -43,7 +43,6 @@ impl Offline {
                 ..wire::guard_config::guard(config)?
             },
             allow_unbudgeted_organizations: true,
-            was_fixtures: Default::default(),
             authorities: None,
         };
         let batch = Batch {

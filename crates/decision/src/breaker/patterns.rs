@@ -85,8 +85,6 @@ pub struct Candidate<'a> {
     pub digest: Option<Digest>,
     /// The numeric arguments.
     pub numbers: &'a [Number],
-    /// Whether tool names are compared without regard to ASCII case.
-    pub any_case: bool,
 }
 
 impl Candidate<'_> {
@@ -95,13 +93,9 @@ impl Candidate<'_> {
         self.is_of(&call.tool) && self.digest == call.digest
     }
 
-    /// Returns whether this call uses `tool`.
+    /// Returns whether this is a call to `tool`, ignoring ASCII case.
     pub fn is_of(&self, tool: &ToolName) -> bool {
-        self.is_same_tool(self.tool, tool)
-    }
-
-    fn is_same_tool(&self, one: &ToolName, other: &ToolName) -> bool {
-        one == other || self.any_case && one.as_str().eq_ignore_ascii_case(other.as_str())
+        self.tool.as_str().eq_ignore_ascii_case(tool.as_str())
     }
 }
 
@@ -249,16 +243,6 @@ impl Breakers {
             result_aware: false,
             polling_tools: Vec::new(),
             loops: None,
-        }
-    }
-
-    /// What was shipped before loops were told by results: storms and circles of names.
-    pub fn shipped_before_loops() -> Breakers {
-        Breakers {
-            storm: Some(Storm::default()),
-            cycle: Some(Cycle::default()),
-            result_aware: true,
-            ..Breakers::off()
         }
     }
 
@@ -481,11 +465,11 @@ impl Breakers {
             && seen
                 .iter()
                 .zip(seen.iter().skip(period))
-                .all(|(earlier, later)| self.is_repeated(call, earlier, later))
+                .all(|(earlier, later)| self.is_repeated(earlier, later))
     }
 
-    fn is_repeated(&self, call: &Candidate<'_>, earlier: &RecentCall, later: &RecentCall) -> bool {
-        call.is_same_tool(&earlier.tool, &later.tool)
+    fn is_repeated(&self, earlier: &RecentCall, later: &RecentCall) -> bool {
+        earlier.tool.as_str().eq_ignore_ascii_case(later.tool.as_str())
             && earlier.digest == later.digest
             && !(self.result_aware && result_changed(earlier, later))
     }

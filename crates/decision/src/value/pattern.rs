@@ -84,15 +84,6 @@ impl fmt::Display for Pattern {
     }
 }
 
-/// The tool name of a call, together with the way in which restrictions are matched against it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Called<'t> {
-    /// The name, as spelled by the agent.
-    pub tool: &'t ToolName,
-    /// Whether restrictions ignore ASCII case.
-    pub any_case: bool,
-}
-
 /// An exact tool name, or a pattern with `*` that matches several tools.
 #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cbor(transparent)]
@@ -126,11 +117,7 @@ impl ToolPattern {
     ///
     /// Ignoring ASCII case prevents a call to `Pay` from bypassing a rule for `pay`. Non-ASCII
     /// letters are always compared exactly.
-    pub fn limits(&self, called: Called<'_>) -> bool {
-        let Called { tool, any_case } = called;
-        if !any_case {
-            return self.matches(tool);
-        }
+    pub fn limits(&self, tool: &ToolName) -> bool {
         self.0.matches_any_case(tool.as_str())
     }
 }

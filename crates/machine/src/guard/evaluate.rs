@@ -41,7 +41,7 @@ pub fn evaluate_arguments(
     if path.reads_content() {
         let around = CallContext {
             model: call.model.as_deref().unwrap_or_default(),
-            estimate: path.price(call.called(), call.estimate),
+            estimate: path.price(&call.tool, call.estimate),
             agent: session.agent.as_str(),
             organization: session.organization.as_str(),
             guard: session.guard.as_ref().map_or("", GuardId::as_str),

@@ -1,7 +1,7 @@
 //! The guards a session runs under, and what they come to together: the tightest of each limit.
 
 use decision::facts::Mode;
-use decision::{AgentId, Called, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
+use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
 use crate::row::{Account, Fault, Guard, Key, Read, Rows, Session, SharedGuard};
 use crate::scope::{AccountId, GuardScope};
@@ -134,11 +134,11 @@ impl GuardPath {
     }
 
     /// What a call is expected to cost: what it names, else the dearest price of its tool, else the default.
-    pub(crate) fn price(&self, called: Called<'_>, named: Option<NanoUsd>) -> NanoUsd {
+    pub(crate) fn price(&self, tool: &ToolName, named: Option<NanoUsd>) -> NanoUsd {
         let listed = || {
             self.guards
                 .iter()
-                .filter_map(|(_, guard)| guard.prices.of_tool(called))
+                .filter_map(|(_, guard)| guard.prices.of_tool(tool))
                 .max()
         };
         named.or_else(listed).unwrap_or(self.effective.default_cost)

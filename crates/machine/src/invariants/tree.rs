@@ -81,9 +81,6 @@ impl Check<'_> {
         }
         let above = branch(self.rows, &session.organization, session.guard.as_ref()).unwrap_or_default();
         for guard in above.iter().filter_map(|(scope, _)| scope.named()) {
-            if session.is_followed.is_none() {
-                break;
-            }
             let agent = AccountId::Agent(session.organization.clone(), session.agent.clone());
             let tally = self.tallies.entry(agent).or_default();
             tally.enter(guard);

@@ -6,9 +6,7 @@ use audit::{Detail, Entry, Kind};
 use crate::command::ActivateVersion;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Refusal, Reply};
-use crate::scope::GuardScope;
-use crate::step::guard_audit;
-use crate::version::{self, Feature};
+use crate::version;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, activate: &ActivateVersion) -> ApplyResult {
     turn.reaches(&activate.by, None, || "cluster".to_owned())?;
@@ -40,9 +38,5 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, activate: &ActivateVersion) -> 
         .to_string(),
         ..turn.entry(Kind::VersionActivated)
     });
-    if turn.has(Feature::FactsAreRecorded) && !Feature::FactsAreRecorded.is_in(active) {
-        turn.cluster.unrecorded_from = Some(GuardScope::Default);
-        guard_audit::keep_older(turn)?;
-    }
     Ok(Reply::Done(turn.place(sequence)))
 }

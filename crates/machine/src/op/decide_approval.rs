@@ -7,7 +7,6 @@ use crate::row::reply::{Refusal, Reply};
 use crate::row::{Approval, ApprovalStatus, Decided, REJECTED_MAX, Record, Requester, Session, Successor};
 use crate::step::approval;
 use crate::step::dedup::{fresh_nonce, nonce_seen};
-use crate::version::Feature;
 use audit::{Entry, Kind};
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, decide: &Decide) -> ApplyResult {
@@ -66,11 +65,9 @@ fn rule(turn: &mut ApplyContext<'_>, decide: &Decide, mut approval: Record<Appro
     if approval.status == ApprovalStatus::Rejected {
         let mut session = turn.require::<Session>(&approval.session)?;
         approval::cancel_call(turn, &mut session, &approval)?;
-        if turn.has(Feature::ApprovalsAreFollowed) {
-            let rejected = session.rejected.get_or_insert_default();
-            rejected.truncate(REJECTED_MAX.saturating_sub(1));
-            rejected.insert(0, approval.id.clone());
-        }
+        let rejected = session.rejected.get_or_insert_default();
+        rejected.truncate(REJECTED_MAX.saturating_sub(1));
+        rejected.insert(0, approval.id.clone());
         turn.save(session);
         approval::finish(turn, approval, ApprovalStatus::Rejected);
     } else {

@@ -5,7 +5,7 @@ use crate::context::{ApplyContext, ApplyResult};
 use crate::row::SessionStatus;
 use crate::row::reply::Reply;
 use crate::step::session::{DUE_MAX, forget_run, terminate};
-use crate::version::Feature;
+use crate::version;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, end: &EndSession) -> ApplyResult {
     let mut session = turn.session_of_agent(&end.by, &end.session)?;
@@ -13,7 +13,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, end: &EndSession) -> ApplyResul
         // Ending twice is one end.
         SessionStatus::Terminated => 0,
         SessionStatus::Active | SessionStatus::Paused | SessionStatus::Stale => {
-            let why = if Feature::MadeUp.is_in(turn.version()) {
+            let why = if turn.version() >= version::TEST_VERSION {
                 "ended by its agent, in a version that is made up"
             } else {
                 "ended by its agent"

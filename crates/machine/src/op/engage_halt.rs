@@ -9,7 +9,6 @@ use crate::event::Event;
 use crate::row::reply::{HaltReply, Refusal, Reply};
 use crate::row::{Halt, Read as _, Record, Requester, Timer};
 use crate::step::halts::{self, ChangeReason, change, disarm};
-use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, engage: &Engage) -> ApplyResult {
     let organization = halts::reach(turn, &engage.by, &engage.scope)?;
@@ -46,7 +45,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, engage: &Engage, organization: String)
         released => first(turn, engage, released),
     };
     halt.drains |= engage.mode == HaltMode::Drain;
-    if turn.has(Feature::ProviderAboveTenant) && engage.by.organization.is_none() {
+    if engage.by.organization.is_none() {
         halt.provider.get_or_insert_with(|| engage.by.name.clone());
     }
     // Whoever engages it again does not want it released.

@@ -4,11 +4,9 @@ use audit::{Entry, Kind};
 
 use crate::command::Init;
 use crate::context::{ApplyContext, ApplyResult};
-use crate::row::cluster::AlwaysFalse;
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Chain, Cluster, Record, SharedGuard};
 use crate::scope::GuardScope;
-use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
     if turn.begun {
@@ -19,10 +17,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
         let none = "the default guard is of no organization: it has no parent";
         return Err(Refusal::Invalid(none.to_owned()).into());
     }
-    let authorities = init
-        .authorities
-        .as_ref()
-        .filter(|_| turn.has(Feature::OrdersAreSigned));
+    let authorities = init.authorities.as_ref();
     if let Some(first) = authorities {
         first.check_form().map_err(Refusal::Invalid)?;
         turn.save(Record::new((), first.clone()));
@@ -33,7 +28,6 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
         now: turn.now(),
         halt_epoch: 0,
         allow_unbudgeted_organizations: init.allow_unbudgeted_organizations,
-        was_fixtures: AlwaysFalse,
         version: turn.version(),
         led: turn.cluster.led,
         revoked: None,
@@ -47,7 +41,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
     let sequence = turn.record(Entry {
         operator_id: init.by.name.clone(),
         policy_digest: guard.digest().as_bytes().to_vec(),
-        facts: turn.facts(|| guard.body().into()),
+        facts: Some(guard.body().into()),
         signed_command: authorities.map(|first| first.order().to_string()),
         ..turn.entry(Kind::Genesis)
     });

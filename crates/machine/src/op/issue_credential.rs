@@ -9,7 +9,6 @@ use crate::row::reply::{Issued, Refusal, Reply};
 use crate::row::{
     CREDENTIAL_LEAST, CREDENTIAL_MOST, CREDENTIALS_MAX, Credential, Key, Record, Requester, Timer,
 };
-use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &IssueCredential) -> ApplyResult {
     let holder = &order.holder;
@@ -17,9 +16,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &IssueCredential) -> App
         format!("keys of {}", holder.name)
     })?;
     // What is signed is the name: the key is listed, and revoked, in the organization that this says.
-    let is_named = |own: &OrganizationId| {
-        !turn.has(Feature::OrdersAreSigned) || holder.name.starts_with(&format!("org/{own}/"))
-    };
+    let is_named = |own: &OrganizationId| holder.name.starts_with(&format!("org/{own}/"));
     let Some(organization) = holder
         .organization
         .clone()

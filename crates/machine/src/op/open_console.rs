@@ -11,14 +11,13 @@ use crate::row::{
     Timer,
 };
 use crate::step::credential::{console_of, named, remove};
-use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &OpenConsole) -> ApplyResult {
     if let Some(there) = turn.find::<Credential>(&order.id)? {
         // Whoever draws a link sends the same one again where the answer was lost.
         let is_same =
             there.holder.name == order.by.name && there.console.as_ref().is_some_and(|it| it.is_link);
-        if !(is_same && order.by.credential.is_none() && turn.has(Feature::OrdersAreSigned)) {
+        if !(is_same && order.by.credential.is_none()) {
             return Err(Refusal::Conflict("this was drawn before: ask again".to_owned()).into());
         }
         return Ok(issued(turn, order, there.expires_at, 0));

@@ -17,7 +17,6 @@ use crate::step::dedup::{call_of, close_call};
 use crate::step::hold_expiry::disarm;
 use crate::step::labels;
 use crate::step::meters;
-use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
     let session = turn.session_of_agent(&report.by, &report.session)?;
@@ -72,8 +71,8 @@ fn settle_call(turn: &mut ApplyContext<'_>, report: &PostExec, mut session: Reco
 
     let mut hold = turn.require::<Hold>(&id)?;
     let by_time = late.unwrap_or(NanoUsd::ZERO);
-    let (charge, basis) = charge(turn, report, &path, &hold, by_time);
-    let booked = charge.min(most(turn, guard, &hold));
+    let (charge, basis) = charge(report, &path, &hold, by_time);
+    let booked = charge.min(most(guard, &hold));
     let used = book(turn, report, &mut hold, booked, by_time, basis)?;
     let remaining = own_available(turn, &path, &session)?;
     note(turn, report, &mut session, booked);
@@ -101,7 +100,7 @@ fn settle_call(turn: &mut ApplyContext<'_>, report: &PostExec, mut session: Reco
         request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
         reason: word.to_owned(),
         detail: detail.to_string(),
-        facts: turn.facts(|| used.bytes()),
+        facts: Some(used.bytes()),
         ..turn.entry_of(Kind::Settlement, &session)
     });
     turn.emit(Event::Settled { uncharged });
@@ -160,10 +159,7 @@ fn is_said_again(report: &PostExec, phase: Phase) -> bool {
     else {
         return false;
     };
-    !report.partial
-        && reported == report.actual
-        && said.is_none_or(|said| said == tokens(report))
-        && named.is_none_or(|named| named == use_of(report))
+    !report.partial && reported == report.actual && said == tokens(report) && named == use_of(report)
 }
 
 /// Saves what the report leaves of the call and its hold.
@@ -186,8 +182,8 @@ fn close(
     call.phase = Phase::Settled {
         charged: hold.charged,
         reported: report.actual,
-        tokens: turn.has(Feature::TokensAreReported).then(|| tokens(report)),
-        named: turn.has(Feature::ReportsAreCompared).then(|| use_of(report)),
+        tokens: tokens(report),
+        named: use_of(report),
     };
     close_call(turn, session, call);
 }
@@ -253,14 +249,13 @@ fn settled(turn: &ApplyContext<'_>, charged: NanoUsd, remaining: Option<NanoUsd>
 /// What the report adds to what is charged: a part, or the final amount on top of the partial ones and in the place
 /// of what time has charged. An unknown cost is charged at the hold, never at zero.
 fn charge(
-    turn: &ApplyContext<'_>,
     report: &PostExec,
     path: &GuardPath,
     hold: &Hold,
     by_time: NanoUsd,
 ) -> (NanoUsd, CostSource) {
     let reported = report.actual.map(|actual| (actual, CostSource::Reported));
-    let known = reported.or_else(|| Some((priced(turn, path, report)?, CostSource::Priced)));
+    let known = reported.or_else(|| Some((priced(path, report)?, CostSource::Priced)));
     if report.partial {
         return known.unwrap_or((NanoUsd::ZERO, CostSource::Held));
     }
@@ -297,7 +292,7 @@ fn use_of(report: &PostExec) -> u64 {
 }
 
 /// What reported tokens cost, where no cost came with them.
-fn priced(turn: &ApplyContext<'_>, path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
+fn priced(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
     let prices = path.guards().iter().map(|(_, guard)| &guard.prices);
     let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
     let tokens = price::Tokens {
@@ -307,16 +302,13 @@ fn priced(turn: &ApplyContext<'_>, path: &GuardPath, report: &PostExec) -> Optio
     };
     // No tenant's row undercuts what a ceiling asks for the models that it does not list.
     let ceiling = path.ceiling().map(|ceiling| &ceiling.prices);
-    let floor = ceiling.filter(|prices| {
-        turn.has(Feature::Meters) && prices.other_models != price::Prices::default().other_models
-    });
+    let floor = ceiling.filter(|prices| prices.other_models != price::Prices::default().other_models);
     price::of_tokens(prices, model, tokens).max(price::of_tokens(floor.into_iter(), model, tokens))
 }
 
 /// The most that may still be charged for a call: its hold, and as far beyond it as its guard lets one report go.
-fn most(turn: &ApplyContext<'_>, guard: &Guard, hold: &Hold) -> NanoUsd {
-    let beyond = |overdraft| hold.amount.saturating_add(overdraft).saturating_sub(hold.charged);
-    let shipped = || turn.has(Feature::BoundsAreShipped).then_some(OVERDRAFT);
-    let overdraft = guard.max_overdraft.or_else(shipped);
-    overdraft.map_or(NanoUsd::MAX, beyond).max(NanoUsd::ZERO)
+fn most(guard: &Guard, hold: &Hold) -> NanoUsd {
+    let overdraft = guard.max_overdraft.unwrap_or(OVERDRAFT);
+    let left = hold.amount.saturating_add(overdraft).saturating_sub(hold.charged);
+    left.max(NanoUsd::ZERO)
 }

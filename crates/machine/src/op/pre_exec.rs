@@ -19,21 +19,10 @@ use crate::step::dedup::{
 };
 use crate::step::facts::{CallApproval, CallFacts, first_denied, found_by, is_full, price};
 use crate::step::retry::answer_retry;
-use crate::step::session::enter_guards;
 use crate::step::verdict::{self, Recorded, blocked_by};
 use crate::step::{approval, labels};
-use crate::version::{Feature, in_case};
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
-    let streaks = turn.has(Feature::StreaksIgnoreCase).then_some(true);
-    if (call.any_case, call.streaks_any_case) == (turn.has(Feature::CaseIsIgnored), streaks) {
-        return decide(turn, call);
-    }
-    // Proposed by a node that had not heard of the activation yet.
-    decide(turn, &in_case(call.clone(), turn.version()))
-}
-
-fn decide(turn: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut session = turn.session_of_agent(&call.by, &call.session)?;
     accounts::not_negative("estimated_cost", call.estimate)?;
     let call = &*numbered(turn, &session, call)?;
@@ -64,15 +53,13 @@ fn decide(turn: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         nonces: &nonces,
         now: turn.now(),
         drawn: u32::from_be_bytes([a, b, c, d]),
-        rules_first: turn.has(Feature::RulesBeforeParams),
-        dear_is_final: turn.has(Feature::DearIsFinal),
         asks_no_more: false,
     };
-    let (mut decision, mut grounds) = facts.decide(turn);
+    let (mut decision, mut grounds) = facts.decide();
     let asks_one_more = decision.verdict == Verdict::Hitl && approval.approval.is_none();
     if asks_one_more && session.shared_session == Some(true) && is_full(&session) {
         facts.asks_no_more = true;
-        (decision, grounds) = facts.decide(turn);
+        (decision, grounds) = facts.decide();
     }
     let decided = Decided {
         call,
@@ -91,7 +78,7 @@ fn decide(turn: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
             .is_some_and(|earlier| !matches!(earlier.phase, Phase::Denied | Phase::DeniedRetryable)),
         taken_back: earlier
             .as_ref()
-            .filter(|earlier| earlier.phase == Phase::DeniedRetryable && turn.has(Feature::PausesPass))
+            .filter(|earlier| earlier.phase == Phase::DeniedRetryable)
             .and_then(|earlier| earlier.approval.clone()),
         older: earlier
             .filter(|earlier| earlier.phase == Phase::DeniedRetryable)
@@ -111,7 +98,7 @@ fn arrive(
     if let Arrival::New(_) = &found {
         number_in_window(session, call.call_number)?;
     }
-    if !turn.has(Feature::PassingDenials) || session.waiting.is_empty() {
+    if session.waiting.is_empty() {
         return Ok(found);
     }
     let passed = approval::passed(turn, session)?;
@@ -143,7 +130,7 @@ struct Decided<'d> {
     before: Option<decision::NanoUsd>,
     decision: Decision,
     /// What it was found on, as its entry has it.
-    grounds: Option<Bytes>,
+    grounds: Bytes,
     weighed: &'d RuleEvaluation,
     /// The request came as far as the rules before.
     was_labelled: bool,
@@ -175,9 +162,8 @@ impl Decided<'_> {
         nonces: Record<Nonces>,
     ) -> ApplyResult {
         let (call, verdict) = (self.call, self.decision.verdict);
-        let refused_by = self.refused_by(turn, &approval);
+        let refused_by = self.refused_by(&approval);
         heard_from(&mut session, turn.now());
-        enter_guards(turn, &mut session)?;
         let is_labelled = self.label(turn, &mut session)?;
         let outcome = match verdict {
             Verdict::Allow => self.allow(turn, &mut session, &mut accounts, approval, nonces)?,
@@ -189,7 +175,7 @@ impl Decided<'_> {
             before: self.before,
             after: accounts.own_available(),
             approval: outcome.approval.as_ref(),
-            facts: self.grounds.take(),
+            facts: std::mem::replace(&mut self.grounds, Vec::new().into()),
         };
         let sequence = verdict::record(turn, &session, call, &self.decision, with);
         let mut answer = self.answer(turn, &session, &accounts, &outcome, sequence);
@@ -254,10 +240,10 @@ impl Decided<'_> {
     }
 
     /// The approval that a denial comes from: whoever reads it finds the call that took its place.
-    fn refused_by(&self, turn: &ApplyContext<'_>, approval: &CallApproval) -> Option<ApprovalId> {
+    fn refused_by(&self, approval: &CallApproval) -> Option<ApprovalId> {
         let is_theirs = self.decision.verdict == Verdict::Deny && self.decision.rule == Rule::R4;
         let known = approval.approval.as_ref().map(|approval| approval.id.clone());
-        known.filter(|_| is_theirs && turn.has(Feature::ApprovalsAreFollowed))
+        known.filter(|_| is_theirs)
     }
 
     fn allow(
@@ -295,19 +281,18 @@ impl Decided<'_> {
         approval: CallApproval,
     ) -> Result<Outcome, Fault> {
         let number = self.call.call_number;
-        let may_pass = turn.has(Feature::PassingDenials) && self.may_pass(accounts);
+        let may_pass = self.may_pass(accounts);
         if self.decision.rule == Rule::Q6 {
             warn(session, self.call, self.path.effective(), &self.decision.reason);
         }
-        let holds_have_it =
-            self.decision.rule == Rule::R5 && turn.has(Feature::HoldsTripNothing) && !accounts.own_is_spent();
-        let trips = !holds_have_it && self.trips(turn, session, may_pass);
+        let holds_have_it = self.decision.rule == Rule::R5 && !accounts.own_is_spent();
+        let trips = !holds_have_it && self.trips(session, may_pass);
         if trips {
             trip(turn, session, self.decision.reason.clone(), number)?;
         }
         let passes = may_pass && !trips;
         // A request that is sent again is no misbehaviour (docs/internals/specification.md 10).
-        let is_repeat = self.decision.rule == Rule::R3 && turn.has(Feature::RepeatsAreNoDenials);
+        let is_repeat = self.decision.rule == Rule::R3;
         if !passes && !is_repeat {
             session.denials = session.denials.saturating_add(1);
             if self.path.tripping().breakers.denials_exceeded(session.denials) {
@@ -370,7 +355,7 @@ impl Decided<'_> {
         let (call, decision, now) = (self.call, &self.decision, turn.now());
         let guard = self.path.effective();
         let repeats = identical(session, call).map_or(0, |last| last.repeats);
-        let is_final = outcome.phase == Phase::Denied && turn.has(Feature::FinalDenials);
+        let is_final = outcome.phase == Phase::Denied;
         let meter = accounts.meter_behind(&decision.reason);
         let again = || match meter {
             Some(_) => accounts.meters_bear_at().map(|then| then.since(now)),
@@ -425,13 +410,12 @@ impl Decided<'_> {
     }
 
     /// Says whether the denial trips the session's circuit. Money that open holds have is no misbehaviour.
-    fn trips(&self, turn: &ApplyContext<'_>, session: &Session, may_pass: bool) -> bool {
+    fn trips(&self, session: &Session, may_pass: bool) -> bool {
         let decision = &self.decision;
         let of_money = matches!(decision.rule, Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2);
         if may_pass && of_money {
             return false;
         }
-        let passing_denials = turn.has(Feature::PassingDenials);
         match self.path.tripping().trip_policy {
             // A policy rule says it itself, of a guard that enforces.
             TripPolicy::Behaviour if decision.rule == Rule::P3 => {
@@ -442,16 +426,9 @@ impl Decided<'_> {
             }
             // A heuristic warns first, in words that a model can act on.
             TripPolicy::Behaviour if decision.rule == Rule::Q6 => is_warned(session, self.path.tripping()),
-            TripPolicy::Behaviour => {
-                decision.rule.trips_by_default() || decision.rule == Rule::Q4Rate && !passing_denials
-            }
+            TripPolicy::Behaviour => decision.rule.trips_by_default(),
             // A request that is sent again is no misbehaviour (docs/internals/specification.md 10), nor is one beside a call that waits.
-            TripPolicy::EveryDenial
-                if passing_denials
-                    && (decision.rule == Rule::R3 || decision.reason == Reason::SessionPaused) =>
-            {
-                false
-            }
+            TripPolicy::EveryDenial if decision.rule == Rule::R3 || decision.reason == Reason::SessionPaused => false,
             // A latch cannot latch again, a stopped session needs none, and chance is no misbehaviour.
             TripPolicy::EveryDenial => !matches!(decision.rule, Rule::K1 | Rule::K2 | Rule::R2 | Rule::X),
             TripPolicy::Never => false,

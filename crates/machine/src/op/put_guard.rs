@@ -19,7 +19,6 @@ use crate::row::reply::{Refusal, Reply};
 use crate::row::{Fault, Guard, Key, Read as _, Record, Requester, Row, Rows, SharedGuard};
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::{accounts, guard_audit};
-use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
     let what = || format!("guard {}", put.scope);
@@ -73,7 +72,7 @@ fn admit(turn: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutBund
     let mut after = Overlay::over(&before);
     for put in puts {
         let checked = is_signed(&before, put, &mut has_signed)
-            .and_then(|()| check(turn, &after, put, signed.is_some()));
+            .and_then(|()| check(&after, put, signed.is_some()));
         if let Err(ApplyError::Refused(Refusal::PermissionDenied(what))) = checked {
             return Err(turn.permission_denied(&put.by, what));
         }
@@ -109,7 +108,7 @@ fn is_signed(
     Ok(())
 }
 
-fn check(turn: &ApplyContext<'_>, rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
+fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
     let earlier = rows.guard(&put.scope)?;
     let version = earlier.as_ref().map_or(0, |earlier| earlier.version);
     // A signature is for one version: nobody brings an old guard back with it.
@@ -121,14 +120,12 @@ fn check(turn: &ApplyContext<'_>, rows: &impl Rows, put: &PutGuard, is_signed: b
         .into());
     }
     put.guard.check().map_err(Refusal::Invalid)?;
-    if turn.has(Feature::BoundsAreShipped) {
-        put.guard.is_small().map_err(Refusal::Invalid)?;
-    }
+    put.guard.is_small().map_err(Refusal::Invalid)?;
     if put.scope == GuardScope::Ceiling && (put.guard.budget.is_some() || put.guard.mode == Mode::Observe) {
         let wrong = "a ceiling has no budget, and always enforces".to_owned();
         return Err(Refusal::Invalid(wrong).into());
     }
-    if funds_the_organization(put, earlier.as_deref()) && turn.has(Feature::ProviderAboveTenant) {
+    if funds_the_organization(put, earlier.as_deref()) {
         let what = format!(
             "guard {}: only the cluster's operators fund an organization",
             put.scope

@@ -19,7 +19,6 @@ use crate::row::{
 use crate::scope::{AccountId, GuardScope};
 use crate::step::counters::trip;
 use crate::step::{accounts, session};
-use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult {
     let Register {
@@ -49,11 +48,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyRe
 /// A registration whose session is gone opens another one, also where it comes again: its answer would name an id that
 /// nobody has any more.
 fn forget_removed(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<()> {
-    let Some(request) = register
-        .request
-        .as_ref()
-        .filter(|_| turn.has(Feature::RegistersAnew))
-    else {
+    let Some(request) = &register.request else {
         return Ok(());
     };
     let id = (Requester::identity(&register.by), request.id.clone());
@@ -78,7 +73,7 @@ fn resume(
     let mut session = turn.session_where(&register.by, id, is_theirs)?;
     match session.status {
         SessionStatus::Terminated => return Err(Refusal::SessionNotFound.into()),
-        SessionStatus::Stale => session::wake(turn, &mut session),
+        SessionStatus::Stale => session.status = SessionStatus::Active,
         SessionStatus::Active | SessionStatus::Paused => {}
     }
     session.last_activity = turn.now();
@@ -86,7 +81,7 @@ fn resume(
     names_what_it_must(&path)?;
     let guard = path.effective().clone();
     let sequence = turn.record(Entry {
-        facts: software(turn, register),
+        facts: software(register),
         ..turn.entry_of(Kind::SessionResumed, &session)
     });
     turn.save(session);
@@ -158,7 +153,7 @@ fn open(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(Sessio
     let sequence = turn.record(Entry {
         policy_digest: path.digest().as_bytes().to_vec(),
         detail: opened.to_string(),
-        facts: software(turn, register),
+        facts: software(register),
         ..turn.entry_of(Kind::SessionRegistered, &session)
     });
     if guard.latch_scope == LatchScope::Agent {
@@ -177,9 +172,8 @@ fn open(turn: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(Sessio
     Ok((id, guard, sequence))
 }
 
-fn software(turn: &ApplyContext<'_>, register: &Register) -> Option<Bytes> {
-    let said = register.software.as_ref()?;
-    turn.facts(|| said.bytes())
+fn software(register: &Register) -> Option<Bytes> {
+    Some(register.software.as_ref()?.bytes())
 }
 
 /// A new id, unless it is somebody's already: no seed may ever give one session's rows to another.
@@ -233,18 +227,16 @@ fn may_open(
     }
     let guard = path.effective();
     let organization = AccountId::Organization(session.organization.clone());
-    let are_shipped = turn.has(Feature::BoundsAreShipped);
-    let bounded = |most: Option<u32>, shipped| most.or(are_shipped.then_some(shipped));
-    let is_full = |turn: &ApplyContext<'_>, place: &AccountId, most: Option<u32>, ends: u32| {
+    let is_full = |turn: &ApplyContext<'_>, place: &AccountId, most: u32, ends: u32| {
         let open = turn.rows.tally(place)?.unwrap_or_default().open;
-        Ok::<_, Fault>(most.filter(|most| open.saturating_sub(ends) >= *most).map(|_| {
+        Ok::<_, Fault>((open.saturating_sub(ends) >= most).then(|| {
             Refusal::Precondition(format!(
                 "{place} has {open} open sessions, as many as its guard allows"
             ))
         }))
     };
     let mut ends = None;
-    let most = bounded(guard.max_agent_sessions, AGENT_SESSIONS);
+    let most = guard.max_agent_sessions.unwrap_or(AGENT_SESSIONS);
     if let Some(refusal) = is_full(turn, &agent_of(session), most, 0)? {
         // Where a limit was lowered, one that ends is not enough.
         if is_full(turn, &agent_of(session), most, 1)?.is_none() {
@@ -254,7 +246,7 @@ fn may_open(
             return Err(refusal.into());
         }
     }
-    let most = bounded(guard.max_organization_sessions, ORGANIZATION_SESSIONS);
+    let most = guard.max_organization_sessions.unwrap_or(ORGANIZATION_SESSIONS);
     match is_full(turn, &organization, most, u32::from(ends.is_some()))? {
         Some(refusal) => Err(refusal.into()),
         None => Ok(ends),
@@ -266,9 +258,6 @@ fn may_open(
 /// asks again and again hold up every replica.
 fn silent_one(turn: &mut ApplyContext<'_>, next: &Session) -> ApplyResult<Option<Record<Session>>> {
     const LOOKED_AT: usize = 64;
-    if !turn.has(Feature::SilentOnesMakeRoom) {
-        return Ok(None);
-    }
     let of = |id| Key::SessionOf(next.organization.clone(), next.agent.clone(), id);
     let (first, last) = (of(SessionId::below_all()), of(SessionId::above_all()));
     let somewhere = SessionId::parse(&turn.mint("ses_")).map_or(first.clone(), of);
@@ -290,7 +279,7 @@ fn silent_one(turn: &mut ApplyContext<'_>, next: &Session) -> ApplyResult<Option
 
 /// Says whether this agent may be under these guards besides those of its other sessions.
 fn may_enter(turn: &ApplyContext<'_>, session: &Session, path: &GuardPath) -> ApplyResult<()> {
-    if session.guard.is_none() || !turn.has(Feature::HaltsFollow) {
+    if session.guard.is_none() {
         return Ok(());
     }
     let known = turn

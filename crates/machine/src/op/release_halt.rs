@@ -8,7 +8,6 @@ use crate::row::halt::person;
 use crate::row::reply::{HaltReply, Refusal, Reply};
 use crate::row::{Halt, PendingRelease, RELEASE_ASKED_KEPT, Record, Requester};
 use crate::step::halts::{self, ChangeReason, lift};
-use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, release: &Release) -> ApplyResult {
     let organization = halts::reach(turn, &release.by, &release.scope)?;
@@ -30,8 +29,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, release: &Release, organization: Strin
     let Some(mut halt) = halt else {
         return Err(Refusal::NotFound(format!("{} is not halted", release.scope)).into());
     };
-    let expires = turn.has(Feature::FirstWordsExpire);
-    let over = |asked: &PendingRelease| expires && turn.now() >= asked.at.plus(RELEASE_ASKED_KEPT);
+    let over = |asked: &PendingRelease| turn.now() >= asked.at.plus(RELEASE_ASKED_KEPT);
     if halt.release_requested.as_ref().is_some_and(over) {
         halt.release_requested = None;
     }

@@ -6,7 +6,6 @@ use audit::Seal;
 use crate::context::{ApplyContext, ApplyResult};
 use crate::row::reply::{Refusal, Reply};
 use crate::row::{Read as _, Record};
-use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, seal: &Seal) -> ApplyResult {
     let (sealed_to, head) = (turn.chain.sealed_to, turn.chain.head.sequence);
@@ -23,12 +22,7 @@ pub(crate) fn apply(turn: &mut ApplyContext<'_>, seal: &Seal) -> ApplyResult {
     let key = keys.signing(&seal.key_id, seal.to).map_err(invalid)?;
     // What does not verify would make the chain fail for every auditor, for good.
     let entries = turn.entries(seal.from, seal.to)?;
-    let verified = if turn.has(Feature::SealsTogether) {
-        seal.verify(key, &entries)
-    } else {
-        seal.verify_strictly(key, &entries)
-    };
-    verified.map_err(invalid)?;
+    seal.verify(key, &entries).map_err(invalid)?;
     turn.chain.sealed_to = seal.to;
     turn.save(Record::new(seal.to, seal.clone()));
     Ok(Reply::Done(turn.place(0)))

@@ -12,7 +12,6 @@ use crate::row::{Fault, Record, Requester, Session, SessionStatus};
 use crate::step::approval::cancel_all;
 use crate::step::counters::tally;
 use crate::step::session::{DUE_MAX, terminate};
-use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, act: &SessionAct) -> ApplyResult {
     let session = turn.session_in_reach(&act.by, &act.session)?;
@@ -59,7 +58,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, act: &SessionAct, mut session: Record<
         SessionAction::Pause => {
             session.status = SessionStatus::Paused;
             session.paused_by_operator = true;
-            if turn.has(Feature::ProviderAboveTenant) && act.by.organization.is_none() {
+            if act.by.organization.is_none() {
                 session.paused_by_provider = Some(act.by.name.clone());
             }
             session.tickets_void_to = turn.next_sequence();

@@ -11,7 +11,6 @@ use crate::row::{
     Revoked,
 };
 use crate::step::credential::end_console;
-use crate::version::Feature;
 
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, order: &SetRevocation) -> ApplyResult {
     let what = || format!("identity {}", order.mark);
@@ -39,12 +38,10 @@ fn carry_out(turn: &mut ApplyContext<'_>, order: &SetRevocation) -> ApplyResult 
         .as_ref()
         .is_some_and(|revoked| revoked.by.starts_with("cluster/"));
     // INVARIANT: a revocation needs no signature, so none takes away that two people have to undo it.
-    let stays = turn.has(Feature::TwoPeopleStay);
-    let was_for_two = stays
-        && there
-            .as_ref()
-            .is_some_and(|revoked| revoked.two_person == Some(true));
-    let asks_for_two = stays && order.two_person == Some(true) && !was_for_two && !(is_tenant && by_provider);
+    let was_for_two = there
+        .as_ref()
+        .is_some_and(|revoked| revoked.two_person == Some(true));
+    let asks_for_two = order.two_person == Some(true) && !was_for_two && !(is_tenant && by_provider);
     let kind = match (order.revoke, there.is_some()) {
         // What a tenant has cut off, the provider may take over: then it is the provider's to restore.
         (true, true) if (is_tenant || by_provider) && !asks_for_two => return Ok(Reply::Done(turn.place(0))),
@@ -72,10 +69,7 @@ fn carry_out(turn: &mut ApplyContext<'_>, order: &SetRevocation) -> ApplyResult 
                     .clone(),
                 at: turn.now(),
                 reason: order.reason.clone(),
-                two_person: was_for_two
-                    .then_some(true)
-                    .or(order.two_person)
-                    .filter(|_| turn.has(Feature::TwoRestore)),
+                two_person: was_for_two.then_some(true).or(order.two_person),
                 reinstate_requested: None,
             };
             turn.save(Record::new(order.mark.clone(), revoked));

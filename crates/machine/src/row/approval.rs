@@ -26,7 +26,6 @@ decision::stored! {
         10 policy_digest: Digest,
         11 opened_at: Timestamp,
         12 expires_at: Timestamp,
-        // 13 was the arguments: they are kept beside the log and the state (docs/internals/specification.md 8.4).
         /// Digest of all that the approver is shown ([`Approval::shown`]).
         14 info_digest: Digest,
         15 status: ApprovalStatus,
@@ -35,8 +34,7 @@ decision::stored! {
         17 successor: Option<Successor>,
         /// The call's signals and its session's labels, where there are any.
         18 noticed: Option<Findings>,
-        /// Unset where it was opened before version 10.
-        19 metering: Option<Box<Metering>>,
+        19 metering: Box<Metering>,
     }
 
     /// What meters would count of a held call. Texts are empty where there is nothing to say.
@@ -150,11 +148,7 @@ impl Approval {
             .noticed
             .iter()
             .flat_map(|it| [it.signals.to_string(), it.labels.to_string()]);
-        let metering = self
-            .metering
-            .as_deref()
-            .filter(|it| **it != Metering::default())
-            .cloned();
+        let metering = (*self.metering != Metering::default()).then(|| self.metering.clone());
         let metering = metering.into_iter().flat_map(|it| {
             [
                 it.model.into_bytes(),
@@ -176,8 +170,7 @@ impl Approval {
 
     /// Says whether a call is what was approved, tool, model and amounts included: the digest covers the arguments only.
     pub fn is_about(&self, tool: &ToolName, hold: NanoUsd, model: &str, tokens: u64) -> bool {
-        let is_as_shown = |shown: &Metering| shown.model == model && tokens <= shown.tokens;
-        self.tool == *tool && hold <= self.estimate && self.metering.as_deref().is_none_or(is_as_shown)
+        self.tool == *tool && hold <= self.estimate && self.metering.model == model && tokens <= self.metering.tokens
     }
 }
 
@@ -189,7 +182,6 @@ decision::stored! {
         /// 0 = drawn by the cluster.
         1 nonce: u64,
         2 digest: Digest,
-        // 3 was its arguments, which are kept as the original's are.
         /// Suggested to the agent.
         4 request: Option<RequestId>,
     }

@@ -45,9 +45,9 @@ decision::stored! {
             0 charged: NanoUsd,
             1 reported: Option<NanoUsd>,
             /// The tokens of that report, in and out.
-            2 tokens: Option<u64>,
+            2 tokens: u64,
             /// The model and its tokens, as the first bytes of their digest.
-            3 named: Option<u64>,
+            3 named: u64,
         },
         /// Closed by time or by the session's end, which charged so much on top of what partial reports
         /// had; one late report may put its own amount in the place of that.

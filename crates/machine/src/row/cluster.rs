@@ -2,7 +2,6 @@
 
 use audit::{ChainHead, Frontier};
 use decision::{Digest, Timestamp};
-use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use siphasher::sip128::SipHasher13;
 
 use crate::scope::GuardScope;
@@ -17,7 +16,6 @@ decision::stored! {
         /// Counts engagements and releases.
         2 halt_epoch: u64,
         3 allow_unbudgeted_organizations: bool,
-        4 was_fixtures: AlwaysFalse,
         /// The version of the rules that is active: the founder's, until another is activated.
         5 version: u32,
         /// The leader at work and since when, from the first version that reads silence off the clock.
@@ -48,23 +46,6 @@ impl Cluster {
     }
 }
 
-/// Whether the cluster was there for benchmarks: none is any more. The release before reads a bool in this place, and
-/// both hash the same bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct AlwaysFalse;
-
-impl<C> Encode<C> for AlwaysFalse {
-    fn encode<W: encode::Write>(&self, e: &mut Encoder<W>, _: &mut C) -> Result<(), encode::Error<W::Error>> {
-        e.bool(false)?.ok()
-    }
-}
-
-impl<'b, C> Decode<'b, C> for AlwaysFalse {
-    fn decode(d: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
-        d.bool().map(|_| Self)
-    }
-}
-
 decision::stored! {
     /// Where the audit chain stands.
     pub struct Chain {
@@ -82,15 +63,10 @@ decision::stored! {
 
 impl Chain {
     /// Takes in the changes of one batch. Nodes compare what they come to against slips, not against forgers: their sum is
-    /// SipHash-1-3 of 128 bits under the key 0, and SHA-256 chains the sums. Earlier versions of the rules took SHA-256
-    /// for both.
-    pub(crate) fn state_moved(&mut self, changes: &[u8], are_summed: bool) {
+    /// SipHash-1-3 of 128 bits under the key 0, and SHA-256 chains the sums.
+    pub(crate) fn state_moved(&mut self, changes: &[u8]) {
         let mut folded = self.state.as_bytes().to_vec();
-        if are_summed {
-            folded.extend(u128::from(SipHasher13::new().hash(changes)).to_be_bytes());
-        } else {
-            folded.extend_from_slice(changes);
-        }
+        folded.extend(u128::from(SipHasher13::new().hash(changes)).to_be_bytes());
         self.state = Digest::of(&folded);
     }
 

@@ -9,7 +9,7 @@ use decision::catalogue::{Catalogue, DecisionType, TOOL_ROWS_MAX, ToolFact};
 use decision::facts::Mode;
 use decision::policy::{Rule, check_rules};
 use decision::{
-    AgentId, Breakers, Called, Digest, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, ToolName,
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, ToolName,
     ToolPattern, Word,
 };
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
@@ -41,10 +41,8 @@ pub const OVERDRAFT: NanoUsd = NanoUsd::new(100_000_000_000);
 /// `Option`, unset as shipped: then rows and digests of guards that do not say it stay as they are. Nodes of the release
 /// before would drop it: no guard has it before its version is active.
 macro_rules! guard {
-    ($($(#[$doc:meta])* $number:literal $([$since:literal])? $setting:ident: $type:ty = $shipped:expr,
+    ($($(#[$doc:meta])* $number:literal $setting:ident: $type:ty = $shipped:expr,
         $tighten:ident $(, $bound:ident)?;)*) => {
-        $(const _: () = assert!($number < 36 || 0 $(+ $since)? > 0, "the row lacks the version that brings it");)*
-
         /// The limits of SP/1.0 §5.2 and ours; `None` is "not limited". The wire's 0 became `None` at the edge.
         #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
         pub struct Guard {
@@ -80,15 +78,6 @@ macro_rules! guard {
                 $(if ceiling.$setting != shipped.$setting {
                     $tighten(&mut self.$setting, &ceiling.$setting);
                 })*
-            }
-
-            /// A setting that it has, and that came with a newer version than this one.
-            pub(crate) fn newer_than(&self, version: u32) -> Option<&'static str> {
-                let shipped = Guard::default();
-                $($(if $since > version && self.$setting != shipped.$setting {
-                    return Some(stringify!($setting));
-                })?)*
-                (version < 10 && self.reads_content()).then_some("rules over signals, labels or expressions")
             }
 
             /// Says what no guard may say, wherever it is put. The edge refuses it; so does this.
@@ -160,25 +149,25 @@ guard! {
     34 max_overdraft: Option<NanoUsd> = None, least, not_negative_or_unset;
     35 rules: Vec<Rule> = Vec::new(), own, sound_rules;
     /// What one call may be expected to cost: a dearer one holds what all others need.
-    36 [4] max_call: Option<NanoUsd> = None, least, above_zero;
+    36 max_call: Option<NanoUsd> = None, least, above_zero;
     /// Sessions have to name this guard, or one below it.
-    37 [4] required_guard: Option<GuardId> = None, own;
+    37 required_guard: Option<GuardId> = None, own;
     /// Whether an approval may release a call that has other numbers than the one that people saw; unset says yes.
-    38 [8] follow_approvals: Option<bool> = None, least;
+    38 follow_approvals: Option<bool> = None, least;
     /// Whether a session may stand for many runs; unset says yes.
-    39 [8] shared_session: Option<bool> = None, least;
+    39 shared_session: Option<bool> = None, least;
     /// What tools are.
-    40 [10] tools: Option<Catalogue> = None, own, short_catalogue;
+    40 tools: Option<Catalogue> = None, own, short_catalogue;
     /// What tools of each type may do; unset allows every operation.
-    41 [10] types: Option<Vec<DecisionType>> = None, own, short_or_unset;
+    41 types: Option<Vec<DecisionType>> = None, own, short_or_unset;
     /// Unset allows every type.
-    42 [10] allowed_types: Option<Vec<Word>> = None, own, short_or_unset;
+    42 allowed_types: Option<Vec<Word>> = None, own, short_or_unset;
     /// How long an agent keeps the labels of its sessions.
-    43 [10] label_hold: Option<DurationNs> = None, larger;
+    43 label_hold: Option<DurationNs> = None, larger;
     /// Ed25519 keys, of which one has to sign the guards below this one.
-    44 [10] policy_keys: Option<Vec<[u8; 32]>> = None, own, short_or_unset;
+    44 policy_keys: Option<Vec<[u8; 32]>> = None, own, short_or_unset;
     /// What a call holds of meters in tokens where it names none.
-    45 [10] default_tokens: Option<u64> = None, larger;
+    45 default_tokens: Option<u64> = None, larger;
 }
 
 /// A guard as a row: whoever reads it shares it, and its digest is made once.
@@ -348,17 +337,6 @@ impl Guard {
         Ok(())
     }
 
-    /// The guard with breakers as an earlier version of the rules can have them; none where they are newer ones. What is
-    /// shipped is what was shipped then.
-    pub(crate) fn before_loops(self) -> Option<Self> {
-        let breakers = match self.breakers.loops {
-            None => self.breakers,
-            Some(_) if self.breakers == Breakers::default() => Breakers::shipped_before_loops(),
-            Some(_) => return None,
-        };
-        Some(Self { breakers, ..self })
-    }
-
     /// Says whether sessions of an agent may run under this guard by its name.
     pub fn is_for(&self, agent: &AgentId) -> bool {
         self.agents.iter().any(|pattern| pattern.matches(agent))
@@ -393,34 +371,34 @@ impl Guard {
     }
 
     /// This guard as it is for one tool: its own limits, tightened by those of the tool.
-    pub fn max_repeats_of(&self, called: Called<'_>) -> Option<u32> {
+    pub fn max_repeats_of(&self, tool: &ToolName) -> Option<u32> {
         let mut most = self.max_repeat_calls;
-        self.limits_of(called)
+        self.limits_of(tool)
             .for_each(|limit| least(&mut most, &limit.max_repeat_calls));
         most
     }
 
     /// Q4: the window that one tool is counted in.
-    pub fn window_of(&self, called: Called<'_>) -> Option<Window> {
+    pub fn window_of(&self, tool: &ToolName) -> Option<Window> {
         let mut window = self.window;
-        self.limits_of(called)
+        self.limits_of(tool)
             .for_each(|limit| tighter(&mut window, &limit.window));
         window
     }
 
     /// R7: when a person is asked for a call of this tool.
-    pub fn hitl_of(&self, called: Called<'_>) -> HitlRule {
-        if self.limits_of(called).any(|limit| limit.ask) {
+    pub fn hitl_of(&self, tool: &ToolName) -> HitlRule {
+        if self.limits_of(tool).any(|limit| limit.ask) {
             HitlRule::Always
         } else {
             self.hitl
         }
     }
 
-    fn limits_of<'g>(&'g self, called: Called<'g>) -> impl Iterator<Item = &'g ToolLimit> {
+    fn limits_of<'g>(&'g self, tool: &'g ToolName) -> impl Iterator<Item = &'g ToolLimit> {
         self.tool_limits
             .iter()
-            .filter(move |limit| limit.tool.limits(called))
+            .filter(move |limit| limit.tool.limits(tool))
     }
 }
 

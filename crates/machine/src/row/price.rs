@@ -1,6 +1,6 @@
 //! What calls and tokens cost where nobody says it. Nothing is free because it is not listed.
 
-use decision::{Called, NanoUsd, Pattern, ToolPattern};
+use decision::{NanoUsd, Pattern, ToolName, ToolPattern};
 
 decision::stored! {
     /// Price tables of a guard.
@@ -60,14 +60,9 @@ impl Default for Prices {
 }
 
 impl Prices {
-    pub(crate) fn know_caches(&self) -> bool {
-        let mut prices = self.models.iter().map(|row| row.price).chain([self.other_models]);
-        prices.any(|price| price.cached_input.is_some())
-    }
-
     /// What a call of this tool costs by the table.
-    pub fn of_tool(&self, called: Called<'_>) -> Option<NanoUsd> {
-        let matching = self.tools.iter().filter(|price| price.tool.limits(called));
+    pub fn of_tool(&self, tool: &ToolName) -> Option<NanoUsd> {
+        let matching = self.tools.iter().filter(|price| price.tool.limits(tool));
         matching.map(|price| price.cost).max()
     }
 

@@ -75,8 +75,6 @@ decision::stored! {
         25 paused_by_provider: Option<String>,
         /// What its loops are told by, where its guards look for any.
         26 trail: Option<LoopState>,
-        /// Its agent's tally has the guards that it is under.
-        27 is_followed: Option<bool>,
         /// Its agent's name for it, until the agent or its silence ends it.
         28 key: Option<SessionKey>,
         /// The newest approvals that people rejected, at most `REJECTED_MAX`; none where there are none.
@@ -124,7 +122,6 @@ impl Session {
             tickets_void_to: 0,
             paused_by_provider: None,
             trail: None,
-            is_followed: None,
             key: None,
             rejected: None,
             shared_session: None,

@@ -14,7 +14,6 @@ use crate::row::reply::{Refusal, Reply};
 use crate::row::{Account, Fault, Guard, Hold, Read as _, Record, Requester, Session, Timer, Unsettled};
 use crate::scope::AccountId;
 use crate::step::meters::MeterShortfall;
-use crate::version::Feature;
 
 /// The accounts a call draws on, innermost first, and which of them would not bear it.
 pub(crate) struct Accounts {
@@ -235,7 +234,7 @@ impl Accounts {
         path: &GuardPath,
     ) -> Result<(), Fault> {
         let guard = path.effective();
-        let insists = |ceiling: &&Guard| ceiling.settle_at_least_hold && turn.has(Feature::CeilingsCharge);
+        let insists = |ceiling: &&Guard| ceiling.settle_at_least_hold;
         let unsettled = guard
             .unsettled
             .min(path.ceiling().filter(insists).unwrap_or(guard).unsettled);
@@ -392,9 +391,7 @@ pub(crate) fn settle(
             return Ok(false);
         };
         account.spent = spent;
-        if turn.has(Feature::Meters) {
-            account.add_estimated(estimated);
-        }
+        account.add_estimated(estimated);
         account.held = account.held.saturating_sub(freed);
         if let Some(allocation) = account
             .allocation
@@ -534,11 +531,8 @@ impl Order<'_> {
             let mut after = change(before.clone())?;
             after.add_estimated(NanoUsd::ZERO);
             let own = self.is_tenants_own();
-            let was_unlimited = turn.has(Feature::FirstLimitsAreOwn) && turn.cluster.allow_unbudgeted_organizations;
-            if own
-                && turn.has(Feature::ProviderAboveTenant)
-                && is_raised(before.as_ref(), &after, was_unlimited)
-            {
+            let was_unlimited = turn.cluster.allow_unbudgeted_organizations;
+            if own && is_raised(before.as_ref(), &after, was_unlimited) {
                 let what = format!("{}: only the cluster's operators raise it", self.account);
                 return Err(turn.permission_denied(self.by, what));
             }

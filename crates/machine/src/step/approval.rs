@@ -17,7 +17,6 @@ use crate::row::{
 };
 use crate::step::accounts::Accounts;
 use crate::step::dedup::{close_call, see_nonce};
-use crate::version::Feature;
 
 /// Reads an approval that an order names.
 pub(crate) fn named(turn: &ApplyContext<'_>, id: &ApprovalId) -> ApplyResult<Record<Approval>> {
@@ -60,14 +59,12 @@ pub(crate) fn open(
         decided: None,
         successor: None,
         noticed: noticed.clone().if_any(),
-        metering: turn.has(Feature::Meters).then(|| {
-            Box::new(Metering {
-                model: call.model.clone().unwrap_or_default(),
-                tokens: accounts.tokens(),
-                exceeded_meter: accounts
-                    .meter_behind(why)
-                    .map_or(String::new(), |short| short.words.clone()),
-            })
+        metering: Box::new(Metering {
+            model: call.model.clone().unwrap_or_default(),
+            tokens: accounts.tokens(),
+            exceeded_meter: accounts
+                .meter_behind(why)
+                .map_or(String::new(), |short| short.words.clone()),
         }),
     };
     approval.info_digest = Digest::of(&approval.shown(&id));
@@ -108,7 +105,7 @@ fn stop_waiting(turn: &ApplyContext<'_>, session: &mut Session, call_number: u64
     session
         .waiting
         .retain(|waiting| waiting.call_number != call_number);
-    if turn.has(Feature::SilenceIsRead) && session.waiting.is_empty() {
+    if session.waiting.is_empty() {
         session.last_activity = session.last_activity.max(turn.now());
     }
     if session.waiting.is_empty() && session.status == SessionStatus::Paused && !session.paused_by_operator {
@@ -215,7 +212,7 @@ pub(crate) fn expire(turn: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(),
     };
     let mut session = turn.require::<Session>(&approval.session)?;
     let is_of_pause = approval.status.is_open() && matches!(approval.why, Reason::RunHalted(_));
-    if is_of_pause && turn.has(Feature::PausesPass) {
+    if is_of_pause {
         take_back(turn, &mut session, &approval)?;
     } else {
         cancel_call(turn, &mut session, &approval)?;

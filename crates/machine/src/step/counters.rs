@@ -4,7 +4,7 @@
 use audit::{Entry, Kind};
 use decision::breaker::loops::CurrentCall;
 use decision::breaker::patterns::{Candidate, Outcome};
-use decision::{Breakers, Called, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Timestamp};
+use decision::{Breakers, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Timestamp};
 
 use crate::command::{PostExec, PreExec};
 use crate::context::ApplyContext;
@@ -15,7 +15,6 @@ use crate::row::{
     Window,
 };
 use crate::scope::AccountId;
-use crate::version::Feature;
 
 /// What the breakers compare a call by.
 pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {
@@ -23,7 +22,6 @@ pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {
         tool: &call.tool,
         digest: call.digest,
         numbers: &call.numbers,
-        any_case: call.streaks_any_case.is_some(),
     }
 }
 
@@ -34,7 +32,7 @@ pub(crate) fn asking(session: &Session, call: &PreExec, breakers: &Breakers) -> 
         .as_ref()
         .is_some_and(|last| candidate(call).is_of(&last.tool));
     CurrentCall::new(
-        &call.followed_as(),
+        &call.lowercase_tool(),
         call.digest,
         breakers.is_polling(&call.tool),
         same_tool,
@@ -77,18 +75,17 @@ pub(crate) fn count(session: &mut Session, call: &PreExec, guard: &Guard, now: T
 }
 
 fn count_in_window(session: &mut Session, call: &PreExec, guard: &Guard, now: Timestamp) {
-    let Some(window) = guard.window_of(call.called()) else {
+    let Some(window) = guard.window_of(&call.tool) else {
         return;
     };
     if session.windows.len() >= WINDOW_TOOLS_MAX {
         session.windows.retain(|tool, counted| {
-            let any_case = call.any_case;
             guard
-                .window_of(Called { tool, any_case })
+                .window_of(tool)
                 .is_some_and(|window| now.since(counted.start) < window.duration)
         });
     }
-    let counted = session.windows.entry(call.counted_as().into_owned()).or_default();
+    let counted = session.windows.entry(call.lowercase_tool()).or_default();
     *counted = counted.at(now, window.duration).counted();
 }
 
@@ -115,7 +112,7 @@ pub(crate) fn window_exceeded(session: &Session, call: &PreExec, window: Window,
             .filter(|counted| now.since(counted.start) < window.duration)
             .count()
     };
-    match session.windows.get(call.counted_as().as_ref()) {
+    match session.windows.get(&call.lowercase_tool()) {
         Some(counted) => counted.at(now, window.duration).is_full(window.max_calls),
         None => window.max_calls == 0 || open(session) >= WINDOW_TOOLS_MAX,
     }
@@ -132,8 +129,8 @@ pub(crate) fn retry_after(
     match reason {
         Reason::RateExceeded => guard.rate.map(|rate| session.rate.opens_in(now, rate)),
         Reason::WindowExceeded => {
-            let counted = session.windows.get(call.counted_as().as_ref())?;
-            Some(counted.opens_in(now, guard.window_of(call.called())?.duration))
+            let counted = session.windows.get(&call.lowercase_tool())?;
+            Some(counted.opens_in(now, guard.window_of(&call.tool)?.duration))
         }
         _ => None,
     }
@@ -268,13 +265,11 @@ pub(crate) fn trip(
     if session.trip.is_some() {
         return Ok(());
     }
-    if turn.has(Feature::FactsAreRecorded) {
-        turn.record_after(Entry {
-            call_number,
-            reason: reason.to_string(),
-            ..turn.entry_of(Kind::CircuitTripped, session)
-        });
-    }
+    turn.record_after(Entry {
+        call_number,
+        reason: reason.to_string(),
+        ..turn.entry_of(Kind::CircuitTripped, session)
+    });
     session.tickets_void_to = turn.next_sequence();
     session.trip = Some(Trip {
         reason,

@@ -19,12 +19,11 @@ use crate::row::{
 };
 use crate::step::accounts::Accounts;
 use crate::step::counters::{asking, candidate, identical, window_exceeded};
-use crate::version::Feature;
 
 /// What the call is held at: never less than a rule says.
 pub(crate) fn price(path: &GuardPath, call: &PreExec, matched: &[Matched]) -> NanoUsd {
     let least = matched.iter().filter_map(|found| found.cost).max();
-    path.price(call.called(), call.estimate)
+    path.price(&call.tool, call.estimate)
         .max(least.unwrap_or(NanoUsd::ZERO))
 }
 
@@ -64,7 +63,7 @@ impl CallApproval {
         let taken_back = earlier.filter(|earlier| earlier.phase == Phase::DeniedRetryable);
         let taken_back = taken_back.and_then(|earlier| earlier.approval.as_ref());
         let named = call.approval.as_ref();
-        let named = named.filter(|id| !turn.has(Feature::PausesPass) || taken_back != Some(*id));
+        let named = named.filter(|id| taken_back != Some(*id));
         let id = match &held {
             Some(held) => held.approval.clone(),
             None => named
@@ -89,7 +88,6 @@ impl CallApproval {
         let approval = turn.find::<Approval>(&id)?.filter(own);
         let names_none = held.is_none() && named.is_none() && awaited.is_some();
         if names_none
-            && turn.has(Feature::PassingDenials)
             && approval
                 .as_ref()
                 .is_some_and(|approval| !is_about(approval, call))
@@ -229,17 +227,13 @@ pub(crate) struct CallFacts<'a> {
     pub nonces: &'a Nonces,
     pub now: Timestamp,
     pub drawn: u32,
-    /// A rule that needs no arguments goes before the want of them.
-    pub rules_first: bool,
-    /// Nobody is asked about a call that is too dear.
-    pub dear_is_final: bool,
     /// People have as many questions of the session as they may: another one is refused.
     pub asks_no_more: bool,
 }
 
 impl CallFacts<'_> {
     /// Decides; gives the facts of the entry, too.
-    pub fn decide(&self, turn: &ApplyContext<'_>) -> (Decision, Option<Bytes>) {
+    pub fn decide(&self) -> (Decision, Bytes) {
         let (all, enforced) = (self.path.effective(), self.path.enforced());
         let budget_off = enforced.is_some() && !self.path.enforces_own_account();
         let grounds = DecisionInputs {
@@ -247,7 +241,7 @@ impl CallFacts<'_> {
             enforced: self.facts(enforced.unwrap_or(all), Mode::Enforce, budget_off),
             observed: enforced.map(|_| self.facts(all, Mode::Observe, false)),
         };
-        decide_on(turn, &grounds, self.call)
+        decide_on(&grounds, self.call)
     }
 
     fn about(&self) -> CallMetadata<'_> {
@@ -298,7 +292,6 @@ impl CallFacts<'_> {
             policy_denied: denied.map(|denied| denied.rule.as_str()),
             params_missing: self.params_missing(guard, enforcing),
             too_dear: guard.max_call.is_some_and(|most| accounts.hold > most),
-            dear_is_final: self.dear_is_final,
             budget: self.budget(),
             budget_off,
             estimate: accounts.hold,
@@ -312,7 +305,7 @@ impl CallFacts<'_> {
                 .is_some_and(|rate| session.rate.is_full(self.now, rate)),
             window_exceeded: self.window_exceeded(guard),
             total_calls_reached: self.total_calls_reached(guard),
-            hitl: guard.hitl_of(call.called()),
+            hitl: guard.hitl_of(&call.tool),
             on_deny_rules: guard.on_deny_rules,
             opaque: call.params == Params::Opaque,
             policy_hitl: asks.map(|rule| rule.as_str()),
@@ -329,9 +322,7 @@ impl CallFacts<'_> {
         let needed = || self.matched(enforcing).any(|found| found.params_needed);
         // A rule that denies without them goes first.
         let denied = || first_denied(self.matched(enforcing)).is_some();
-        self.call.params == Params::HashOnly
-            && (guard.require_params || needed())
-            && !(self.rules_first && denied())
+        self.call.params == Params::HashOnly && (guard.require_params || needed()) && !denied()
     }
 
     fn budget(&self) -> Option<BudgetFacts> {
@@ -351,7 +342,7 @@ impl CallFacts<'_> {
 
     fn window_exceeded(&self, guard: &Guard) -> bool {
         guard
-            .window_of(self.call.called())
+            .window_of(&self.call.tool)
             .is_some_and(|window| window_exceeded(self.session, self.call, window, self.now))
     }
 
@@ -377,12 +368,8 @@ impl CallFacts<'_> {
 }
 
 /// INVARIANT: what is recorded is what was decided on (I16).
-pub(crate) fn decide_on(
-    turn: &ApplyContext<'_>,
-    grounds: &DecisionInputs<'_>,
-    call: &PreExec,
-) -> (Decision, Option<Bytes>) {
-    let facts = turn.facts(|| grounds.bytes(Some(call.nonce), call.digest));
+pub(crate) fn decide_on(grounds: &DecisionInputs<'_>, call: &PreExec) -> (Decision, Bytes) {
+    let facts = grounds.bytes(Some(call.nonce), call.digest);
     (grounds.decide(), facts)
 }
 
@@ -408,7 +395,7 @@ pub(crate) fn behaviour<'f>(session: &Session, guard: &Guard, call: &PreExec) ->
     let identical = identical(session, call);
     let repeats = identical.map_or(0, |last| last.repeats);
     Facts {
-        max_repeat: guard.max_repeats_of(call.called()),
+        max_repeat: guard.max_repeats_of(&call.tool),
         repeats: breakers.repeats(repeats, recent, &candidate),
         same_tool: session
             .last_call

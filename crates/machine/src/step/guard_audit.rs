@@ -19,7 +19,7 @@ pub(crate) fn record(turn: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Gu
         organization_id: scope.organization().map_or(String::new(), ToString::to_string),
         policy_digest: guard.digest().as_bytes().to_vec(),
         detail: detail.to_string(),
-        facts: turn.facts(|| guard.body().into()),
+        facts: Some(guard.body().into()),
         ..entry
     })
 }

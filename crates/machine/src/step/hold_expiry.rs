@@ -44,7 +44,7 @@ pub(crate) fn expire_hold(
         ..Usage::default()
     };
     let entry = Entry {
-        facts: turn.facts(|| used.bytes()),
+        facts: Some(used.bytes()),
         call_number: number,
         tool_name: call.tool.as_str().to_owned(),
         budget_before: before.unwrap_or(NanoUsd::ZERO),

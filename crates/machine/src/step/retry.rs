@@ -12,7 +12,6 @@ use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, 
 use crate::step::accounts::own_available;
 use crate::step::facts::{about, decide_on, status};
 use crate::step::verdict::{self, Recorded, blocked_by};
-use crate::version::Feature;
 
 /// Answers a call that was decided before. Whatever no longer holds becomes a denial with an entry of its own, which
 /// trips nothing and moves no counter.
@@ -33,7 +32,7 @@ pub(crate) fn answer_retry(
         enforced: facts(session, call, &earlier, &people, &stops),
         observed: None,
     };
-    let (decision, facts) = decide_on(turn, &grounds, call);
+    let (decision, facts) = decide_on(&grounds, call);
     match (earlier.phase, decision.verdict) {
         (Phase::Allowed, Verdict::Allow) => return Ok(repeat(earlier.row.answer)),
         (Phase::AwaitingApproval, Verdict::Hitl) => {
@@ -57,7 +56,7 @@ pub(crate) fn answer_retry(
     let sequence = verdict::record(turn, session, call, &decision, with);
     // What rule 4 says of a cancelled call is final; a halt above it is not.
     let is_final = earlier.phase == Phase::Cancelled && decision.rule == Rule::R4;
-    let names_it = decision.rule == Rule::R4 && turn.has(Feature::ApprovalsAreFollowed);
+    let names_it = decision.rule == Rule::R4;
     let answer = VerdictReply {
         verdict: decision.verdict,
         blocked_by: blocked_by(&decision.reason, session),

@@ -8,51 +8,30 @@ use crate::context::ApplyContext;
 use crate::event::Event;
 use crate::guard::path::{GuardPath, branch};
 use crate::row::{
-    Account, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, Run, SESSION_IDLE,
+    SESSION_KEPT, ScopeState, Session, SessionStatus, Table, Timer, Trip,
     SESSION_KEPT, SESSION_TTL, ScopeState, Session, SessionStatus, Table, Timer, Trip,
 };
 use crate::scope::{AccountId, Scope};
 use crate::step::counters::tally;
 use crate::step::hold_expiry::expire_hold;
 use crate::step::{approval, halts, labels};
-use crate::version::Feature;
 
 /// Works done and rows gone through by one command, about: what is left waits for the next, so that no
 /// entry takes long to apply.
 pub(crate) const DUE_MAX: usize = 256;
 // INVARIANT: what a work arms anew is of a later instant, so that no command does it twice.
 
-/// Arms the first look whether the session is silent: whether it has to end, and before silence was read off the
-/// clock, whether it is stale.
+/// Schedules the first check of whether the session has been idle for too long.
 pub(crate) fn arm_idle(turn: &mut ApplyContext<'_>, session: &Session, id: &SessionId) {
-    let span = if turn.has(Feature::SilenceIsRead) {
-        session.ttl()
-    } else {
-        SESSION_IDLE
-    };
-    turn.schedule(turn.now().plus(span), Timer::SessionIdle(id.clone()));
-}
-
-/// A stale session is heard from again.
-pub(crate) fn wake(turn: &mut ApplyContext<'_>, session: &mut Record<Session>) {
-    session.status = SessionStatus::Active;
-    if turn.has(Feature::SilenceIsRead) {
-        // The timer of its end is armed, and finds out when it is due.
-        return;
-    }
-    // One timer a session: that of its end gives way to that of its silence.
-    let end = session.last_activity.plus(SESSION_TTL);
-    turn.disarm(end, Timer::SessionIdle(session.id.clone()));
-    arm_idle(turn, session, &session.id);
+    turn.schedule(turn.now().plus(session.ttl()), Timer::SessionIdle(id.clone()));
 }
 
 /// Writes a new session, its index, and counts it.
 pub(crate) fn insert(turn: &mut ApplyContext<'_>, session: Record<Session>) -> Result<(), Fault> {
-    let mut session = session;
     tally(turn, &session, |_, tally| {
         tally.open = tally.open.saturating_add(1);
     })?;
-    enter_guards(turn, &mut session)?;
+    of_guards(turn, &session, ScopeState::enter)?;
     turn.mark(index(&session));
     if let Some(id) = run_of(&session) {
         // Whoever has the name still is past its time, and its rows are being removed.
@@ -84,23 +63,13 @@ pub(crate) fn forget_run(turn: &mut ApplyContext<'_>, session: &mut Session) {
     }
 }
 
-/// Notes of an agent which guards it is under: their halts go with it. Sessions of earlier versions come to it with their
-/// first call.
-pub(crate) fn enter_guards(turn: &mut ApplyContext<'_>, session: &mut Record<Session>) -> Result<(), Fault> {
-    if session.is_followed.is_some() || session.guard.is_none() || !turn.has(Feature::HaltsFollow) {
-        return Ok(());
-    }
-    session.is_followed = Some(true);
-    of_guards(turn, session, ScopeState::enter)
-}
-
 /// Changes what an agent's tally says of the guards that a session is under.
 fn of_guards(
     turn: &mut ApplyContext<'_>,
     session: &Session,
     change: impl Fn(&mut ScopeState, &GuardId),
 ) -> Result<(), Fault> {
-    if session.is_followed.is_none() {
+    if session.guard.is_none() {
         return Ok(());
     }
     let named = branch(&*turn.rows, &session.organization, session.guard.as_ref())?;
@@ -165,9 +134,8 @@ pub(crate) fn idle(turn: &mut ApplyContext<'_>, id: SessionId, left: usize) -> R
         return Ok(1);
     };
     let now = turn.now();
-    let stale_at = session.last_activity.plus(SESSION_IDLE);
     // Nobody was heard while there was no leader.
-    let led = turn.cluster.led.filter(|_| turn.has(Feature::SilenceIsRead));
+    let led = turn.cluster.led;
     let heard = session
         .last_activity
         .max(led.map_or(session.last_activity, |led| led.since));
@@ -180,21 +148,7 @@ pub(crate) fn idle(turn: &mut ApplyContext<'_>, id: SessionId, left: usize) -> R
         }
         SessionStatus::Stale => end,
         // Heard from meanwhile, or waiting for people, or granted a new leader's period.
-        SessionStatus::Active | SessionStatus::Paused if turn.has(Feature::SilenceIsRead) => {
-            end.max(now.plus(SESSION_IDLE))
-        }
-        // A pause keeps a session from going stale: a registration would lift it, and the agent could
-        // make its own way out by keeping quiet.
-        SessionStatus::Paused => now.plus(SESSION_IDLE),
-        // Neither does a call that waits for people.
-        SessionStatus::Active if !session.waiting.is_empty() => now.plus(SESSION_IDLE),
-        SessionStatus::Active if now < stale_at => stale_at,
-        SessionStatus::Active => {
-            session.status = SessionStatus::Stale;
-            turn.record(turn.entry_of(Kind::SessionStale, &session));
-            turn.save(session);
-            end
-        }
+        SessionStatus::Active | SessionStatus::Paused => end.max(now.plus(SESSION_IDLE)),
     };
     turn.schedule(again.max(now.just_after()), Timer::SessionIdle(id));
     Ok(1)
@@ -282,13 +236,11 @@ fn follows_a_halt(turn: &ApplyContext<'_>, session: &Session) -> Result<bool, Fa
         left_at: session.ended_at,
         ..GuardMembership::default()
     };
-    if session.is_followed.is_some() {
-        for (scope, _) in branch(&*turn.rows, &session.organization, session.guard.as_ref())? {
-            if let Some(guard) = scope.named()
-                && active_halts::of_guard(&*turn.rows, &session.organization, guard, &stay)?.is_some()
-            {
-                return Ok(true);
-            }
+    for (scope, _) in branch(&*turn.rows, &session.organization, session.guard.as_ref())? {
+        if let Some(guard) = scope.named()
+            && active_halts::of_guard(&*turn.rows, &session.organization, guard, &stay)?.is_some()
+        {
+            return Ok(true);
         }
     }
     Ok(false)
@@ -296,11 +248,10 @@ fn follows_a_halt(turn: &ApplyContext<'_>, session: &Session) -> Result<bool, Fa
 
 /// The latches above a tripped session outlive it: a guard's, and an agent's where its guards say so.
 fn lose_tripped(turn: &mut ApplyContext<'_>, session: &Record<Session>, trip: &Trip) -> Result<(), Fault> {
-    let stays = turn.has(Feature::LatchesStay);
-    let of_agent = stays && GuardPath::of(&*turn.rows, session)?.effective().latch_scope == LatchScope::Agent;
+    let of_agent = GuardPath::of(&*turn.rows, session)?.effective().latch_scope == LatchScope::Agent;
     tally(turn, session, |of, tally| {
         let latches = match of {
-            AccountId::Guard(..) => stays,
+            AccountId::Guard(..) => true,
             AccountId::Agent(..) => of_agent,
             AccountId::Organization(_) | AccountId::Session(_) => false,
         };

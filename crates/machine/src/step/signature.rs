@@ -7,7 +7,6 @@ use crate::command::{Command, Principal};
 use crate::context::{ApplyContext, ApplyResult};
 use crate::row::{Credential, Fault, Read as _, Revoked};
 use crate::signed_command;
-use crate::version::Feature;
 
 /// How far the signer's clock may be from the cluster's. So long a node can keep an order to itself, and bring it out later.
 pub const ORDER_GOOD: DurationNs = DurationNs::from_secs(300);
@@ -19,9 +18,6 @@ pub(crate) fn admit(turn: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
     let (Some(by), Some(order)) = (command.by(), signed_command::of(command)) else {
         return Ok(());
     };
-    if !turn.has(Feature::OrdersAreSigned) {
-        return Ok(());
-    }
     let present = turn.rows.get::<TrustStore>(&())?;
     let next = TrustStore::of(&order);
     let judges = Vec::from_iter(TrustStore::judges(present.as_ref(), next.as_ref()));

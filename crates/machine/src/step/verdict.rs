@@ -16,7 +16,7 @@ pub(crate) struct Recorded<'r> {
     pub before: Option<NanoUsd>,
     pub after: Option<NanoUsd>,
     pub approval: Option<&'r decision::ApprovalId>,
-    pub facts: Option<Bytes>,
+    pub facts: Bytes,
 }
 
 /// Records a verdict; gives its sequence.
@@ -33,7 +33,7 @@ pub(crate) fn record(
         call_number: call.call_number,
         tool_name: call.tool.as_str().to_owned(),
         tool_params_hash: digest.unwrap_or_default(),
-        facts: with.facts,
+        facts: Some(with.facts),
         nonce: Some(call.nonce),
         request_id: request.map_or(String::new(), |request| request.id.as_str().to_owned()),
         budget_before: with.before.unwrap_or(NanoUsd::ZERO),

@@ -37,7 +37,6 @@ impl World {
             by: root(),
             default_guard,
             allow_unbudgeted_organizations: false,
-            was_fixtures: Default::default(),
             authorities: None,
         }));
         world.fund("org/acme", Limit::Amount(NanoUsd::new(1_000)));
@@ -106,8 +105,6 @@ impl World {
             approval: None,
             numbers: Vec::new(),
             rules: None,
-            any_case: false,
-            streaks_any_case: None,
             follows: None,
             model: None,
             tokens: None,

@@ -175,7 +175,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             "streak" => guard.breakers.name_streak = Some(value.parse()?),
             "loops" if value == "off" => guard.breakers.loops = None,
             // Those that were shipped before loops were looked for, beside which they may be set.
-            "breakers" if value == "older" => guard.breakers = Breakers::shipped_before_loops(),
+            "breakers" if value == "older" => guard.breakers = Breakers { storm: Some(Default::default()), cycle: Some(Default::default()), result_aware: true, ..Breakers::off() },
             "storm" if value == "off" => guard.breakers.storm = None,
             "cycle" if value == "off" => guard.breakers.cycle = None,
             "denials" => guard.breakers.denials = Some(value.parse()?),

@@ -213,7 +213,6 @@ fn init() -> Command {
             ..Guard::default()
         },
         allow_unbudgeted_organizations: true,
-        was_fixtures: Default::default(),
         authorities: None,
     })
 }
@@ -253,8 +252,6 @@ fn pre_exec(index: u64) -> Command {
         approval: None,
         numbers: Vec::new(),
         rules: None,
-        any_case: false,
-        streaks_any_case: None,
         follows: None,
         model: None,
         tokens: None,

@@ -120,7 +120,7 @@ fn successor(said: &proto::Successor) -> Result<Successor, ValidationError> {
 pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Arguments) -> admin::Approval {
     let decided = approval.decided.as_ref();
     let noticed = approval.noticed.clone().unwrap_or_default();
-    let metering = approval.metering.clone().unwrap_or_default();
+    let metering = approval.metering.clone();
     admin::Approval {
         approval_id: approval_id.as_str().to_owned(),
         session_id: approval.session.as_str().to_owned(),
@@ -193,11 +193,11 @@ pub fn info_digest(shown: &admin::Approval) -> Result<Digest, ValidationError> {
         decided: None,
         successor: None,
         noticed: labels::noticed(&shown.signals, &shown.labels)?.if_any(),
-        metering: Some(Box::new(Metering {
+        metering: Box::new(Metering {
             model: shown.model.clone(),
             tokens: shown.estimated_tokens,
             exceeded_meter: shown.exceeded_meter.clone(),
-        })),
+        }),
     };
     Ok(Digest::of(&approval.shown(&approval_id(&shown.approval_id)?)))
 }

@@ -201,18 +201,16 @@ fn verify_lines(mut lines: impl BufRead, mut checker: ExportChecker, unsealed: U
 struct ExportChecker {
     verifier: Verifier,
     replayer: Option<Replayer>,
-    /// The verifier of signed commands, or the first error and the sequence number of its entry.
-    /// That error is reported last, because a modified entry also causes a more specific error.
+    /// Or the first that is wrong. It is told last: an entry that was altered has more wrong with it.
     commands: Result<SignedCommandVerifier, (u64, SignedCommandError)>,
+    /// Lines so far, and the entry that came last.
     line_number: u64,
     last_sequence: u64,
-    /// The line number of the first seal that does not directly follow its last entry.
+    /// The line of a seal that does not stand right behind its last entry.
     misplaced_seal: Option<u64>,
-    /// The key lines, which repeat the keys registered in the chain for the benefit of other tools.
-    /// They must be contiguous, at either the start or the end of the file.
+    /// Key lines say nothing that the chain does not say: they are for other tools. They stand together, at the end of the
+    /// file.
     keys: Vec<KeyLine>,
-    /// The line number of the first key line.
-    keys_from: Option<u64>,
 }
 
 impl ExportChecker {
@@ -225,7 +223,6 @@ impl ExportChecker {
             last_sequence: 0,
             misplaced_seal: None,
             keys: Vec::new(),
-            keys_from: None,
         })
     }
 
@@ -239,18 +236,11 @@ impl ExportChecker {
         let number = self.line_number;
         let at = |error: &dyn std::fmt::Display| CliError::failure(format!("line {number}: {error}"));
         let parsed: Line = serde_json::from_str(line).map_err(|error| at(&error))?;
-        if !matches!(parsed, Line::Key(_)) && self.keys_from.is_some_and(|from| from > 1) {
+        if !matches!(parsed, Line::Key(_)) && !self.keys.is_empty() {
             return Err(at(&"unexpected line after the keys at the end of the file"));
         }
         match parsed {
-            Line::Key(key) => {
-                let from = *self.keys_from.get_or_insert(number);
-                let before = u64::try_from(self.keys.len()).unwrap_or(u64::MAX);
-                if from.saturating_add(before) != number {
-                    return Err(at(&"the key lines are not contiguous"));
-                }
-                self.keys.push(key);
-            }
+            Line::Key(key) => self.keys.push(key),
             Line::Entry(entry) => {
                 self.last_sequence = entry.sequence;
                 let sequence = entry.sequence;
@@ -278,7 +268,7 @@ impl ExportChecker {
 
     fn finish(self, unsealed: Unsealed) -> Result<Verified, CliError> {
         let verified = self.verifier.finish(unsealed).map_err(CliError::failure)?;
-        if let (Some(2..), Some(seal)) = (self.keys_from, self.misplaced_seal) {
+        if let Some(seal) = self.misplaced_seal.filter(|_| !self.keys.is_empty()) {
             return Err(CliError::failure(format!(
                 "line {seal}: the seal does not directly follow the last entry that it covers"
             )));
@@ -375,17 +365,8 @@ fn describe_commands(SignedCommandVerifier { signed, vouched, .. }: &SignedComma
     format!("admin commands (other than stops): {signed} signed by their issuer, {vouched} authenticated only by a node")
 }
 
-fn describe_replay(
-    Replayed {
-        verdicts,
-        without_facts,
-    }: Replayed,
-) -> String {
-    let message = format!("replay: recomputed {verdicts} verdicts from their facts, 0 differences");
-    match without_facts {
-        0 => message,
-        skipped => format!("{message}; skipped {skipped} verdicts without recorded facts"),
-    }
+fn describe_replay(Replayed { verdicts }: Replayed) -> String {
+    format!("replay: recomputed {verdicts} verdicts from their facts, 0 differences")
 }
 
 fn report_json(
@@ -417,7 +398,7 @@ fn report_json(
         "witnesses": trusted.witnesses,
         "not_witnessed": not_witnessed(verified, trusted),
         "admin_commands": { "signed": commands.signed, "unsigned": commands.vouched },
-        "replayed": replayed.map(|replayed| json!({ "verdicts": replayed.verdicts, "without_facts": replayed.without_facts })),
+        "replayed": replayed.map(|replayed| json!({ "verdicts": replayed.verdicts })),
     })
 }
 

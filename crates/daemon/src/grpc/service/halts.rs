@@ -43,11 +43,7 @@ pub async fn engage(
         .halt_confirm_seconds
         .observe(ctx.arrived.elapsed().as_secs_f64());
     state.cluster.wait_applied(ctx, reply.place.log_index).await;
-    let halt = match reply.halt {
-        Some(halt) => Some(*halt),
-        // The reply does not always contain the halt.
-        None => state.cluster.read_local(|view| view.halt(&scope))?,
-    };
+    let halt = reply.halt.map(|halt| *halt);
     let scope_exists = state.cluster.read_local(|view| query::exists(view, &scope))?;
     let epoch = reply.place.halt_epoch;
     Ok(proto::HaltsEngageResponse {

@@ -79,7 +79,6 @@ fn verdicts_of_random_commands_replay_from_the_export() {
     let verdicts = Vec::from_iter(chain.iter().filter(|entry| entry.kind == Kind::Verdict));
     let all = Replayed {
         verdicts: verdicts.len().try_into().unwrap(),
-        without_facts: 0,
     };
     assert_eq!(verified(&chain, true).unwrap(), Some(all));
     assert!(verdicts.iter().any(|entry| entry.reason.starts_with("observe:")));
@@ -134,10 +133,10 @@ fn replay_identifies_forged_and_re_signed_entries() {
     assert_detected(guard, guard, |value| value.facts.as_mut().unwrap()[30] ^= 1);
     assert_detected(guard, guard, |value| value.facts = None);
     assert_detected(guard, verdict, |value| value.kind = Kind::AccessDenied);
-    assert_detected(0, guard, |value| value.facts = None);
+    assert_detected(0, 0, |value| value.facts = None);
     let bare = Vec::from_iter(chain.iter().map(|value| Entry {
         facts: None,
         ..value.clone()
     }));
-    assert!(verified(&bare, true).unwrap_err().to_string().contains("no facts to replay"));
+    assert!(verified(&bare, true).unwrap_err().to_string().starts_with("entry 1: "));
 }
