@@ -8,8 +8,8 @@ use crate::context::ApplyContext;
 use crate::event::Event;
 use crate::guard::path::{GuardPath, branch};
 use crate::row::{
+    Account, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, Run, SESSION_IDLE,
     SESSION_KEPT, ScopeState, Session, SessionStatus, Table, Timer, Trip,
-    SESSION_KEPT, SESSION_TTL, ScopeState, Session, SessionStatus, Table, Timer, Trip,
 };
 use crate::scope::{AccountId, Scope};
 use crate::step::counters::tally;
