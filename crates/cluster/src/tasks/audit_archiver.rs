@@ -55,7 +55,7 @@ impl AuditArchiver {
         let mut last_error = String::new();
         while self.replica.is_running() {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if self.replica.progress().version < ARCHIVED_SINCE {
+            if self.replica.progress().version == 0 {
                 continue;
             }
             if let Err(error) = self.archive_and_backfill().await
