@@ -86,7 +86,7 @@ impl QuotaPool {
 
     /// Acquires `amount`, or returns `None` if that would exceed the pool's capacity or one of the
     /// key's shares. A share that is currently unused is limited only by the free capacity.
-    pub fn take(self: &Arc<Self>, key: &QuotaKey, amount: usize) -> Option<Permit> {
+    pub fn try_acquire(self: &Arc<Self>, key: &QuotaKey, amount: usize) -> Option<Permit> {
         let mut usage = self.usage.lock();
         let total = usage.total.saturating_add(amount);
         let free = self.capacity.checked_sub(total)?;
@@ -114,9 +114,9 @@ impl QuotaPool {
     }
 
     /// Waits until `amount` is available to the key and acquires it.
-    pub async fn wait(self: &Arc<Self>, key: &QuotaKey, amount: usize) -> Permit {
+    pub async fn acquire(self: &Arc<Self>, key: &QuotaKey, amount: usize) -> Permit {
         loop {
-            if let Some(permit) = self.take(key, amount) {
+            if let Some(permit) = self.try_acquire(key, amount) {
                 return permit;
             }
             let _notified = tokio::time::timeout(ACQUIRE_RETRY_INTERVAL, self.released.notified()).await;
@@ -124,12 +124,12 @@ impl QuotaPool {
     }
 
     /// Returns whether the key's identity currently holds a permit.
-    pub fn has(&self, key: &QuotaKey) -> bool {
+    pub fn is_used_by(&self, key: &QuotaKey) -> bool {
         self.usage.lock().shares.contains_key(&key.identity)
     }
 
     /// Returns the total amount in use.
-    pub fn taken(&self) -> usize {
+    pub fn used(&self) -> usize {
         self.usage.lock().total
     }
 }
@@ -169,7 +169,7 @@ mod tests {
         let mut permits = Vec::new();
         let mut acquire_all = |organization: &str, identity: &str| {
             let key = key(organization, identity);
-            let acquired: Vec<_> = (0..120).map_while(|_| pool.take(&key, 1)).collect();
+            let acquired: Vec<_> = (0..120).map_while(|_| pool.try_acquire(&key, 1)).collect();
             let count = acquired.len();
             permits.extend(acquired);
             count
@@ -189,26 +189,26 @@ mod tests {
     async fn waiter_acquires_released_capacity_immediately() {
         let pool = QuotaPool::new(2);
         let (greedy, next) = (key("acme", "a"), key("globex", "b"));
-        let (first, second) = (pool.wait(&greedy, 1).await, pool.wait(&next, 1).await);
+        let (first, second) = (pool.acquire(&greedy, 1).await, pool.acquire(&next, 1).await);
         let started = tokio::time::Instant::now();
         let waiting = tokio::spawn({
             let (pool, greedy) = (Arc::clone(&pool), greedy.clone());
-            async move { pool.wait(&greedy, 1).await }
+            async move { pool.acquire(&greedy, 1).await }
         });
         tokio::task::yield_now().await;
         drop(first);
         drop(waiting.await.unwrap());
         assert_eq!(started.elapsed(), Duration::ZERO, "the waiter is woken without polling");
         drop(second);
-        assert_eq!(pool.taken(), 0);
+        assert_eq!(pool.used(), 0);
     }
 
     #[test]
     fn pool_of_one_grants_one_permit() {
         let pool = QuotaPool::new(1);
-        let permit = pool.take(&key("acme", "a"), 1);
-        assert!(permit.is_some() && pool.take(&key("globex", "b"), 1).is_none());
+        let permit = pool.try_acquire(&key("acme", "a"), 1);
+        assert!(permit.is_some() && pool.try_acquire(&key("globex", "b"), 1).is_none());
         drop(permit);
-        assert!(pool.take(&key("globex", "b"), 1).is_some());
+        assert!(pool.try_acquire(&key("globex", "b"), 1).is_some());
     }
 }

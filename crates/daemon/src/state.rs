@@ -121,7 +121,7 @@ impl ServerState {
         timeout: Duration,
     ) -> Result<RequestContext, RpcError> {
         self.limits.wait_for_call(caller, session).await;
-        let permit = self.admission.in_flight.wait(&caller.quota_key, 1).await;
+        let permit = self.admission.in_flight.acquire(&caller.quota_key, 1).await;
         let mut ctx = self.admission.authorize(caller, Rpc::PreExecStream, timeout)?;
         ctx.permit = Some(Arc::new(permit));
         self.cluster.check_in_service()?;

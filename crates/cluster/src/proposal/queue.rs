@@ -69,7 +69,7 @@ impl Queue {
             Some(by) => QuotaKey::new(by.organization.as_ref().map(OrganizationId::as_str), &by.name),
             None => QuotaKey::new(None, &authenticated_by),
         };
-        let permit = self.capacity.take(&key, bytes.max(self.min_charge));
+        let permit = self.capacity.try_acquire(&key, bytes.max(self.min_charge));
         let (responder, reply) = oneshot::channel();
         let sent = self.commands.send(QueuedCommand {
             command,

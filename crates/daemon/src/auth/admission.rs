@@ -181,7 +181,7 @@ impl Admission {
 
     /// Acquires `amount` units of a quota pool, or fails if the caller's share is exhausted.
     pub fn acquire(&self, pool: &Arc<QuotaPool>, caller: &Caller, amount: usize) -> Result<Permit, RpcError> {
-        pool.take(&caller.quota_key, amount).ok_or_else(|| {
+        pool.try_acquire(&caller.quota_key, amount).ok_or_else(|| {
             self.metrics
                 .unavailable_total
                 .with_label_values(&["in_flight"])

@@ -107,7 +107,7 @@ impl axum::serve::Listener for LimitedListener {
             let (stream, address) = axum::serve::Listener::accept(&mut self.listener).await;
             // Close the connection if there is no permit. Idle connections release theirs within a
             // second.
-            let Some(permit) = self.pool.take(&quota_key::for_address(address.ip()), 1) else {
+            let Some(permit) = self.pool.try_acquire(&quota_key::for_address(address.ip()), 1) else {
                 continue;
             };
             let limited = DeadlineStream {

@@ -185,7 +185,7 @@ impl http_body::Body for LimitedRequestBody {
             }
         }
         if bytes > 0 {
-            let Some(permit) = this.pool.take(&this.quota_key, bytes) else {
+            let Some(permit) = this.pool.try_acquire(&this.quota_key, bytes) else {
                 let reason = "too much incomplete request data from this identity or organization on this node; retry later";
                 let failure = RpcError::new(Code::DaemonUnavailable, reason).retry_after_ms(50);
                 return Poll::Ready(Some(Err(failure.to_status())));
@@ -246,7 +246,7 @@ mod tests {
         assert_eq!(kept.len(), 8, "one identity gets half of the pool");
         assert!(start("b").is_some());
         drop(kept);
-        assert_eq!(pool.taken(), 0);
+        assert_eq!(pool.used(), 0);
     }
 
     #[tokio::test]

@@ -57,7 +57,7 @@ impl LimitedResponseBody {
     fn charge(&self, bytes: Bytes) -> Option<Bytes> {
         let byte_permit = match bytes.len() {
             0..=EXEMPT_CHUNK_BYTES => None,
-            length => Some(self.pool.take(&self.quota_key, length)?),
+            length => Some(self.pool.try_acquire(&self.quota_key, length)?),
         };
         if byte_permit.is_none() && self.permit.is_none() {
             return Some(bytes);
@@ -157,9 +157,9 @@ mod tests {
         // HTTP/2 polls for the next frame long before it has sent the previous one.
         assert!(next(&mut responses[0]).is_trailers());
         drop(responses.drain(..8));
-        assert_eq!(pool.taken(), 8 * LARGE);
+        assert_eq!(pool.used(), 8 * LARGE);
         drop(unread);
-        assert_eq!(pool.taken(), 0);
+        assert_eq!(pool.used(), 0);
         // A response that exceeded the quota ends with its error.
         let refused = &mut responses[0];
         assert!(Pin::new(refused).is_end_stream());
@@ -170,13 +170,13 @@ mod tests {
     fn call_permit_is_held_until_response_is_sent() {
         let (pool, calls) = (QuotaPool::new(1), QuotaPool::new(1));
         let quota_key = QuotaKey::new(Some("acme"), "a");
-        let permit = calls.take(&quota_key, 1).map(Arc::new);
+        let permit = calls.try_acquire(&quota_key, 1).map(Arc::new);
         let body = Body::new(Frames(vec![Frame::data(Bytes::from_static(b"yes"))]));
         let mut response = LimitedResponseBody::new(body, pool, quota_key, permit);
         let sent = next(&mut response).into_data().unwrap();
         drop(response);
-        assert_eq!(calls.taken(), 1);
+        assert_eq!(calls.used(), 1);
         drop(sent);
-        assert_eq!(calls.taken(), 0);
+        assert_eq!(calls.used(), 0);
     }
 }

@@ -95,12 +95,12 @@ impl Handshakes {
     {
         self.pending.retain(|other| !other.task.is_finished());
         let network = quota_key::for_address(from);
-        let mut permit = self.pool.take(&network, 1);
+        let mut permit = self.pool.try_acquire(&network, 1);
         let is_full = permit.is_none();
         if is_full && let Some(stalled) = self.take_stalled(&network) {
             stalled.task.abort();
             let _ended = stalled.task.await;
-            permit = self.pool.take(&network, 1);
+            permit = self.pool.try_acquire(&network, 1);
         }
         if let Some(permit) = permit {
             let progress = Arc::<HandshakeProgress>::default();
@@ -123,7 +123,7 @@ impl Handshakes {
     /// any network. Otherwise it evicts one of its own stalled handshakes, preferably one without a
     /// ClientHello.
     fn take_stalled(&mut self, network: &QuotaKey) -> Option<PendingHandshake> {
-        if !self.pool.has(network) {
+        if !self.pool.is_used_by(network) {
             return self.pending.pop_front();
         }
         let now = Instant::now();

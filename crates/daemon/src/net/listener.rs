@@ -174,7 +174,7 @@ impl Acceptor {
             }
             // HTTPS clients without a certificate authenticate each request with a token.
             (Err(_), PresentedCredential::Absent) if self.port == Port::Https => {
-                self.quotas.agents.take(&caller.quota_key, 1)
+                self.quotas.agents.try_acquire(&caller.quota_key, 1)
             }
             (Err(_), _) => return Err("nameless"),
         };
@@ -246,7 +246,7 @@ impl ConnectionQuotas {
             }
             | Identity::Node(_) => &self.cluster,
         };
-        pool.take(&quota_key::for_identity(identity), 1)
+        pool.try_acquire(&quota_key::for_identity(identity), 1)
     }
 }
 

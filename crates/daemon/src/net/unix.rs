@@ -65,7 +65,7 @@ pub fn incoming(
                 revocation_keys: Vec::new(),
             });
             // If there is no capacity, drop the connection. The client will reconnect.
-            let capacity = pool.take(&caller.quota_key, 1).zip(sender.try_reserve().ok());
+            let capacity = pool.try_acquire(&caller.quota_key, 1).zip(sender.try_reserve().ok());
             let Some((permit, next)) = capacity else {
                 let failures = &metrics.handshake_failures_total;
                 failures.with_label_values(&[PORT_LABEL, "full"]).inc();

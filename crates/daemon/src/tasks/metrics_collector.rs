@@ -97,7 +97,7 @@ pub fn refresh_gauges(state: &ServerState) {
     metrics
         .log_time_ahead_seconds
         .set(Duration::from_nanos(state.node.log_time_ahead().nanos()).as_secs_f64());
-    metrics.calls_in_flight.set(gauge(state.admission.in_flight.taken()));
+    metrics.calls_in_flight.set(gauge(state.admission.in_flight.used()));
     if let Ok(Some(chain)) = state.node.reader().chain() {
         metrics.audit_sealed_sequence.set(gauge(chain.sealed_to));
     }

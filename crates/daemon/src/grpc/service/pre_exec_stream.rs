@@ -98,7 +98,7 @@ async fn read(
         let bytes = message.as_ref().map_or(0, prost::Message::encoded_len);
         let bytes = bytes.saturating_add(REQUEST_OVERHEAD_BYTES);
         let (resume, resumed) = oneshot::channel();
-        let permit = state.admission.stream_buffer.take(&quota_key, bytes).ok_or(resume);
+        let permit = state.admission.stream_buffer.try_acquire(&quota_key, bytes).ok_or(resume);
         let has_permit = permit.is_ok();
         if buffer.send((message, permit)).is_err() || is_last || (!has_permit && resumed.await.is_err()) {
             return;
