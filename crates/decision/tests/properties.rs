@@ -24,7 +24,7 @@ proptest! {
     fn d1_every_call_gets_a_verdict_with_a_parsable_reason(call in call()) {
         let decision = decide(&call.facts());
         for reason in std::iter::once(&decision.reason).chain(&decision.also) {
-            let code = reason.code();
+            let code = reason.word();
             prop_assert_eq!(Reason::parse(&code), Some(reason.clone()));
         }
         let allowed = decision.verdict == Verdict::Allow;
