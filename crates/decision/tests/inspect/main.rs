@@ -95,7 +95,7 @@ fn input_over_a_limit_is_unresolved() {
     );
 
     let padded = signal_names(format!(
-        r#"json {{"a": "{}", "arg": "rm -rf /"}}"#,
+        r#"json {{"a": "{}", "it": "rm -rf /"}}"#,
         "://".repeat(20_000)
     ));
     assert_eq!(padded, format!("{FOUND} url.unresolved"));

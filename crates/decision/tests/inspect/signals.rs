@@ -7,14 +7,14 @@ use decision::inspect::Inspectors;
 use decision::params::json::Value;
 use decision::{Pattern, Signals};
 
-/// Returns an inspection of the argument `arg`.
+/// Returns an inspection of the argument `it`.
 pub fn inspect<'k>(kind: Kind, dialect: Dialect, known: impl IntoIterator<Item = &'k str>) -> Inspect {
     let known = known
         .into_iter()
         .map(|known| Pattern::parse(known).unwrap())
         .collect();
     Inspect {
-        path: vec!["arg".to_owned()],
+        path: vec!["it".to_owned()],
         kind,
         allowlist: known,
         dialect,
@@ -22,11 +22,11 @@ pub fn inspect<'k>(kind: Kind, dialect: Dialect, known: impl IntoIterator<Item =
     }
 }
 
-/// Returns an object unchanged, and wraps any other value as `{"arg": value}`.
+/// Returns an object unchanged, and wraps any other value as `{"it": value}`.
 pub fn params(value: Value<'_>) -> Value<'_> {
     match value {
         Value::Object(_) => value,
-        _ => Value::Object(vec![("arg".into(), value)]),
+        _ => Value::Object(vec![("it".into(), value)]),
     }
 }
 

@@ -1,0 +1,98 @@
+//! Checks that the reference pages for denial reasons and signals agree with the code.
+
+#[path = "inspect/signals.rs"]
+mod signals;
+
+use std::collections::BTreeSet;
+
+use decision::catalogue::{Dialect, Kind};
+use decision::params::json::Value;
+use decision::{DenyReason, Reason, Signal, Signals};
+
+const DENIAL_REASONS: &str = include_str!("../../../docs/reference/denial-reasons.md");
+const SIGNALS: &str = include_str!("../../../docs/reference/signals.md");
+
+#[test]
+fn every_deny_reason_is_documented_with_its_number() {
+    let rows = table_rows(DENIAL_REASONS);
+    for category in DenyReason::ALL {
+        let (name, number) = (wire_name(*category), category.number().to_string());
+        assert!(
+            rows.iter().any(|row| row[0] == name && row[1] == number),
+            "add {name} ({number}) to the categories in docs/reference/denial-reasons.md"
+        );
+    }
+}
+
+#[test]
+fn every_reason_code_is_documented_with_its_category() {
+    let mut documented = BTreeSet::new();
+    for row in table_rows(DENIAL_REASONS) {
+        let code = row[0].replace("<scope>", "global").replace("<reason>", "timeout");
+        let Some(reason) = Reason::parse(&code) else {
+            continue;
+        };
+        documented.insert(reason.kind());
+        // Only the tables of denials have five columns.
+        if let [_, category, _meaning, _retry, _remedy] = row.as_slice() {
+            assert_eq!(*category, wire_name(reason.deny_reason()), "wrong category for {code}");
+        }
+    }
+    assert_eq!(
+        documented.len(),
+        Reason::COUNT,
+        "a reason is missing from docs/reference/denial-reasons.md, which has {documented:?}"
+    );
+}
+
+#[test]
+fn every_signal_is_documented_with_a_working_example() {
+    let rows = table_rows(SIGNALS);
+    for signal in Signal::ALL {
+        let Some(row) = rows.iter().find(|row| row[0] == signal.as_str()) else {
+            panic!("add {signal} to docs/reference/signals.md");
+        };
+        assert_eq!(row[1] == "Proof", Signals::PROOFS.has(*signal), "wrong kind for {signal}");
+        // This signal depends on the tool's name and not on an argument.
+        if *signal == Signal::ToolUnlisted {
+            continue;
+        }
+        let (prefix, _) = signal.as_str().split_once('.').unwrap();
+        let inspect = Kind::from_word(prefix).map(|kind| {
+            let allowlist: &[&str] = match kind {
+                Kind::Shell => &["git status", "git diff *"],
+                Kind::Sql => &[],
+                Kind::Path => &["/srv/app"],
+                Kind::Url => &["*.acme.example"],
+                Kind::Mail => &["*@acme.example"],
+            };
+            signals::inspect(kind, Dialect::Generic, allowlist.iter().copied())
+        });
+        let found = signals::detect(inspect.as_ref(), Value::String(row[3].as_str().into()));
+        assert!(found.has(*signal), "the example for {signal} has the signals [{found}]");
+    }
+}
+
+/// Returns the cells of each Markdown table row that starts with a code span.
+fn table_rows(page: &str) -> Vec<Vec<String>> {
+    let cell = |text: &str| text.trim_matches([' ', '`']).replace("\\|", "|");
+    page.lines()
+        .filter(|line| line.starts_with("| `"))
+        .map(|line| line.trim_matches('|').split(" | ").map(cell).collect())
+        .collect()
+}
+
+/// Returns the name of a category in the protobuf enum, such as `BUDGET_EXHAUSTED`.
+fn wire_name(category: DenyReason) -> String {
+    if category == DenyReason::Unspecified {
+        return "DENY_REASON_UNSPECIFIED".to_owned();
+    }
+    let mut name = String::new();
+    for c in format!("{category:?}").chars() {
+        if c.is_ascii_uppercase() && !name.is_empty() {
+            name.push('_');
+        }
+        name.push(c.to_ascii_uppercase());
+    }
+    name
+}
