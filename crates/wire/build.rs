@@ -1,4 +1,8 @@
-//! Compiles `proto/` without protoc, and keeps the descriptors for gRPC reflection.
+//! Compiles the files in `proto/` without needing `protoc`, and saves their descriptors for gRPC
+//! reflection.
+//!
+//! It also derives serde traits for the guard messages, so that guard files have the same structure
+//! as `GuardConfig`.
 
 use std::path::{Path, PathBuf};
 
@@ -12,35 +16,41 @@ const FILES: [&str; 5] = [
     "haltgate/peer/v1/peer.proto",
 ];
 
-/// Messages of a guard, and what stands for keys that a file leaves out: what the protocol has, or what is shipped.
-const GUARD: [(&str, Absent); 15] = [
-    ("GuardConfig", Absent::Is("crate::guard_config::shipped")),
-    ("Breakers", Absent::Is("crate::guard_config::shipped_breakers")),
-    ("ToolPrice", Absent::Wrong),
-    ("ModelPrice", Absent::Wrong),
-    ("TokenPrice", Absent::Wrong),
-    ("ToolOverride", Absent::Empty),
-    ("Rule", Absent::Empty),
-    ("TagTest", Absent::Empty),
-    ("Predicate", Absent::Empty),
-    ("Given", Absent::Empty),
-    ("LabelTest", Absent::Empty),
-    ("ToolFact", Absent::Empty),
-    ("Inspect", Absent::Empty),
-    ("DecisionType", Absent::Empty),
-    // A list, and no table that holds one.
-    ("ToolList", Absent::Whole),
+/// The messages that make up a guard, and how each handles keys that a guard file omits.
+const GUARD_MESSAGES: [(&str, MissingKeys); 15] = [
+    ("GuardConfig", Absent::Is("crate::guard_config::default_config")),
+    ("Breakers", Absent::Is("crate::guard_config::default_breakers")),
+    ("ToolPrice", MissingKeys::Rejected),
+    ("ModelPrice", MissingKeys::Rejected),
+    ("TokenPrice", MissingKeys::Rejected),
+    ("ToolOverride", MissingKeys::Zero),
+    ("Rule", MissingKeys::Zero),
+    ("TagTest", MissingKeys::Zero),
+    ("Predicate", MissingKeys::Zero),
+    ("Given", MissingKeys::Zero),
+    ("LabelTest", MissingKeys::Zero),
+    ("ToolFact", MissingKeys::Zero),
+    ("Inspect", MissingKeys::Zero),
+    ("DecisionType", MissingKeys::Zero),
+    // In a guard file, this message is a plain list and not a table that contains one.
+    ("ToolList", MissingKeys::Transparent),
 ];
 
+/// The handling of keys that a guard file omits.
 enum Absent {
+    /// They take their values from the message that this function returns.
     Is(&'static str),
+    /// They are an error, unless the field is optional.
     Wrong,
+    /// They take protobuf's zero values.
     Empty,
+    /// The message has no keys, because it is serialized as its only field.
     Whole,
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Relative to the package, where cargo runs this: a target folder may serve more than one checkout.
+    // Cargo runs this script in the package directory. The path is relative because several
+    // checkouts may share one target directory.
     let root = Path::new("../../proto");
     println!("cargo::rerun-if-changed={}", root.display());
     let descriptors = protox::compile(FILES, [root])?;
@@ -51,19 +61,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     )?;
     let mut builder = tonic_prost_build::configure().bytes(".haltgate.peer");
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
-    for (name, absent) in GUARD {
-        let shape = match absent {
-            Absent::Is(function) => format!("default = \"{function}\", deny_unknown_fields"),
-            Absent::Wrong => "deny_unknown_fields".to_owned(),
-            Absent::Empty => "default, deny_unknown_fields".to_owned(),
-            Absent::Whole => "transparent".to_owned(),
+    for (name, missing_keys) in GUARD_MESSAGES {
+        let options = match missing_keys {
+            MissingKeys::DefaultFrom(function) => format!("default = \"{function}\", deny_unknown_fields"),
+            MissingKeys::Rejected => "deny_unknown_fields".to_owned(),
+            MissingKeys::Zero => "default, deny_unknown_fields".to_owned(),
+            MissingKeys::Transparent => "transparent".to_owned(),
         };
-        let derived = format!("#[derive(serde::Serialize, serde::Deserialize)]\n#[serde({shape})]");
+        let derived = format!("#[derive(serde::Serialize, serde::Deserialize)]\n#[serde({options})]");
         let path = format!("shackle.v1.{name}");
         builder = builder.type_attribute(format!(".{path}"), derived);
         let message = pool.get_message_by_name(&path).ok_or(path)?;
         for field in message.fields() {
-            if let Some(attribute) = attribute(&field, &absent) {
+            if let Some(attribute) = attribute(&field, &missing_keys) {
                 builder = builder.field_attribute(format!(".{}", field.full_name()), attribute);
             }
         }
@@ -72,37 +82,38 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// How a field is written in a file: an enum as its word, and what says nothing only where that is not what its
-/// absence says.
-fn attribute(field: &FieldDescriptor, absent: &Absent) -> Option<String> {
-    if let Kind::Enum(words) = field.kind() {
-        let words = snake_case(words.name());
+/// Returns the serde attribute for a field. Enums are serialized by name. An empty value is skipped
+/// unless it is required or should be visible to readers of the file.
+fn attribute(field: &FieldDescriptor, missing_keys: &MissingKeys) -> Option<String> {
+    if let Kind::Enum(enum_type) = field.kind() {
+        let enum_type = snake_case(enum_type.name());
         return Some(format!(
-            "#[serde(with = \"crate::guard_config::enum_serde::{words}\")]"
+            "#[serde(with = \"crate::guard_config::enum_serde::{enum_type}\")]"
         ));
     }
-    let quiet = match absent {
-        Absent::Empty => true,
-        // Numbers and switches are shown, off or not. A version is counted by the cluster.
-        Absent::Is(_) => {
+    let skip_if_empty = match missing_keys {
+        MissingKeys::Zero => true,
+        // Numbers and booleans are always written, even if they disable a limit. The version is an
+        // exception, because the cluster assigns it.
+        MissingKeys::DefaultFrom(_) => {
             field.is_list()
                 || field.supports_presence()
                 || field.kind() == Kind::String
                 || field.name() == "version"
         }
-        Absent::Wrong => field.field_descriptor_proto().proto3_optional(),
-        Absent::Whole => false,
+        MissingKeys::Rejected => field.field_descriptor_proto().proto3_optional(),
+        MissingKeys::Transparent => false,
     };
-    quiet.then(|| "#[serde(skip_serializing_if = \"crate::guard_config::enum_serde::is_empty\")]".to_owned())
+    skip_if_empty.then(|| "#[serde(skip_serializing_if = \"crate::guard_config::enum_serde::is_empty\")]".to_owned())
 }
 
 fn snake_case(name: &str) -> String {
     let mut snake = String::new();
-    for letter in name.chars() {
-        if letter.is_uppercase() && !snake.is_empty() {
+    for character in name.chars() {
+        if character.is_uppercase() && !snake.is_empty() {
             snake.push('_');
         }
-        snake.extend(letter.to_lowercase());
+        snake.extend(character.to_lowercase());
     }
     snake
 }

@@ -1,4 +1,8 @@
-//! `haltgate.admin.v1`: what operators ask and order, and what they are told.
+//! Conversion of `haltgate.admin.v1` requests and responses.
+//!
+//! Most functions in this module validate one request and return its state machine command. Their
+//! `by` parameter is the authenticated caller. They do not check that the caller is authorized.
+//! Each fails with a [`ValidationError`] that names the first invalid field.
 
 pub mod approval;
 pub mod bundle;
@@ -32,14 +36,15 @@ use crate::proto::shackle::v1::GuardConfig;
 use crate::request_fingerprint::{Fingerprint, required_request};
 use crate::validate::{ValidationError, bounded, id, known, label};
 
-/// Longest reason or justification, bytes: a sentence for whoever reads the audit chain.
+/// The maximum length of a reason, justification or note, in bytes.
 pub const REASON_BYTES_MAX: usize = 1_024;
-/// Longest ticket, bytes: a number or an address.
+/// The maximum length of an incident ID in bytes, which is enough for a URL.
 pub const INCIDENT_ID_BYTES_MAX: usize = 256;
 
-// --- the kill switch --------------------------------------------------------------------------------
+// --- Kill switch ---
 
-/// Reads an order to halt a scope. A mode that is not said is the strongest: a stop must not fail for a word.
+/// Parses a `Halts.Engage` request. An unspecified mode means the strongest one, so that an attempt
+/// to stop agents never fails because the mode was omitted.
 pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Engage, ValidationError> {
     let scope = scope("scope", &message.scope)?;
     let mode = match known("mode", message.mode)? {
@@ -50,7 +55,7 @@ pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Enga
     if message.ttl_seconds > 0 && mode != HaltMode::Drain {
         return Err(ValidationError::new(
             "ttl_seconds",
-            "only a drain may end by itself",
+            "is valid only for the mode drain",
         ));
     }
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
@@ -76,7 +81,7 @@ pub fn engage(message: &proto::HaltsEngageRequest, by: Principal) -> Result<Enga
     })
 }
 
-/// Reads an order to let a scope go on.
+/// Parses a `Halts.Release` request.
 pub fn release(message: &proto::HaltsReleaseRequest, by: Principal) -> Result<Release, ValidationError> {
     let scope = scope("scope", &message.scope)?;
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
@@ -96,6 +101,7 @@ pub fn release(message: &proto::HaltsReleaseRequest, by: Principal) -> Result<Re
     })
 }
 
+/// Converts an engaged halt to a message.
 pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
     proto::Halt {
         scope: scope.to_string(),
@@ -104,7 +110,7 @@ pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
         incident_id: halt.incident_id.clone(),
         engaged_by: halt.by.clone(),
         engaged_at_ns: nanoseconds(halt.at),
-        // The first engagement's: `halt.epoch` is the newest change's.
+        // Report the epoch of the first engagement. `halt.epoch` belongs to the most recent change.
         epoch: halt
             .history
             .iter()
@@ -129,7 +135,7 @@ pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
         release_requested_by: halt
             .release_requested
             .as_ref()
-            .map_or(String::new(), |asked| asked.by.clone()),
+            .map_or(String::new(), |pending| pending.by.clone()),
     }
 }
 
@@ -141,21 +147,22 @@ fn halt_mode(mode: HaltMode) -> proto::HaltMode {
     }
 }
 
-// --- accounts ---------------------------------------------------------------------------------------
+// --- Accounts ---
 
-/// Reads an order to set an account's limit. There is no 0: it is said as `suspended`.
+/// Parses a `Budgets.Set` request that changes the account's limit. A limit of 0 is rejected,
+/// because it could mean either `unlimited` or `suspended`.
 pub fn set_budget(message: &proto::BudgetsSetRequest, by: Principal) -> Result<SetBudget, ValidationError> {
     let account = account_id("scope", &message.scope)?;
     let limit = limit(message.limit.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        let payload = Fingerprint::of("set_budget")
+        let fingerprint = Fingerprint::of("set_budget")
             .text(&account.to_string())
             .text(&message.justification);
         match limit {
-            Limit::Amount(amount) => payload.text("amount").amount(Some(amount)),
-            Limit::Unlimited => payload.text("unlimited"),
-            Limit::Suspended => payload.text("suspended"),
+            Limit::Amount(amount) => fingerprint.text("amount").amount(Some(amount)),
+            Limit::Unlimited => fingerprint.text("unlimited"),
+            Limit::Suspended => fingerprint.text("suspended"),
         }
     })?;
     Ok(SetBudget {
@@ -167,20 +174,20 @@ pub fn set_budget(message: &proto::BudgetsSetRequest, by: Principal) -> Result<S
     })
 }
 
-fn limit(said: Option<&proto::budgets_set_request::Limit>) -> Result<Limit, ValidationError> {
-    use proto::budgets_set_request::Limit as Said;
-    match said {
-        Some(Said::AmountNanos(nanos)) => above_zero("amount_nanos", *nanos).map(Limit::Amount),
-        Some(Said::Unlimited(())) => Ok(Limit::Unlimited),
-        Some(Said::Suspended(())) => Ok(Limit::Suspended),
-        Some(Said::Meter(_) | Said::RemoveMeter(_)) | None => Err(ValidationError::new(
+fn limit(input: Option<&proto::budgets_set_request::Limit>) -> Result<Limit, ValidationError> {
+    use proto::budgets_set_request::Limit as ProtoLimit;
+    match input {
+        Some(ProtoLimit::AmountNanos(nanos)) => above_zero("amount_nanos", *nanos).map(Limit::Amount),
+        Some(ProtoLimit::Unlimited(())) => Ok(Limit::Unlimited),
+        Some(ProtoLimit::Suspended(())) => Ok(Limit::Suspended),
+        Some(ProtoLimit::Meter(_) | ProtoLimit::RemoveMeter(_)) | None => Err(ValidationError::new(
             "limit",
-            "must be one of amount_nanos, unlimited, suspended",
+            "must be one of amount_nanos, unlimited and suspended",
         )),
     }
 }
 
-/// Reads an order to add to an account's limit.
+/// Parses a `Budgets.Grant` request.
 pub fn grant_budget(
     message: &proto::BudgetsGrantRequest,
     by: Principal,
@@ -203,14 +210,14 @@ pub fn grant_budget(
     })
 }
 
-/// Reads an order to correct what an account was charged, by an entry of its own.
+/// Parses a `Budgets.Adjust` request.
 pub fn adjust_budget(
     message: &proto::BudgetsAdjustRequest,
     by: Principal,
 ) -> Result<AdjustSpend, ValidationError> {
     let account = account_id("scope", &message.scope)?;
     let size = money::exact("amount_nanos", message.amount_nanos.saturating_abs())
-        .map_err(|_| ValidationError::new("amount_nanos", "must be at most 9.2e9 USD, either way"))?;
+        .map_err(|_| ValidationError::new("amount_nanos", "must be between -9.2e9 and 9.2e9 USD"))?;
     if size == NanoUsd::ZERO {
         return Err(ValidationError::new("amount_nanos", "must not be 0"));
     }
@@ -230,21 +237,22 @@ pub fn adjust_budget(
     })
 }
 
-/// Reads an order about a meter; none where the message is about the account's own limit.
+/// Parses a `Budgets.Set` request that sets or removes a meter. Returns `None` for other requests,
+/// which [`set_budget`] handles.
 pub fn set_meter(
     message: &proto::BudgetsSetRequest,
     by: Principal,
 ) -> Result<Option<SetMeter>, ValidationError> {
-    use proto::budgets_set_request::Limit as Said;
+    use proto::budgets_set_request::Limit as ProtoLimit;
     let change = match &message.limit {
-        Some(Said::Meter(said)) => MeterChange::Put(meter::read(said).map_err(|it| it.within("meter"))?),
-        Some(Said::RemoveMeter(name)) => MeterChange::Remove(id("remove_meter", MeterName::parse(name))?),
-        Some(Said::AmountNanos(_) | Said::Unlimited(()) | Said::Suspended(())) | None => return Ok(None),
+        Some(ProtoLimit::Meter(input)) => MeterChange::Put(meter::read(input).map_err(|error| error.within("meter"))?),
+        Some(ProtoLimit::RemoveMeter(name)) => MeterChange::Remove(id("remove_meter", MeterName::parse(name))?),
+        Some(ProtoLimit::AmountNanos(_) | ProtoLimit::Unlimited(()) | ProtoLimit::Suspended(())) | None => return Ok(None),
     };
-    let (account, justification, payload) =
-        about_account("set_meter", &message.scope, &message.justification)?;
+    let (account, justification, fingerprint) =
+        account_request("set_meter", &message.scope, &message.justification)?;
     let request = required_request(&message.request_id, || {
-        payload.bytes(&machine::row::bytes(&change))
+        fingerprint.bytes(&machine::row::bytes(&change))
     })?;
     Ok(Some(SetMeter {
         by,
@@ -255,13 +263,14 @@ pub fn set_meter(
     }))
 }
 
+/// Parses a `Budgets.Allocate` request.
 pub fn allocate(message: &proto::BudgetsAllocateRequest, by: Principal) -> Result<AllocateBudget, ValidationError> {
-    let (account, justification, payload) = about_account("allocate", &message.scope, &message.justification)?;
+    let (account, justification, fingerprint) = account_request("allocate", &message.scope, &message.justification)?;
     let guard = id("guard_id", GuardId::parse(&message.guard_id))?;
     let amount = above_zero("amount_nanos", message.amount_nanos)
-        .map_err(|_| ValidationError::new("amount_nanos", "must be above 0, and at most 9.2e9 USD"))?;
+        .map_err(|_| ValidationError::new("amount_nanos", "must be above 0 and at most 9.2e9 USD"))?;
     let request = required_request(&message.request_id, || {
-        payload.text(guard.as_str()).amount(Some(amount))
+        fingerprint.text(guard.as_str()).amount(Some(amount))
     })?;
     Ok(AllocateBudget {
         by,
@@ -273,12 +282,13 @@ pub fn allocate(message: &proto::BudgetsAllocateRequest, by: Principal) -> Resul
     })
 }
 
+/// Parses a `Budgets.Return` request.
 pub fn return_allocation(
     message: &proto::BudgetsReturnRequest,
     by: Principal,
 ) -> Result<ReturnAllocation, ValidationError> {
-    let (account, justification, payload) = about_account("return", &message.scope, &message.justification)?;
-    let request = required_request(&message.request_id, || payload)?;
+    let (account, justification, fingerprint) = account_request("return", &message.scope, &message.justification)?;
+    let request = required_request(&message.request_id, || fingerprint)?;
     Ok(ReturnAllocation {
         by,
         account,
@@ -287,23 +297,26 @@ pub fn return_allocation(
     })
 }
 
-fn about_account(
+/// Parses the scope and justification of a budget request, and starts its fingerprint.
+fn account_request(
     rpc: &str,
     scope: &str,
-    why: &str,
+    justification: &str,
 ) -> Result<(AccountId, String, Fingerprint), ValidationError> {
-    bounded("justification", why, 0, REASON_BYTES_MAX)?;
+    bounded("justification", justification, 0, REASON_BYTES_MAX)?;
     Ok((
         account_id("scope", scope)?,
-        why.to_owned(),
-        Fingerprint::of(rpc).text(scope).text(why),
+        justification.to_owned(),
+        Fingerprint::of(rpc).text(scope).text(justification),
     ))
 }
 
+/// Parses the scope of an account.
 pub fn account_id(field: &'static str, text: &str) -> Result<AccountId, ValidationError> {
     parsed(field, text)
 }
 
+/// Parses a `Budgets.List` request.
 pub fn accounts_wanted(message: &proto::BudgetsListRequest) -> Result<AccountsWanted, ValidationError> {
     let below = match message.scope.as_str() {
         "" => None,
@@ -313,14 +326,15 @@ pub fn accounts_wanted(message: &proto::BudgetsListRequest) -> Result<AccountsWa
     Ok(AccountsWanted { below, page })
 }
 
+/// Converts an account to a message, with the usage of its meters at the time `now`.
 pub fn account(id: &AccountId, account: &Account, open_holds: u64, now: Timestamp) -> proto::Account {
-    use proto::account::Limit as Said;
+    use proto::account::Limit as ProtoLimit;
     proto::Account {
         scope: id.to_string(),
         limit: Some(match account.limit {
-            Limit::Amount(amount) => Said::AmountNanos(amount.nanos()),
-            Limit::Unlimited => Said::Unlimited(()),
-            Limit::Suspended => Said::Suspended(()),
+            Limit::Amount(amount) => ProtoLimit::AmountNanos(amount.nanos()),
+            Limit::Unlimited => ProtoLimit::Unlimited(()),
+            Limit::Suspended => ProtoLimit::Suspended(()),
         }),
         spent_nanos: account.spent.nanos(),
         held_nanos: account.held.nanos(),
@@ -348,14 +362,16 @@ fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, ValidationErro
     match money::exact(field, nanos)? {
         NanoUsd::ZERO => Err(ValidationError::new(
             field,
-            "must be above 0: say unlimited or suspended instead",
+            "must be above 0; to set no limit use unlimited, and to block spending use suspended",
         )),
         amount => Ok(amount),
     }
 }
 
-// --- guards -----------------------------------------------------------------------------------------
+// --- Guards ---
 
+/// Parses a `Guards.Put` request. It ignores `signature`, because a signed request is handled as a
+/// [`bundle`].
 pub fn put_guard(message: &proto::GuardsPutRequest, by: Principal) -> Result<PutGuard, ValidationError> {
     let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref())?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
@@ -379,15 +395,16 @@ pub(crate) fn scoped_guard(
     config: Option<&GuardConfig>,
 ) -> Result<(GuardScope, Guard), ValidationError> {
     let scope = guard_scope("scope", scope)?;
-    let config = config.ok_or_else(|| ValidationError::new("config", "is needed"))?;
+    let config = config.ok_or_else(|| ValidationError::new("config", "is required"))?;
     Ok((scope, guard(config).map_err(|invalid| invalid.within("config"))?))
 }
 
+/// Parses the scope of a guard.
 pub fn guard_scope(field: &'static str, text: &str) -> Result<GuardScope, ValidationError> {
     parsed(field, text)
 }
 
-/// Writes a guard as it is stored.
+/// Converts a stored guard to a message.
 pub fn stored_guard(scope: &GuardScope, guard: &Guard) -> proto::Guard {
     proto::Guard {
         scope: scope.to_string(),
@@ -397,8 +414,9 @@ pub fn stored_guard(scope: &GuardScope, guard: &Guard) -> proto::Guard {
     }
 }
 
-// --- sessions ---------------------------------------------------------------------------------------
+// --- Sessions ---
 
+/// Parses a `Sessions.List` request.
 pub fn sessions_wanted(message: &proto::SessionsListRequest) -> Result<SessionFilter, ValidationError> {
     let of = match message.scope.as_str() {
         "" => None,
@@ -426,45 +444,51 @@ pub fn sessions_wanted(message: &proto::SessionsListRequest) -> Result<SessionFi
     })
 }
 
-/// An order about one session, as each of the four messages carries it.
+/// The fields that the `Sessions` requests ResetCircuit, Pause, Resume and Terminate have in
+/// common.
 #[derive(Debug, Clone, Copy)]
 pub struct SessionOrder<'a> {
+    /// The action to perform.
     pub act: SessionAction,
+    /// The idempotency key.
     pub request_id: &'a str,
+    /// The session to act on.
     pub session_id: &'a str,
+    /// The reason for the action.
     pub justification: &'a str,
 }
 
-/// Reads an order about one session. Closing a circuit needs a justification.
-pub fn session_act(order: SessionOrder<'_>, by: Principal) -> Result<SessionAct, ValidationError> {
-    let session = id("session_id", SessionId::parse(order.session_id))?;
-    let (word, justified) = match order.act {
+/// Parses a command for one session. Only resetting the circuit breaker requires a justification.
+pub fn session_act(command: SessionOrder<'_>, by: Principal) -> Result<SessionAct, ValidationError> {
+    let session = id("session_id", SessionId::parse(command.session_id))?;
+    let (name, min_length) = match command.act {
         SessionAction::ResetCircuit => ("reset_circuit", 1),
         SessionAction::Pause => ("pause", 0),
         SessionAction::Resume => ("resume", 0),
         SessionAction::Terminate => ("terminate", 0),
     };
-    bounded("justification", order.justification, justified, REASON_BYTES_MAX)?;
-    let request = required_request(order.request_id, || {
-        Fingerprint::of(word)
+    bounded("justification", command.justification, min_length, REASON_BYTES_MAX)?;
+    let request = required_request(command.request_id, || {
+        Fingerprint::of(name)
             .text(session.as_str())
-            .text(order.justification)
+            .text(command.justification)
     })?;
     Ok(SessionAct {
         by,
         session,
-        act: order.act,
-        justification: order.justification.to_owned(),
+        act: command.act,
+        justification: command.justification.to_owned(),
         request,
     })
 }
 
+/// Parses a `Sessions.ClearLabels` request.
 pub fn clear_labels(
     message: &proto::SessionsClearLabelsRequest,
     by: Principal,
 ) -> Result<ClearLabels, ValidationError> {
     let session = id("session_id", SessionId::parse(&message.session_id))?;
-    let labels = labels::named(&message.labels)?;
+    let labels = labels::key_id(&message.labels)?;
     justification(&message.justification)?;
     let request = required_request(&message.request_id, || {
         Fingerprint::of("clear_labels")
@@ -481,7 +505,7 @@ pub fn clear_labels(
     })
 }
 
-/// Reads an order to let an agent, or what runs below a guard, go on after a trip.
+/// Parses a `Sessions.ResetCircuit` request that clears the latch of an agent or a named guard.
 pub fn reset_latch(
     message: &proto::SessionsResetCircuitRequest,
     by: Principal,
@@ -489,7 +513,7 @@ pub fn reset_latch(
     if !message.session_id.is_empty() {
         return Err(ValidationError::new(
             "scope",
-            "must be empty where a session is named",
+            "must be empty if session_id is set",
         ));
     }
     let scope = account_id("scope", &message.scope)?;
@@ -507,15 +531,16 @@ pub fn reset_latch(
     })
 }
 
-// --- identities -------------------------------------------------------------------------------------
+// --- Identities ---
 
+/// Parses an `Identities.Revoke` request.
 pub fn revoke(
     message: &proto::IdentitiesRevokeRequest,
     by: Principal,
 ) -> Result<SetRevocation, ValidationError> {
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     let two_person = message.two_person.then_some(true);
-    identities(
+    set_revocation(
         &message.request_id,
         &message.identity,
         &message.reason,
@@ -525,13 +550,13 @@ pub fn revoke(
     )
 }
 
-/// Reads an order to take a revoked certificate back in.
+/// Parses an `Identities.Reinstate` request.
 pub fn reinstate(
     message: &proto::IdentitiesReinstateRequest,
     by: Principal,
 ) -> Result<SetRevocation, ValidationError> {
     bounded("justification", &message.justification, 1, REASON_BYTES_MAX)?;
-    identities(
+    set_revocation(
         &message.request_id,
         &message.identity,
         &message.justification,
@@ -541,7 +566,7 @@ pub fn reinstate(
     )
 }
 
-fn identities(
+fn set_revocation(
     id: &str,
     mark: &str,
     reason: &str,
@@ -551,16 +576,15 @@ fn identities(
 ) -> Result<SetRevocation, ValidationError> {
     label("identity", mark, 1, MARK_BYTES_MAX)?;
     let request = required_request(id, || {
-        let said = Fingerprint::of("identities").text(mark).flag(revoke).text(reason);
-        // Where it is not set, the request is what it was before there was this field.
+        let fingerprint = Fingerprint::of("identities").text(mark).flag(revoke).text(reason);
         match two_person {
-            Some(two_person) => said.flag(two_person),
-            None => said,
+            Some(two_person) => fingerprint.flag(two_person),
+            None => fingerprint,
         }
     })?;
     Ok(SetRevocation {
         by,
-        mark: as_certificates_have_it(mark),
+        mark: normalize_revocation_key(mark),
         revoke,
         reason: reason.to_owned(),
         request,
@@ -570,16 +594,18 @@ fn identities(
     })
 }
 
-/// A serial number as tools print it, `0A:1B`, is that of the certificate: `a1b`.
-fn as_certificates_have_it(mark: &str) -> String {
-    let small = |digits: &str| digits.replace(':', "").to_ascii_lowercase();
+/// Converts a serial number or key hash from the form that tools print, such as `serial/0A:1B`, to
+/// the form that is derived from certificates, such as `serial/a1b`.
+fn normalize_revocation_key(mark: &str) -> String {
+    let lowercase = |digits: &str| digits.replace(':', "").to_ascii_lowercase();
     match (mark.strip_prefix("serial/"), mark.strip_prefix("spki/")) {
-        (Some(digits), _) => format!("serial/{}", small(digits).trim_start_matches('0')),
-        (_, Some(digits)) => format!("spki/{}", small(digits)),
+        (Some(digits), _) => format!("serial/{}", lowercase(digits).trim_start_matches('0')),
+        (_, Some(digits)) => format!("spki/{}", lowercase(digits)),
         (None, None) => mark.to_owned(),
     }
 }
 
+/// Converts a revocation to a message.
 pub fn revoked(mark: &str, revoked: &Revoked) -> proto::RevokedIdentity {
     proto::RevokedIdentity {
         identity: mark.to_owned(),
@@ -590,13 +616,14 @@ pub fn revoked(mark: &str, revoked: &Revoked) -> proto::RevokedIdentity {
         reinstate_requested_by: revoked
             .reinstate_requested
             .as_ref()
-            .map_or(String::new(), |asked| asked.by.clone()),
+            .map_or(String::new(), |pending| pending.by.clone()),
     }
 }
 
-// --- keys of callers without a certificate ----------------------------------------------------------
+// --- API keys and console sessions ---
 
-/// Reads an order for a key. Its id and secret are the caller's to draw, its holder to read.
+/// Parses a `Credentials.Issue` request. The caller must parse the key's `holder` from the request,
+/// and generate the key's ID and the hash of its secret.
 pub fn issue_credential(
     message: &proto::CredentialsIssueRequest,
     by: Principal,
@@ -609,7 +636,7 @@ pub fn issue_credential(
             .iter()
             .fold(
                 Fingerprint::of("issue_credential").text(&message.identity),
-                |said, agent| said.text(agent),
+                |fingerprint, agent| fingerprint.text(agent),
             )
             .number(u64::from(message.ttl_seconds))
     })?;
@@ -623,11 +650,12 @@ pub fn issue_credential(
     })
 }
 
+/// Parses a `Credentials.Revoke` request.
 pub fn revoke_credential(
     message: &proto::CredentialsRevokeRequest,
     by: Principal,
 ) -> Result<RevokeCredential, ValidationError> {
-    let named = id("key_id", CredentialId::parse(&message.key_id))?;
+    let key_id = id("key_id", CredentialId::parse(&message.key_id))?;
     bounded("reason", &message.reason, 1, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
         Fingerprint::of("revoke_credential")
@@ -636,13 +664,14 @@ pub fn revoke_credential(
     })?;
     Ok(RevokeCredential {
         by,
-        id: named,
+        id: key_id,
         reason: message.reason.clone(),
         request,
     })
 }
 
-/// Reads whose browser sessions shall end; the caller reads the name.
+/// Parses a `Credentials.EndConsole` request. The caller must parse the user, `person`, from the
+/// request's `identity`.
 pub fn end_console(
     message: &proto::CredentialsEndConsoleRequest,
     by: Principal,
@@ -657,6 +686,7 @@ pub fn end_console(
     })
 }
 
+/// Parses the page size and token of a `Credentials.List` request.
 pub fn credentials_page(
     message: &proto::CredentialsListRequest,
 ) -> Result<Page<CredentialPlace>, ValidationError> {
@@ -669,6 +699,7 @@ pub fn credentials_page(
     })
 }
 
+/// Converts an API key to a message, without its secret.
 pub fn credential(id: &CredentialId, credential: &Credential) -> proto::Credential {
     let holder = &credential.holder;
     let is_sidecar = holder.name.contains("/sidecar/");
@@ -687,8 +718,9 @@ pub fn credential(id: &CredentialId, credential: &Credential) -> proto::Credenti
     }
 }
 
-// --- the cluster ------------------------------------------------------------------------------------
+// --- Cluster ---
 
+/// Parses a `Cluster.RetireKey` request.
 pub fn retire_key(
     message: &proto::ClusterRetireKeyRequest,
     by: Principal,
@@ -708,7 +740,7 @@ pub fn retire_key(
     })
 }
 
-/// Reads the reason of a change that cannot be taken back.
+/// Validates a required justification.
 pub fn justification(text: &str) -> Result<(), ValidationError> {
     bounded("justification", text, 1, REASON_BYTES_MAX)
 }

@@ -1,4 +1,9 @@
-//! `shackle.v1`: what agents ask and report, and what they are told.
+//! Conversion of the `shackle.v1` requests that agents send, and of their responses.
+//!
+//! The parameters of a tool call are inspected here, on the node that receives the call. Only facts
+//! about them, such as their digest, become part of the command, so the parameters never enter the
+//! Raft log. Responses are also filtered here, because an agent sees less about a verdict than an
+//! operator does.
 
 pub mod labels;
 pub mod session;
@@ -27,42 +32,46 @@ use crate::request_fingerprint::{Fingerprint, request, request_id};
 use crate::validate::{ValidationError, bounded, bounded_pairs, id, is_visible, label, optional};
 use crate::version::{Version, negotiate};
 
-/// Longest `params_json`, bytes: parameters of a tool call; larger ones go by their digest.
+/// The maximum size of `params_json`, in bytes. For larger parameters, an agent sends only their
+/// digest.
 pub const PARAMS_BYTES_MAX: usize = 64 * 1024;
-/// Longest `error_message`, bytes: searched for signals, not kept.
+/// The maximum length of a reported `error_message`, in bytes. The message is searched for signs of
+/// failure and then discarded.
 pub const ERROR_MESSAGE_BYTES_MAX: usize = 4_096;
-/// Longest text that an agent says of itself, bytes.
+/// The maximum length of a descriptive name, such as a framework or a model, in bytes.
 const LABEL_BYTES_MAX: usize = 256;
 
-/// Reads a registration. An empty `organization_id` is the principal's own.
+/// Parses a Register request and negotiates the protocol version.
 ///
-/// Whether the principal may speak for the agent is the caller's question.
+/// An empty `organization_id` or `agent_id` is taken from the caller's identity, `by`. This
+/// function does not check that the caller may act as the agent.
 ///
 /// # Errors
-/// INVALID_REQUEST, or PROTOCOL_VERSION_MISMATCH.
+/// Fails with INVALID_REQUEST if a field is invalid, and with PROTOCOL_VERSION_MISMATCH if the
+/// protocol version is not supported.
 pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Register, Version), RpcError> {
     let version = negotiate(&message.protocol_version)?;
     let organization = match (message.organization_id.as_str(), by.organization.as_ref()) {
         ("", Some(own)) => own.clone(),
-        (named, _) => id("organization_id", OrganizationId::parse(named))?,
+        (text, _) => id("organization_id", OrganizationId::parse(text))?,
     };
     let agent = match (message.agent_id.as_str(), by.agents.as_slice()) {
         ("", [AgentPattern::Exact(own)]) => own.clone(),
-        (named, _) => id("agent_id", AgentId::parse(named))?,
+        (text, _) => id("agent_id", AgentId::parse(text))?,
     };
     let resume = optional("session_id", &message.session_id, SessionId::parse)?;
     let session_key = optional("session_key", &message.session_key, SessionKey::parse)?;
     if resume.is_some() && session_key.is_some() {
-        return Err(ValidationError::new("session_key", "must be empty where a session_id is named").into());
+        return Err(ValidationError::new("session_key", "must be empty if session_id is set").into());
     }
     if resume.is_some() && message.shared_session {
-        return Err(ValidationError::new("shared_session", "must be false where a session_id is named").into());
+        return Err(ValidationError::new("shared_session", "must be false if session_id is set").into());
     }
     let software = software(message)?;
     bounded_pairs("metadata", message.metadata.iter())?;
     let guard = optional("guard_id", &message.guard_id, GuardId::parse)?;
     let request = request(&message.request_id, || {
-        let payload = Fingerprint::of("register")
+        let fingerprint = Fingerprint::of("register")
             .text(organization.as_str())
             .text(agent.as_str())
             .text(&message.session_id)
@@ -72,14 +81,14 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
             .text(&message.runtime)
             .text(&version.to_string())
             .pairs(message.metadata.iter());
-        // What came later is not in the payload where it is not set: retries cross an upgrade.
-        let payload = match &session_key {
-            Some(key) => payload.text(key.as_str()),
-            None => payload,
+        // The remaining fields are part of the fingerprint only if they are set.
+        let fingerprint = match &session_key {
+            Some(key) => fingerprint.text(key.as_str()),
+            None => fingerprint,
         };
         match message.shared_session {
-            true => payload.flag(true),
-            false => payload,
+            true => fingerprint.flag(true),
+            false => fingerprint,
         }
     })?;
     let metadata = message
@@ -106,42 +115,45 @@ pub fn register(message: &proto::RegisterRequest, by: Principal) -> Result<(Regi
 
 fn software(message: &proto::RegisterRequest) -> Result<Option<Software>, ValidationError> {
     let software = Software {
-        agent_version: said("agent_version", &message.agent_version)?.unwrap_or_default(),
-        framework: said("framework", &message.framework)?.unwrap_or_default(),
-        runtime: said("runtime", &message.runtime)?.unwrap_or_default(),
+        agent_version: optional_name("agent_version", &message.agent_version)?.unwrap_or_default(),
+        framework: optional_name("framework", &message.framework)?.unwrap_or_default(),
+        runtime: optional_name("runtime", &message.runtime)?.unwrap_or_default(),
     };
     Ok((software != Software::default()).then_some(software))
 }
 
-/// A question about one call.
+/// A validated PreExec request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParsedPreExec<'m> {
+    /// The command for the state machine. The results of the policy rules have not been added yet.
     pub call: PreExec,
-    /// Only asks: nothing is written, and the answer is never ALLOW.
+    /// Whether to evaluate the call without changing any state. A dry run never returns ALLOW.
     pub dry_run: bool,
-    /// What rules look at; it stays at the edge.
+    /// The input for policy rules. It stays on this node and is not part of the command.
     pub looked_at: RuleInput<'m>,
 }
 
-/// What rules look at besides the tool.
+/// The parts of a call that policy rules can test, in addition to the tool name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuleInput<'m> {
+    /// The tags of the call.
     pub tags: &'m HashMap<String, String>,
-    /// The arguments' object; none where only a digest came, or where they are malformed.
+    /// The parsed parameters, or `None` if they are malformed or the request contains only their
+    /// digest.
     pub params: Option<Value<'m>>,
 }
 
-/// Reads a question. The parameters are looked at here and go no further.
+/// Parses a PreExec request and derives the facts about its parameters.
 ///
 /// # Errors
-/// Anything that is not a well-formed call. Parameters that cannot be canonicalized, or that are not what their
-/// digest says, are no error: they are denied, and recorded (R1).
+/// Fails if a field is invalid. Parameters that cannot be canonicalized, or that do not match their
+/// digest, are not an error. Rule R1 denies such a call, so that the audit log records it.
 pub fn pre_exec(
     message: &proto::PreExecRequest,
     by: Principal,
 ) -> Result<ParsedPreExec<'_>, ValidationError> {
     let session = id("session_id", SessionId::parse(&message.session_id))?;
-    // What a request names, the cluster can number.
+    // The cluster can assign a call number and a nonce only if a request ID identifies the call.
     if message.request_id.is_empty() {
         above_zero("call_number", message.call_number)?;
         above_zero("nonce", message.nonce)?;
@@ -160,10 +172,10 @@ pub fn pre_exec(
         numbers,
         value,
     } = inspect(&message.tool_params_hash, &message.params_json)?;
-    let parent_guard = said("parent_guard_id", &message.parent_guard_id)?;
+    let parent_guard = optional_name("parent_guard_id", &message.parent_guard_id)?;
     let approval = optional("approval_id", &message.approval_id, ApprovalId::parse)?;
     let request = request(&message.request_id, || {
-        let payload = Fingerprint::of("pre_exec")
+        let fingerprint = Fingerprint::of("pre_exec")
             .number(message.call_number)
             .text(tool.as_str())
             .amount(estimate)
@@ -175,9 +187,10 @@ pub fn pre_exec(
             .flag(params == Params::HashOnly)
             .later("model", &message.model);
         match &digest {
-            Some(digest) => payload.bytes(digest.as_bytes()),
-            // No canonical form: the raw bytes' digest tells one malformed call from another.
-            None => payload
+            Some(digest) => fingerprint.bytes(digest.as_bytes()),
+            // Malformed parameters have no canonical digest, so their raw bytes distinguish one
+            // such call from another.
+            None => fingerprint
                 .bytes(&message.tool_params_hash)
                 .bytes(Digest::of(&message.params_json).as_bytes()),
         }
@@ -197,7 +210,7 @@ pub fn pre_exec(
         numbers,
         rules: None,
         follows: message.follow_approval.then_some(true),
-        model: said("model", &message.model)?,
+        model: optional_name("model", &message.model)?,
         tokens: (message.estimated_tokens > 0).then_some(message.estimated_tokens),
     };
     Ok(ParsedPreExec {
@@ -210,12 +223,13 @@ pub fn pre_exec(
     })
 }
 
-/// Reads a name that may be left out.
-fn said(field: &'static str, text: &str) -> Result<Option<String>, ValidationError> {
+/// Parses an optional descriptive name. Returns `None` for an empty string.
+fn optional_name(field: &'static str, text: &str) -> Result<Option<String>, ValidationError> {
     label(field, text, 0, LABEL_BYTES_MAX)?;
     Ok((!text.is_empty()).then(|| text.to_owned()))
 }
 
+/// The facts about a call's parameters, together with their parsed value.
 struct Inspected<'m> {
     digest: Option<Digest>,
     params: Params,
@@ -223,9 +237,9 @@ struct Inspected<'m> {
     value: Option<Value<'m>>,
 }
 
-/// Finds what the log may know of the parameters.
-fn inspect<'m>(given: &[u8], params_json: &'m [u8]) -> Result<Inspected<'m>, ValidationError> {
-    let given = match given {
+/// Inspects the parameters and compares them with the digest that the agent sent, if there is one.
+fn inspect<'m>(claimed_digest: &[u8], params_json: &'m [u8]) -> Result<Inspected<'m>, ValidationError> {
+    let claimed_digest = match claimed_digest {
         [] => None,
         bytes => Some(Digest::from_slice(bytes).ok_or_else(|| {
             ValidationError::new("tool_params_hash", "must be a SHA-256 digest of 32 bytes")
@@ -234,23 +248,23 @@ fn inspect<'m>(given: &[u8], params_json: &'m [u8]) -> Result<Inspected<'m>, Val
     if params_json.len() > PARAMS_BYTES_MAX {
         return Err(ValidationError::new(
             "params_json",
-            format!("must be at most {PARAMS_BYTES_MAX} bytes: send the digest of larger parameters"),
+            format!("must be at most {PARAMS_BYTES_MAX} bytes; for larger parameters, send only tool_params_hash"),
         ));
     }
-    let bare = |digest, params| Inspected {
+    let without_value = |digest, params| Inspected {
         digest,
         params,
         numbers: Vec::new(),
         value: None,
     };
     if params_json.is_empty() {
-        let needed = "is needed, or params_json: `{}` where there are none";
-        let digest = given.ok_or_else(|| ValidationError::new("tool_params_hash", needed))?;
-        return Ok(bare(Some(digest), Params::HashOnly));
+        let reason = "is required if params_json is empty; for a call without parameters, set params_json to `{}`";
+        let digest = claimed_digest.ok_or_else(|| ValidationError::new("tool_params_hash", reason))?;
+        return Ok(without_value(Some(digest), Params::HashOnly));
     }
     let inspected = params::inspect(params_json);
-    if inspected.digest.is_none() || given.is_some_and(|given| Some(given) != inspected.digest) {
-        return Ok(bare(None, Params::Malformed));
+    if inspected.digest.is_none() || claimed_digest.is_some_and(|claimed_digest| Some(claimed_digest) != inspected.digest) {
+        return Ok(without_value(None, Params::Malformed));
     }
     Ok(Inspected {
         digest: inspected.digest,
@@ -264,10 +278,10 @@ fn inspect<'m>(given: &[u8], params_json: &'m [u8]) -> Result<Inspected<'m>, Val
     })
 }
 
-/// Reads a report. The error text is searched for signals and dropped.
+/// Parses a PostExec report. The error message is searched for signs of failure and then discarded.
 ///
 /// # Errors
-/// Anything that is not a well-formed report.
+/// Fails if a field is invalid, or if a partial report has no request ID.
 pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result<PostExec, ValidationError> {
     let session = id("session_id", SessionId::parse(&message.session_id))?;
     let call = optional("call_request_id", &message.call_request_id, RequestId::parse)?;
@@ -275,23 +289,24 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
         Some(_) if message.call_number > 0 => {
             return Err(ValidationError::new(
                 "call_request_id",
-                "must be empty where a call_number is named",
+                "must be empty if call_number is set",
             ));
         }
         Some(_) => {}
         None => above_zero("call_number", message.call_number)?,
     }
-    let named = money::amount(
+    let reported = money::amount(
         "actual_cost_usd",
         message.actual_cost_usd,
         "actual_cost_nanos",
         message.actual_cost_nanos,
     )?;
-    // SP/1.0 cannot say "unknown": a report with no price and no tokens says nothing about the cost.
+    // SP/1.0 cannot express an unknown cost. If `cost_known` is absent and no cost is reported, the
+    // state machine prices the tokens by model, or charges the hold if there are none.
     let (actual, model) = match message.cost_known {
         Some(false) => (None, None),
-        Some(true) => (Some(named.unwrap_or(NanoUsd::ZERO)), None),
-        None => (named, Some(message.model_used.clone())),
+        Some(true) => (Some(reported.unwrap_or(NanoUsd::ZERO)), None),
+        None => (reported, Some(message.model_used.clone())),
     };
     bounded(
         "error_message",
@@ -308,12 +323,12 @@ pub fn post_exec(message: &proto::PostExecNotification, by: Principal) -> Result
     };
     let error_signal = has_error_signal(&message.error_message);
     let request = request(&message.request_id, || {
-        report(message, actual, error_signal, call.as_ref())
+        report_fingerprint(message, actual, error_signal, call.as_ref())
     })?;
     if message.partial && request.is_none() {
         return Err(ValidationError::new(
             "request_id",
-            "a partial report needs one, so that it counts once",
+            "is required for a partial report, so that a retry is not charged twice",
         ));
     }
     Ok(PostExec {
@@ -339,26 +354,26 @@ fn usage(message: &proto::PostExecNotification) -> Result<Option<Usage>, Validat
     if message.tokens_cached > message.tokens_in {
         return Err(ValidationError::new(
             "tokens_cached",
-            "must be a part of tokens_in",
+            "must not exceed tokens_in",
         ));
     }
     let usage = Usage {
         tokens_cached: message.tokens_cached,
-        model: said("model_used", &message.model_used)?.unwrap_or_default(),
+        model: optional_name("model_used", &message.model_used)?.unwrap_or_default(),
         duration_ms: u64::try_from(message.duration_ms)
             .map_err(|_| ValidationError::new("duration_ms", "must be 0 or more"))?,
     };
     Ok((usage != Usage::default()).then_some(usage))
 }
 
-/// What a report that is sent again must agree with.
-fn report(
+/// Computes the fingerprint that a retry of a report must match.
+fn report_fingerprint(
     message: &proto::PostExecNotification,
     actual: Option<NanoUsd>,
     error_signal: bool,
     call: Option<&RequestId>,
 ) -> Fingerprint {
-    let payload = Fingerprint::of("post_exec")
+    let fingerprint = Fingerprint::of("post_exec")
         .number(message.call_number)
         .amount(actual)
         .flag(message.success)
@@ -369,70 +384,82 @@ fn report(
         .text(&message.model_used)
         .bytes(&message.result_hash)
         .later("labels", &message.labels.join(" "));
-    let payload = match message.tokens_cached {
-        0 => payload,
-        cached => payload.text("tokens_cached").number(cached),
+    let fingerprint = match message.tokens_cached {
+        0 => fingerprint,
+        cached => fingerprint.text("tokens_cached").number(cached),
     };
-    // Tokens that shall not be priced; all other reports have the bytes that they had before this was told apart.
+    // `actual` is `None` both for tokens that must be priced and for tokens whose cost is declared
+    // unknown. The two are charged differently, so their fingerprints must differ.
     let unpriced = message.cost_known == Some(false) && (message.tokens_in, message.tokens_out) != (0, 0);
-    let payload = if unpriced {
-        payload.text("unpriced")
+    let fingerprint = if unpriced {
+        fingerprint.text("unpriced")
     } else {
-        payload
+        fingerprint
     };
     match call {
-        Some(call) => payload.text(call.as_str()),
-        None => payload,
+        Some(call) => fingerprint.text(call.as_str()),
+        None => fingerprint,
     }
 }
 
-/// A sign of life, and what the agent reckons it has left.
+/// A validated heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParsedHeartbeat {
+    /// The session to keep alive.
     pub session: SessionId,
-    /// Compared with the cluster's figure, never believed.
+    /// The remaining budget according to the agent. It is used only to detect drift.
     pub reckoned: NanoUsd,
 }
 
-/// Reads a tool's name: one that people, and whoever writes rules, read as what it is. Characters that do not show, blanks
-/// around it, forms that Unicode holds for the same, and letters of other scripts that spell an ASCII name are refused.
+/// Parses a tool name, and rejects names that could be confused with another name.
+///
+/// A look-alike name could evade the policy rules for a tool or deceive an approver. This function
+/// therefore rejects surrounding whitespace, invisible characters, text that is not in Unicode
+/// Normalization Form KC, and homoglyphs of ASCII letters.
 pub(crate) fn tool_name(text: &str) -> Result<ToolName, ValidationError> {
     const FIELD: &str = "tool_name";
     let name = id(FIELD, ToolName::parse(text))?;
     if text.is_ascii() && text.trim() == text {
         return Ok(name);
     }
-    let wrong = if text.trim() != text {
-        "must not begin or end with blanks"
-    } else if !text.chars().all(is_visible) || has_unseen_marks(text) {
-        "must not have characters that do not show"
+    let reason = if text.trim() != text {
+        "must not start or end with whitespace"
+    } else if !text.chars().all(is_visible) || has_invisible_marks(text) {
+        "must not contain invisible characters"
     } else if !is_nfkc(text) {
-        "must be in Unicode's normal form KC"
+        "must be in Unicode Normalization Form KC (NFKC)"
     } else if skeleton(text).all(|letter| letter.is_ascii()) {
-        "spells an ASCII name in letters of another script"
+        "must not imitate an ASCII name with look-alike letters from another script"
     } else if text.split(|c: char| !c.is_alphabetic()).any(mixes_look_alikes) {
-        "has, among ASCII letters, one of another script that looks like them"
+        "must not mix ASCII letters with look-alike letters from another script"
     } else {
         return Ok(name);
     };
-    Err(ValidationError::new(FIELD, wrong))
+    Err(ValidationError::new(FIELD, reason))
 }
 
-/// Marks and fillers that a skeleton leaves out. One of them makes a picture of the symbol before it, as in "⚙️".
-fn has_unseen_marks(text: &str) -> bool {
+/// Returns whether the text contains invisible marks or fillers, which the Unicode confusable
+/// skeleton omits. One variation selector after a symbol is permitted, because it only selects the
+/// emoji form, as in "⚙️".
+fn has_invisible_marks(text: &str) -> bool {
     let before = std::iter::once(' ').chain(text.chars());
     before.zip(text.chars()).any(|(before, c)| {
-        let draws = c == '\u{fe0f}' && c != before && !before.is_ascii() && !before.is_alphanumeric();
-        !draws && skeleton(c.encode_utf8(&mut [0; 4])).next().is_none()
+        let selects_emoji = c == '\u{fe0f}' && c != before && !before.is_ascii() && !before.is_alphanumeric();
+        !selects_emoji && skeleton(c.encode_utf8(&mut [0; 4])).next().is_none()
     })
 }
 
+/// Returns whether a word contains both ASCII characters and a homoglyph from another script.
 fn mixes_look_alikes(word: &str) -> bool {
     let is_foreign = |c: &char| !format!("a{c}").as_str().is_single_script();
-    let looks_ascii = |c: char| skeleton(c.encode_utf8(&mut [0; 4])).all(|like| like.is_ascii_alphabetic());
+    let looks_ascii = |c: char| skeleton(c.encode_utf8(&mut [0; 4])).all(|prototype| prototype.is_ascii_alphabetic());
     word.chars().any(|c| c.is_ascii()) && word.chars().filter(is_foreign).any(looks_ascii)
 }
 
+/// Parses a heartbeat.
+///
+/// # Errors
+/// Fails if the session ID or the amount is invalid.
 pub fn heartbeat(message: &proto::Heartbeat) -> Result<ParsedHeartbeat, ValidationError> {
     Ok(ParsedHeartbeat {
         session: id("session_id", SessionId::parse(&message.session_id))?,
@@ -440,9 +467,11 @@ pub fn heartbeat(message: &proto::Heartbeat) -> Result<ParsedHeartbeat, Validati
     })
 }
 
-/// Reads the wish to end a session.
+/// Parses an EndSession request. The command has no idempotency key, because ending a session is
+/// already idempotent.
 ///
-/// It carries no retry key: ending twice is one end.
+/// # Errors
+/// Fails if the session ID or the optional request ID is malformed.
 pub fn end_session(message: &proto::EndSessionRequest, by: Principal) -> Result<EndSession, ValidationError> {
     if !message.request_id.is_empty() {
         request_id(&message.request_id)?;
@@ -453,99 +482,108 @@ pub fn end_session(message: &proto::EndSessionRequest, by: Principal) -> Result<
     })
 }
 
+/// Parses a `session_id` field.
+///
+/// # Errors
+/// Fails if the ID is malformed.
 pub fn session_id(text: &str) -> Result<SessionId, ValidationError> {
     id("session_id", SessionId::parse(text))
 }
 
+/// Builds the response to a Register request.
 pub fn register_response(
     registered: &Registered,
-    spoken: Version,
+    negotiated: Version,
     daemon_version: &str,
 ) -> proto::RegisterResponse {
     proto::RegisterResponse {
         session_id: registered.session.as_str().to_owned(),
         daemon_version: daemon_version.to_owned(),
-        negotiated_protocol: spoken.to_string(),
+        negotiated_protocol: negotiated.to_string(),
         active_config: Some(guard_config(&registered.guard)),
         daemon_time_ns: nanoseconds(registered.place.time),
     }
 }
 
-/// Writes a verdict as its agent may see it: the first reason only, and of a denial by chance what it stands for.
-pub fn pre_exec_response(answer: &VerdictReply) -> proto::PreExecResponse {
-    let shown = shown_reason(&answer.reason);
-    // A denial by chance looks like the one it stands for, in its figure too.
-    let remaining = if shown == answer.reason {
-        answer.remaining
+/// Builds the response to a PreExec request.
+///
+/// The agent receives only the first reason, and a probabilistic denial is reported as an exhausted
+/// budget. The caller must fill in `authorization`, `request_id` and `approval_expires_at_ns`.
+pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
+    let visible = reason_for_agent(&reply.reason);
+    // To imitate an exhausted budget, a probabilistic denial must also report a balance of zero.
+    let remaining = if visible == reply.reason {
+        reply.remaining
     } else {
         Some(NanoUsd::ZERO)
     };
-    let reason = shown.word().into_owned();
+    let reason = visible.word().into_owned();
     proto::PreExecResponse {
-        session_id: answer.session.as_str().to_owned(),
-        call_number: answer.call_number,
-        verdict: verdict(answer.verdict).into(),
-        deny_reason: match answer.verdict {
-            Verdict::Deny => enum_map::deny_reason(shown.deny_reason()),
+        session_id: reply.session.as_str().to_owned(),
+        call_number: reply.call_number,
+        verdict: verdict(reply.verdict).into(),
+        deny_reason: match reply.verdict {
+            Verdict::Deny => enum_map::deny_reason(visible.deny_reason()),
             Verdict::Allow | Verdict::Hitl => proto::DenyReason::Unspecified,
         }
         .into(),
-        human_readable_reason: match &answer.blocked_by {
+        human_readable_reason: match &reply.blocked_by {
             Some(meter) if meter.contains('#') => {
-                format!("The meter {meter} has too little left for this call.")
+                format!("This call would exceed the limit of the meter {meter}.")
             }
-            _ if let Some(because) = &answer.because => format!("{} {because}", shown.text()),
-            Some(_) | None => shown.text().to_owned(),
+            _ if let Some(because) = &reply.because => format!("{} {because}", visible.text()),
+            Some(_) | None => visible.text().to_owned(),
         },
         budget_remaining_usd: remaining.map_or(0.0, money::to_dollars),
-        repeat_count: i32::try_from(answer.repeats).unwrap_or(i32::MAX),
-        daemon_time_ns: nanoseconds(answer.place.time),
+        repeat_count: i32::try_from(reply.repeats).unwrap_or(i32::MAX),
+        daemon_time_ns: nanoseconds(reply.place.time),
         probabilistic_deny: false,
         all_reasons: vec![reason.clone()],
         reason,
-        approval_id: answer
+        approval_id: reply
             .approval_id
             .as_ref()
             .map(|id| id.as_str().to_owned())
             .unwrap_or_default(),
         authorization: Vec::new(),
-        warnings: answer
+        warnings: reply
             .warnings
             .iter()
             .map(|warning| warning.as_str().to_owned())
             .collect(),
-        replayed: answer.replayed,
-        log_index: answer.place.log_index,
-        halt_epoch: answer.place.halt_epoch,
+        replayed: reply.replayed,
+        log_index: reply.place.log_index,
+        halt_epoch: reply.place.halt_epoch,
         budget_remaining_nanos: remaining.map(NanoUsd::nanos),
-        blocked_by_scope: answer.blocked_by.clone().unwrap_or_default(),
-        retry_after_ms: answer.retry_after.map_or(0, DurationNs::millis_up),
-        audit_sequence: answer.place.sequence,
+        blocked_by_scope: reply.blocked_by.clone().unwrap_or_default(),
+        retry_after_ms: reply.retry_after.map_or(0, DurationNs::millis_up),
+        audit_sequence: reply.place.sequence,
         request_id: String::new(),
         approval_expires_at_ns: 0,
     }
 }
 
-/// Rule X is not told to agents: it stands for `budget_exhausted`.
-fn shown_reason(reason: &Reason) -> Reason {
+/// Returns the reason to report to the agent. A probabilistic denial (rule X) is reported as
+/// `budget_exhausted`.
+fn reason_for_agent(reason: &Reason) -> Reason {
     match reason {
         Reason::Probabilistic => Reason::BudgetExhausted,
-        Reason::DryRun(inner) => Reason::DryRun(Box::new(shown_reason(inner))),
+        Reason::DryRun(inner) => Reason::DryRun(Box::new(reason_for_agent(inner))),
         other => other.clone(),
     }
 }
 
-/// Writes the answer to a heartbeat: what the session's account has left (none: unlimited), and the reason of the
-/// halt that covers it.
+/// Builds the response to a heartbeat. `available` is the session's remaining budget, or `None` if
+/// it has no limit. `halt_reason` is set if a halt applies to the session.
 pub fn heartbeat_ack(
-    pulse: &ParsedHeartbeat,
+    heartbeat: &ParsedHeartbeat,
     available: Option<NanoUsd>,
     halt_reason: Option<String>,
     now: Timestamp,
 ) -> proto::HeartbeatAck {
-    let drift = available.is_some_and(|available| available.nanos().abs_diff(pulse.reckoned.nanos()) > 1);
+    let drift = available.is_some_and(|available| available.nanos().abs_diff(heartbeat.reckoned.nanos()) > 1);
     proto::HeartbeatAck {
-        session_id: pulse.session.as_str().to_owned(),
+        session_id: heartbeat.session.as_str().to_owned(),
         daemon_budget_remaining: available.map_or(0.0, money::to_dollars),
         drift_detected: drift,
         daemon_time_ns: nanoseconds(now),
@@ -562,7 +600,7 @@ pub(crate) const fn verdict(verdict: Verdict) -> proto::Verdict {
     }
 }
 
-/// Log time as the wire has it.
+/// Converts a timestamp to the signed nanoseconds that messages use, saturating at `i64::MAX`.
 pub fn nanoseconds(time: Timestamp) -> i64 {
     i64::try_from(time.nanos()).unwrap_or(i64::MAX)
 }

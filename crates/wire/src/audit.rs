@@ -1,4 +1,7 @@
-//! `haltgate.audit.v1` and `AuditEntry`: the chain as it is sent, and as a client reads it back to verify it.
+//! Conversion of audit entries, seals, keys and checkpoints.
+//!
+//! Servers convert them to messages, and clients convert them back to verify them. The round trip
+//! is exact, because a client must reproduce the bytes that were hashed and signed.
 
 use audit::{Checkpoint, Entry, Kind, PublicKey, Seal};
 use decision::{NanoUsd, Timestamp, Verdict};
@@ -10,16 +13,21 @@ use crate::proto::haltgate::audit::v1 as proto;
 use crate::proto::shackle::v1 as shackle;
 use crate::validate::{ValidationError, known};
 
-/// Which entries are wanted.
+/// The range of audit entries that a client requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Range {
-    /// From 1.
+    /// The sequence number of the first entry, 1 or more.
     pub from: u64,
-    /// None: to the head, and on where `follow` says so.
+    /// The sequence number of the last entry, or `None` for no limit.
     pub to: Option<u64>,
+    /// Whether to keep sending new entries after reaching the newest one.
     pub follow: bool,
 }
 
+/// Parses the range of an `Audit.Stream` request.
+///
+/// # Errors
+/// Fails if `to_sequence` is less than `from_sequence` or is combined with `follow`.
 pub fn range(message: &proto::AuditStreamRequest) -> Result<Range, ValidationError> {
     let from = message.from_sequence.max(1);
     let to = match message.to_sequence {
@@ -27,13 +35,13 @@ pub fn range(message: &proto::AuditStreamRequest) -> Result<Range, ValidationErr
         _ if message.follow => {
             return Err(ValidationError::new(
                 "to_sequence",
-                "has no meaning with follow: leave one of them out",
+                "cannot be combined with follow; set only one of them",
             ));
         }
         to if to < from => {
             return Err(ValidationError::new(
                 "to_sequence",
-                "must not be below from_sequence",
+                "must not be less than from_sequence",
             ));
         }
         to => Some(to),
@@ -45,7 +53,7 @@ pub fn range(message: &proto::AuditStreamRequest) -> Result<Range, ValidationErr
     })
 }
 
-/// Writes an entry, with its signatures where a seal covers it already.
+/// Converts an entry to a message. The message includes the entry's signatures if `seal` covers it.
 pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry {
     let seal = seal.and_then(|seal| seal.signature(entry.sequence).map(|signature| (seal, signature)));
     shackle::AuditEntry {
@@ -94,17 +102,18 @@ pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry 
     }
 }
 
-/// Reads an entry back, exactly as it was hashed. What signatures it carries is the seal's matter.
+/// Parses an entry, restoring exactly the values that were hashed. The signatures in the message
+/// are ignored, because they are verified as part of the seal.
 ///
 /// # Errors
-/// A value that no entry can have. That it is the right one only verification can tell.
+/// Fails if a field is malformed. This function does not check that the entry is authentic.
 pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, ValidationError> {
     Ok(Entry {
         sequence: message.sequence,
         kind: Kind::from_word(&message.kind)
-            .ok_or_else(|| ValidationError::new("kind", "is not a kind that this version knows"))?,
+            .ok_or_else(|| ValidationError::new("kind", "is not a known audit entry kind"))?,
         entry_id: parse_uuid(&message.entry_id)
-            .ok_or_else(|| ValidationError::new("entry_id", "must be a UUID in lower case"))?,
+            .ok_or_else(|| ValidationError::new("entry_id", "must be a lowercase UUID"))?,
         timestamp: Timestamp::from_nanos(
             u64::try_from(message.timestamp_ns)
                 .map_err(|_| ValidationError::new("timestamp_ns", "must be 0 or more"))?,
@@ -120,7 +129,7 @@ pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, ValidationError> {
         budget_before: NanoUsd::new(message.budget_before_nanos.unwrap_or(0)),
         budget_after: NanoUsd::new(message.budget_after_nanos.unwrap_or(0)),
         operator_id: message.operator_id.clone(),
-        previous_hash: exactly("previous_entry_hash", &message.previous_entry_hash)?,
+        previous_hash: fixed_bytes("previous_entry_hash", &message.previous_entry_hash)?,
         reason: message.reason.clone(),
         all_reasons: message.all_reasons.clone(),
         log_term: message.log_term,
@@ -128,7 +137,7 @@ pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, ValidationError> {
         policy_digest: digest_or_empty("policy_digest", &message.policy_digest)?,
         approval_id: message.approval_id.clone(),
         info_digest: digest_or_empty("info_digest", &message.info_digest)?,
-        // A nonce of 0 is refused at the edge, so 0 is "none" here.
+        // A call never has the nonce 0, so 0 can represent an absent nonce.
         nonce: (message.nonce != 0).then_some(message.nonce),
         request_id: message.request_id.clone(),
         chain_id: message.chain_id.clone(),
@@ -140,6 +149,7 @@ pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, ValidationError> {
     })
 }
 
+/// Converts a seal to a message.
 pub fn seal_message(seal: &Seal) -> proto::Seal {
     proto::Seal {
         from: seal.from,
@@ -154,6 +164,11 @@ pub fn seal_message(seal: &Seal) -> proto::Seal {
     }
 }
 
+/// Parses a seal without verifying its signatures.
+///
+/// # Errors
+/// Fails if a signature has the wrong length, or if the range is invalid or does not match the
+/// number of signatures.
 pub fn seal(message: &proto::Seal) -> Result<Seal, ValidationError> {
     let seal = Seal {
         from: message.from,
@@ -162,15 +177,16 @@ pub fn seal(message: &proto::Seal) -> Result<Seal, ValidationError> {
         signatures: message
             .signatures
             .iter()
-            .map(|signature| exactly("signatures", signature))
+            .map(|signature| fixed_bytes("signatures", signature))
             .collect::<Result<_, _>>()?,
-        chain_signature: exactly("chain_signature", &message.chain_signature)?,
+        chain_signature: fixed_bytes("chain_signature", &message.chain_signature)?,
     };
     seal.check_shape()
         .map_err(|error| ValidationError::new("signatures", error.to_string()))?;
     Ok(seal)
 }
 
+/// Converts the public part of an audit signing key to a message.
 pub fn key_message(key: &PublicKey) -> proto::PublicKey {
     proto::PublicKey {
         key_id: key.key_id.clone(),
@@ -181,10 +197,14 @@ pub fn key_message(key: &PublicKey) -> proto::PublicKey {
     }
 }
 
+/// Parses the public part of an audit signing key.
+///
+/// # Errors
+/// Fails if the key is not 32 bytes long or does not match its ID.
 pub fn key(message: &proto::PublicKey) -> Result<PublicKey, ValidationError> {
-    let public = exactly("public_key", &message.public_key)?;
+    let public = fixed_bytes("public_key", &message.public_key)?;
     if audit::crypto::signer::key_id(&public) != message.key_id {
-        return Err(ValidationError::new("key_id", "is not made from this public key"));
+        return Err(ValidationError::new("key_id", "does not match public_key"));
     }
     Ok(PublicKey {
         key_id: message.key_id.clone(),
@@ -195,7 +215,7 @@ pub fn key(message: &proto::PublicKey) -> Result<PublicKey, ValidationError> {
     })
 }
 
-/// Writes a signed checkpoint and the ids of the keys that signed it.
+/// Converts a signed checkpoint to a message. `key_ids` lists the keys that signed it.
 pub fn checkpoint_message(checkpoint: &Checkpoint, key_ids: Vec<String>) -> proto::Checkpoint {
     proto::Checkpoint {
         chain_id: checkpoint.chain_id.clone(),
@@ -216,7 +236,7 @@ fn parse_verdict(value: i32) -> Result<Option<Verdict>, ValidationError> {
     })
 }
 
-fn exactly<const N: usize>(field: &'static str, bytes: &[u8]) -> Result<[u8; N], ValidationError> {
+fn fixed_bytes<const N: usize>(field: &'static str, bytes: &[u8]) -> Result<[u8; N], ValidationError> {
     bytes
         .try_into()
         .map_err(|_| ValidationError::new(field, format!("must be {N} bytes")))
@@ -229,10 +249,10 @@ fn digest_or_empty(field: &'static str, bytes: &[u8]) -> Result<Vec<u8>, Validat
     }
 }
 
-/// Places of the hyphens in a UUID's text.
+/// The positions of the hyphens in a formatted UUID.
 const HYPHENS: [usize; 4] = [8, 13, 18, 23];
 
-/// Writes a UUID.
+/// Formats a UUID in lowercase with hyphens.
 pub fn uuid(bytes: &[u8; 16]) -> String {
     let mut text = String::with_capacity(36);
     for byte in bytes {
@@ -248,6 +268,6 @@ fn parse_uuid(text: &str) -> Option<[u8; 16]> {
     let digits: String = text.chars().filter(|c| *c != '-').collect();
     let number = u128::from_str_radix(&digits, 16).ok()?;
     let bytes = number.to_be_bytes();
-    // Whatever was left out or written otherwise shows here.
+    // Formatting the result again rejects uppercase digits, missing digits and misplaced hyphens.
     (uuid(&bytes) == text).then_some(bytes)
 }

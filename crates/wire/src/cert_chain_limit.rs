@@ -1,25 +1,32 @@
-//! How long a chain of certificates may be, at either end of a connection (SPEC 18).
+//! A limit on the length of TLS certificate chains, which both clients and servers enforce.
+//!
+//! Path building tries every order of the intermediate certificates, so a chain of nine crafted
+//! intermediates can occupy a thread for seconds. Rejecting long chains before verification
+//! prevents this denial of service.
 
-/// The search for a way to an authority tries every order of them: nine made-up ones keep a thread for seconds.
+/// The maximum number of intermediate certificates in a chain.
 pub const INTERMEDIATES_MAX: usize = 4;
-/// Each step of that search reads them all. Four with the largest keys of RSA fit.
+/// The maximum total size of the intermediate certificates in bytes, because each step of path
+/// building parses all of them. Four certificates with the largest RSA keys fit.
 pub const INTERMEDIATES_BYTES_MAX: usize = 16 << 10;
 
-/// A chain that is not looked at.
+/// The error for a certificate chain that exceeds the limits.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{count} certificates ({bytes} bytes in all) follow the first, and at most {INTERMEDIATES_MAX} ({INTERMEDIATES_BYTES_MAX} bytes) may: \
-     keep only those that lead to its authority, and put authorities in the file of `tls.ca` or `--ca`"
+    "certificate chain is too long: it has {count} intermediate certificates ({bytes} bytes), and the limit is \
+     {INTERMEDIATES_MAX} ({INTERMEDIATES_BYTES_MAX} bytes); remove unneeded intermediates, and put CA certificates in the file \
+     given by `tls.ca` or `--ca`"
 )]
 pub struct TooLong {
     count: usize,
     bytes: usize,
 }
 
-/// Comes before any verification, with all that follow the first certificate, in DER.
+/// Checks the DER-encoded certificates that follow the end-entity certificate. Call this before
+/// verifying the chain.
 ///
 /// # Errors
-/// They are too many or too large.
+/// Fails if they exceed [`INTERMEDIATES_MAX`] or [`INTERMEDIATES_BYTES_MAX`].
 pub fn check(intermediates: &[impl AsRef<[u8]>]) -> Result<(), TooLong> {
     let count = intermediates.len();
     let bytes: usize = intermediates.iter().map(|der| der.as_ref().len()).sum();
@@ -32,10 +39,10 @@ pub fn check(intermediates: &[impl AsRef<[u8]>]) -> Result<(), TooLong> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_chain_is_bounded_in_certificates_and_in_bytes() {
-        for (so_many, bytes, fits) in [(0, 0, true), (4, 4_096, true), (5, 1, false), (4, 4_097, false)] {
-            let checked = super::check(&vec![vec![0; bytes]; so_many]);
-            assert_eq!(checked.is_ok(), fits, "{so_many} of {bytes} bytes");
+    fn chain_is_limited_by_count_and_size() {
+        for (count, bytes, fits) in [(0, 0, true), (4, 4_096, true), (5, 1, false), (4, 4_097, false)] {
+            let checked = super::check(&vec![vec![0; bytes]; count]);
+            assert_eq!(checked.is_ok(), fits, "{count} certificates of {bytes} bytes each");
         }
     }
 }

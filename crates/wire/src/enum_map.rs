@@ -1,4 +1,7 @@
-//! Enums that have the same values here and on the wire. A value that one side lacks does not compile.
+//! Conversion between domain enums and the protobuf enums that have the same variants.
+//!
+//! Both directions use an exhaustive `match`, so adding a variant to only one side is a compile
+//! error.
 
 use decision::DenyReason;
 use decision::facts::Mode;
@@ -9,18 +12,21 @@ use crate::guard_config::setting::Setting;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, known};
 
-/// A row reads: the function that writes, the one that reads, our enum, the wire's, and their values in pairs.
-macro_rules! same {
-    ($($write:ident $read:ident $ours:ident $theirs:ident { $($our:ident = $their:ident),* })*) => {$(
-        pub const fn $write(value: $ours) -> proto::$theirs {
-            match value { $($ours::$our => proto::$theirs::$their,)* }
+/// Defines both conversions for each enum. An entry consists of the names of the two functions, the
+/// domain enum, the protobuf enum, and the pairs of corresponding variants.
+macro_rules! map_enums {
+    ($($write:ident $read:ident $domain:ident $message:ident { $($domain_variant:ident = $message_variant:ident),* })*) => {$(
+        #[doc = concat!("Converts a [`", stringify!($ours), "`] to its protobuf value.")]
+        pub const fn $write(value: $domain) -> proto::$message {
+            match value { $($domain::$domain_variant => proto::$message::$message_variant,)* }
         }
 
-        pub fn $read(field: &'static str, value: i32) -> Result<$ours, ValidationError> {
-            Ok(match known(field, value)? { $(proto::$theirs::$their => $ours::$our,)* })
+        #[doc = concat!("Parses a [`", stringify!($ours), "`]. Fails if the protobuf value is unknown.")]
+        pub fn $read(field: &'static str, value: i32) -> Result<$domain, ValidationError> {
+            Ok(match known(field, value)? { $(proto::$message::$message_variant => $domain::$domain_variant,)* })
         }
 
-        impl Setting<i32> for $ours {
+        impl Setting<i32> for $domain {
             fn read(field: &'static str, wire: i32, _: Self) -> Result<Self, ValidationError> {
                 $read(field, wire)
             }
@@ -32,7 +38,7 @@ macro_rules! same {
     )*};
 }
 
-same! {
+map_enums! {
     deny_reason read_deny_reason DenyReason DenyReason {
         Unspecified = Unspecified, BudgetExhausted = BudgetExhausted, MaxRepeatExceeded = MaxRepeatExceeded,
         CircuitOpen = CircuitOpen, WindowExceeded = WindowExceeded, GlobalLimit = GlobalLimit,

@@ -1,4 +1,8 @@
-//! Failures: what a program, a person and gRPC are told when nothing was decided.
+//! RPC errors and their encoding in a gRPC status.
+//!
+//! A gRPC status code is too coarse for clients to act on, so every error also carries a
+//! `haltgate.error.v1.Error` in its trailing metadata. [`RpcError`] is the decoded form, which both
+//! servers and clients use.
 
 use prost::Message as _;
 use tonic::metadata::MetadataValue;
@@ -9,29 +13,43 @@ use machine::Refusal;
 use crate::proto::haltgate::error::v1 as proto;
 use crate::validate::ValidationError;
 
-/// The trailing metadata that carries the encoded `haltgate.error.v1.Error`.
+/// The key of the trailing metadata that contains the encoded `haltgate.error.v1.Error`.
 pub const METADATA_KEY: &str = "haltgate-error-bin";
 
-/// Why an RPC was not answered (docs/internals/specification.md 17). Nothing was decided; none of them may be read as ALLOW.
+/// The cause of a failed RPC (specification section 17). An error is not a verdict, and a client
+/// must never treat one as an ALLOW.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Code {
+    /// The client and the server have no protocol version in common.
     ProtocolVersionMismatch,
+    /// The session is unknown or has been removed.
     SessionNotFound,
-    /// AUTHENTICATION_FAILED: no certificate, or one that is not valid here.
+    /// The credential is missing or invalid. It is sent as AUTHENTICATION_FAILED.
     Unauthenticated,
-    /// AUTHENTICATION_FAILED: a valid one that may not do this.
+    /// The credential is valid, but does not permit the request. It is sent as
+    /// AUTHENTICATION_FAILED.
     PermissionDenied,
+    /// The caller exceeded a rate limit.
     RateLimited,
+    /// The request exceeds a size limit.
     MessageTooLarge,
+    /// The cluster cannot process the request now. The client can retry it with the same request
+    /// ID.
     DaemonUnavailable,
+    /// The request conflicts with an earlier one, for example by reusing its request ID.
     RequestConflict,
+    /// The request is malformed.
     InvalidRequest,
+    /// The account, guard, halt, member or audit entry does not exist.
     NotFound,
+    /// The current state does not permit the request.
     FailedPrecondition,
+    /// The server encountered a bug.
     Internal,
 }
 
 impl Code {
+    /// All error codes.
     pub const ALL: [Self; 12] = [
         Self::ProtocolVersionMismatch,
         Self::SessionNotFound,
@@ -47,8 +65,8 @@ impl Code {
         Self::Internal,
     ];
 
-    /// Gives the stable word and the gRPC status: one row a code.
-    const fn row(self) -> (&'static str, Grpc) {
+    /// Returns the stable name and the gRPC status code.
+    const fn name_and_status(self) -> (&'static str, Grpc) {
         match self {
             Self::ProtocolVersionMismatch => ("PROTOCOL_VERSION_MISMATCH", Grpc::FailedPrecondition),
             Self::SessionNotFound => ("SESSION_NOT_FOUND", Grpc::NotFound),
@@ -65,48 +83,56 @@ impl Code {
         }
     }
 
+    /// Returns the stable name that is sent to clients, such as `RATE_LIMITED`.
     pub const fn word(self) -> &'static str {
-        self.row().0
+        self.name_and_status().0
     }
 
+    /// Returns the corresponding gRPC status code.
     pub const fn grpc(self) -> Grpc {
-        self.row().1
+        self.name_and_status().1
     }
 
-    fn from_parts(word: &str, grpc: Grpc) -> Option<Self> {
-        let named = |code: &Self| code.word() == word;
+    /// Finds a code by its name. The gRPC status distinguishes the two codes that share a name.
+    fn from_parts(name: &str, grpc: Grpc) -> Option<Self> {
+        let has_name = |code: &Self| code.name() == name;
         Self::ALL
             .into_iter()
-            .find(|code| named(code) && code.grpc() == grpc)
-            .or_else(|| Self::ALL.into_iter().find(named))
+            .find(|code| has_name(code) && code.grpc() == grpc)
+            .or_else(|| Self::ALL.into_iter().find(has_name))
     }
 }
 
-/// The member that leads, as far as the answering node knows.
+/// The current Raft leader, according to the node that returned an error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leader {
-    /// Configured node id.
+    /// The leader's configured node ID.
     pub node_id: u64,
-    /// `host:port` that agents and operators call.
+    /// The leader's gRPC address for clients, as `host:port`.
     pub grpc_addr: String,
+    /// The Raft term in which the node was known to be the leader.
     pub term: u64,
 }
 
-/// A failed RPC, on either side of it.
+/// A failed RPC, as a server returns it or a client receives it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {message}", code.word())]
 pub struct RpcError {
+    /// The machine-readable cause.
     pub code: Code,
-    /// What is wrong, where, and what to do. No secret, no parameter of a tool call.
+    /// A description of the problem and its remedy. It must not contain secrets or the parameters
+    /// of a tool call.
     pub message: String,
-    /// The field of INVALID_REQUEST; empty otherwise.
+    /// The path of the invalid field for [`Code::InvalidRequest`], and otherwise empty.
     pub field: String,
+    /// The leader, to which the client can send a retry, if it is known.
     pub leader: Option<Leader>,
-    /// Milliseconds after which a repetition can succeed; 0 where nobody knows.
+    /// The time after which a retry may succeed, in milliseconds, or 0 if it is unknown.
     pub retry_after_ms: u64,
 }
 
 impl RpcError {
+    /// Creates an error without a field, leader or retry time.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
             code,
@@ -117,11 +143,13 @@ impl RpcError {
         }
     }
 
+    /// Sets the leader hint.
     #[must_use]
     pub fn led_by(self, leader: Option<Leader>) -> Self {
         Self { leader, ..self }
     }
 
+    /// Sets the time after which a retry may succeed, in milliseconds.
     #[must_use]
     pub fn retry_after_ms(self, retry_after_ms: u64) -> Self {
         Self {
@@ -130,7 +158,7 @@ impl RpcError {
         }
     }
 
-    /// Gives the gRPC status with its detail.
+    /// Converts the error to a gRPC status that has the details in its metadata.
     pub fn to_status(&self) -> Status {
         let mut status = Status::new(self.code.grpc(), self.message.as_str());
         status
@@ -139,7 +167,7 @@ impl RpcError {
         status
     }
 
-    /// Gives the bytes of the detail.
+    /// Encodes the error as a `haltgate.error.v1.Error`.
     pub fn to_detail(&self) -> Vec<u8> {
         proto::Error {
             code: self.code.word().to_owned(),
@@ -155,8 +183,8 @@ impl RpcError {
         .encode_to_vec()
     }
 
-    /// Reads a status as a client receives it: from its detail, or, where a proxy or a broken connection made
-    /// it, from its code alone.
+    /// Decodes the error from a status that a client received. A status from a proxy or a broken
+    /// connection has no details, so its gRPC code is used instead.
     pub fn from_status(status: &Status) -> Self {
         let detail = status
             .metadata()
@@ -180,10 +208,12 @@ impl RpcError {
     }
 }
 
-/// What a status means that our own code did not make: gRPC's own refusals, proxies, broken connections.
+/// Returns the error code for a status that has no Haltgate details. Such a status comes from the
+/// gRPC library, a proxy or a broken connection.
 pub fn without_detail(grpc: Grpc) -> Code {
     match grpc {
-        // A client that gave up, a connection that broke, a proxy that answered: no daemon said no.
+        // These codes do not show that a node rejected the request. The client may have given up,
+        // or the connection or a proxy may have failed.
         Grpc::Ok
         | Grpc::Cancelled
         | Grpc::Unknown
@@ -251,7 +281,7 @@ mod tests {
     use tonic::{Code as Grpc, Status};
 
     #[test]
-    fn every_code_has_the_status_of_the_specification() {
+    fn codes_match_specification() {
         let rows = [
             (
                 Code::ProtocolVersionMismatch,
@@ -287,13 +317,13 @@ mod tests {
             (Code::Internal, "INTERNAL", Grpc::Internal),
         ];
         assert_eq!(rows.map(|row| row.0), Code::ALL);
-        for (code, word, grpc) in rows {
-            assert_eq!((code.word(), code.grpc()), (word, grpc));
+        for (code, name, grpc) in rows {
+            assert_eq!((code.name(), code.grpc()), (name, grpc));
         }
     }
 
     #[test]
-    fn a_failure_reads_back_from_its_status() {
+    fn error_round_trips_through_status() {
         for code in Code::ALL {
             let failure = RpcError {
                 code,
@@ -311,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_without_a_detail_is_never_more_than_its_code_says() {
+    fn status_without_details_maps_by_grpc_code() {
         let rows = [
             (Grpc::Unavailable, Code::DaemonUnavailable),
             (Grpc::Ok, Code::DaemonUnavailable),

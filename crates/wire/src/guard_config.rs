@@ -1,6 +1,10 @@
-//! `shackle.v1.GuardConfig` ⇄ the machine's guard. The wire's 0 means "off" and becomes unset here.
+//! Conversion between `shackle.v1.GuardConfig` and the state machine's [`Guard`].
 //!
-//! Files and JSON have the same shape: `build.rs` derives it, and a key that a file leaves out is the shipped guard's.
+//! In a message, 0 usually disables a limit. In a `Guard`, a disabled limit is `None`.
+//!
+//! Guard files in TOML and JSON are deserialized directly into `GuardConfig`, using serde
+//! attributes that `build.rs` adds. A key that a file omits takes its value from
+//! [`default_config`].
 
 mod breakers;
 mod catalogue;
@@ -23,39 +27,40 @@ use crate::proto::shackle::v1 as proto;
 use crate::validate::ValidationError;
 use setting::Setting;
 
-/// The shipped guard: what a file's absent keys are.
-pub fn shipped() -> proto::GuardConfig {
+/// Returns the built-in default guard, which supplies the keys that a guard file omits.
+pub fn default_config() -> proto::GuardConfig {
     guard_config(&Guard::default())
 }
 
-/// The shipped breakers.
-pub fn shipped_breakers() -> proto::Breakers {
+/// Returns the breakers of the built-in default guard.
+pub fn default_breakers() -> proto::Breakers {
     breakers::write(&Breakers::default())
 }
 
-/// Declares how a guard is read and written. A row reads: the machine's setting, and the field or fields of
-/// `GuardConfig` that say it; how they say it is a matter of their types, and stands in `setting`.
+/// Defines [`guard`] and [`guard_config`]. Each entry maps a field of [`Guard`] to one or more
+/// fields of `GuardConfig`. The [`Setting`] implementation for their types performs the conversion.
 ///
-/// Nothing is filled in: a setting or a field that has no row does not compile.
+/// Both structs are listed exhaustively, so a field without an entry is a compile error.
 macro_rules! settings {
-    ($($ours:ident = $theirs:ident $(, $more:ident)*;)*) => {
-        /// Reads the rules of a guard. Its version is 0, or that of the guard that it shall replace.
+    ($($setting:ident = $field_name:ident $(, $extra_field:ident)*;)*) => {
+        /// Parses and validates a guard. Its version is either 0 or the version that it must
+        /// replace.
         ///
         /// # Errors
-        /// Whatever is out of its range, by the name of its field.
+        /// Fails if a field is invalid. The error contains the path of that field.
         pub fn guard(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
-            let proto::GuardConfig { $($theirs $(, $more)*),* } = config.clone();
-            let shipped = Guard::default();
+            let proto::GuardConfig { $($field_name $(, $extra_field)*),* } = config.clone();
+            let defaults = Guard::default();
             Ok(Guard {
-                $($ours: Setting::read(stringify!($theirs), ($theirs $(, $more)*), shipped.$ours)?,)*
+                $($setting: Setting::read(stringify!($field_name), ($field_name $(, $extra_field)*), defaults.$setting)?,)*
             })
         }
 
-        /// Writes a guard as the wire has it.
-        #[expect(unused_parens, reason = "one field alone is no tuple")]
+        /// Converts a guard to a message.
+        #[expect(unused_parens, reason = "a setting with one field expands to a parenthesized pattern and not a tuple")]
         pub fn guard_config(guard: &Guard) -> proto::GuardConfig {
-            $(let ($theirs $(, $more)*) = guard.$ours.write();)*
-            proto::GuardConfig { $($theirs $(, $more)*),* }
+            $(let ($field_name $(, $extra_field)*) = guard.$setting.write();)*
+            proto::GuardConfig { $($field_name $(, $extra_field)*),* }
         }
     };
 }
@@ -109,20 +114,21 @@ settings! {
     default_tokens = default_tokens;
 }
 
-/// What only a guard of an organization has.
-const NOT_OF_THE_DEFAULT: [&str; 3] = ["version", "parent_guard_id", "agents"];
+/// The keys that apply only to an organization's guards, and not to the default guard.
+const TENANT_ONLY_KEYS: [&str; 3] = ["version", "parent_guard_id", "agents"];
 
-/// The keys of the default guard in a node's configuration, and whether each is text.
+/// Returns the keys that the default guard can have in a node's configuration. Each key maps to
+/// whether its value is a string.
 pub fn keys() -> BTreeMap<String, bool> {
-    #[expect(clippy::expect_used, reason = "`build.rs` wrote them; a test reads them")]
+    #[expect(clippy::expect_used, reason = "`build.rs` generates the descriptors, and a test decodes them")]
     let files = FileDescriptorSet::decode(DESCRIPTORS)
-        .expect("the compiled descriptors")
+        .expect("the descriptors that build.rs generated should be valid")
         .file;
     let messages = files.iter().flat_map(|file| &file.message_type);
     messages
         .filter(|message| message.name() == "GuardConfig")
         .flat_map(|message| &message.field)
-        .filter(|field| !NOT_OF_THE_DEFAULT.contains(&field.name()))
+        .filter(|field| !TENANT_ONLY_KEYS.contains(&field.name()))
         .map(|field| {
             let text =
                 matches!(field.r#type(), Type::Enum | Type::String) && field.label() != Label::Repeated;
@@ -144,7 +150,7 @@ fn pattern(field: &'static str, text: &str) -> Result<Pattern, ValidationError> 
 }
 
 fn patterns(field: &'static str, texts: &[String]) -> Result<Vec<Pattern>, ValidationError> {
-    at_most(field, texts.len())?;
+    check_length(field, texts.len())?;
     texts.iter().map(|text| pattern(field, text)).collect()
 }
 
@@ -152,24 +158,24 @@ fn texts<'t, T: ToString + 't>(list: impl IntoIterator<Item = &'t T>) -> Vec<Str
     list.into_iter().map(T::to_string).collect()
 }
 
-/// An empty list is unset.
-fn any<T>(list: Vec<T>) -> Option<Vec<T>> {
+/// Returns `None` for an empty list.
+fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
-/// Reads a list; what is wrong in one of its rows is named with the row's place.
-fn at<T, U>(
+/// Parses each item of a list. An error includes the item's index in its field path.
+fn parse_list<T, U>(
     field: &str,
     rows: &[T],
     read: impl Fn(&T) -> Result<U, ValidationError>,
 ) -> Result<Vec<U>, ValidationError> {
-    let row = |(place, row)| read(row).map_err(|invalid| invalid.within(&format!("{field}[{place}]")));
+    let row = |(index, row)| read(row).map_err(|invalid| invalid.within(&format!("{field}[{index}]")));
     rows.iter().enumerate().map(row).collect()
 }
 
-fn at_most(field: &'static str, length: usize) -> Result<(), ValidationError> {
+fn check_length(field: &'static str, length: usize) -> Result<(), ValidationError> {
     if length > LIST_MAX {
-        return Err(ValidationError::new(field, format!("must be at most {LIST_MAX}")));
+        return Err(ValidationError::new(field, format!("must have at most {LIST_MAX} items")));
     }
     Ok(())
 }

@@ -1,18 +1,25 @@
-//! The only place that knows protobuf. A message becomes a domain type or an [`ValidationError`], once; nothing
-//! behind this crate sees a generated type.
+//! Protobuf types, and their conversion to and from Haltgate's domain types.
 //!
-//! ```text
-//!   gRPC ──► proto::shackle::v1 ──► guard ──► machine::Command        machine::Reply ──► guard ──► gRPC
-//!        ──► proto::haltgate::admin::v1 ──► admin, approval ──► …     rows ──► session, admin, approval ──►
-//!        ──► proto::haltgate::audit::v1 ◄─► audit ◄─► audit::Entry, Seal, PublicKey
+//! The API layer uses this crate to validate each incoming message once. A message becomes either a
+//! domain type, such as a state machine command, or a [`ValidationError`] that names the invalid
+//! field. The decision logic, the state machine and the audit log therefore never depend on
+//! generated code.
 //!
-//!   Invalid, Refusal ──► error::Failure ◄─► tonic::Status with `haltgate-error-bin`
-//! ```
+//! | Protobuf package | Module | Contents |
+//! |---|---|---|
+//! | `shackle.v1` | [`agent`] | Requests from agents, and their responses |
+//! | `shackle.v1` | [`guard_config`] | Guards, in messages and in guard files |
+//! | `haltgate.admin.v1` | [`admin`] | Admin commands and queries |
+//! | `haltgate.audit.v1` | [`mod@audit`] | Audit entries, seals, keys and checkpoints |
+//! | `haltgate.error.v1` | [`error`] | Error details in a gRPC status |
 //!
-//! A function that takes a message reads it; one that gives a message writes it.
+//! By convention, a function that takes a message validates and parses it, and a function that
+//! returns a message builds it from domain types.
 //!
-//! Doubles stop in [`money`]. What a retry must agree with is worked out here too, over the fields as they
-//! were read.
+//! Parsing also converts floating-point amounts to integers (see [`money`]), and computes the
+//! fingerprint that distinguishes a retry from a different request with the same idempotency key.
+
+#![deny(missing_docs)]
 
 pub mod admin;
 pub mod agent;

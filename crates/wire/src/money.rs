@@ -1,21 +1,26 @@
-//! The only floats: dollars and ratios as doubles, to and from the integers that everything else uses.
+//! Conversion between the floating-point numbers in messages and the integers that are used
+//! internally.
+//!
+//! SP/1.0 represents amounts and ratios as doubles. Replicas must compute identical results, so the
+//! rest of Haltgate uses only integers: nano-USD for amounts and parts per billion for ratios
+//! (specification section 5).
 
 use decision::{NanoUsd, PerBillion};
 
 use crate::validate::ValidationError;
 
-/// Largest amount that is taken, USD: it fits into an `i64` of nano-dollars with room to spare.
+/// The largest accepted amount in USD. It is slightly below the range of an `i64` in nano-USD.
 const DOLLARS_MAX: f64 = 9.2e9;
-/// The same in nano-dollars.
+/// [`DOLLARS_MAX`] in nano-USD.
 const NANOS_MAX: i64 = 9_200_000_000_000_000_000;
 const NANOS_PER_DOLLAR: f64 = 1e9;
 const PARTS_PER_WHOLE: f64 = 1e9;
 
-/// Reads an amount that the wire has twice: as dollars, where 0 says nothing, and as exact nano-dollars.
+/// Parses an amount that a message contains twice: as a double in USD, and as an optional integer
+/// in nano-USD. Returns `None` if the double is 0 and the integer is absent.
 ///
 /// # Errors
-/// NaN, an infinity, less than 0, more than 9.2e9 USD, an amount that rounds to 0 without being 0, and two
-/// fields that disagree (docs/internals/specification.md 5).
+/// Fails if either field is invalid (see [`dollars`] and [`exact`]), or if both are set and differ.
 pub fn amount(
     usd_field: &'static str,
     usd: f64,
@@ -27,26 +32,32 @@ pub fn amount(
     match exact {
         Some(exact) if rounded != NanoUsd::ZERO && rounded != exact => Err(ValidationError::new(
             nanos_field,
-            format!("is another amount than {usd_field}: set one of them"),
+            format!("differs from {usd_field}; set only one of the two fields"),
         )),
         Some(exact) => Ok(Some(exact)),
         None => Ok((rounded != NanoUsd::ZERO).then_some(rounded)),
     }
 }
 
-/// Reads exact nano-dollars: 0 or more, at most 9.2e9 USD.
+/// Parses an amount in nano-USD.
+///
+/// # Errors
+/// Fails if the amount is negative or above 9.2e9 USD.
 pub fn exact(field: &'static str, nanos: i64) -> Result<NanoUsd, ValidationError> {
     if (0..=NANOS_MAX).contains(&nanos) {
         Ok(NanoUsd::new(nanos))
     } else {
         Err(ValidationError::new(
             field,
-            format!("must be 0 to {NANOS_MAX} nano-dollars"),
+            format!("must be 0 to {NANOS_MAX} nano-USD"),
         ))
     }
 }
 
-/// The same of a balance, which may be below zero.
+/// Parses a balance in USD, which may be negative.
+///
+/// # Errors
+/// Fails if [`dollars`] rejects its absolute value.
 pub fn signed(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError> {
     let amount = dollars(field, usd.abs())?;
     Ok(if usd < 0.0 {
@@ -56,10 +67,11 @@ pub fn signed(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError>
     })
 }
 
-/// Reads dollars, rounded to the nearest nano-dollar.
+/// Parses an amount in USD and rounds it to the nearest nano-USD.
 ///
 /// # Errors
-/// NaN, an infinity, less than 0, more than 9.2e9 USD, and what rounds to 0 without being 0.
+/// Fails if the amount is NaN, infinite, negative or above 9.2e9 USD, or if it is nonzero and
+/// rounds to 0.
 pub fn dollars(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError> {
     if !(0.0..=DOLLARS_MAX).contains(&usd) {
         return Err(ValidationError::new(
@@ -67,7 +79,8 @@ pub fn dollars(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError
             "must be a finite amount from 0 to 9.2e9 USD",
         ));
     }
-    // Whole and fraction apart: both are exact, so large amounts are rounded no worse than small ones.
+    // Splitting a double into its integer and fractional parts is exact. Scaling them separately
+    // keeps the rounding error of large amounts as small as that of small ones.
     let fraction = integer((usd.fract() * NANOS_PER_DOLLAR).round());
     let nanos = integer(usd.trunc())
         .saturating_mul(integer(NANOS_PER_DOLLAR))
@@ -75,21 +88,21 @@ pub fn dollars(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError
     if nanos == 0 && usd != 0.0 {
         return Err(ValidationError::new(
             field,
-            "is above 0 and below half a nano-dollar: send 0 or a real amount",
+            "is too small and would round to 0; use 0 or at least 1e-9 USD",
         ));
     }
     Ok(NanoUsd::new(nanos))
 }
 
-/// Gives an amount in dollars: the nearest double.
+/// Converts an amount to USD, rounded to the nearest double.
 pub fn to_dollars(amount: NanoUsd) -> f64 {
     double(amount.nanos()) / NANOS_PER_DOLLAR
 }
 
-/// Reads a ratio from 0 to 1.
+/// Parses a ratio from 0.0 to 1.0 and rounds it to parts per billion.
 ///
 /// # Errors
-/// NaN, less than 0, more than 1, and what rounds to 0 parts per billion without being 0.
+/// Fails if the ratio is NaN or out of range, or if it is nonzero and rounds to 0.
 pub fn ratio(field: &'static str, value: f64) -> Result<PerBillion, ValidationError> {
     if !(0.0..=1.0).contains(&value) {
         return Err(ValidationError::new(field, "must be a ratio from 0.0 to 1.0"));
@@ -98,29 +111,29 @@ pub fn ratio(field: &'static str, value: f64) -> Result<PerBillion, ValidationEr
     if parts == 0 && value != 0.0 {
         return Err(ValidationError::new(
             field,
-            "is above 0 and below half a billionth: send 0 or a real ratio",
+            "is too small and would round to 0; use 0 or at least 1e-9",
         ));
     }
     PerBillion::new(parts).ok_or_else(|| ValidationError::new(field, "must be a ratio from 0.0 to 1.0"))
 }
 
-/// Gives a ratio from 0 to 1.
+/// Converts a ratio to a double from 0.0 to 1.0.
 pub fn to_ratio(ratio: PerBillion) -> f64 {
     f64::from(ratio.parts()) / PARTS_PER_WHOLE
 }
 
 #[expect(
     clippy::as_conversions,
-    reason = "there is no `TryFrom`; callers pass whole numbers within ±9.2e18"
+    reason = "`i64` has no `TryFrom<f64>`, and callers pass whole numbers within ±9.2e18"
 )]
-fn integer(whole: f64) -> i64 {
-    whole as i64
+fn integer(value: f64) -> i64 {
+    value as i64
 }
 
 #[expect(
     clippy::as_conversions,
-    reason = "there is no `From`; what a double cannot hold is rounded, for readers only"
+    reason = "`f64` has no `From<i64>`, and rounding is acceptable because the result is only displayed"
 )]
-fn double(whole: i64) -> f64 {
-    whole as f64
+fn double(value: i64) -> f64 {
+    value as f64
 }

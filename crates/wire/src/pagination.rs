@@ -1,4 +1,4 @@
-//! Lists come in pages; a token names the last item of the page before.
+//! Pagination of list RPCs. A page token identifies the last item of the previous page.
 
 use std::str::FromStr;
 
@@ -6,20 +6,24 @@ use crate::validate::ValidationError;
 
 pub use machine::query::Page;
 
-/// Items of a page where the request does not say.
+/// The page size that is used if a request specifies 0.
 const PAGE_DEFAULT: u32 = 100;
-/// Most items of a page: it is built in memory.
+/// The maximum number of items in a page. It is limited because a page is built in memory.
 pub const PAGE_MAX: u32 = 1_000;
 
-/// Reads which part of a list is wanted.
+/// Parses the `page_size` and `page_token` of a list request.
+///
+/// # Errors
+/// Fails if the size exceeds [`PAGE_MAX`] or the token is malformed.
 pub fn page<T: FromStr>(size: u32, token: &str) -> Result<Page<T>, ValidationError> {
     parse(size, token, |token| token.parse().ok())
 }
 
+/// Parses a page size and token like [`page`], using `parse_token` to decode the token.
 pub(crate) fn parse<T>(
     size: u32,
     token: &str,
-    read: impl FnOnce(&str) -> Option<T>,
+    parse_token: impl FnOnce(&str) -> Option<T>,
 ) -> Result<Page<T>, ValidationError> {
     let limit = match size {
         0 => PAGE_DEFAULT,
@@ -33,8 +37,8 @@ pub(crate) fn parse<T>(
     };
     let after = match token {
         "" => None,
-        token => Some(read(token).ok_or_else(|| {
-            ValidationError::new("page_token", "must be the next_page_token of a page before")
+        token => Some(parse_token(token).ok_or_else(|| {
+            ValidationError::new("page_token", "must be the next_page_token of an earlier response")
         })?),
     };
     Ok(Page {

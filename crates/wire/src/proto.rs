@@ -1,4 +1,4 @@
-//! Generated from `proto/`; the module tree follows the packages.
+//! The code that is generated from `proto/`. Each module corresponds to a protobuf package.
 
 #![expect(
     clippy::allow_attributes,
@@ -8,44 +8,55 @@
     reason = "generated code"
 )]
 
+/// The SHACKLE protocol (SP/1.0) with Haltgate's extensions.
 pub mod shackle {
+    /// The API that agents call.
     pub mod v1 {
         tonic::include_proto!("shackle.v1");
-        /// `google.protobuf.Empty`, as the generated code has it.
+        /// The Rust type that represents `google.protobuf.Empty` in the generated code.
         pub type Empty = ();
     }
 }
 
+/// The packages that Haltgate defines.
 pub mod haltgate {
+    /// The API for operators, approvers and administrators.
     pub mod admin {
+        /// Version 1 of the admin API.
         pub mod v1 {
             tonic::include_proto!("haltgate.admin.v1");
         }
     }
+    /// The API for reading the audit log.
     pub mod audit {
+        /// Version 1 of the audit API.
         pub mod v1 {
             tonic::include_proto!("haltgate.audit.v1");
         }
     }
+    /// The error details that accompany a gRPC status.
     pub mod error {
+        /// Version 1 of the error details.
         pub mod v1 {
             tonic::include_proto!("haltgate.error.v1");
         }
     }
+    /// The internal protocol between nodes.
     pub mod peer {
+        /// Version 1 of the peer protocol.
         pub mod v1 {
             tonic::include_proto!("haltgate.peer.v1");
         }
     }
 }
 
-/// Every file's descriptor.
+/// The encoded `FileDescriptorSet` of all protobuf files.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.binpb"));
 
-/// What the clients' port tells of itself (gRPC reflection): all but what nodes say to each other.
+/// Returns the descriptors that gRPC reflection serves to clients. They exclude the peer protocol.
 ///
 /// # Errors
-/// The build wrote descriptors that cannot be read.
+/// Fails if the descriptors that the build script wrote cannot be decoded.
 pub fn reflected() -> Result<prost_types::FileDescriptorSet, prost::DecodeError> {
     let mut files = <prost_types::FileDescriptorSet as prost::Message>::decode(DESCRIPTORS)?;
     files.file.retain(|file| file.package() != "haltgate.peer.v1");

@@ -1,18 +1,27 @@
-//! What a retried request must agree with: one digest over the fields as they were read.
+//! Request fingerprints, which detect the reuse of an idempotency key.
+//!
+//! The state machine stores a SHA-256 digest of each request together with its `request_id`. A
+//! later request with the same ID is a retry if its digest is equal, and a conflict otherwise. The
+//! digest covers the parsed values and not the protobuf bytes, so equivalent encodings of a request
+//! have the same fingerprint.
 
 use decision::{Digest, NanoUsd, RequestId};
 use machine::command::Request;
 
 use crate::validate::{ValidationError, id};
 
-/// Separates these digests from everything else that is hashed. Digests rest in the retry table: a change of
-/// the bytes below makes conflicts of retries that cross an upgrade.
+/// The domain separator of fingerprints.
+///
+/// Fingerprints are stored in the replicated state. If a release changes how they are computed, a
+/// retry that spans the upgrade is rejected as a conflict.
 const LABEL: &[u8] = b"haltgate request payload v1\n";
 
-/// Fields of one request, each with its length, in one order. `approval_id` and `request_id` are not among them.
+/// A builder for the bytes to hash, which are the length-prefixed fields of one request in a fixed
+/// order. The `request_id` itself and PreExec's `approval_id` are not included.
 pub(crate) struct Fingerprint(Vec<u8>);
 
 impl Fingerprint {
+    /// Starts a fingerprint for the given kind of request.
     pub fn of(rpc: &str) -> Self {
         Self(LABEL.to_vec()).text(rpc)
     }
@@ -28,7 +37,8 @@ impl Fingerprint {
         self
     }
 
-    /// A field that came later leaves no byte where it is empty: retries cross an upgrade.
+    /// Appends a named field only if it is not empty. A field that is added to a message in this
+    /// way does not change the fingerprints of requests that omit it.
     pub fn later(self, field: &str, text: &str) -> Self {
         match text {
             "" => self,
@@ -44,7 +54,7 @@ impl Fingerprint {
         self.number(u64::from(flag))
     }
 
-    /// An absent amount is not the same as 0.
+    /// Appends an optional amount. An absent amount is distinct from 0.
     pub fn amount(self, amount: Option<NanoUsd>) -> Self {
         match amount {
             Some(amount) => self.bytes(&amount.nanos().to_be_bytes()),
@@ -52,15 +62,15 @@ impl Fingerprint {
         }
     }
 
-    /// A map without an order, in the order of its keys.
+    /// Appends the entries of a map, sorted by key so that the iteration order has no effect.
     pub fn pairs<'a>(self, pairs: impl Iterator<Item = (&'a String, &'a String)>) -> Self {
         let mut sorted: Vec<_> = pairs.collect();
         sorted.sort_unstable();
         let count = u64::try_from(sorted.len()).unwrap_or(u64::MAX);
         sorted
             .into_iter()
-            .fold(self.number(count), |payload, (key, value)| {
-                payload.text(key).text(value)
+            .fold(self.number(count), |fingerprint, (key, value)| {
+                fingerprint.text(key).text(value)
             })
     }
 
@@ -69,29 +79,32 @@ impl Fingerprint {
     }
 }
 
-/// Reads the retry key of a request that may go without one; the payload is only worked out where there is one.
+/// Parses an optional idempotency key. The fingerprint is computed only if there is a key.
 pub(crate) fn request(
     text: &str,
-    payload: impl FnOnce() -> Fingerprint,
+    fingerprint: impl FnOnce() -> Fingerprint,
 ) -> Result<Option<Request>, ValidationError> {
     if text.is_empty() {
         return Ok(None);
     }
-    required_request(text, payload).map(Some)
+    required_request(text, fingerprint).map(Some)
 }
 
-/// Reads the retry key of a request that must have one.
+/// Parses a required idempotency key and computes the request's fingerprint.
 pub(crate) fn required_request(
     text: &str,
-    payload: impl FnOnce() -> Fingerprint,
+    fingerprint: impl FnOnce() -> Fingerprint,
 ) -> Result<Request, ValidationError> {
     Ok(Request {
         id: request_id(text)?,
-        payload: payload().digest(),
+        payload: fingerprint().digest(),
     })
 }
 
-/// Reads the retry key of an order of which no answer is kept: it is well formed, and no more.
+/// Validates an idempotency key. RPCs that do not record their responses need no fingerprint.
+///
+/// # Errors
+/// Fails unless the key has 1 to 64 visible ASCII characters.
 pub fn request_id(text: &str) -> Result<RequestId, ValidationError> {
     id("request_id", RequestId::parse(text))
 }

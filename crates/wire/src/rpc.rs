@@ -1,19 +1,30 @@
-//! Every RPC that a client may call, once: its path, its messages, who may call it, and what it waits behind.
+//! The table of all RPCs that clients can call, with their routes, messages, roles and priorities.
 //!
-//! A new RPC is a row here and a function in the daemon's service. Whatever needs something of every RPC hands this
-//! table a macro that reads the rows: [`Rpc`] and the traits of messages (here), roles and urgency (`daemon/roles.rs`),
-//! the server's entries (`daemon/entry.rs`). An RPC of the `.proto` files without a row, or a row without its
-//! function, does not compile.
+//! Code that must handle every RPC passes a macro to [`rpcs!`](crate::rpcs), which invokes that
+//! macro with the table. This generates [`Rpc`] and the message traits in this module, and the role
+//! checks and gRPC service implementations in the server crate.
+//!
+//! To add an RPC, add a row to the table and a handler to the server. The server does not compile
+//! if an RPC in the `.proto` files has no row, or if a row has no handler.
 
 pub use crate::proto::haltgate::admin::v1 as admin_v1;
 pub use crate::proto::haltgate::audit::v1 as audit_v1;
 pub use crate::proto::shackle::v1 as shackle_v1;
 
-/// Hands the table to the macro of this name.
+/// Invokes the given macro with the table of RPCs.
 ///
-/// A service: its full name, where its trait is made, the file of its functions, and which queue its commands wait
-/// in (`cluster::Urgency`). An RPC: its name, that within the service, its function and message, what answers it, who
-/// may call it (a row of `daemon/roles.rs`), and whether it has `one` answer or `many`, or `both` sides are streams.
+/// The header of each service consists of its full protobuf name, its generated trait and server
+/// type, the server module that contains its handlers, and the priority of its commands.
+///
+/// The row of each RPC consists of:
+///
+/// 1. Its [`Rpc`] variant.
+/// 2. Its method name within the service.
+/// 3. Its handler function and request type.
+/// 4. Its response type.
+/// 5. The roles that may call it, as a constant in the server's `auth::rbac` module.
+/// 6. Its kind: `one` (unary), `many` (server streaming) or `both` (bidirectional streaming). A
+///    streaming kind also names the stream type of the generated trait.
 #[macro_export]
 macro_rules! rpcs {
     ($read:ident) => {
@@ -106,29 +117,35 @@ macro_rules! rpcs {
     };
 }
 
-/// A request with one answer.
+/// The request message of a unary RPC.
 pub trait Unary: prost::Message + Clone + Default + 'static {
+    /// The RPC that takes this request.
     const RPC: Rpc;
+    /// The response message.
     type Reply: prost::Message + Default + 'static;
 }
 
-/// A request that a stream answers.
+/// The request message of a server-streaming RPC.
 pub trait ServerStreaming: prost::Message + Clone + Default + 'static {
+    /// The RPC that takes this request.
     const RPC: Rpc;
+    /// The type of the messages in the response stream.
     type Reply: prost::Message + Default + 'static;
 }
 
 macro_rules! declare {
-    ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $urgency:ident {
-        $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $who:ident $kind:ident $(($stream:ident))?)*
+    ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $priority:ident {
+        $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident $(($stream:ident))?)*
     })*) => {
+        /// An RPC that clients can call.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum Rpc { $($($rpc,)*)* }
+        pub enum Rpc { $($(#[doc = concat!("`", $path, "/", stringify!($name), "`")] $rpc,)*)* }
 
         impl Rpc {
+            /// All RPCs, in the order of the table.
             pub const ALL: &[Self] = &[$($(Self::$rpc,)*)*];
 
-            /// Where gRPC sends it: `/package.Service/Method`.
+            /// Returns the gRPC route, in the form `/package.Service/Method`.
             pub const fn route(self) -> &'static str {
                 match self { $($(Self::$rpc => concat!("/", $path, "/", stringify!($name)),)*)* }
             }
@@ -138,7 +155,8 @@ macro_rules! declare {
     };
 }
 
-/// Which RPC a message asks, where it asks one alone.
+/// Implements [`Unary`] or [`ServerStreaming`] for a request message. `PreExecStream` is skipped,
+/// because its request message already belongs to `PreExec`.
 macro_rules! message {
     (one $rpc:ident $request:path => $reply:path) => {
         impl Unary for $request {
@@ -158,17 +176,18 @@ macro_rules! message {
 rpcs!(declare);
 
 impl Rpc {
-    /// Its route without the slash in front: as metrics and the audit chain name it.
+    /// Returns the route without its leading slash. Metrics and the audit log use this name.
     pub fn path(self) -> &'static str {
         self.route().trim_start_matches('/')
     }
 
-    /// Says whether agents ask it, for themselves.
+    /// Returns whether the RPC belongs to the API for agents.
     pub fn is_agents(self) -> bool {
         self.path().starts_with("shackle.v1.")
     }
 
-    /// Whether it stops something. Carried out twice it does the same, and nothing may hold it up.
+    /// Returns whether the RPC only stops or revokes something. Such RPCs are idempotent and must
+    /// not be delayed by other requests.
     pub const fn stops(self) -> bool {
         matches!(
             self,
@@ -182,7 +201,7 @@ impl Rpc {
         )
     }
 
-    /// The RPC of a route, where it is one of these.
+    /// Returns the RPC that has the given route, if there is one.
     pub fn at(route: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|rpc| rpc.route() == route)
     }

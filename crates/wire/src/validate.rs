@@ -1,16 +1,20 @@
+//! Checks on message fields, and the error that reports an invalid field.
+
 use std::borrow::Cow;
 
-/// A message that says something no domain type can hold; answered as INVALID_REQUEST, nothing written.
+/// An invalid field in a message. The request fails with INVALID_REQUEST and changes nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {why}")]
 pub struct ValidationError {
-    /// Path of the field, such as `config.budget_usd`.
+    /// The path of the field, such as `config.budget_usd`.
     pub field: Cow<'static, str>,
-    /// What the field must be. Never what it was: messages may hold what nobody else should read.
+    /// The requirement that the field violates. It must not quote the value, which may be
+    /// confidential.
     pub why: String,
 }
 
 impl ValidationError {
+    /// Creates an error for a top-level field.
     pub fn new(field: &'static str, why: impl Into<String>) -> Self {
         Self {
             field: Cow::Borrowed(field),
@@ -18,7 +22,7 @@ impl ValidationError {
         }
     }
 
-    /// The same of a message that is itself a field.
+    /// Prefixes the field's path with `parent`, the field that contains the nested message.
     #[must_use]
     pub fn within(self, parent: &str) -> Self {
         Self {
@@ -28,7 +32,7 @@ impl ValidationError {
     }
 }
 
-/// Refuses text that is longer than `max` bytes, or empty where `min` is 1.
+/// Checks that a string has `min` to `max` bytes.
 pub(crate) fn bounded(
     field: &'static str,
     text: &str,
@@ -45,8 +49,10 @@ pub(crate) fn bounded(
     }
 }
 
-/// Refuses a name that would deceive who reads it: one with control, format or separator characters other than a space, or
-/// with another length than it may have. What people write in sentences may have them, and is made visible when it is shown.
+/// Checks that a name has `min` to `max` bytes and contains only visible characters.
+///
+/// Invisible characters could make one name look like another. Free text, such as a justification,
+/// may contain them and is escaped when it is displayed.
 pub(crate) fn label(field: &'static str, text: &str, min: usize, max: usize) -> Result<(), ValidationError> {
     bounded(field, text, min, max)?;
     if text.chars().all(is_visible) {
@@ -54,63 +60,65 @@ pub(crate) fn label(field: &'static str, text: &str, min: usize, max: usize) -> 
     } else {
         Err(ValidationError::new(
             field,
-            "is a name: without control, format or separator characters",
+            "must not contain control, format or separator characters",
         ))
     }
 }
 
-/// Tells whether a character shows as itself, a space included, and does nothing else to a terminal or to the text around it.
+/// Returns whether a character is safe to display, meaning that it does not affect a terminal or
+/// the surrounding text. Control, format and separator characters are unsafe, except for the space.
 pub fn is_visible(c: char) -> bool {
-    use unicode_properties::{GeneralCategory as Is, UnicodeGeneralCategory as _};
+    use unicode_properties::{GeneralCategory as Category, UnicodeGeneralCategory as _};
     let hidden = |category| {
         matches!(
             category,
-            Is::Control | Is::Format | Is::SpaceSeparator | Is::LineSeparator | Is::ParagraphSeparator
+            Category::Control | Category::Format | Category::SpaceSeparator | Category::LineSeparator | Category::ParagraphSeparator
         )
     };
     c == ' ' || !hidden(c.general_category())
 }
 
-/// Writes a character that does not show as `\uXXXX`: in UTF-16, as JSON has it.
+/// Escapes a character as in JSON, with one `\uXXXX` sequence for each UTF-16 code unit.
 pub fn escape(c: char) -> String {
     let mut units = [0; 2];
     let units = c.encode_utf16(&mut units).iter();
     units.map(|unit| format!("\\u{unit:04x}")).collect()
 }
 
-/// Most pairs of a map (tags, metadata): labels, not a data channel.
+/// The maximum number of entries in a map of tags or metadata. These maps are not meant for bulk
+/// data.
 pub const PAIRS_MAX: usize = 32;
-/// Longest key of a pair, bytes.
+/// The maximum length of a tag or metadata key, in bytes.
 pub const PAIR_KEY_BYTES_MAX: usize = 64;
-/// Longest value of a pair, bytes.
+/// The maximum length of a tag or metadata value, in bytes.
 pub const PAIR_VALUE_BYTES_MAX: usize = 256;
 
-/// Refuses maps that are too large for what they are for (docs/internals/specification.md 18).
+/// Checks the number of entries, the keys and the value lengths of a map of tags or metadata.
 pub(crate) fn bounded_pairs<'a>(
     field: &'static str,
     pairs: impl ExactSizeIterator<Item = (&'a String, &'a String)>,
 ) -> Result<(), ValidationError> {
     if pairs.len() > PAIRS_MAX {
-        return Err(ValidationError::new(field, format!("at most {PAIRS_MAX} pairs")));
+        return Err(ValidationError::new(field, format!("must have at most {PAIRS_MAX} entries")));
     }
     for (key, value) in pairs {
         label(field, key, 1, PAIR_KEY_BYTES_MAX)?;
         if value.len() > PAIR_VALUE_BYTES_MAX {
             return Err(ValidationError::new(
                 field,
-                format!("a value must be at most {PAIR_VALUE_BYTES_MAX} bytes"),
+                format!("must have values of at most {PAIR_VALUE_BYTES_MAX} bytes"),
             ));
         }
     }
     Ok(())
 }
 
-/// Reads an enum; a number that this version does not know is refused, not taken for 0.
+/// Parses an enum value. An unknown number is an error, instead of protobuf's usual fallback to 0.
 pub(crate) fn known<E: TryFrom<i32>>(field: &'static str, value: i32) -> Result<E, ValidationError> {
-    E::try_from(value).map_err(|_| ValidationError::new(field, "is not a value that this version knows"))
+    E::try_from(value).map_err(|_| ValidationError::new(field, "has an unknown enum value"))
 }
 
-/// Reads an id that may be left out.
+/// Parses an optional ID. Returns `None` for an empty string.
 pub(crate) fn optional<T>(
     field: &'static str,
     text: &str,
@@ -118,11 +126,11 @@ pub(crate) fn optional<T>(
 ) -> Result<Option<T>, ValidationError> {
     match text {
         "" => Ok(None),
-        named => id(field, parse(named)).map(Some),
+        text => id(field, parse(text)).map(Some),
     }
 }
 
-/// Reads an id, under the name of its field.
+/// Converts the error from parsing an ID into a [`ValidationError`] for `field`.
 pub(crate) fn id<T>(
     field: &'static str,
     parsed: Result<T, decision::InvalidId>,

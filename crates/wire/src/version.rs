@@ -1,11 +1,11 @@
-//! Which version of the protocol a client and this daemon have in common.
+//! Negotiation of the SP/1.0 protocol version between a client and this server.
 
 use std::fmt;
 
 use crate::error::{Code, RpcError};
 use crate::validate::ValidationError;
 
-/// A version of SP/1.0's text: `major.minor.patch`.
+/// A protocol version of the form `major.minor.patch`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
     major: u32,
@@ -13,31 +13,32 @@ pub struct Version {
     patch: u32,
 }
 
-/// The version that is spoken here.
+/// The highest protocol version that this server supports.
 pub const OURS: Version = Version {
     major: 1,
     minor: 0,
     patch: 1,
 };
-/// What a client speaks that does not say: the first published version.
-const UNSAID: Version = Version {
+/// The version that is assumed if a client specifies none. It is the first published version.
+const DEFAULT_VERSION: Version = Version {
     major: 1,
     minor: 0,
     patch: 0,
 };
 
-/// Gives the lower of the client's version and ours (docs/internals/specification.md 6).
+/// Returns the lower of the client's and the server's versions (specification section 6).
 ///
 /// # Errors
-/// INVALID_REQUEST for what is no version; PROTOCOL_VERSION_MISMATCH for another major.
+/// Fails with INVALID_REQUEST if the version is malformed, and with PROTOCOL_VERSION_MISMATCH if
+/// its major version differs from the server's.
 pub fn negotiate(offered: &str) -> Result<Version, RpcError> {
     if offered.is_empty() {
-        return Ok(UNSAID);
+        return Ok(DEFAULT_VERSION);
     }
     let offered = parse(offered).ok_or_else(|| {
         ValidationError::new(
             "protocol_version",
-            "must be three numbers such as 1.0.0, or empty",
+            "must be empty or a version such as 1.0.0",
         )
     })?;
     if offered.major == OURS.major {
@@ -45,7 +46,7 @@ pub fn negotiate(offered: &str) -> Result<Version, RpcError> {
     } else {
         Err(RpcError::new(
             Code::ProtocolVersionMismatch,
-            format!("this daemon speaks SP/{OURS}, and version 1 is all it has in common with anyone"),
+            format!("protocol version {offered} is not supported; this server implements SP/{OURS} and requires major version 1"),
         ))
     }
 }
@@ -79,7 +80,7 @@ mod tests {
     use crate::error::Code;
 
     #[test]
-    fn the_lower_version_of_one_major_is_spoken() {
+    fn negotiation_selects_lower_version_within_major() {
         let rows = [
             ("", Ok("1.0.0")),
             ("1.0.0", Ok("1.0.0")),
@@ -97,10 +98,10 @@ mod tests {
             ("1.0.99999999999", Err(Code::InvalidRequest)),
         ];
         for (offered, expected) in rows {
-            let spoken = negotiate(offered)
+            let negotiated = negotiate(offered)
                 .map(|version| version.to_string())
                 .map_err(|failure| failure.code);
-            assert_eq!(spoken, expected.map(str::to_owned), "{offered:?}");
+            assert_eq!(negotiated, expected.map(str::to_owned), "{offered:?}");
         }
     }
 }

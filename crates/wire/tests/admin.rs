@@ -1,4 +1,5 @@
-//! `haltgate.admin.v1` and `haltgate.audit.v1`: what people order, and the chain as it is sent and read back.
+//! Tests the conversion of admin commands (`haltgate.admin.v1`) and audit messages
+//! (`haltgate.audit.v1`).
 
 use audit::{Entry, Kind, Seal, Signer, link, seal};
 use decision::{DenyReason, NanoUsd, OrganizationId, Timestamp, Verdict};
@@ -36,7 +37,7 @@ fn engage() -> proto::HaltsEngageRequest {
 }
 
 #[test]
-fn an_order_to_halt_is_read_or_says_what_is_wrong() {
+fn halt_requests_report_invalid_field() {
     let rows: [(Option<&str>, Change<proto::HaltsEngageRequest>); 16] = [
         (None, |_| {}),
         (None, |engage| engage.scope = "global".to_owned()),
@@ -75,16 +76,16 @@ fn an_order_to_halt_is_read_or_says_what_is_wrong() {
 }
 
 #[test]
-fn a_limit_is_an_amount_above_0_or_a_word() {
-    use proto::budgets_set_request::Limit as Said;
+fn budget_limit_is_positive_unlimited_or_suspended() {
+    use proto::budgets_set_request::Limit as ProtoLimit;
     let rows = [
-        (Some(Said::AmountNanos(1)), Ok(Limit::Amount(NanoUsd::new(1)))),
-        (Some(Said::Unlimited(())), Ok(Limit::Unlimited)),
-        (Some(Said::Suspended(())), Ok(Limit::Suspended)),
-        (Some(Said::AmountNanos(0)), Err("amount_nanos")),
-        (Some(Said::AmountNanos(-1)), Err("amount_nanos")),
-        (Some(Said::AmountNanos(i64::MIN)), Err("amount_nanos")),
-        (Some(Said::AmountNanos(i64::MAX)), Err("amount_nanos")),
+        (Some(ProtoLimit::AmountNanos(1)), Ok(Limit::Amount(NanoUsd::new(1)))),
+        (Some(ProtoLimit::Unlimited(())), Ok(Limit::Unlimited)),
+        (Some(ProtoLimit::Suspended(())), Ok(Limit::Suspended)),
+        (Some(ProtoLimit::AmountNanos(0)), Err("amount_nanos")),
+        (Some(ProtoLimit::AmountNanos(-1)), Err("amount_nanos")),
+        (Some(ProtoLimit::AmountNanos(i64::MIN)), Err("amount_nanos")),
+        (Some(ProtoLimit::AmountNanos(i64::MAX)), Err("amount_nanos")),
         (None, Err("limit")),
     ];
     for (limit, expected) in rows {
@@ -115,7 +116,7 @@ fn a_limit_is_an_amount_above_0_or_a_word() {
 }
 
 #[test]
-fn orders_with_one_request_id_differ_in_their_payload() {
+fn different_commands_have_different_fingerprints() {
     let payload = |change: Change<proto::HaltsEngageRequest>| {
         let mut message = engage();
         change(&mut message);
@@ -131,38 +132,38 @@ fn orders_with_one_request_id_differ_in_their_payload() {
         payload(|engage| engage.scope = "global".to_owned())
     );
     let act = |act| {
-        let order = admin::SessionOrder {
+        let command = admin::SessionOrder {
             act,
             request_id: "r",
             session_id: "s",
             justification: "j",
         };
-        admin::session_act(order, root()).unwrap().request.payload
+        admin::session_act(command, root()).unwrap().request.payload
     };
     assert_ne!(act(SessionAction::Pause), act(SessionAction::Resume));
 }
 
 #[test]
-fn closing_a_circuit_needs_a_justification() {
+fn only_circuit_reset_requires_justification() {
     let rows = [
         (SessionAction::ResetCircuit, false),
         (SessionAction::Pause, true),
         (SessionAction::Resume, true),
         (SessionAction::Terminate, true),
     ];
-    for (act, passes) in rows {
-        let order = admin::SessionOrder {
+    for (act, is_valid) in rows {
+        let command = admin::SessionOrder {
             act,
             request_id: "r",
             session_id: "s",
             justification: "",
         };
-        assert_eq!(admin::session_act(order, root()).is_ok(), passes, "{act:?}");
+        assert_eq!(admin::session_act(command, root()).is_ok(), is_valid, "{act:?}");
     }
 }
 
 #[test]
-fn a_guard_is_invalid_with_the_path_of_its_field() {
+fn put_guard_reports_path_of_invalid_field() {
     let message = proto::GuardsPutRequest {
         request_id: "r".to_owned(),
         scope: "org/acme".to_owned(),
@@ -185,7 +186,7 @@ fn a_guard_is_invalid_with_the_path_of_its_field() {
 }
 
 #[test]
-fn pages_are_bounded_and_tokens_are_places() {
+fn page_size_and_token_are_validated() {
     let page = |page_size, page_token: &str| {
         wire::pagination::page::<ScopeCursor>(page_size, page_token)
             .map(|page| page.limit)
@@ -228,13 +229,13 @@ fn pages_are_bounded_and_tokens_are_places() {
             field,
             "{scope} {page_token}"
         );
-        if let Ok(wanted) = read {
-            assert_eq!(wanted.statuses, [SessionStatus::Stale]);
+        if let Ok(filter) = read {
+            assert_eq!(filter.statuses, [SessionStatus::Stale]);
             assert_eq!(
-                wanted
+                filter
                     .page
                     .after
-                    .map(|place| place.to_string())
+                    .map(|cursor| cursor.to_string())
                     .unwrap_or_default(),
                 page_token
             );
@@ -243,7 +244,7 @@ fn pages_are_bounded_and_tokens_are_places() {
 }
 
 #[test]
-fn a_halt_keeps_the_epoch_of_its_first_engagement() {
+fn halt_reports_epoch_of_first_engagement() {
     let change = |engaged, at, epoch| HaltChange {
         engaged,
         reason: "r".to_owned(),
@@ -283,9 +284,9 @@ fn a_halt_keeps_the_epoch_of_its_first_engagement() {
 }
 
 #[test]
-fn an_account_has_a_figure_only_where_it_has_an_amount() {
+fn available_amount_is_set_only_for_numeric_limit() {
     let id = "org/acme".parse().unwrap();
-    let drawn = |limit| Account {
+    let account_with_limit = |limit| Account {
         spent: NanoUsd::new(7),
         held: NanoUsd::new(5),
         ..Account::opened(limit)
@@ -297,7 +298,7 @@ fn an_account_has_a_figure_only_where_it_has_an_amount() {
         (Limit::Unlimited, None, 0),
     ];
     for (limit, available, overdraft) in rows {
-        let message = admin::account(&id, &drawn(limit), 1, Timestamp::ZERO);
+        let message = admin::account(&id, &account_with_limit(limit), 1, Timestamp::ZERO);
         assert_eq!(
             (message.available_nanos, message.overdraft_nanos),
             (available, overdraft),
@@ -346,7 +347,7 @@ fn entries() -> Vec<Entry> {
 }
 
 #[test]
-fn entries_seals_and_keys_read_back_exactly() {
+fn entries_seals_and_keys_round_trip() {
     let signer = Signer::from_seed(&[7; 32]);
     let entries = entries();
     let seal: Seal = seal(&signer, &entries).unwrap();
@@ -370,7 +371,7 @@ fn entries_seals_and_keys_read_back_exactly() {
 }
 
 #[test]
-fn what_no_entry_can_have_is_invalid() {
+fn malformed_audit_entry_is_rejected() {
     let rows: [(&str, Change<shackle::AuditEntry>); 11] = [
         ("kind", |entry| entry.kind = "verdicts".to_owned()),
         ("entry_id", |entry| entry.entry_id = String::new()),
@@ -402,7 +403,7 @@ fn what_no_entry_can_have_is_invalid() {
 }
 
 #[test]
-fn a_range_is_in_order_and_has_one_end() {
+fn audit_range_is_validated() {
     let rows = [
         ((0, 0, false), Ok((1, None, false))),
         ((5, 9, false), Ok((5, Some(9), false))),
@@ -425,9 +426,9 @@ fn a_range_is_in_order_and_has_one_end() {
 }
 
 #[test]
-fn what_no_meter_may_say_is_refused_by_its_field() {
+fn invalid_meter_reports_its_field() {
     use wire::proto::haltgate::admin::v1::Meter;
-    let good = Meter {
+    let valid = Meter {
         name: "daily".to_owned(),
         unit: 1,
         period: 3,
@@ -436,24 +437,24 @@ fn what_no_meter_may_say_is_refused_by_its_field() {
         alerts: vec![100, 1],
         ..Meter::default()
     };
-    assert_eq!(wire::admin::meter::read(&good).unwrap().alerts, [1, 100]);
-    let refused = |field: &str, spoil: fn(&mut Meter)| {
-        let mut meter = good.clone();
-        spoil(&mut meter);
+    assert_eq!(wire::admin::meter::read(&valid).unwrap().alerts, [1, 100]);
+    let assert_rejected = |field: &str, change: fn(&mut Meter)| {
+        let mut meter = valid.clone();
+        change(&mut meter);
         assert_eq!(wire::admin::meter::read(&meter).unwrap_err().field, field);
     };
-    refused("name", |it| it.name = "total".to_owned());
-    refused("name", |it| it.name = "a#b".to_owned());
-    refused("unit", |it| it.unit = 0);
-    refused("period", |it| it.period = 6);
-    refused("offset_minutes", |it| it.offset_minutes = 841);
-    refused("offset_minutes", |it| it.offset_minutes = i32::MIN);
-    refused("amount", |it| it.amount = 0);
-    refused("amount", |it| it.amount = -1);
-    refused("tools", |it| it.tools = vec![String::new()]);
-    refused("tools", |it| it.tools = vec!["a".to_owned(); 17]);
-    refused("models", |it| it.models = vec!["a".repeat(200); 3]);
-    refused("alerts", |it| it.alerts = vec![0]);
-    refused("alerts", |it| it.alerts = vec![256 + 80]);
-    refused("alerts", |it| it.alerts = vec![80, 80]);
+    assert_rejected("name", |meter| meter.name = "total".to_owned());
+    assert_rejected("name", |meter| meter.name = "a#b".to_owned());
+    assert_rejected("unit", |meter| meter.unit = 0);
+    assert_rejected("period", |meter| meter.period = 6);
+    assert_rejected("offset_minutes", |meter| meter.offset_minutes = 841);
+    assert_rejected("offset_minutes", |meter| meter.offset_minutes = i32::MIN);
+    assert_rejected("amount", |meter| meter.amount = 0);
+    assert_rejected("amount", |meter| meter.amount = -1);
+    assert_rejected("tools", |meter| meter.tools = vec![String::new()]);
+    assert_rejected("tools", |meter| meter.tools = vec!["a".to_owned(); 17]);
+    assert_rejected("models", |meter| meter.models = vec!["a".repeat(200); 3]);
+    assert_rejected("alerts", |meter| meter.alerts = vec![0]);
+    assert_rejected("alerts", |meter| meter.alerts = vec![256 + 80]);
+    assert_rejected("alerts", |meter| meter.alerts = vec![80, 80]);
 }

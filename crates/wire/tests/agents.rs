@@ -1,4 +1,4 @@
-//! `shackle.v1`: what is taken from agents and what they are shown, one row an edge.
+//! Tests the parsing of agents' requests and the content of their responses (`shackle.v1`).
 
 use std::collections::HashMap;
 
@@ -8,8 +8,8 @@ use machine::reply::{CommitPosition, VerdictReply};
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, agent, guard_config};
 
-/// Doubles that no cost and no budget may be.
-const NO_MONEY: [f64; 8] = [
+/// Doubles that are invalid as a cost or a budget.
+const INVALID_AMOUNTS: [f64; 8] = [
     f64::NAN,
     -f64::NAN,
     f64::INFINITY,
@@ -61,20 +61,20 @@ fn registration() -> proto::RegisterRequest {
     }
 }
 
-fn many(pairs: usize) -> HashMap<String, String> {
+fn map_with_entries(pairs: usize) -> HashMap<String, String> {
     (0..pairs)
         .map(|number| (number.to_string(), String::new()))
         .collect()
 }
 
-fn one(key: usize, value: usize) -> HashMap<String, String> {
+fn map_with_sizes(key: usize, value: usize) -> HashMap<String, String> {
     HashMap::from([("k".repeat(key), "v".repeat(value))])
 }
 
 type Change<T> = fn(&mut T);
 
 #[test]
-fn a_malformed_question_is_invalid_and_says_where() {
+fn malformed_pre_exec_reports_invalid_field() {
     let rows: [(&str, Change<proto::PreExecRequest>); 26] = [
         ("session_id", |call| call.session_id = String::new()),
         ("session_id", |call| call.session_id = "s".repeat(65)),
@@ -91,10 +91,10 @@ fn a_malformed_question_is_invalid_and_says_where() {
         ("tool_params_hash", |call| call.tool_params_hash = vec![1; 64]),
         ("tool_params_hash", |call| call.params_json.clear()),
         ("params_json", |call| call.params_json = vec![b' '; 64 * 1024 + 1]),
-        ("tags", |call| call.tags = many(33)),
-        ("tags", |call| call.tags = one(65, 0)),
-        ("tags", |call| call.tags = one(0, 0)),
-        ("tags", |call| call.tags = one(1, 257)),
+        ("tags", |call| call.tags = map_with_entries(33)),
+        ("tags", |call| call.tags = map_with_sizes(65, 0)),
+        ("tags", |call| call.tags = map_with_sizes(0, 0)),
+        ("tags", |call| call.tags = map_with_sizes(1, 257)),
         ("estimated_cost_usd", |call| call.estimated_cost_usd = f64::NAN),
         ("estimated_cost_nanos", |call| {
             call.estimated_cost_nanos = Some(-1)
@@ -121,16 +121,16 @@ fn a_malformed_question_is_invalid_and_says_where() {
 }
 
 #[test]
-fn a_well_formed_question_is_read_once() {
+fn valid_pre_exec_is_accepted() {
     let rows: [(&str, Change<proto::PreExecRequest>); 7] = [
-        ("as it stands", |_| {}),
+        ("unchanged", |_| {}),
         ("no request id", |call| call.request_id = String::new()),
         ("digest only", |call| {
             call.params_json.clear();
             call.tool_params_hash = vec![1; 32];
         }),
-        ("most tags", |call| call.tags = many(32)),
-        ("largest tag", |call| call.tags = one(64, 256)),
+        ("maximum number of tags", |call| call.tags = map_with_entries(32)),
+        ("largest tag", |call| call.tags = map_with_sizes(64, 256)),
         ("any nonce", |call| call.nonce = u64::MAX),
         ("an approval", |call| call.approval_id = "apr_1".to_owned()),
     ];
@@ -142,7 +142,7 @@ fn a_well_formed_question_is_read_once() {
 }
 
 #[test]
-fn a_cost_is_the_exact_field_then_the_rounded_one_then_none() {
+fn estimate_prefers_nanos_over_usd() {
     let rows = [
         (0.0, None, None),
         (-0.0, None, None),
@@ -157,9 +157,9 @@ fn a_cost_is_the_exact_field_then_the_rounded_one_then_none() {
             estimated_cost_nanos: nanos,
             ..call()
         };
-        let question = agent::pre_exec(&message, bot()).unwrap();
+        let parsed = agent::pre_exec(&message, bot()).unwrap();
         assert_eq!(
-            question.call.estimate,
+            parsed.call.estimate,
             expected.map(NanoUsd::new),
             "{usd} {nanos:?}"
         );
@@ -167,14 +167,14 @@ fn a_cost_is_the_exact_field_then_the_rounded_one_then_none() {
 }
 
 #[test]
-fn no_cost_and_no_budget_is_read_from_what_is_no_money() {
-    for usd in NO_MONEY {
-        let asked = proto::PreExecRequest {
+fn invalid_doubles_are_rejected_in_every_field() {
+    for usd in INVALID_AMOUNTS {
+        let request = proto::PreExecRequest {
             estimated_cost_usd: usd,
             ..call()
         };
         assert_eq!(
-            agent::pre_exec(&asked, bot()).unwrap_err().field,
+            agent::pre_exec(&request, bot()).unwrap_err().field,
             "estimated_cost_usd",
             "{usd:e}"
         );
@@ -188,25 +188,25 @@ fn no_cost_and_no_budget_is_read_from_what_is_no_money() {
             "actual_cost_usd",
             "{usd:e}"
         );
-        let disowned = proto::PostExecNotification {
+        let unknown_cost = proto::PostExecNotification {
             cost_known: Some(false),
             ..reported
         };
         assert_eq!(
-            agent::post_exec(&disowned, bot()).unwrap_err().field,
+            agent::post_exec(&unknown_cost, bot()).unwrap_err().field,
             "actual_cost_usd",
             "{usd:e}"
         );
 
-        let pulse = proto::Heartbeat {
+        let heartbeat = proto::Heartbeat {
             session_id: "s".into(),
             local_budget_remaining: usd,
             ..Default::default()
         };
-        // An overdrawn account's own figure is below zero.
+        // A negative balance is valid in a heartbeat, because an account can be overdrawn.
         if usd != -1e-9 {
             assert_eq!(
-                agent::heartbeat(&pulse).unwrap_err().field,
+                agent::heartbeat(&heartbeat).unwrap_err().field,
                 "local_budget_remaining",
                 "{usd:e}"
             );
@@ -252,7 +252,7 @@ fn no_cost_and_no_budget_is_read_from_what_is_no_money() {
 }
 
 #[test]
-fn parameters_become_facts() {
+fn parameters_are_classified_and_hashed() {
     let digest = |text: &[u8]| Digest::of(text);
     let canonical = digest(b"{\"a\":1}");
     let rows = [
@@ -273,15 +273,15 @@ fn parameters_become_facts() {
         (b"\xff", None, Params::Malformed, None),
         (b"", Some(canonical), Params::HashOnly, Some(canonical)),
     ];
-    for (params_json, given, params, digest) in rows {
+    for (params_json, claimed_digest, params, digest) in rows {
         let message = proto::PreExecRequest {
             params_json: params_json.to_vec(),
-            tool_params_hash: given.map(|digest| digest.as_bytes().to_vec()).unwrap_or_default(),
+            tool_params_hash: claimed_digest.map(|digest| digest.as_bytes().to_vec()).unwrap_or_default(),
             ..call()
         };
-        let question = agent::pre_exec(&message, bot()).unwrap();
+        let parsed = agent::pre_exec(&message, bot()).unwrap();
         assert_eq!(
-            (question.call.params, question.call.digest),
+            (parsed.call.params, parsed.call.digest),
             (params, digest),
             "{params_json:?}"
         );
@@ -289,7 +289,7 @@ fn parameters_become_facts() {
 }
 
 #[test]
-fn a_retry_is_the_same_payload_whatever_its_approval_and_nothing_else() {
+fn pre_exec_fingerprint_ignores_only_ids_and_formatting() {
     let payload = |change: Change<proto::PreExecRequest>| {
         let mut message = call();
         change(&mut message);
@@ -320,7 +320,7 @@ fn a_retry_is_the_same_payload_whatever_its_approval_and_nothing_else() {
         |call| call.estimated_cost_usd = 0.1,
         |call| call.dry_run = true,
         |call| call.estimated_tokens = 1,
-        |call| call.tags = one(1, 1),
+        |call| call.tags = map_with_sizes(1, 1),
     ];
     let mut seen = vec![first];
     for change in other {
@@ -331,8 +331,9 @@ fn a_retry_is_the_same_payload_whatever_its_approval_and_nothing_else() {
 }
 
 #[test]
-fn a_report_says_a_cost_or_that_it_is_unknown() {
-    // (usd, nanos, cost_known, tokens) → actual
+fn reported_cost_depends_on_cost_known() {
+    // Each row contains the cost in USD, the cost in nano-USD, `cost_known`, the input tokens and
+    // the expected cost.
     let rows = [
         (0.0, None, None, 0, None),
         // The state machine prices the tokens.
@@ -364,7 +365,7 @@ fn a_report_says_a_cost_or_that_it_is_unknown() {
 }
 
 #[test]
-fn a_malformed_report_is_invalid_and_says_where() {
+fn malformed_post_exec_reports_invalid_field() {
     let rows: [(&str, Change<proto::PostExecNotification>); 10] = [
         ("session_id", |report| report.session_id = String::new()),
         ("call_number", |report| report.call_number = 0),
@@ -400,7 +401,7 @@ fn a_malformed_report_is_invalid_and_says_where() {
 }
 
 #[test]
-fn a_registration_is_of_the_certificates_organization_unless_it_says_another() {
+fn registration_defaults_to_callers_organization() {
     let (register, version) = agent::register(&registration(), bot()).unwrap();
     assert_eq!(register.organization.as_str(), "acme");
     assert_eq!(version.to_string(), "1.0.0");
@@ -414,7 +415,7 @@ fn a_registration_is_of_the_certificates_organization_unless_it_says_another() {
 }
 
 #[test]
-fn a_malformed_registration_is_invalid_and_says_where() {
+fn malformed_registration_reports_invalid_field() {
     let rows: [(&str, Change<proto::RegisterRequest>); 12] = [
         ("session_key", |register| register.session_key = "k".repeat(129)),
         ("session_key", |register| {
@@ -427,9 +428,9 @@ fn a_malformed_registration_is_invalid_and_says_where() {
         }),
         ("session_id", |register| register.session_id = "a b".to_owned()),
         ("framework", |register| register.framework = "f".repeat(257)),
-        ("metadata", |register| register.metadata = many(33)),
-        ("metadata", |register| register.metadata = one(65, 1)),
-        ("metadata", |register| register.metadata = one(1, 257)),
+        ("metadata", |register| register.metadata = map_with_entries(33)),
+        ("metadata", |register| register.metadata = map_with_sizes(65, 1)),
+        ("metadata", |register| register.metadata = map_with_sizes(1, 257)),
         ("guard_id", |register| register.guard_id = "a/b".to_owned()),
         ("protocol_version", |register| {
             register.protocol_version = "one".to_owned()
@@ -455,7 +456,7 @@ fn a_malformed_registration_is_invalid_and_says_where() {
     );
 }
 
-fn answer(verdict: Verdict, reason: Reason) -> VerdictReply {
+fn verdict_reply(verdict: Verdict, reason: Reason) -> VerdictReply {
     VerdictReply {
         session: SessionId::below_all(),
         call_number: 4,
@@ -481,7 +482,7 @@ fn answer(verdict: Verdict, reason: Reason) -> VerdictReply {
 }
 
 #[test]
-fn an_agent_sees_one_reason_and_never_that_it_was_denied_by_chance() {
+fn response_has_one_reason_and_hides_probabilistic_denial() {
     let rows = [
         (
             Verdict::Allow,
@@ -532,11 +533,11 @@ fn an_agent_sees_one_reason_and_never_that_it_was_denied_by_chance() {
             proto::DenyReason::BudgetExhausted,
         ),
     ];
-    for (verdict, reason, word, deny_reason) in rows {
-        let response = agent::pre_exec_response(&answer(verdict, reason));
-        assert_eq!(response.reason, word);
-        assert_eq!(response.all_reasons, [word]);
-        assert_eq!(response.deny_reason(), deny_reason, "{word}");
+    for (verdict, reason, expected_reason, deny_reason) in rows {
+        let response = agent::pre_exec_response(&verdict_reply(verdict, reason));
+        assert_eq!(response.reason, expected_reason);
+        assert_eq!(response.all_reasons, [expected_reason]);
+        assert_eq!(response.deny_reason(), deny_reason, "{expected_reason}");
         assert!(!response.probabilistic_deny);
         let text = format!("{response:?}");
         assert!(
@@ -544,17 +545,17 @@ fn an_agent_sees_one_reason_and_never_that_it_was_denied_by_chance() {
             "{text}"
         );
     }
-    let by_chance = agent::pre_exec_response(&answer(Verdict::Deny, Reason::Probabilistic));
+    let probabilistic = agent::pre_exec_response(&verdict_reply(Verdict::Deny, Reason::Probabilistic));
     let spent = VerdictReply {
         remaining: Some(NanoUsd::ZERO),
-        ..answer(Verdict::Deny, Reason::BudgetExhausted)
+        ..verdict_reply(Verdict::Deny, Reason::BudgetExhausted)
     };
-    assert_eq!(by_chance, agent::pre_exec_response(&spent));
+    assert_eq!(probabilistic, agent::pre_exec_response(&spent));
 }
 
 #[test]
-fn a_verdict_carries_its_place_and_its_figure_in_both_units() {
-    let response = agent::pre_exec_response(&answer(Verdict::Allow, Reason::WithinThresholds));
+fn response_has_log_position_and_balance_in_both_units() {
+    let response = agent::pre_exec_response(&verdict_reply(Verdict::Allow, Reason::WithinThresholds));
     assert_eq!(
         (response.log_index, response.audit_sequence, response.halt_epoch),
         (8, 9, 3)
@@ -573,7 +574,7 @@ fn a_verdict_carries_its_place_and_its_figure_in_both_units() {
     );
     let unlimited = VerdictReply {
         remaining: None,
-        ..answer(Verdict::Allow, Reason::WithinThresholds)
+        ..verdict_reply(Verdict::Allow, Reason::WithinThresholds)
     };
     let response = agent::pre_exec_response(&unlimited);
     assert_eq!(
@@ -583,7 +584,7 @@ fn a_verdict_carries_its_place_and_its_figure_in_both_units() {
 }
 
 #[test]
-fn drift_is_more_than_a_nano() {
+fn drift_requires_difference_above_one_nano_usd() {
     let rows = [
         (Some(10), 10, false),
         (Some(10), 11, false),
@@ -592,22 +593,22 @@ fn drift_is_more_than_a_nano() {
         (None, 7, false),
     ];
     for (available, reckoned, drift) in rows {
-        let pulse = agent::ParsedHeartbeat {
+        let heartbeat = agent::ParsedHeartbeat {
             session: SessionId::below_all(),
             reckoned: NanoUsd::new(reckoned),
         };
-        let ack = agent::heartbeat_ack(&pulse, available.map(NanoUsd::new), None, Timestamp::ZERO);
+        let ack = agent::heartbeat_ack(&heartbeat, available.map(NanoUsd::new), None, Timestamp::ZERO);
         assert_eq!(ack.drift_detected, drift, "{available:?} {reckoned}");
         assert!(!ack.halted);
     }
 }
 
-/// Puts a name into a message.
-type Named<M> = fn(&mut M, &str);
+/// A function that sets a name in a message.
+type SetName<M> = fn(&mut M, &str);
 
 #[test]
-fn names_that_deceive_who_reads_them_are_refused() {
-    let questions: [(&str, Named<proto::PreExecRequest>); 3] = [
+fn names_with_invisible_characters_are_rejected() {
+    let calls: [(&str, SetName<proto::PreExecRequest>); 3] = [
         ("tool_name", |call, name| call.tool_name = name.to_owned()),
         ("parent_guard_id", |call, name| {
             call.parent_guard_id = name.to_owned()
@@ -616,20 +617,20 @@ fn names_that_deceive_who_reads_them_are_refused() {
             call.tags = HashMap::from([(name.to_owned(), String::new())])
         }),
     ];
-    let registrations: [(&str, Named<proto::RegisterRequest>); 4] = [
-        ("agent_version", |asked, name| {
-            asked.agent_version = name.to_owned()
+    let registrations: [(&str, SetName<proto::RegisterRequest>); 4] = [
+        ("agent_version", |request, name| {
+            request.agent_version = name.to_owned()
         }),
-        ("framework", |asked, name| asked.framework = name.to_owned()),
-        ("runtime", |asked, name| asked.runtime = name.to_owned()),
-        ("metadata", |asked, name| {
-            asked.metadata = HashMap::from([(name.to_owned(), String::new())]);
+        ("framework", |request, name| request.framework = name.to_owned()),
+        ("runtime", |request, name| request.runtime = name.to_owned()),
+        ("metadata", |request, name| {
+            request.metadata = HashMap::from([(name.to_owned(), String::new())]);
         }),
     ];
     let hostile =
         "\n\u{1b}\u{7f}\u{85}\u{9b}\u{a0}\u{ad}\u{200b}\u{200d}\u{202e}\u{2028}\u{2066}\u{feff}\u{e0041}";
     let names = hostile.chars().map(|c| (format!("pay{c}x"), false));
-    let honest = [
+    let legitimate = [
         "pay",
         "pay all",
         "zahlen-für_Müller",
@@ -637,22 +638,22 @@ fn names_that_deceive_who_reads_them_are_refused() {
         "支付",
         "mcp__files.read/v2",
     ];
-    for (name, fine) in names.chain(honest.map(|name| (name.to_owned(), true))) {
-        for (field, change) in questions {
+    for (name, is_valid) in names.chain(legitimate.map(|name| (name.to_owned(), true))) {
+        for (field, change) in calls {
             let mut call = call();
             change(&mut call, &name);
-            let refused = agent::pre_exec(&call, bot())
+            let result = agent::pre_exec(&call, bot())
                 .map(drop)
                 .map_err(|invalid| invalid.field);
-            assert_eq!(refused.err().as_deref(), (!fine).then_some(field), "{name:?}");
+            assert_eq!(result.err().as_deref(), (!is_valid).then_some(field), "{name:?}");
         }
         for (field, change) in registrations {
-            let mut asked = registration();
-            change(&mut asked, &name);
-            let refused = agent::register(&asked, bot())
+            let mut request = registration();
+            change(&mut request, &name);
+            let result = agent::register(&request, bot())
                 .map(drop)
                 .map_err(|failure| failure.field);
-            assert_eq!(refused.err().as_deref(), (!fine).then_some(field), "{name:?}");
+            assert_eq!(result.err().as_deref(), (!is_valid).then_some(field), "{name:?}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! A tool's name in other clothes: it is refused, or meets every limit that its plain name meets.
+//! Tests that a tool cannot evade its limits through a different spelling of its name. Each variant
+//! must either be rejected or be subject to the same limits as the plain name.
 
 use std::collections::BTreeMap;
 
@@ -10,41 +11,48 @@ use machine::{Guard, ToolLimit};
 use wire::agent::pre_exec;
 use wire::proto::shackle::v1::PreExecRequest;
 
-/// Tools of the published sessions that breakers are tried on (docs/internals/loop-detection.md).
-const OF_SESSIONS: &str = "bash book_reservation calculate cancel_reservation create edit execute_bash find_file finish \
+/// The tool names in the published agent sessions that are used to evaluate loop detection
+/// (docs/internals/loop-detection.md).
+const REAL_TOOL_NAMES: &str = "bash book_reservation calculate cancel_reservation create edit execute_bash find_file finish \
     get_reservation_details get_user_details goto list_all_airports open scroll_down scroll_up search_dir \
     search_direct_flight search_file search_onestop_flight send_certificate str_replace_editor submit think \
     transfer_to_human_agents update_reservation_baggages update_reservation_flights update_reservation_passengers";
 
-const PAY: [&str; 32] = [
+/// Spellings that look like the tool name `pay`.
+const PAY_VARIANTS: [&str; 32] = [
+    // Different case.
     "pay",
     "Pay",
     "PAY",
     "pAy",
-    "paY", // case
+    "paY",
+    // Surrounding whitespace.
     " pay",
     "pay ",
     "\u{a0}pay",
     "pay\u{3000}",
-    "pay\u{2028}", // blanks
+    "pay\u{2028}",
+    // Invisible characters.
     "pay\u{200b}",
     "p\u{200d}ay",
     "\u{feff}pay",
     "pa\u{ad}y",
     "\u{202e}yap",
     "pay\u{2060}",
-    "pay\u{180e}", // unseen
+    "pay\u{180e}",
+    // Unicode compatibility forms.
     "\u{ff50}\u{ff41}\u{ff59}",
     "\u{1d429}ay",
     "pa\u{24e8}",
-    "\u{1d5c9}\u{1d5ba}\u{1d5d2}", // other forms
+    "\u{1d5c9}\u{1d5ba}\u{1d5d2}",
+    // Homoglyphs.
     "\u{440}\u{430}\u{443}",
     "\u{440}ay",
     "p\u{430}y",
     "pa\u{443}",
     "\u{3c1}ay",
     "p\u{251}y",
-    "pa\u{3b3}", // other scripts
+    "pa\u{3b3}",
     "\u{420}AY",
     "P\u{391}Y",
     "PA\u{3a5}",
@@ -73,7 +81,7 @@ fn agent() -> Principal {
 }
 
 #[test]
-fn no_spelling_escapes_what_limits_the_name() {
+fn variant_spellings_are_rejected_or_limited() {
     let tool = || ToolPattern::parse("pay").unwrap();
     let guard = Guard {
         prices: Prices {
@@ -95,34 +103,34 @@ fn no_spelling_escapes_what_limits_the_name() {
         tools: vec![tool()],
         ..Rule::new(RuleId::parse("r").unwrap(), effect)
     };
-    let (mut refused, mut met) = (0, 0);
-    for name in PAY {
+    let (mut rejected, mut limited) = (0, 0);
+    for name in PAY_VARIANTS {
         let message = call(name);
-        let Ok(question) = pre_exec(&message, agent()) else {
-            refused += 1;
+        let Ok(parsed) = pre_exec(&message, agent()) else {
+            rejected += 1;
             continue;
         };
-        let called = &question.call.tool;
+        let called = &parsed.call.tool;
         assert_eq!(guard.prices.of_tool(called), Some(NanoUsd::new(7)), "{name:?}");
         assert_eq!(guard.max_repeats_of(called), Some(1), "{name:?}");
         assert_eq!(guard.hitl_of(called), HitlRule::Always, "{name:?}");
-        let asked = CallInput {
-            tool: &question.call.tool,
+        let input = CallInput {
+            tool: &parsed.call.tool,
             tags: &BTreeMap::new(),
             params: None,
         };
         let rules = [rule(Effect::Deny { trips: false }), rule(Effect::Ask)];
-        let matched = evaluate(&rules, &asked);
+        let matched = evaluate(&rules, &input);
         assert!(matched.denied.is_some() && matched.asks.is_some(), "{name:?}");
-        met += 1;
+        limited += 1;
     }
-    println!("{refused} refused, {met} limited");
-    assert_eq!(refused + met, PAY.len());
-    assert!(met >= 5);
+    println!("{rejected} rejected, {limited} limited");
+    assert_eq!(rejected + limited, PAY_VARIANTS.len());
+    assert!(limited >= 5);
 }
 
 #[test]
-fn a_letter_beyond_ascii_is_no_cover() {
+fn confusables_in_non_ascii_names_are_rejected() {
     for name in [
         "Üb\u{435}rweisung",
         "Überweisung\u{fe0f}",
@@ -135,8 +143,8 @@ fn a_letter_beyond_ascii_is_no_cover() {
 }
 
 #[test]
-fn honest_names_pass() {
-    let honest = [
+fn legitimate_names_are_accepted() {
+    let legitimate = [
         "bash",
         "db.read",
         "web/search",
@@ -158,7 +166,7 @@ fn honest_names_pass() {
         "PDFを読む",
         "yazıcı_aç",
     ];
-    for name in honest.into_iter().chain(OF_SESSIONS.split_whitespace()) {
+    for name in legitimate.into_iter().chain(REAL_TOOL_NAMES.split_whitespace()) {
         let message = call(name);
         assert!(pre_exec(&message, agent()).is_ok(), "{name}");
     }

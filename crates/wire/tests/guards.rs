@@ -1,6 +1,7 @@
-//! A guard on the wire, in a file, and in the machine: the same three times.
+//! Tests that a guard is the same as a message, as a file and as a domain type, and that invalid
+//! guards are rejected.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "a failed unwrap in a test reports its location")]
 
 use decision::RuleSet;
 use decision::breaker::limits::Rate;
@@ -16,7 +17,7 @@ use machine::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy,
 use wire::guard_config::{guard, guard_config};
 use wire::proto::shackle::v1 as proto;
 
-/// Changes a message in one place.
+/// A function that changes one field of a message.
 type Change<T> = fn(&mut T);
 
 fn tool(text: &str) -> ToolPattern {
@@ -39,7 +40,7 @@ fn percent(percent: u8) -> PerBillion {
     PerBillion::from_percent(percent).unwrap()
 }
 
-fn every_test() -> Vec<Predicate> {
+fn all_predicates() -> Vec<Predicate> {
     let tests = [
         Test::Exists,
         Test::Absent,
@@ -74,7 +75,7 @@ fn rules() -> Vec<Rule> {
                 pattern: pattern("prod*"),
                 match_if_missing: true,
             }],
-            when: every_test(),
+            when: all_predicates(),
             ..rule("deny", Effect::Deny { trips: true })
         },
         rule("ask", Effect::Ask),
@@ -82,7 +83,7 @@ fn rules() -> Vec<Rule> {
     ]
 }
 
-/// Sets everything, and nothing to what is shipped.
+/// Returns a guard in which every setting differs from its default.
 fn full() -> Guard {
     let window = Some(Window {
         duration: DurationNs::from_secs(10),
@@ -187,7 +188,7 @@ fn full() -> Guard {
         required_guard: GuardId::parse("root").ok(),
         follow_approvals: Some(false),
         shared_session: Some(false),
-        // These are in `settings.rs`.
+        // `settings.rs` tests the following five settings.
         tools: None,
         types: None,
         allowed_types: None,
@@ -206,11 +207,12 @@ fn guards() -> [Guard; 4] {
 }
 
 #[test]
-fn a_guard_reads_back_as_it_was_written() {
-    for written in guards() {
-        assert_eq!(guard(&guard_config(&written)).unwrap(), written);
+fn guard_round_trips_through_message() {
+    for original in guards() {
+        assert_eq!(guard(&guard_config(&original)).unwrap(), original);
     }
-    // Every zero of SP/1.0 is "off", and ours have their defaults.
+    // In an empty message, SP/1.0's limits are disabled and Haltgate's extensions have their
+    // defaults.
     let empty = Guard {
         max_repeat_calls: None,
         error_amplification: false,
@@ -220,9 +222,9 @@ fn a_guard_reads_back_as_it_was_written() {
 }
 
 #[test]
-fn a_guard_reads_back_from_the_file_and_the_json_it_is_shown_as() {
-    for written in guards() {
-        let config = guard_config(&written);
+fn guard_round_trips_through_toml_and_json() {
+    for original in guards() {
+        let config = guard_config(&original);
         let file = toml::to_string(&config).unwrap();
         assert_eq!(
             toml::from_str::<proto::GuardConfig>(&file).unwrap(),
@@ -235,15 +237,15 @@ fn a_guard_reads_back_from_the_file_and_the_json_it_is_shown_as() {
 }
 
 #[test]
-fn keys_that_a_file_leaves_out_are_the_shipped_guards() {
+fn omitted_keys_take_default_values() {
     let read = |text: &str| guard(&toml::from_str(text).unwrap()).unwrap();
     assert_eq!(read(""), Guard::default());
     let breakers = read("breakers = { name_streak = 20 }").breakers;
-    let shipped = Breakers {
+    let expected = Breakers {
         name_streak: Some(20),
         ..Breakers::default()
     };
-    assert_eq!(breakers, shipped);
+    assert_eq!(breakers, expected);
     assert_eq!(read("breakers = { storm_calls = 0 }").breakers.storm, None);
     assert_eq!(read("allowed_tools = []").allowed_tools, Some(Vec::new()));
     let rule = "[[rules]]\nid = \"big\"\neffect = \"ask\"\n\
@@ -259,7 +261,7 @@ fn keys_that_a_file_leaves_out_are_the_shipped_guards() {
 }
 
 #[test]
-fn a_file_with_a_typo_is_refused() {
+fn guard_file_with_typo_is_rejected() {
     let rows = [
         ("budget = 5.0", "budget"),
         ("hitl_mode = \"sometimes\"", "never, on_deny"),
@@ -274,16 +276,16 @@ fn a_file_with_a_typo_is_refused() {
         ("other_models = { input_usd = 1.0 }", "output_usd"),
         ("[[tool_prices]]\ntool = \"a\"", "cost_usd"),
     ];
-    for (file, named) in rows {
+    for (file, expected_text) in rows {
         let error = toml::from_str::<proto::GuardConfig>(file)
             .unwrap_err()
             .to_string();
-        assert!(error.contains(named), "{file}: {error}");
+        assert!(error.contains(expected_text), "{file}: {error}");
     }
 }
 
 #[test]
-fn a_malformed_guard_is_invalid_and_says_where() {
+fn malformed_guard_reports_invalid_field() {
     let rows: [(&str, Change<proto::GuardConfig>); 42] = [
         ("budget_usd", |config| config.budget_usd = -1.0),
         ("budget_scope", |config| config.budget_scope = 3),
@@ -390,27 +392,27 @@ fn a_malformed_guard_is_invalid_and_says_where() {
 }
 
 #[test]
-fn only_denials_that_a_person_may_lift_are_asked_for() {
-    let asked = |word: &str| {
+fn on_deny_rules_accepts_only_eligible_rules() {
+    let parse = |name: &str| {
         guard(&proto::GuardConfig {
-            on_deny_rules: vec![word.to_owned()],
+            on_deny_rules: vec![name.to_owned()],
             ..Default::default()
         })
     };
-    let words = "R5 R5b R6 P2 P3 Q1 Q3 Q4_RATE Q4_WINDOW Q5 Q6";
-    for word in words.split(' ') {
-        assert!(asked(word).is_ok(), "{word}");
+    let names = "R5 R5b R6 P2 P3 Q1 Q3 Q4_RATE Q4_WINDOW Q5 Q6";
+    for name in names.split(' ') {
+        assert!(parse(name).is_ok(), "{name}");
     }
-    for word in "K1 K2 R1 R2 R3 R4 P1 Q2 Q4 R7 R8 R9 R10 X r6"
+    for name in "K1 K2 R1 R2 R3 R4 P1 Q2 Q4 R7 R8 R9 R10 X r6"
         .split(' ')
         .chain([""])
     {
-        assert_eq!(asked(word).unwrap_err().field, "on_deny_rules", "{word}");
+        assert_eq!(parse(name).unwrap_err().field, "on_deny_rules", "{name}");
     }
 }
 
 #[test]
-fn a_malformed_rule_is_invalid_and_says_where() {
+fn malformed_rule_reports_invalid_field() {
     let rows: [(&str, Change<proto::Rule>); 16] = [
         ("rules[0].id", |rule| rule.id = String::new()),
         ("rules[0].id", |rule| rule.id = "error".to_owned()),
@@ -430,34 +432,34 @@ fn a_malformed_rule_is_invalid_and_says_where() {
             rule.effect = proto::RuleEffect::Cost.into()
         }),
         ("rules[0].when", |rule| {
-            rule.when = vec![asks(proto::PredicateOp::Exists, &[]); 17]
+            rule.when = vec![predicate(proto::PredicateOp::Exists, &[]); 17]
         }),
         ("rules[0].when[1].op", |rule| {
             rule.when = vec![
-                asks(proto::PredicateOp::Exists, &[]),
-                asks(proto::PredicateOp::Unspecified, &[]),
+                predicate(proto::PredicateOp::Exists, &[]),
+                predicate(proto::PredicateOp::Unspecified, &[]),
             ]
         }),
         ("rules[0].when[0].path", |rule| {
             rule.when = vec![proto::Predicate {
                 path: Vec::new(),
-                ..asks(proto::PredicateOp::Exists, &[])
+                ..predicate(proto::PredicateOp::Exists, &[])
             }]
         }),
         ("rules[0].when[0].path", |rule| {
             rule.when = vec![proto::Predicate {
                 path: vec!["a".to_owned(); 9],
-                ..asks(proto::PredicateOp::Exists, &[])
+                ..predicate(proto::PredicateOp::Exists, &[])
             }]
         }),
         ("rules[0].when[0].op", |rule| {
             rule.when = vec![proto::Predicate {
                 op: 14,
-                ..asks(proto::PredicateOp::Exists, &[])
+                ..predicate(proto::PredicateOp::Exists, &[])
             }]
         }),
         ("rules[0].when[0].values", |rule| {
-            rule.when = vec![asks(proto::PredicateOp::OneOf, &["1"; 65])]
+            rule.when = vec![predicate(proto::PredicateOp::OneOf, &["1"; 65])]
         }),
     ];
     for (field, change) in rows {
@@ -486,7 +488,7 @@ fn a_malformed_rule_is_invalid_and_says_where() {
 }
 
 #[test]
-fn each_op_takes_its_own_values() {
+fn operators_reject_invalid_operands() {
     use proto::PredicateOp as Op;
     let rows: [(Op, &[&str]); 15] = [
         (Op::Exists, &["1"]),
@@ -509,7 +511,7 @@ fn each_op_takes_its_own_values() {
         let config = proto::GuardConfig {
             rules: vec![proto::Rule {
                 id: "a".to_owned(),
-                when: vec![asks(op, values)],
+                when: vec![predicate(op, values)],
                 ..Default::default()
             }],
             ..Default::default()
@@ -558,7 +560,7 @@ fn tag(key: &str, matches: &str) -> proto::TagTest {
     }
 }
 
-fn asks(op: proto::PredicateOp, values: &[&str]) -> proto::Predicate {
+fn predicate(op: proto::PredicateOp, values: &[&str]) -> proto::Predicate {
     proto::Predicate {
         path: vec!["a".to_owned()],
         op: op.into(),

@@ -1,11 +1,12 @@
-//! Money and ratios at the edge: docs/internals/specification.md 5, one row an edge.
+//! Tests the conversion of amounts and ratios, with one table row per edge case (specification
+//! section 5).
 
 use decision::{NanoUsd, PerBillion};
 use proptest::prelude::{prop_assert_eq, proptest};
 use wire::money;
 
 #[test]
-fn dollars_are_rounded_to_the_nearest_nano_or_refused() {
+fn dollars_are_rounded_to_nano_usd_or_rejected() {
     let rows = [
         (0.0, Some(0)),
         (-0.0, Some(0)),
@@ -43,7 +44,7 @@ fn dollars_are_rounded_to_the_nearest_nano_or_refused() {
 }
 
 #[test]
-fn an_amount_that_stands_twice_must_be_one_amount() {
+fn usd_and_nanos_fields_must_agree() {
     let rows = [
         (0.0, None, Ok(None)),
         (0.25, None, Ok(Some(250_000_000))),
@@ -99,13 +100,13 @@ fn ratios_are_parts_per_billion_from_0_to_1() {
 
 proptest! {
     #[test]
-    fn amounts_below_eight_million_dollars_read_back_exactly(nanos in 0_i64..8_388_608_000_000_000) {
+    fn amounts_below_eight_million_dollars_round_trip(nanos in 0_i64..8_388_608_000_000_000) {
         let usd = money::to_dollars(NanoUsd::new(nanos));
         prop_assert_eq!(money::dollars("usd", usd).unwrap().nanos(), nanos);
     }
 
     #[test]
-    fn any_double_is_read_or_refused(bits: u64) {
+    fn accepted_doubles_are_in_range(bits: u64) {
         let usd = f64::from_bits(bits);
         if let Ok(amount) = money::dollars("usd", usd) {
             prop_assert_eq!(amount == NanoUsd::ZERO, usd == 0.0);
@@ -114,7 +115,7 @@ proptest! {
     }
 
     #[test]
-    fn ratios_read_back_exactly(parts in 0_u32..=1_000_000_000) {
+    fn ratios_round_trip(parts in 0_u32..=1_000_000_000) {
         let ratio = PerBillion::new(parts).unwrap();
         prop_assert_eq!(money::ratio("ratio", money::to_ratio(ratio)).unwrap(), ratio);
     }

@@ -1,7 +1,9 @@
-//! What a retry must agree with: each field of each order, alone. A field that is added to a message, or a message with
-//! a `request_id`, fails here until it has its line.
+//! Tests which fields are part of each request's fingerprint, by changing one field at a time.
+//!
+//! The test reads the list of messages and fields from the protobuf descriptors. It therefore fails
+//! if a new field, or a new message with a `request_id`, has no entry here.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "a failed unwrap in a test reports its location")]
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
@@ -15,20 +17,23 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as proto;
 use wire::{agent, guard_config};
 
-/// Whether a request with the same id is another one where this field differs.
+/// The effect of changing a field on the request's fingerprint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Field {
-    Other,
-    /// It decides nothing, or the answers that are kept for the request's id are of this value alone.
-    Same,
+enum Fingerprint {
+    /// The fingerprint changes, so reusing the request ID is a conflict.
+    Changed,
+    /// The fingerprint stays the same. Either the field does not affect the result, or it is part
+    /// of the key under which the response is recorded.
+    Unchanged,
 }
-use Field::{Other, Same};
+use Fingerprint::{Changed, Unchanged};
 
-/// A field, and the order with this field changed.
-type Row<M> = (&'static str, Field, fn(&mut M));
+/// The name of a field, the expected effect of changing it, and a function that changes it.
+type Row<M> = (&'static str, Fingerprint, fn(&mut M));
 
-/// Orders of which no answer is kept: carried out twice they come to the same, or Raft keeps them from being made twice.
-const NOT_KEPT: [&str; 9] = [
+/// Requests whose responses are not recorded. They are either idempotent, or Raft prevents them
+/// from taking effect twice.
+const NOT_RECORDED: [&str; 9] = [
     "ClusterActivateVersionRequest",
     "ClusterAddLearnerRequest",
     "ClusterInitRequest",
@@ -54,8 +59,8 @@ fn text(text: &str) -> String {
     text.to_owned()
 }
 
-/// The fields of every message that a client sends with a retry key.
-fn orders() -> BTreeMap<String, BTreeSet<String>> {
+/// Returns the field names of every request message that has a `request_id`.
+fn requests_with_id() -> BTreeMap<String, BTreeSet<String>> {
     let files = FileDescriptorSet::decode(wire::proto::DESCRIPTORS).unwrap().file;
     let messages = files.iter().flat_map(|file| &file.message_type);
     let fields = |message: &prost_types::DescriptorProto| {
@@ -72,27 +77,28 @@ fn orders() -> BTreeMap<String, BTreeSet<String>> {
         .collect()
 }
 
-/// Looks at one message, and strikes it off.
-fn look<M: Clone + Debug>(
-    left: &mut BTreeMap<String, BTreeSet<String>>,
+/// Checks that `rows` covers every field of a message and that each change has the expected effect.
+/// Removes the message from `unchecked`.
+fn check_fields<M: Clone + Debug>(
+    unchecked: &mut BTreeMap<String, BTreeSet<String>>,
     name: &str,
-    first: &M,
+    base: &M,
     request: impl Fn(&M) -> Request,
     rows: &[Row<M>],
 ) {
-    let fields = left.remove(name).unwrap();
+    let fields = unchecked.remove(name).unwrap();
     let listed = rows.iter().map(|(field, ..)| (*field).to_owned());
     let listed: BTreeSet<String> = listed.chain([text("request_id")]).collect();
     assert_eq!(listed, fields, "{name}");
-    let original = request(first).payload;
+    let original = request(base).payload;
     let mut seen = vec![original];
-    for (field, is, change) in rows {
-        let mut message = first.clone();
+    for (field, effect, change) in rows {
+        let mut message = base.clone();
         change(&mut message);
         let payload = request(&message).payload;
-        match is {
-            Same => assert_eq!(payload, original, "{name}.{field}"),
-            Other => {
+        match effect {
+            Unchanged => assert_eq!(payload, original, "{name}.{field}"),
+            Changed => {
                 assert!(!seen.contains(&payload), "{name}.{field}: {message:?}");
                 seen.push(payload);
             }
@@ -101,50 +107,50 @@ fn look<M: Clone + Debug>(
 }
 
 #[test]
-fn a_request_id_with_any_other_field_is_another_request() {
-    let mut left = orders();
-    of_agents(&mut left);
-    of_sessions(&mut left);
-    of_money(&mut left);
-    of_slices(&mut left);
-    of_operators(&mut left);
-    of_keys(&mut left);
-    let left: Vec<_> = left.into_keys().collect();
-    assert_eq!(left, NOT_KEPT);
+fn fingerprint_covers_every_relevant_field() {
+    let mut unchecked = requests_with_id();
+    check_agent_requests(&mut unchecked);
+    check_session_commands(&mut unchecked);
+    check_budget_commands(&mut unchecked);
+    check_allocation_commands(&mut unchecked);
+    check_other_admin_commands(&mut unchecked);
+    check_api_key_commands(&mut unchecked);
+    let unchecked: Vec<_> = unchecked.into_keys().collect();
+    assert_eq!(unchecked, NOT_RECORDED);
 }
 
-fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
-    let first = proto::RegisterRequest {
+fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
+    let base = proto::RegisterRequest {
         agent_id: text("bot-1"),
         request_id: text("r"),
         ..Default::default()
     };
     let request = |message: &_| agent::register(message, by()).unwrap().0.request.unwrap();
-    look(
-        left,
+    check_fields(
+        unchecked,
         "RegisterRequest",
-        &first,
+        &base,
         request,
         &[
-            ("agent_id", Other, |it| it.agent_id = text("bot-2")),
-            ("agent_version", Other, |it| it.agent_version = text("2")),
-            ("framework", Other, |it| it.framework = text("2")),
-            ("session_id", Other, |it| it.session_id = text("ses_1")),
-            ("organization_id", Other, |it| it.organization_id = text("globex")),
-            ("runtime", Other, |it| it.runtime = text("2")),
-            ("metadata", Other, |it| {
-                it.metadata = HashMap::from([(text("a"), text("b"))])
+            ("agent_id", Changed, |message| message.agent_id = text("bot-2")),
+            ("agent_version", Changed, |message| message.agent_version = text("2")),
+            ("framework", Changed, |message| message.framework = text("2")),
+            ("session_id", Changed, |message| message.session_id = text("ses_1")),
+            ("organization_id", Changed, |message| message.organization_id = text("globex")),
+            ("runtime", Changed, |message| message.runtime = text("2")),
+            ("metadata", Changed, |message| {
+                message.metadata = HashMap::from([(text("a"), text("b"))])
             }),
-            ("guard_id", Other, |it| it.guard_id = text("team")),
-            ("protocol_version", Other, |it| {
-                it.protocol_version = text("1.0.1")
+            ("guard_id", Changed, |message| message.guard_id = text("team")),
+            ("protocol_version", Changed, |message| {
+                message.protocol_version = text("1.0.1")
             }),
-            ("session_key", Other, |it| it.session_key = text("run")),
-            ("shared_session", Other, |it| it.shared_session = true),
+            ("session_key", Changed, |message| message.session_key = text("run")),
+            ("shared_session", Changed, |message| message.shared_session = true),
         ],
     );
 
-    let first = proto::PreExecRequest {
+    let base = proto::PreExecRequest {
         session_id: text("ses_1"),
         call_number: 1,
         tool_name: text("read"),
@@ -154,39 +160,39 @@ fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
         ..Default::default()
     };
     let request = |message: &_| agent::pre_exec(message, by()).unwrap().call.request.unwrap();
-    look(
-        left,
+    check_fields(
+        unchecked,
         "PreExecRequest",
-        &first,
+        &base,
         request,
         &[
-            ("session_id", Same, |it| it.session_id = text("ses_2")),
-            ("call_number", Other, |it| it.call_number = 2),
-            ("tool_name", Other, |it| it.tool_name = text("write")),
-            ("tool_params_hash", Other, |it| it.tool_params_hash = vec![1; 32]),
-            ("estimated_cost_usd", Other, |it| it.estimated_cost_usd = 1.0),
-            ("parent_guard_id", Other, |it| it.parent_guard_id = text("team")),
-            ("nonce", Other, |it| it.nonce = 2),
-            ("tags", Other, |it| {
-                it.tags = HashMap::from([(text("a"), text("b"))])
+            ("session_id", Unchanged, |message| message.session_id = text("ses_2")),
+            ("call_number", Changed, |message| message.call_number = 2),
+            ("tool_name", Changed, |message| message.tool_name = text("write")),
+            ("tool_params_hash", Changed, |message| message.tool_params_hash = vec![1; 32]),
+            ("estimated_cost_usd", Changed, |message| message.estimated_cost_usd = 1.0),
+            ("parent_guard_id", Changed, |message| message.parent_guard_id = text("team")),
+            ("nonce", Changed, |message| message.nonce = 2),
+            ("tags", Changed, |message| {
+                message.tags = HashMap::from([(text("a"), text("b"))])
             }),
-            ("params_json", Other, |it| it.params_json = b"{\"a\":1}".to_vec()),
-            ("params_json", Other, |it| it.params_json = b"[1]".to_vec()),
-            ("params_json", Other, |it| it.params_json = b"[2]".to_vec()),
-            ("params_json", Same, |it| it.params_json = b" { } ".to_vec()),
-            ("estimated_cost_nanos", Other, |it| {
-                it.estimated_cost_nanos = Some(0)
+            ("params_json", Changed, |message| message.params_json = b"{\"a\":1}".to_vec()),
+            ("params_json", Changed, |message| message.params_json = b"[1]".to_vec()),
+            ("params_json", Changed, |message| message.params_json = b"[2]".to_vec()),
+            ("params_json", Unchanged, |message| message.params_json = b" { } ".to_vec()),
+            ("estimated_cost_nanos", Changed, |message| {
+                message.estimated_cost_nanos = Some(0)
             }),
-            ("dry_run", Other, |it| it.dry_run = true),
-            // The call comes again with the approval that it waited for.
-            ("approval_id", Same, |it| it.approval_id = text("apr_1")),
-            ("follow_approval", Same, |it| it.follow_approval = true),
-            ("estimated_tokens", Other, |it| it.estimated_tokens = 1),
-            ("model", Other, |it| it.model = text("large")),
+            ("dry_run", Changed, |message| message.dry_run = true),
+            // A pending call is sent again with the ID of its approval.
+            ("approval_id", Unchanged, |message| message.approval_id = text("apr_1")),
+            ("follow_approval", Unchanged, |message| message.follow_approval = true),
+            ("estimated_tokens", Changed, |message| message.estimated_tokens = 1),
+            ("model", Changed, |message| message.model = text("large")),
         ],
     );
 
-    let first = proto::PostExecNotification {
+    let base = proto::PostExecNotification {
         session_id: text("ses_1"),
         call_number: 1,
         tokens_in: 1,
@@ -194,38 +200,38 @@ fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
         ..Default::default()
     };
     let request = |message: &_| agent::post_exec(message, by()).unwrap().request.unwrap();
-    look(
-        left,
+    check_fields(
+        unchecked,
         "PostExecNotification",
-        &first,
+        &base,
         request,
         &[
-            ("session_id", Same, |it| it.session_id = text("ses_2")),
-            ("call_number", Other, |it| it.call_number = 2),
-            ("actual_cost_usd", Other, |it| it.actual_cost_usd = 1.0),
-            ("success", Other, |it| it.success = true),
-            ("error_message", Same, |it| {
-                it.error_message = text("in other words")
+            ("session_id", Unchanged, |message| message.session_id = text("ses_2")),
+            ("call_number", Changed, |message| message.call_number = 2),
+            ("actual_cost_usd", Changed, |message| message.actual_cost_usd = 1.0),
+            ("success", Changed, |message| message.success = true),
+            ("error_message", Unchanged, |message| {
+                message.error_message = text("in other words")
             }),
-            ("error_message", Other, |it| it.error_message = text("timeout")),
-            ("duration_ms", Same, |it| it.duration_ms = 2),
-            ("tokens_in", Other, |it| it.tokens_in = 2),
-            ("tokens_out", Other, |it| it.tokens_out = 2),
-            ("tokens_cached", Other, |it| it.tokens_cached = 1),
-            ("model_used", Other, |it| it.model_used = text("small")),
-            ("actual_cost_nanos", Other, |it| it.actual_cost_nanos = Some(2)),
-            ("cost_known", Other, |it| it.cost_known = Some(false)),
-            ("cost_known", Other, |it| it.cost_known = Some(true)),
-            ("labels", Other, |it| it.labels = vec![text("a")]),
-            ("result_hash", Other, |it| it.result_hash = vec![1; 32]),
-            ("partial", Other, |it| it.partial = true),
-            ("call_request_id", Other, |it| {
-                (it.call_number, it.call_request_id) = (0, text("call-1"));
+            ("error_message", Changed, |message| message.error_message = text("timeout")),
+            ("duration_ms", Unchanged, |message| message.duration_ms = 2),
+            ("tokens_in", Changed, |message| message.tokens_in = 2),
+            ("tokens_out", Changed, |message| message.tokens_out = 2),
+            ("tokens_cached", Changed, |message| message.tokens_cached = 1),
+            ("model_used", Changed, |message| message.model_used = text("small")),
+            ("actual_cost_nanos", Changed, |message| message.actual_cost_nanos = Some(2)),
+            ("cost_known", Changed, |message| message.cost_known = Some(false)),
+            ("cost_known", Changed, |message| message.cost_known = Some(true)),
+            ("labels", Changed, |message| message.labels = vec![text("a")]),
+            ("result_hash", Changed, |message| message.result_hash = vec![1; 32]),
+            ("partial", Changed, |message| message.partial = true),
+            ("call_request_id", Changed, |message| {
+                (message.call_number, message.call_request_id) = (0, text("call-1"));
             }),
         ],
     );
 
-    let first = proto::RedeemRequest {
+    let base = proto::RedeemRequest {
         authorization: vec![1],
         request_id: text("r"),
     };
@@ -245,76 +251,77 @@ fn of_agents(left: &mut BTreeMap<String, BTreeSet<String>>) {
             .unwrap()
             .request
     };
-    look(
-        left,
+    check_fields(
+        unchecked,
         "RedeemRequest",
-        &first,
+        &base,
         request,
-        &[("authorization", Other, |it| it.authorization = vec![2])],
+        &[("authorization", Changed, |message| message.authorization = vec![2])],
     );
 }
 
-/// The four orders about a session; they differ from each other, too.
-fn of_sessions(left: &mut BTreeMap<String, BTreeSet<String>>) {
+/// Checks the four commands that act on one session, and that their fingerprints differ from each
+/// other.
+fn check_session_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
     let mut seen = BTreeSet::new();
-    let first = admin::SessionsResetCircuitRequest {
+    let base = admin::SessionsResetCircuitRequest {
         request_id: text("r"),
         session_id: text("ses_1"),
         justification: text("so"),
         scope: String::new(),
     };
     let request = |message: &admin::SessionsResetCircuitRequest| {
-        let order = wire::admin::SessionOrder {
+        let command = wire::admin::SessionOrder {
             act: SessionAction::ResetCircuit,
             request_id: &message.request_id,
             session_id: &message.session_id,
             justification: &message.justification,
         };
         match message.scope.is_empty() {
-            true => wire::admin::session_act(order, by()).unwrap().request,
+            true => wire::admin::session_act(command, by()).unwrap().request,
             false => wire::admin::reset_latch(message, by()).unwrap().request,
         }
     };
-    look(
-        left,
+    check_fields(
+        unchecked,
         "SessionsResetCircuitRequest",
-        &first,
+        &base,
         request,
         &[
-            ("session_id", Other, |it| it.session_id = text("ses_2")),
-            ("justification", Other, |it| it.justification = text("other")),
-            ("scope", Other, |it| {
-                (it.session_id, it.scope) = (String::new(), text("org/acme/agent/a"));
+            ("session_id", Changed, |message| message.session_id = text("ses_2")),
+            ("justification", Changed, |message| message.justification = text("other")),
+            ("scope", Changed, |message| {
+                (message.session_id, message.scope) = (String::new(), text("org/acme/agent/a"));
             }),
         ],
     );
-    assert!(seen.insert(request(&first).payload.to_string()));
+    assert!(seen.insert(request(&base).payload.to_string()));
     for (name, act) in [
         ("SessionsPauseRequest", SessionAction::Pause),
         ("SessionsResumeRequest", SessionAction::Resume),
         ("SessionsTerminateRequest", SessionAction::Terminate),
     ] {
-        let first = [text("ses_1"), text("so")];
+        let base = [text("ses_1"), text("so")];
         let request = |[session_id, justification]: &[String; 2]| {
-            let order = wire::admin::SessionOrder {
+            let command = wire::admin::SessionOrder {
                 act,
                 request_id: "r",
                 session_id,
                 justification,
             };
-            wire::admin::session_act(order, by()).unwrap().request
+            wire::admin::session_act(command, by()).unwrap().request
         };
-        look(
-            left,
+        check_fields(
+            unchecked,
             name,
-            &first,
+            &base,
             request,
             &[
-                ("session_id", Other, |it| it[0] = text("ses_2")),
-                ("justification", Other, |it| it[1] = text("other")),
+                ("session_id", Changed, |message| message[0] = text("ses_2")),
+                ("justification", Changed, |message| message[1] = text("other")),
             ],
         );
-        assert!(seen.insert(request(&first).payload.to_string()), "{name}");
+        assert!(seen.insert(request(&base).payload.to_string()), "{name}");
     }
 }
 
@@ -328,8 +335,8 @@ fn meter(amount: i64) -> admin::Meter {
     }
 }
 
-fn of_slices(left: &mut BTreeMap<String, BTreeSet<String>>) {
-    let first = admin::BudgetsAllocateRequest {
+fn check_allocation_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
+    let base = admin::BudgetsAllocateRequest {
         request_id: text("r"),
         scope: text("org/acme"),
         guard_id: text("a"),
@@ -337,29 +344,29 @@ fn of_slices(left: &mut BTreeMap<String, BTreeSet<String>>) {
         justification: text("so"),
     };
     let rows: [Row<admin::BudgetsAllocateRequest>; 4] = [
-        ("scope", Other, |it| it.scope = text("org/globex")),
-        ("guard_id", Other, |it| it.guard_id = text("b")),
-        ("amount_nanos", Other, |it| it.amount_nanos = 2),
-        ("justification", Other, |it| it.justification = text("other")),
+        ("scope", Changed, |message| message.scope = text("org/globex")),
+        ("guard_id", Changed, |message| message.guard_id = text("b")),
+        ("amount_nanos", Changed, |message| message.amount_nanos = 2),
+        ("justification", Changed, |message| message.justification = text("other")),
     ];
     let request = |message: &_| wire::admin::allocate(message, by()).unwrap().request;
-    look(left, "BudgetsAllocateRequest", &first, request, &rows);
-    let first = admin::BudgetsReturnRequest {
+    check_fields(unchecked, "BudgetsAllocateRequest", &base, request, &rows);
+    let base = admin::BudgetsReturnRequest {
         request_id: text("r"),
         scope: text("org/acme/guard/a"),
         justification: text("so"),
     };
     let rows: [Row<admin::BudgetsReturnRequest>; 2] = [
-        ("scope", Other, |it| it.scope = text("org/acme/guard/b")),
-        ("justification", Other, |it| it.justification = text("other")),
+        ("scope", Changed, |message| message.scope = text("org/acme/guard/b")),
+        ("justification", Changed, |message| message.justification = text("other")),
     ];
     let request = |message: &_| wire::admin::return_allocation(message, by()).unwrap().request;
-    look(left, "BudgetsReturnRequest", &first, request, &rows);
+    check_fields(unchecked, "BudgetsReturnRequest", &base, request, &rows);
 }
 
-fn of_money(left: &mut BTreeMap<String, BTreeSet<String>>) {
+fn check_budget_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
     use admin::budgets_set_request::Limit;
-    let first = admin::BudgetsSetRequest {
+    let base = admin::BudgetsSetRequest {
         request_id: text("r"),
         scope: text("org/acme"),
         limit: Some(Limit::AmountNanos(1)),
@@ -369,110 +376,110 @@ fn of_money(left: &mut BTreeMap<String, BTreeSet<String>>) {
         Some(set) => set.request,
         None => wire::admin::set_budget(message, by()).unwrap().request,
     };
-    look(
-        left,
+    check_fields(
+        unchecked,
         "BudgetsSetRequest",
-        &first,
+        &base,
         request,
         &[
-            ("scope", Other, |it| it.scope = text("org/globex")),
-            ("amount_nanos", Other, |it| it.limit = Some(Limit::AmountNanos(2))),
-            ("unlimited", Other, |it| it.limit = Some(Limit::Unlimited(()))),
-            ("suspended", Other, |it| it.limit = Some(Limit::Suspended(()))),
-            ("meter", Other, |it| it.limit = Some(Limit::Meter(meter(1)))),
-            ("meter", Other, |it| it.limit = Some(Limit::Meter(meter(2)))),
-            ("remove_meter", Other, |it| {
-                it.limit = Some(Limit::RemoveMeter(text("m")))
+            ("scope", Changed, |message| message.scope = text("org/globex")),
+            ("amount_nanos", Changed, |message| message.limit = Some(Limit::AmountNanos(2))),
+            ("unlimited", Changed, |message| message.limit = Some(Limit::Unlimited(()))),
+            ("suspended", Changed, |message| message.limit = Some(Limit::Suspended(()))),
+            ("meter", Changed, |message| message.limit = Some(Limit::Meter(meter(1)))),
+            ("meter", Changed, |message| message.limit = Some(Limit::Meter(meter(2)))),
+            ("remove_meter", Changed, |message| {
+                message.limit = Some(Limit::RemoveMeter(text("m")))
             }),
-            ("justification", Other, |it| it.justification = text("other")),
+            ("justification", Changed, |message| message.justification = text("other")),
         ],
     );
 
-    let first = admin::BudgetsGrantRequest {
+    let base = admin::BudgetsGrantRequest {
         request_id: text("r"),
         scope: text("org/acme"),
         amount_nanos: 1,
         justification: text("so"),
     };
     let request = |message: &_| wire::admin::grant_budget(message, by()).unwrap().request;
-    look(
-        left,
+    check_fields(
+        unchecked,
         "BudgetsGrantRequest",
-        &first,
+        &base,
         request,
         &[
-            ("scope", Other, |it| it.scope = text("org/globex")),
-            ("amount_nanos", Other, |it| it.amount_nanos = 2),
-            ("justification", Other, |it| it.justification = text("other")),
+            ("scope", Changed, |message| message.scope = text("org/globex")),
+            ("amount_nanos", Changed, |message| message.amount_nanos = 2),
+            ("justification", Changed, |message| message.justification = text("other")),
         ],
     );
 
-    let first = admin::BudgetsAdjustRequest {
+    let base = admin::BudgetsAdjustRequest {
         request_id: text("r"),
         scope: text("org/acme"),
         amount_nanos: 1,
         justification: text("so"),
     };
     let request = |message: &_| wire::admin::adjust_budget(message, by()).unwrap().request;
-    look(
-        left,
+    check_fields(
+        unchecked,
         "BudgetsAdjustRequest",
-        &first,
+        &base,
         request,
         &[
-            ("scope", Other, |it| it.scope = text("org/globex")),
-            ("amount_nanos", Other, |it| it.amount_nanos = -1),
-            ("justification", Other, |it| it.justification = text("other")),
+            ("scope", Changed, |message| message.scope = text("org/globex")),
+            ("amount_nanos", Changed, |message| message.amount_nanos = -1),
+            ("justification", Changed, |message| message.justification = text("other")),
         ],
     );
 }
 
-fn of_keys(left: &mut BTreeMap<String, BTreeSet<String>>) {
-    let first = admin::CredentialsIssueRequest {
+fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
+    let base = admin::CredentialsIssueRequest {
         request_id: text("r"),
         identity: text("org/acme/sidecar/hooks"),
         agents: vec![text("bot-1")],
         ttl_seconds: 3_600,
     };
-    let drawn = || (CredentialId::parse("k1").unwrap(), Digest::of(b""));
+    let generated = || (CredentialId::parse("k1").unwrap(), Digest::of(b""));
     let request = |message: &_| {
-        let issue = wire::admin::issue_credential(message, by(), by(), drawn());
+        let issue = wire::admin::issue_credential(message, by(), by(), generated());
         issue.unwrap().request
     };
-    look(
-        left,
+    check_fields(
+        unchecked,
         "CredentialsIssueRequest",
-        &first,
+        &base,
         request,
         &[
-            ("identity", Other, |it| {
-                it.identity = text("org/acme/sidecar/other")
+            ("identity", Changed, |message| {
+                message.identity = text("org/acme/sidecar/other")
             }),
-            ("agents", Other, |it| it.agents.push(text("bot-2"))),
-            ("ttl_seconds", Other, |it| it.ttl_seconds = 7_200),
+            ("agents", Changed, |message| message.agents.push(text("bot-2"))),
+            ("ttl_seconds", Changed, |message| message.ttl_seconds = 7_200),
         ],
     );
 
-    let first = admin::CredentialsRevokeRequest {
+    let base = admin::CredentialsRevokeRequest {
         request_id: text("r"),
         key_id: text("k1"),
         reason: text("so"),
     };
     let request = |message: &_| wire::admin::revoke_credential(message, by()).unwrap().request;
-    look(
-        left,
+    check_fields(
+        unchecked,
         "CredentialsRevokeRequest",
-        &first,
+        &base,
         request,
         &[
-            ("key_id", Other, |it| it.key_id = text("k2")),
-            ("reason", Other, |it| it.reason = text("other")),
+            ("key_id", Changed, |message| message.key_id = text("k2")),
+            ("reason", Changed, |message| message.reason = text("other")),
         ],
     );
 }
 
-fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
-    let first = admin::HaltsEngageRequest {
+fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
+    let base = admin::HaltsEngageRequest {
         request_id: text("r"),
         scope: text("org/acme"),
         mode: admin::HaltMode::Drain.into(),
@@ -480,83 +487,83 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         ..Default::default()
     };
     let request = |message: &_| wire::admin::engage(message, by()).unwrap().request;
-    look(
-        left,
+    check_fields(
+        unchecked,
         "HaltsEngageRequest",
-        &first,
+        &base,
         request,
         &[
-            ("scope", Other, |it| it.scope = text("global")),
-            ("mode", Other, |it| it.mode = admin::HaltMode::Pause.into()),
-            ("reason", Other, |it| it.reason = text("other")),
-            ("incident_id", Other, |it| it.incident_id = text("other")),
-            ("ttl_seconds", Other, |it| it.ttl_seconds = 1),
-            ("two_person", Other, |it| it.two_person = true),
+            ("scope", Changed, |message| message.scope = text("global")),
+            ("mode", Changed, |message| message.mode = admin::HaltMode::Pause.into()),
+            ("reason", Changed, |message| message.reason = text("other")),
+            ("incident_id", Changed, |message| message.incident_id = text("other")),
+            ("ttl_seconds", Changed, |message| message.ttl_seconds = 1),
+            ("two_person", Changed, |message| message.two_person = true),
         ],
     );
 
-    let first = admin::HaltsReleaseRequest {
+    let base = admin::HaltsReleaseRequest {
         request_id: text("r"),
         scope: text("org/acme"),
         justification: text("so"),
         incident_id: String::new(),
     };
     let request = |message: &_| wire::admin::release(message, by()).unwrap().request;
-    look(
-        left,
+    check_fields(
+        unchecked,
         "HaltsReleaseRequest",
-        &first,
+        &base,
         request,
         &[
-            ("scope", Other, |it| it.scope = text("global")),
-            ("justification", Other, |it| it.justification = text("other")),
-            ("incident_id", Other, |it| it.incident_id = text("other")),
+            ("scope", Changed, |message| message.scope = text("global")),
+            ("justification", Changed, |message| message.justification = text("other")),
+            ("incident_id", Changed, |message| message.incident_id = text("other")),
         ],
     );
 
-    let first = admin::IdentitiesRevokeRequest {
+    let base = admin::IdentitiesRevokeRequest {
         request_id: text("r"),
         identity: text("org/acme/agent/a"),
         reason: text("so"),
         two_person: false,
     };
     let revoke = |message: &_| wire::admin::revoke(message, by()).unwrap().request;
-    look(
-        left,
+    check_fields(
+        unchecked,
         "IdentitiesRevokeRequest",
-        &first,
+        &base,
         revoke,
         &[
-            ("identity", Other, |it| it.identity = text("org/acme/agent/b")),
-            ("reason", Other, |it| it.reason = text("other")),
-            ("two_person", Other, |it| it.two_person = true),
+            ("identity", Changed, |message| message.identity = text("org/acme/agent/b")),
+            ("reason", Changed, |message| message.reason = text("other")),
+            ("two_person", Changed, |message| message.two_person = true),
         ],
     );
 
-    let back = admin::IdentitiesReinstateRequest {
+    let reinstate = admin::IdentitiesReinstateRequest {
         request_id: text("r"),
         identity: text("org/acme/agent/a"),
         justification: text("so"),
     };
     let request = |message: &_| wire::admin::reinstate(message, by()).unwrap().request;
-    look(
-        left,
+    check_fields(
+        unchecked,
         "IdentitiesReinstateRequest",
-        &back,
+        &reinstate,
         request,
         &[
-            ("identity", Other, |it| it.identity = text("org/acme/agent/b")),
-            ("justification", Other, |it| it.justification = text("other")),
+            ("identity", Changed, |message| message.identity = text("org/acme/agent/b")),
+            ("justification", Changed, |message| message.justification = text("other")),
         ],
     );
-    assert_ne!(revoke(&first).payload, request(&back).payload);
+    assert_ne!(revoke(&base).payload, request(&reinstate).payload);
 
-    let known = audit::signed_command::AdminCommand::parse(include_str!(
+    let authorities = audit::signed_command::AdminCommand::parse(include_str!(
         "../../audit/src/signed_command/golden/authorities.txt"
     ));
-    let first = admin::IdentitiesSetAuthoritiesRequest {
+    let base = admin::IdentitiesSetAuthoritiesRequest {
         request_id: text("r"),
-        authorities: audit::signed_command::TrustStore::of(&known.unwrap())
+        authorities: audit::signed_command::TrustStore::of(&authorities.unwrap())
             .map(wire::admin::signed_command::authorities),
         justification: text("so"),
     };
@@ -565,96 +572,97 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
             .unwrap()
             .request
     };
-    look(
-        left,
+    check_fields(
+        unchecked,
         "IdentitiesSetAuthoritiesRequest",
-        &first,
+        &base,
         request,
         &[
-            ("authorities", Other, |it| {
-                it.authorities.as_mut().unwrap().require_signed_commands = false
+            ("authorities", Changed, |message| {
+                message.authorities.as_mut().unwrap().require_signed_commands = false
             }),
-            ("justification", Other, |it| it.justification = text("other")),
+            ("justification", Changed, |message| message.justification = text("other")),
         ],
     );
 
-    let first = admin::ClusterRetireKeyRequest {
+    let base = admin::ClusterRetireKeyRequest {
         request_id: text("r"),
         key_id: text("k"),
         justification: text("so"),
     };
     let request = |message: &_| wire::admin::retire_key(message, by()).unwrap().request;
-    look(
-        left,
+    check_fields(
+        unchecked,
         "ClusterRetireKeyRequest",
-        &first,
+        &base,
         request,
         &[
-            ("key_id", Other, |it| it.key_id = text("other")),
-            ("justification", Other, |it| it.justification = text("other")),
+            ("key_id", Changed, |message| message.key_id = text("other")),
+            ("justification", Changed, |message| message.justification = text("other")),
         ],
     );
 
-    let first = admin::GuardsPutRequest {
+    let base = admin::GuardsPutRequest {
         request_id: text("r"),
         scope: text("org/acme"),
-        config: Some(guard_config::shipped()),
+        config: Some(guard_config::default_config()),
         justification: text("so"),
         signature: Vec::new(),
     };
     let request = |message: &_| wire::admin::put_guard(message, by()).unwrap().request;
-    look(
-        left,
+    check_fields(
+        unchecked,
         "GuardsPutRequest",
-        &first,
+        &base,
         request,
         &[
-            ("scope", Other, |it| it.scope = text("default")),
-            // With one it goes on as a bundle.
-            ("signature", Same, |it| it.signature = vec![1; 64]),
-            // Its settings one by one: `settings.rs`, and the digest of a guard.
-            ("config", Other, |it| {
-                it.config = Some(proto::GuardConfig::default())
+            ("scope", Changed, |message| message.scope = text("default")),
+            // A signed request is handled as a bundle, whose fingerprint is checked below.
+            ("signature", Unchanged, |message| message.signature = vec![1; 64]),
+            // `settings.rs` tests the individual settings. The fingerprint includes the guard's
+            // digest.
+            ("config", Changed, |message| {
+                message.config = Some(proto::GuardConfig::default())
             }),
-            ("justification", Other, |it| it.justification = text("other")),
+            ("justification", Changed, |message| message.justification = text("other")),
         ],
     );
 
     let request = |message: &_| wire::admin::bundle::put_bundle(message, by()).unwrap().request;
-    look(
-        left,
+    check_fields(
+        unchecked,
         "GuardsPutBundleRequest",
-        &wire::admin::bundle::of_one(first),
+        &wire::admin::bundle::of_one(base),
         request,
         &[
-            ("guards", Other, |it| {
-                it.guards.first_mut().unwrap().scope = text("default")
+            ("guards", Changed, |message| {
+                message.guards.first_mut().unwrap().scope = text("default")
             }),
-            ("justification", Other, |it| it.justification = text("other")),
-            ("signature", Other, |it| it.signature = vec![1; 64]),
+            ("justification", Changed, |message| message.justification = text("other")),
+            ("signature", Changed, |message| message.signature = vec![1; 64]),
         ],
     );
 
-    let first = admin::SessionsClearLabelsRequest {
+    let base = admin::SessionsClearLabelsRequest {
         request_id: text("r"),
         session_id: text("ses_1"),
         labels: Vec::new(),
         justification: text("so"),
     };
     let request = |message: &_| wire::admin::clear_labels(message, by()).unwrap().request;
-    look(
-        left,
+    check_fields(
+        unchecked,
         "SessionsClearLabelsRequest",
-        &first,
+        &base,
         request,
         &[
-            ("session_id", Other, |it| it.session_id = text("ses_2")),
-            ("labels", Other, |it| it.labels = vec![text("a")]),
-            ("justification", Other, |it| it.justification = text("other")),
+            ("session_id", Changed, |message| message.session_id = text("ses_2")),
+            ("labels", Changed, |message| message.labels = vec![text("a")]),
+            ("justification", Changed, |message| message.justification = text("other")),
         ],
     );
 
-    let first = admin::ApprovalsDecideRequest {
+    let base = admin::ApprovalsDecideRequest {
         request_id: text("r"),
         approval_id: text("apr_1"),
         decision: admin::ApprovalDecision::Approve.into(),
@@ -662,30 +670,30 @@ fn of_operators(left: &mut BTreeMap<String, BTreeSet<String>>) {
         ..Default::default()
     };
     let request = |message: &_| wire::admin::approval::decide(message, by()).unwrap().request;
-    fn modified(it: &mut admin::ApprovalsDecideRequest, nonce: u64, params_json: &[u8]) {
-        it.decision = admin::ApprovalDecision::Modify.into();
-        it.successor = Some(proto::Successor {
+    fn modified(message: &mut admin::ApprovalsDecideRequest, nonce: u64, params_json: &[u8]) {
+        message.decision = admin::ApprovalDecision::Modify.into();
+        message.successor = Some(proto::Successor {
             call_number: 2,
             nonce,
             params_json: params_json.to_vec(),
             ..Default::default()
         });
     }
-    look(
-        left,
+    check_fields(
+        unchecked,
         "ApprovalsDecideRequest",
-        &first,
+        &base,
         request,
         &[
-            ("approval_id", Other, |it| it.approval_id = text("apr_2")),
-            ("decision", Other, |it| it.decision = admin::ApprovalDecision::Reject.into()),
-            ("info_digest", Other, |it| it.info_digest = vec![2; 32]),
-            ("note", Other, |it| it.note = text("other")),
-            ("successor", Other, |it| modified(it, 1, b"{}")),
-            ("successor", Other, |it| modified(it, 2, b"{}")),
-            ("successor", Other, |it| modified(it, 1, b"{\"a\":1}")),
-            // Looked at before anything is proposed.
-            ("without_params", Same, |it| it.without_params = true),
+            ("approval_id", Changed, |message| message.approval_id = text("apr_2")),
+            ("decision", Changed, |message| message.decision = admin::ApprovalDecision::Reject.into()),
+            ("info_digest", Changed, |message| message.info_digest = vec![2; 32]),
+            ("note", Changed, |message| message.note = text("other")),
+            ("successor", Changed, |message| modified(message, 1, b"{}")),
+            ("successor", Changed, |message| modified(message, 2, b"{}")),
+            ("successor", Changed, |message| modified(message, 1, b"{\"a\":1}")),
+            // The node checks this flag before it proposes the command.
+            ("without_params", Unchanged, |message| message.without_params = true),
         ],
     );
 }

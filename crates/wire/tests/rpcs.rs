@@ -1,4 +1,4 @@
-//! The table of RPCs has what the `.proto` files have.
+//! Tests that the table of RPCs and gRPC reflection agree with the `.proto` files.
 
 use std::collections::BTreeSet;
 
@@ -7,14 +7,14 @@ use prost_types::FileDescriptorSet;
 use wire::proto::DESCRIPTORS;
 use wire::rpc::Rpc;
 
-/// What only nodes call of each other.
-const OF_NODES: &str = "haltgate.peer.v1";
+/// The package of the internal protocol between nodes, which clients cannot call.
+const PEER_PACKAGE: &str = "haltgate.peer.v1";
 
 #[test]
-fn every_rpc_of_the_proto_files_is_in_the_table_under_its_path() {
+fn rpc_table_matches_proto_files() {
     let files = FileDescriptorSet::decode(DESCRIPTORS).unwrap().file;
     let mut described = BTreeSet::new();
-    for file in files.iter().filter(|file| file.package() != OF_NODES) {
+    for file in files.iter().filter(|file| file.package() != PEER_PACKAGE) {
         for service in &file.service {
             for method in &service.method {
                 described.insert(format!(
@@ -28,7 +28,7 @@ fn every_rpc_of_the_proto_files_is_in_the_table_under_its_path() {
     }
     let listed: BTreeSet<String> = Rpc::ALL.iter().map(|rpc| rpc.route().to_owned()).collect();
     assert_eq!(listed, described);
-    assert_eq!(listed.len(), Rpc::ALL.len(), "one route an RPC");
+    assert_eq!(listed.len(), Rpc::ALL.len(), "each RPC must have a unique route");
     for rpc in Rpc::ALL {
         assert_eq!(Rpc::at(rpc.route()), Some(*rpc));
         assert_eq!(format!("/{}", rpc.path()), rpc.route());
@@ -37,10 +37,10 @@ fn every_rpc_of_the_proto_files_is_in_the_table_under_its_path() {
 }
 
 #[test]
-fn the_clients_port_tells_nothing_of_what_nodes_say_to_each_other() {
+fn reflection_excludes_peer_protocol() {
     let all = FileDescriptorSet::decode(DESCRIPTORS).unwrap().file;
-    let shown = wire::proto::reflected().unwrap().file;
-    let of_nodes = all.iter().filter(|file| file.package() == OF_NODES).count();
-    assert!(of_nodes > 0 && shown.len() == all.len() - of_nodes);
-    assert!(shown.iter().all(|file| file.package() != OF_NODES));
+    let reflected = wire::proto::reflected().unwrap().file;
+    let peer_files = all.iter().filter(|file| file.package() == PEER_PACKAGE).count();
+    assert!(peer_files > 0 && reflected.len() == all.len() - peer_files);
+    assert!(reflected.iter().all(|file| file.package() != PEER_PACKAGE));
 }

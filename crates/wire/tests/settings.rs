@@ -1,25 +1,27 @@
-//! Every setting of a guard, one by one: nothing of it is lost on its way, and no other guard of a path loosens it.
+//! Tests two properties of every guard setting: it survives conversion unchanged, and another guard
+//! on the same path cannot loosen it.
 //!
-//! A number, a ratio and a switch need no line here: 0 is off, less is tighter, and so is `true`. Whatever is otherwise
-//! has a line in `values`.
+//! Most numbers, ratios and booleans are tested automatically, on the assumption that 0 disables a
+//! limit, that a smaller value is tighter, and that `true` is tighter. Any other setting needs an
+//! entry in `values`.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, clippy::panic, reason = "a panic in a test reports its location")]
 
 use machine::{Guard, ToolLimit};
 use serde_json::{Map, Value, json};
 use wire::guard_config::{guard, guard_config, keys};
 use wire::proto::shackle::v1::GuardConfig;
 
-/// What two guards of one path come to in a setting.
+/// How the values of a setting are combined if two guards are on the same path.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Together {
-    /// The tighter; the values are in order, the loosest first.
+enum Combination {
+    /// The tighter value applies. The test values are ordered from loosest to tightest.
     Tighter,
-    /// Each keeps its own.
-    Own,
+    /// The values are not combined, and each guard keeps its own.
+    Independent,
 }
 
-/// What the settings that belong to others are while those are looked at.
+/// Returns a base guard that enables the settings on which other settings depend.
 fn base() -> Map<String, Value> {
     let base = json!({
         "window_duration_s": 10, "window_max_calls": 50,
@@ -34,34 +36,34 @@ fn base() -> Map<String, Value> {
     base.as_object().unwrap().clone()
 }
 
-/// Values of a setting that are all different.
-fn values(key: &str) -> (Together, Value) {
-    use Together::{Own, Tighter};
+/// Returns how a setting is combined, and a list of distinct values for it.
+fn values(key: &str) -> (Combination, Value) {
+    use Combination::{Independent, Tighter};
     let token_price = |usd: f64| json!({ "input_usd": usd, "output_usd": usd });
     match key {
-        "version" => (Own, json!([1, 2])),
-        "parent_guard_id" => (Own, json!(["", "root", "other"])),
-        "required_guard" => (Own, json!(["", "root", "other"])),
-        "agents" => (Own, json!([[], ["bot-1"], ["bot-*"]])),
+        "version" => (Independent, json!([1, 2])),
+        "parent_guard_id" => (Independent, json!(["", "root", "other"])),
+        "required_guard" => (Independent, json!(["", "root", "other"])),
+        "agents" => (Independent, json!([[], ["bot-1"], ["bot-*"]])),
         "default_tokens" => (Tighter, json!([0, 10, 500])),
         "follow_approvals" | "shared_session" => (Tighter, json!([null, true, false])),
-        "budget_usd" => (Own, json!([0.0, 1.0, 2.0])),
-        "budget_scope" => (Own, json!(["per_session", "per_agent", "per_organization"])),
-        "mode" => (Own, json!(["enforce", "observe"])),
-        "allowed_tools" => (Own, json!([null, [], ["a"], ["a", "b"]])),
-        "tool_prices" => (Own, json!([[], [{ "tool": "a", "cost_usd": 1.0 }]])),
-        "model_prices" => (Own, json!([[], [{ "model": "a", "price": token_price(1.0) }]])),
-        "other_models" => (Own, json!([token_price(0.0), token_price(1.0)])),
+        "budget_usd" => (Independent, json!([0.0, 1.0, 2.0])),
+        "budget_scope" => (Independent, json!(["per_session", "per_agent", "per_organization"])),
+        "mode" => (Independent, json!(["enforce", "observe"])),
+        "allowed_tools" => (Independent, json!([null, [], ["a"], ["a", "b"]])),
+        "tool_prices" => (Independent, json!([[], [{ "tool": "a", "cost_usd": 1.0 }]])),
+        "model_prices" => (Independent, json!([[], [{ "model": "a", "price": token_price(1.0) }]])),
+        "other_models" => (Independent, json!([token_price(0.0), token_price(1.0)])),
         "rules" => {
             let given = json!({
                 "labels": [{ "label": "l", "at_least": 2 }], "sinks": ["write"], "types": ["t"],
                 "blast_radius_at_least": "critical", "irreversible": true,
             });
-            let whole = json!({
+            let complete = json!({
                 "id": "a", "effect": "note", "signals": ["sql.*"], "expr": "args.a > 1", "given": given,
                 "labels": ["m"], "points": 3, "level": 4,
             });
-            (Own, json!([[], [{ "id": "a", "effect": "ask" }], [whole]]))
+            (Independent, json!([[], [{ "id": "a", "effect": "ask" }], [complete]]))
         }
         "tools" => {
             let inspect =
@@ -70,24 +72,24 @@ fn values(key: &str) -> (Together, Value) {
                 "tool": "a", "type": "t", "operation": "o", "target": ["x"], "adds_labels": ["l"], "sinks": ["spend"],
                 "blast_radius": "limited", "irreversible": true, "level": 2, "inspect": [inspect], "read_only": true,
             });
-            (Own, json!([[], [{ "tool": "a" }], [row]]))
+            (Independent, json!([[], [{ "tool": "a" }], [row]]))
         }
         "types" => (
-            Own,
+            Independent,
             json!([[], [{ "type": "a" }], [{ "type": "a", "operations": ["b"] }]]),
         ),
-        "allowed_types" => (Own, json!([[], ["a"]])),
+        "allowed_types" => (Independent, json!([[], ["a"]])),
         "policy_keys" => (
-            Own,
+            Independent,
             json!([[], [decision::hex(&audit::Signer::from_seed(&[1; 32]).public())]]),
         ),
         "label_hold_seconds" => (Tighter, json!([0, 10, 20])),
-        // A longer span holds the same number of calls.
+        // The same number of calls in a longer window is a tighter limit.
         "window_duration_s" | "rate_window_seconds" => (Tighter, json!([10, 20, 30])),
-        // A person is asked, or a call denied, from more on.
+        // A higher ratio denies more calls, or requires approval for more calls.
         "deny_jitter_ratio" | "hitl_budget_threshold" => (Tighter, json!([0.1, 0.2, 0.3])),
         "default_cost_usd" => (Tighter, json!([0.0, 0.5, 1.0])),
-        // Here 0 is an amount.
+        // For this setting, 0 is a valid amount and does not disable the limit.
         "max_overdraft_usd" => (Tighter, json!([null, 2.0, 1.0, 0.0])),
         "hitl_mode" => (
             Tighter,
@@ -106,7 +108,7 @@ fn values(key: &str) -> (Together, Value) {
             (Tighter, json!([[], [a], [a, b]]))
         }
         "breakers.loop_repeats" => (Tighter, json!([0, 7, 5, 3])),
-        // The circuit opens after fewer of them.
+        // With fewer warnings, the circuit breaker trips sooner.
         "breakers.warnings_before_trip" => (Tighter, json!([3, 2, 1, 0])),
         "breakers.storm_window" => (Tighter, json!([10, 20, 30])),
         "breakers.storm_successes" => (Tighter, json!([1, 2, 3])),
@@ -114,27 +116,27 @@ fn values(key: &str) -> (Together, Value) {
         "breakers.cycle_rounds" => (Tighter, json!([3, 2, 1])),
         "breakers.error_ratio" => (Tighter, json!([0.5, 0.2, 0.1])),
         "breakers.polling_tools" => (Tighter, json!([["a", "b"], ["b"], []])),
-        _ => (Tighter, of_its_type(key)),
+        _ => (Tighter, values_for_type(key)),
     }
 }
 
-/// 0 is off, and less is tighter; a switch that is on is.
-fn of_its_type(key: &str) -> Value {
-    let shipped = serde_json::to_value(guard_config(&Guard::default())).unwrap();
-    let shown = key.split('.').try_fold(&shipped, |value, key| value.get(key));
-    match shown {
+/// Returns test values based on the type of a setting, ordered from loosest to tightest.
+fn values_for_type(key: &str) -> Value {
+    let defaults = serde_json::to_value(guard_config(&Guard::default())).unwrap();
+    let default_value = key.split('.').try_fold(&defaults, |value, key| value.get(key));
+    match default_value {
         Some(Value::Bool(_)) => json!([false, true]),
         Some(Value::Number(number)) if number.is_f64() => json!([0.0, 0.9, 0.5, 0.1]),
         Some(Value::Number(_)) => json!([0, 30, 20, 10]),
-        _ => panic!("{key}: say in this test what it may be, and what is tighter"),
+        _ => panic!("add the setting {key} to `values`, with its values ordered from loosest to tightest"),
     }
 }
 
-/// All keys of a guard; those of its breakers one by one.
+/// Returns all keys of a guard. Each key of `breakers` is listed separately.
 fn all_keys() -> Vec<String> {
-    let shipped = serde_json::to_value(wire::guard_config::shipped_breakers()).unwrap();
-    let breakers = shipped.as_object().unwrap().keys().cloned();
-    // What is not shown where it is empty.
+    let defaults = serde_json::to_value(wire::guard_config::default_breakers()).unwrap();
+    let breakers = defaults.as_object().unwrap().keys().cloned();
+    // This key is not serialized if it is empty, as it is by default.
     let breakers = breakers.chain(["polling_tools".to_owned()]);
     let others = ["version", "parent_guard_id", "agents"].map(str::to_owned);
     keys()
@@ -162,7 +164,7 @@ fn with(key: &str, value: &Value) -> Guard {
 fn tightened(one: &Guard, other: &Guard) -> Guard {
     let mut both = one.clone();
     both.tighten(other);
-    // The same limit twice limits no more.
+    // A duplicate override has no additional effect, so remove duplicates before comparing.
     let mut limits: Vec<ToolLimit> = Vec::new();
     for limit in both.tool_limits {
         if !limits.contains(&limit) {
@@ -174,7 +176,7 @@ fn tightened(one: &Guard, other: &Guard) -> Guard {
 }
 
 #[test]
-fn every_setting_survives_the_wire_and_its_file() {
+fn every_setting_round_trips() {
     for key in all_keys() {
         let (_, values) = values(&key);
         let guards: Vec<_> = values
@@ -184,34 +186,35 @@ fn every_setting_survives_the_wire_and_its_file() {
             .map(|value| with(&key, value))
             .collect();
         assert!(guards.len() > 1, "{key}");
-        for (place, read) in guards.iter().enumerate() {
+        for (index, read) in guards.iter().enumerate() {
             let written = guard_config(read);
             assert_eq!(&guard(&written).unwrap(), read, "{key}");
             let file: GuardConfig = toml::from_str(&toml::to_string(&written).unwrap()).unwrap();
             assert_eq!(&guard(&file).unwrap(), read, "{key}");
-            // Nor is it left unread.
-            let others = guards.iter().skip(place + 1);
+            // Distinct values must produce distinct guards, which shows that the key is not
+            // ignored.
+            let others = guards.iter().skip(index + 1);
             assert!(others.into_iter().all(|other| other != read), "{key} {values}");
         }
     }
 }
 
 #[test]
-fn no_guard_of_a_path_loosens_another() {
+fn combining_guards_never_loosens_a_setting() {
     for key in all_keys() {
-        let (together, values) = values(&key);
+        let (combination, values) = values(&key);
         let guards: Vec<_> = values
             .as_array()
             .unwrap()
             .iter()
             .map(|value| with(&key, value))
             .collect();
-        for (place, loose) in guards.iter().enumerate() {
-            for tight in guards.iter().skip(place) {
+        for (index, loose) in guards.iter().enumerate() {
+            for tight in guards.iter().skip(index) {
                 let (one, other) = (tightened(loose, tight), tightened(tight, loose));
-                let expected = match together {
-                    Together::Tighter => (tight, tight),
-                    Together::Own => (loose, tight),
+                let expected = match combination {
+                    Combination::Tighter => (tight, tight),
+                    Combination::Independent => (loose, tight),
                 };
                 assert_eq!((&one, &other), expected, "{key} {values}");
             }
@@ -219,8 +222,8 @@ fn no_guard_of_a_path_loosens_another() {
     }
 }
 
-/// The field that is named | a guard's file.
-const REFUSED: &str = r#"
+/// Invalid guard files. Each line contains the expected field path, ` | ` and the file.
+const INVALID_FILES: &str = r#"
 tools[0].tool | tools = [{ adds_labels = ["a"] }]
 tools[1].sinks | tools = [{ tool = "a" }, { tool = "b", sinks = ["mail"] }]
 tools[0].blast_radius | tools = [{ tool = "a", blast_radius = "huge" }]
@@ -243,9 +246,9 @@ rules[0].given.labels[0].label | rules = [{ id = "a", given = { labels = [{ at_l
 "#;
 
 #[test]
-fn what_is_wrong_in_a_catalogue_or_a_rule_is_named() {
+fn invalid_catalog_or_rule_reports_its_field() {
     let too_many = format!("tools | {}", "[[tools]]\ntool = 'a'\n".repeat(257));
-    for line in REFUSED.trim().lines().chain([too_many.as_str()]) {
+    for line in INVALID_FILES.trim().lines().chain([too_many.as_str()]) {
         let (field, file) = line.split_once(" | ").unwrap();
         assert_eq!(guard(&toml::from_str(file).unwrap()).unwrap_err().field, field);
     }

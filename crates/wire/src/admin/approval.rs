@@ -1,4 +1,4 @@
-//! Approvals: what people are shown and decide, and what agents are told of it.
+//! Conversion of approvals, for approvers and for the agents that wait for them.
 
 use decision::{ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, params};
 use machine::command::{ApprovalDecision, Decide, Principal, Successor};
@@ -16,11 +16,12 @@ use crate::proto::shackle::v1 as proto;
 use crate::request_fingerprint::{Fingerprint, required_request};
 use crate::validate::{ValidationError, bounded, id, known, optional};
 
+/// Parses an `approval_id` field.
 pub fn approval_id(text: &str) -> Result<ApprovalId, ValidationError> {
     id("approval_id", ApprovalId::parse(text))
 }
 
-/// Reads which part of the approvals is wanted.
+/// Parses the page size and token of an `Approvals.List` request.
 pub fn approvals_page(
     message: &admin::ApprovalsListRequest,
 ) -> Result<Page<ApprovalCursor>, ValidationError> {
@@ -33,54 +34,58 @@ pub fn approvals_page(
     })
 }
 
-/// What a held call would be run with, and what would run in its place: kept beside the log.
+/// The parameters that belong to an approval. They are stored outside the Raft log, so they are
+/// passed separately from the approval's row.
 #[derive(Debug, Clone, Default)]
 pub struct Arguments {
+    /// The JSON parameters of the pending call, or empty if they are unavailable.
     pub call: Vec<u8>,
+    /// The JSON parameters of the successor, or empty if they are unavailable.
     pub successor: Vec<u8>,
 }
 
+/// Parses an `Approvals.Decide` request.
 pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<Decide, ValidationError> {
     let approval = approval_id(&message.approval_id)?;
     let decision = match (known("decision", message.decision)?, &message.successor) {
         (admin::ApprovalDecision::Unspecified, _) => {
             return Err(ValidationError::new(
                 "decision",
-                "is needed: nothing is decided by default",
+                "is required",
             ));
         }
         (admin::ApprovalDecision::Approve, None) => ApprovalDecision::Approve,
         (admin::ApprovalDecision::Reject, None) => ApprovalDecision::Reject,
         (admin::ApprovalDecision::Defer, None) => ApprovalDecision::Defer,
         (admin::ApprovalDecision::Escalate, None) => ApprovalDecision::Escalate,
-        (admin::ApprovalDecision::Modify, Some(said)) => {
-            ApprovalDecision::Modify(successor(said).map_err(|invalid| invalid.within("successor"))?)
+        (admin::ApprovalDecision::Modify, Some(input)) => {
+            ApprovalDecision::Modify(successor(input).map_err(|invalid| invalid.within("successor"))?)
         }
-        (admin::ApprovalDecision::Modify, None) => return Err(ValidationError::new("successor", "is needed")),
-        (_, Some(_)) => return Err(ValidationError::new("successor", "goes with APPROVAL_DECISION_MODIFY only")),
+        (admin::ApprovalDecision::Modify, None) => return Err(ValidationError::new("is required for the decision modify", "is needed")),
+        (_, Some(_)) => return Err(ValidationError::new("successor", "is valid only for the decision modify")),
     };
     let info_digest = Digest::from_slice(&message.info_digest).ok_or_else(|| {
         ValidationError::new(
             "info_digest",
-            "must be the 32 bytes that the approval was shown with",
+            "must be the 32-byte info_digest of the approval",
         )
     })?;
     bounded("note", &message.note, 0, REASON_BYTES_MAX)?;
     let request = required_request(&message.request_id, || {
-        let payload = Fingerprint::of("decide")
+        let fingerprint = Fingerprint::of("decide")
             .text(approval.as_str())
             .text(decision.word())
             .bytes(info_digest.as_bytes())
             .text(&message.note);
         match &decision {
-            ApprovalDecision::Modify(successor) => payload
+            ApprovalDecision::Modify(successor) => fingerprint
                 .number(successor.call_number)
                 .number(successor.nonce)
                 .bytes(successor.digest.as_bytes()),
             ApprovalDecision::Approve
             | ApprovalDecision::Reject
             | ApprovalDecision::Defer
-            | ApprovalDecision::Escalate => payload,
+            | ApprovalDecision::Escalate => fingerprint,
         }
     })?;
     Ok(Decide {
@@ -93,30 +98,30 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<
     })
 }
 
-/// Reads the call that shall run in the place of the held one.
-fn successor(said: &proto::Successor) -> Result<Successor, ValidationError> {
-    if said.params_json.is_empty() || said.params_json.len() > PARAMS_BYTES_MAX {
+/// Parses the call that an approver substitutes for the pending call.
+fn successor(input: &proto::Successor) -> Result<Successor, ValidationError> {
+    if input.params_json.is_empty() || input.params_json.len() > PARAMS_BYTES_MAX {
         return Err(ValidationError::new(
             "params_json",
             format!("must be 1 to {PARAMS_BYTES_MAX} bytes"),
         ));
     }
-    let digest = params::inspect(&said.params_json)
+    let digest = params::inspect(&input.params_json)
         .digest
-        .ok_or_else(|| ValidationError::new("params_json", "must be a canonicalizable JSON object"))?;
-    if !said.params_hash.is_empty() && said.params_hash != digest.as_bytes() {
-        return Err(ValidationError::new("params_hash", "is not of params_json"));
+        .ok_or_else(|| ValidationError::new("params_json", "must be a JSON object that can be canonicalized"))?;
+    if !input.params_hash.is_empty() && input.params_hash != digest.as_bytes() {
+        return Err(ValidationError::new("params_hash", "does not match params_json"));
     }
-    let request = optional("request_id", &said.request_id, RequestId::parse)?;
+    let request = optional("request_id", &input.request_id, RequestId::parse)?;
     Ok(Successor {
-        call_number: said.call_number,
-        nonce: said.nonce,
+        call_number: input.call_number,
+        nonce: input.nonce,
         digest,
         request,
     })
 }
 
-/// Writes an approval as people see it; one of many is shown without arguments.
+/// Converts an approval to the message that approvers see. Lists pass empty `arguments`.
 pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Arguments) -> admin::Approval {
     let decided = approval.decided.as_ref();
     let noticed = approval.noticed.clone().unwrap_or_default();
@@ -153,56 +158,59 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, arguments: Argume
         successor: approval
             .successor
             .as_ref()
-            .map(|successor| written(successor, arguments.successor)),
+            .map(|successor| successor_message(successor, arguments.successor)),
     }
 }
 
-/// Digest of what an approver was shown, made again from the answer: what is echoed is what was seen.
+/// Recomputes an approval's `info_digest` from the message that is displayed to the approver.
+///
+/// A client sends this digest with its decision instead of copying the one in the message. The
+/// decision then applies only to the information that the approver actually saw.
 ///
 /// # Errors
-/// A field that no approval has, or arguments that are not those of its digest.
-pub fn info_digest(shown: &admin::Approval) -> Result<Digest, ValidationError> {
-    let digest = Digest::from_slice(&shown.params_hash);
-    if !shown.params_json.is_empty() && params::inspect(&shown.params_json).digest != digest {
+/// Fails if a field is malformed, or if the parameters do not match their digest.
+pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError> {
+    let digest = Digest::from_slice(&message.params_hash);
+    if !message.params_json.is_empty() && params::inspect(&message.params_json).digest != digest {
         return Err(ValidationError::new(
             "params_json",
-            "is not what params_hash is of",
+            "does not match params_hash",
         ));
     }
     let approval = Approval {
-        session: id("session_id", decision::SessionId::parse(&shown.session_id))?,
+        session: id("session_id", decision::SessionId::parse(&message.session_id))?,
         organization: id(
             "organization_id",
-            decision::OrganizationId::parse(&shown.organization_id),
+            decision::OrganizationId::parse(&message.organization_id),
         )?,
-        agent: id("agent_id", decision::AgentId::parse(&shown.agent_id))?,
-        requested_by: shown.requested_by.clone(),
-        call_number: shown.call_number,
-        tool: crate::agent::tool_name(&shown.tool_name)?,
+        agent: id("agent_id", decision::AgentId::parse(&message.agent_id))?,
+        requested_by: message.requested_by.clone(),
+        call_number: message.call_number,
+        tool: crate::agent::tool_name(&message.tool_name)?,
         digest,
-        nonce: shown.nonce,
-        estimate: NanoUsd::new(shown.estimate_nanos),
-        why: decision::Reason::parse(&shown.reason)
-            .ok_or_else(|| ValidationError::new("reason", "is not a reason that this version knows"))?,
-        policy_digest: Digest::from_slice(&shown.policy_digest)
+        nonce: message.nonce,
+        estimate: NanoUsd::new(message.estimate_nanos),
+        why: decision::Reason::parse(&message.reason)
+            .ok_or_else(|| ValidationError::new("reason", "is not a known reason"))?,
+        policy_digest: Digest::from_slice(&message.policy_digest)
             .ok_or_else(|| ValidationError::new("policy_digest", "must be 32 bytes"))?,
         opened_at: Timestamp::ZERO,
-        expires_at: Timestamp::from_nanos(u64::try_from(shown.expires_at_ns).unwrap_or(0)),
+        expires_at: Timestamp::from_nanos(u64::try_from(message.expires_at_ns).unwrap_or(0)),
         info_digest: Digest::of(&[]),
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
-        noticed: labels::noticed(&shown.signals, &shown.labels)?.if_any(),
+        noticed: labels::noticed(&message.signals, &message.labels)?.if_any(),
         metering: Box::new(Metering {
-            model: shown.model.clone(),
-            tokens: shown.estimated_tokens,
-            exceeded_meter: shown.exceeded_meter.clone(),
+            model: message.model.clone(),
+            tokens: message.estimated_tokens,
+            exceeded_meter: message.exceeded_meter.clone(),
         }),
     };
-    Ok(Digest::of(&approval.shown(&approval_id(&shown.approval_id)?)))
+    Ok(Digest::of(&approval.shown(&approval_id(&message.approval_id)?)))
 }
 
-/// Writes what became of a decision.
+/// Builds the response to an `Approvals.Decide` request.
 pub fn decided(reply: &ApprovalReply) -> admin::ApprovalsDecideResponse {
     admin::ApprovalsDecideResponse {
         approval_id: reply.id.as_str().to_owned(),
@@ -210,12 +218,12 @@ pub fn decided(reply: &ApprovalReply) -> admin::ApprovalsDecideResponse {
         successor: reply
             .successor
             .as_ref()
-            .map(|successor| written(successor, Vec::new())),
+            .map(|successor| successor_message(successor, Vec::new())),
         log_index: reply.place.log_index,
     }
 }
 
-/// Writes an approval as its agent sees it.
+/// Builds a `WaitApproval` response, which is the agent's view of an approval.
 pub fn waited(
     approval_id: &ApprovalId,
     approval: &Approval,
@@ -228,7 +236,7 @@ pub fn waited(
         successor: approval
             .successor
             .as_ref()
-            .map(|successor| written(successor, arguments.successor)),
+            .map(|successor| successor_message(successor, arguments.successor)),
         expires_at_ns: nanoseconds(approval.expires_at),
         log_index,
         note: approval
@@ -238,7 +246,7 @@ pub fn waited(
     }
 }
 
-fn written(successor: &Successor, params_json: Vec<u8>) -> proto::Successor {
+fn successor_message(successor: &Successor, params_json: Vec<u8>) -> proto::Successor {
     proto::Successor {
         call_number: successor.call_number,
         nonce: successor.nonce,
@@ -251,6 +259,7 @@ fn written(successor: &Successor, params_json: Vec<u8>) -> proto::Successor {
     }
 }
 
+/// Converts an approval status to its protobuf value.
 pub const fn status(status: ApprovalStatus) -> proto::ApprovalStatus {
     match status {
         ApprovalStatus::Pending => proto::ApprovalStatus::Pending,

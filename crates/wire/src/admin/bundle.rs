@@ -1,4 +1,4 @@
-//! `Guards.PutBundle`: several guards at once, and a signature over them.
+//! Guard bundles, which write several guards atomically and may carry a signature over all of them.
 
 use machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle};
 use machine::{Guard, GuardScope};
@@ -8,6 +8,7 @@ use crate::proto::haltgate::admin::v1 as proto;
 use crate::request_fingerprint::{Fingerprint, required_request};
 use crate::validate::{ValidationError, bounded};
 
+/// Parses a `Guards.PutBundle` request. The state machine verifies the signature.
 pub fn put_bundle(
     message: &proto::GuardsPutBundleRequest,
     by: Principal,
@@ -32,26 +33,31 @@ pub fn put_bundle(
     })
 }
 
-pub fn guards(said: &[proto::Guard]) -> Result<Vec<(GuardScope, Guard)>, ValidationError> {
-    if !(1..=BUNDLE_GUARDS_MAX).contains(&said.len()) {
+/// Parses the guards of a bundle.
+///
+/// # Errors
+/// Fails if there are no guards or too many, if a guard is invalid, or if a scope appears twice.
+pub fn guards(messages: &[proto::Guard]) -> Result<Vec<(GuardScope, Guard)>, ValidationError> {
+    if !(1..=BUNDLE_GUARDS_MAX).contains(&messages.len()) {
         return Err(ValidationError::new(
             "guards",
-            format!("must be 1 to {BUNDLE_GUARDS_MAX}"),
+            format!("must have 1 to {BUNDLE_GUARDS_MAX} items"),
         ));
     }
     let mut guards: Vec<(GuardScope, Guard)> = Vec::new();
-    for (place, said) in said.iter().enumerate() {
-        let within = |invalid: ValidationError| invalid.within(&format!("guards[{place}]"));
-        let (scope, guard) = scoped_guard(&said.scope, said.config.as_ref()).map_err(within)?;
+    for (index, message) in messages.iter().enumerate() {
+        let at_index = |error: ValidationError| error.within(&format!("guards[{index}]"));
+        let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref()).map_err(at_index)?;
         if guards.iter().any(|(earlier, _)| *earlier == scope) {
-            return Err(within(ValidationError::new("scope", "is in the bundle already")));
+            return Err(at_index(ValidationError::new("scope", "appears more than once in the bundle")));
         }
         guards.push((scope, guard));
     }
     Ok(guards)
 }
 
-/// A put with a signature is a bundle of one.
+/// Converts a `Guards.Put` request to a bundle of one guard, which is how a signed request is
+/// handled.
 pub fn of_one(put: proto::GuardsPutRequest) -> proto::GuardsPutBundleRequest {
     proto::GuardsPutBundleRequest {
         request_id: put.request_id,

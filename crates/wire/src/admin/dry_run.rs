@@ -1,4 +1,4 @@
-//! `Guards.Check`: a call that is only thought of.
+//! Conversion for `Guards.Check`, which evaluates a hypothetical call without changing any state.
 
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, SessionId};
 use machine::guard::evaluate::RuleEvaluation;
@@ -11,38 +11,44 @@ use crate::proto::haltgate::admin::v1 as proto;
 use crate::proto::shackle::v1 as shackle;
 use crate::validate::{ValidationError, id, optional};
 
-/// Whose call it would be.
+/// The session or agent that would make the call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
+    /// An existing session.
     Session(SessionId),
-    /// An agent that would register now.
+    /// A session that an agent would open now.
     Agent {
+        /// The organization of the agent.
         organization: OrganizationId,
+        /// The ID of the agent.
         agent: AgentId,
+        /// The named guard under which the agent would register.
         guard: Option<GuardId>,
     },
 }
 
-/// Reads whose call is thought of, and the call as its agent would ask. Session, number and nonce are placeholders.
+/// Parses a `Guards.Check` request into its subject and an equivalent PreExec request. The session
+/// ID, call number and nonce of that request are placeholders.
 ///
 /// # Errors
-/// A subject that is none; what is wrong with the call itself shows when it is read as one.
+/// Fails if the subject is missing or invalid. The call itself is validated later, when the PreExec
+/// request is parsed.
 pub fn check(
     message: proto::GuardsCheckRequest,
 ) -> Result<(Subject, shackle::PreExecRequest), ValidationError> {
-    use proto::guards_check_request::Subject as Said;
+    use proto::guards_check_request::Subject as ProtoSubject;
     let guard = optional("guard_id", &message.guard_id, GuardId::parse)?;
     let subject = match message.subject {
-        Some(Said::SessionId(session)) => {
+        Some(ProtoSubject::SessionId(session)) => {
             if guard.is_some() {
                 return Err(ValidationError::new(
                     "guard_id",
-                    "is for an agent: a session has its guard",
+                    "must be empty if session_id is set, because the session already has its guards",
                 ));
             }
             Subject::Session(id("session_id", SessionId::parse(&session))?)
         }
-        Some(Said::Agent(agent)) => match agent.parse() {
+        Some(ProtoSubject::Agent(agent)) => match agent.parse() {
             Ok(Scope::Agent(organization, agent)) => Subject::Agent {
                 organization,
                 agent,
@@ -54,7 +60,8 @@ pub fn check(
         },
         None => return Err(ValidationError::new("subject", "must be session_id or agent")),
     };
-    // Of no call that ever was: whether it would be a repetition, nobody can say.
+    // Without parameters, use a digest that no real call has, so that the call is not counted as a
+    // repeat.
     let tool_params_hash = match message.params_json.as_slice() {
         [] => Digest::of(b"haltgate check").as_bytes().to_vec(),
         _ => Vec::new(),
@@ -75,17 +82,22 @@ pub fn check(
     Ok((subject, call))
 }
 
-/// What the call would get.
+/// The result of evaluating a hypothetical call.
 #[derive(Debug, Clone)]
 pub struct Checked {
+    /// The verdict that the call would receive.
     pub answer: VerdictReply,
-    /// Of an ALLOW and of a question; a denied call holds nothing.
+    /// The amount that the call would reserve, or zero if it would be denied.
     pub hold: NanoUsd,
+    /// The guards that apply to the call.
     pub leash: GuardPath,
+    /// The results of the policy rules and the inspectors.
     pub weighed: RuleEvaluation,
+    /// The Raft log index at which the state was read.
     pub log_index: u64,
 }
 
+/// Builds the response to a `Guards.Check` request.
 pub fn checked(checked: &Checked) -> proto::GuardsCheckResponse {
     let Checked {
         answer,

@@ -1,47 +1,54 @@
-//! What a halt has come to, in words: the same on the command line and in the console. A scope is "stopped" where every node
-//! has confirmed, and nowhere else.
+//! Status messages about halts, which the CLI and the console share.
+//!
+//! An operator must not believe that agents are stopped before they are. These messages therefore
+//! report a scope as stopped on every node only after every node has confirmed the halt.
 
 use crate::proto::haltgate::admin::v1::{HaltMode, NodeHaltEpoch};
 
-/// A mode by its name, what it makes of a scope, and what that means there.
+/// Returns the name of a mode, the state of a scope in that mode, and a description of its effect.
 pub fn words_of(mode: HaltMode) -> [&'static str; 3] {
     match mode {
-        HaltMode::Halt | HaltMode::Unspecified => ["halt", "stopped", "no node allows it any more"],
-        HaltMode::Pause => ["pause", "paused", "every call is a question"],
-        HaltMode::Drain => ["drain", "drained", "no node opens a session there any more"],
+        HaltMode::Halt | HaltMode::Unspecified => ["halt", "stopped", "no node allows calls in this scope"],
+        HaltMode::Pause => ["pause", "paused", "every call requires approval"],
+        HaltMode::Drain => ["drain", "drained", "no node opens new sessions in this scope"],
     }
 }
 
+/// Returns the name of a mode, as users type it.
 pub fn mode_word(mode: HaltMode) -> &'static str {
-    let [word, ..] = words_of(mode);
-    word
+    let [name, ..] = words_of(mode);
+    name
 }
 
-/// How it is said that a scope is engaged, where every node has confirmed and where not. The mode in force decides: it
-/// may be a stronger one than was asked for. `until` is when a drain ends, or empty.
-pub fn engaged_words(in_force: HaltMode, asked: HaltMode, until: &str) -> [String; 2] {
-    let [word, state, effect] = words_of(in_force);
+/// Returns two messages that describe an engagement: one for when every node has confirmed it, and
+/// one for when some have not.
+///
+/// The messages describe the mode that is in effect, which may be stronger than the requested mode.
+/// `until` is the formatted expiry time of a drain, or empty.
+pub fn engaged_words(in_effect: HaltMode, requested: HaltMode, until: &str) -> [String; 2] {
+    let [name, state, effect] = words_of(in_effect);
     let until = match until {
         "" => String::new(),
         until => format!(", until {until}"),
     };
-    if word == mode_word(asked) {
+    if name == mode_word(requested) {
         return [
             format!("{state} on every node{until}"),
             format!("engaged: {effect}{until}, but not every node has confirmed"),
         ];
     }
-    let stays = format!("stays {state} (the stronger mode stays); {effect}{until}");
+    let remains = format!("remains {state} (the stronger mode takes precedence); {effect}{until}");
     [
-        format!("{stays}, on every node"),
-        format!("{stays}, but not every node has confirmed"),
+        format!("{remains}, on every node"),
+        format!("{remains}, but not every node has confirmed"),
     ]
 }
 
-/// The same of a release.
+/// Returns two messages that describe a release: one for when every node has confirmed it, and one
+/// for when some have not.
 pub const fn released_words(needs_second_approver: bool) -> [&'static str; 2] {
     if needs_second_approver {
-        return ["still engaged: another person who may release it has to give the same order within an hour";
+        return ["still engaged: a second admin must also release it within one hour";
             2];
     }
     [
@@ -50,31 +57,31 @@ pub const fn released_words(needs_second_approver: bool) -> [&'static str; 2] {
     ]
 }
 
-/// Says whether a node has told that it has applied an epoch.
+/// Returns whether a node has confirmed that it has applied a halt epoch.
 pub fn has(node: &NodeHaltEpoch, epoch: u64) -> bool {
     node.reachable && node.applied_epoch >= epoch
 }
 
-/// What a node says of an epoch.
+/// Describes whether a node has confirmed a halt epoch.
 pub fn says(node: &NodeHaltEpoch, epoch: u64) -> &'static str {
     match (node.reachable, has(node, epoch)) {
         (true, true) => "confirmed",
-        (true, false) => "has not applied it yet",
-        (false, _) => "does not answer",
+        (true, false) => "not applied yet",
+        (false, _) => "unreachable",
     }
 }
 
-/// The nodes that have not said that they have applied an epoch.
+/// Returns the IDs of the nodes that have not confirmed a halt epoch.
 pub fn not_confirmed(nodes: &[NodeHaltEpoch], epoch: u64) -> Vec<u64> {
     let missing = nodes.iter().filter(|node| !has(node, epoch));
     missing.map(|node| node.node_id).collect()
 }
 
-/// Names nodes that are silent.
+/// Returns a message that lists unreachable nodes.
 pub fn no_answer(nodes: &[String]) -> String {
     match nodes {
-        [one] => format!("node {one} does not answer"),
-        more => format!("nodes {} do not answer", more.join(", ")),
+        [one] => format!("node {one} is unreachable"),
+        several => format!("nodes {} are unreachable", several.join(", ")),
     }
 }
 
@@ -83,16 +90,16 @@ mod tests {
     use super::{HaltMode, engaged_words};
 
     #[test]
-    fn the_words_are_of_the_mode_in_force() {
-        let [everywhere, so_far] = engaged_words(HaltMode::Pause, HaltMode::Drain, "");
-        for words in [&everywhere, &so_far] {
+    fn engaged_message_describes_mode_in_effect() {
+        let [confirmed, unconfirmed] = engaged_words(HaltMode::Pause, HaltMode::Drain, "");
+        for message in [&confirmed, &unconfirmed] {
             assert!(
-                words.starts_with("stays paused (the stronger mode stays); "),
-                "{words}"
+                message.starts_with("remains paused (the stronger mode takes precedence); "),
+                "{message}"
             );
-            assert!(!words.contains("drained"), "{words}");
+            assert!(!message.contains("drained"), "{message}");
         }
-        let [everywhere, _] = engaged_words(HaltMode::Drain, HaltMode::Drain, "2024-02-29T12:34:56Z");
-        assert_eq!(everywhere, "drained on every node, until 2024-02-29T12:34:56Z");
+        let [confirmed, _] = engaged_words(HaltMode::Drain, HaltMode::Drain, "2024-02-29T12:34:56Z");
+        assert_eq!(confirmed, "drained on every node, until 2024-02-29T12:34:56Z");
     }
 }

@@ -1,4 +1,4 @@
-//! Meters: message ⇄ domain type.
+//! Conversion of meters, which limit an account's cost, tokens or calls per calendar period.
 
 use decision::{MeterName, Pattern, Period, Timestamp};
 use machine::row::meter::{Meter, MeterState, Unit};
@@ -8,22 +8,24 @@ use crate::proto::haltgate::admin::v1 as proto;
 use crate::proto::haltgate::admin::v1::{MeterPeriod, MeterUnit};
 use crate::validate::{ValidationError, id, known};
 
+/// Parses the definition of a meter.
+///
 /// # Errors
-/// Whatever is out of its range, by the name of its field.
+/// Fails if a field is missing or out of range.
 pub fn read(message: &proto::Meter) -> Result<Meter, ValidationError> {
     let patterns = |field, texts: &[String]| {
         let read = texts.iter().map(|text| Pattern::parse(text));
         read.collect::<Result<_, _>>()
-            .map_err(|why| ValidationError::new(field, why.to_string()))
+            .map_err(|reason| ValidationError::new(field, reason.to_string()))
     };
-    let said = (known("unit", message.unit)?, known("period", message.period)?);
-    let unit = Unit::ALL.iter().find(|it| unit(**it) == said.0);
-    let period = Period::ALL.iter().find(|it| period(**it) == said.1);
-    // What does not fit is out of range either way.
+    let (proto_unit, proto_period) = (known("unit", message.unit)?, known("period", message.period)?);
+    let unit = Unit::ALL.iter().find(|candidate| unit(**candidate) == proto_unit);
+    let period = Period::ALL.iter().find(|candidate| period(**candidate) == proto_period);
+    // A value that overflows its narrower type becomes that type's maximum, which `check` rejects.
     let mut meter = Meter {
         name: id("name", MeterName::parse(&message.name))?,
-        unit: *unit.ok_or_else(|| ValidationError::new("unit", "is needed"))?,
-        period: *period.ok_or_else(|| ValidationError::new("period", "is needed"))?,
+        unit: *unit.ok_or_else(|| ValidationError::new("unit", "is required"))?,
+        period: *period.ok_or_else(|| ValidationError::new("period", "is required"))?,
         offset_minutes: message.offset_minutes.try_into().unwrap_or(i16::MAX),
         tools: patterns("tools", &message.tools)?,
         models: patterns("models", &message.models)?,
@@ -31,16 +33,17 @@ pub fn read(message: &proto::Meter) -> Result<Meter, ValidationError> {
         alerts: message
             .alerts
             .iter()
-            .map(|it| u8::try_from(*it).unwrap_or(u8::MAX))
+            .map(|percent| u8::try_from(*percent).unwrap_or(u8::MAX))
             .collect(),
     };
     meter.alerts.sort_unstable();
     meter
         .check()
-        .map_err(|(field, why)| ValidationError::new(field, why))?;
+        .map_err(|(field, reason)| ValidationError::new(field, reason))?;
     Ok(meter)
 }
 
+/// Converts a meter's unit to its protobuf value.
 pub const fn unit(unit: Unit) -> MeterUnit {
     match unit {
         Unit::Usd => MeterUnit::Usd,
@@ -49,6 +52,7 @@ pub const fn unit(unit: Unit) -> MeterUnit {
     }
 }
 
+/// Converts a meter's period to its protobuf value.
 pub const fn period(period: Period) -> MeterPeriod {
     match period {
         Period::Total => MeterPeriod::Total,
@@ -60,7 +64,7 @@ pub const fn period(period: Period) -> MeterPeriod {
 }
 
 pub(crate) fn state(state: &MeterState, now: Timestamp) -> proto::MeterState {
-    let (meter, figures) = (&state.meter, state.at(now));
+    let (meter, usage) = (&state.meter, state.at(now));
     let texts = |patterns: &[Pattern]| patterns.iter().map(ToString::to_string).collect();
     proto::MeterState {
         meter: Some(proto::Meter {
@@ -73,15 +77,16 @@ pub(crate) fn state(state: &MeterState, now: Timestamp) -> proto::MeterState {
             amount: meter.amount,
             alerts: meter.alerts.iter().copied().map(u32::from).collect(),
         }),
-        period_start_ns: nanoseconds(figures.start),
-        period_end_ns: figures.end(meter).map_or(0, nanoseconds),
-        spent: figures.spent,
-        held: figures.held,
-        available: figures.available(meter),
+        period_start_ns: nanoseconds(usage.start),
+        period_end_ns: usage.end(meter).map_or(0, nanoseconds),
+        spent: usage.spent,
+        held: usage.held,
+        available: usage.available(meter),
     }
 }
 
-/// The meters of an account that a node sent, each beside its figures.
+/// Returns the parsed definition of each meter in an account message, together with its usage.
+/// Meters that cannot be parsed are skipped.
 pub fn of_account(account: &proto::Account) -> impl Iterator<Item = (Meter, &proto::MeterState)> {
     account
         .meters

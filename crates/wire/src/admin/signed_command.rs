@@ -1,4 +1,8 @@
-//! Signed orders (docs/internals/specification.md 23): what a client signs of a message, how the signature travels, and the authorities.
+//! Signed admin commands (specification section 23).
+//!
+//! A client derives the text to sign from its request, and the state machine derives the same text
+//! from the command. Both use the parsers in this crate, so the two texts match unless a node has
+//! altered the command. The signature travels in the request's gRPC metadata.
 
 use std::any::Any;
 
@@ -14,26 +18,28 @@ use crate::proto::haltgate::admin::v1 as proto;
 use crate::request_fingerprint::{Fingerprint, required_request};
 use crate::validate::ValidationError;
 
-/// The time in 8 bytes, big-endian, then the signature.
+/// The metadata key of the signature. Its value is the signing time as 8 big-endian bytes, followed
+/// by the signature.
 const METADATA: &str = "haltgate-signature-bin";
-/// That of the largest RSA key.
+/// The maximum size of a signature in bytes, which is that of an 8,192-bit RSA key.
 const SIGNATURE_BYTES_MAX: usize = 1_024;
 
-/// What has to be signed of a message; none where it orders nothing of that kind, or would be refused as it is.
+/// Returns the command that a user must sign for a request message. Returns `None` if the request
+/// needs no signature, or if it is invalid and the server will reject it anyway.
 pub fn of(message: &dyn Any) -> Option<AdminCommand> {
-    /// A row reads: the message, and its order.
-    macro_rules! first {
-        ($($message:ident: |$it:ident| $order:expr;)*) => {
-            $(if let Some($it) = message.downcast_ref::<proto::$message>() {
-                return $order;
+    /// Returns the command for the first entry whose message type matches.
+    macro_rules! match_request {
+        ($($message:ident: |$request:ident| $command:expr;)*) => {
+            $(if let Some($request) = message.downcast_ref::<proto::$message>() {
+                return $command;
             })*
         };
     }
-    // Who gives an order is no part of it.
+    // The caller's identity is not part of the command text, so a placeholder is sufficient.
     let by = || Principal::of_cluster(String::new());
     let read = |command: Result<Command, ValidationError>| signed_command::of(&command.ok()?);
     let act = |act, request_id, session_id, justification| {
-        let order = SessionOrder {
+        let command = SessionOrder {
             act,
             request_id,
             session_id,
@@ -41,85 +47,87 @@ pub fn of(message: &dyn Any) -> Option<AdminCommand> {
         };
         read(admin::session_act(order, by()).map(Command::Session))
     };
-    first! {
-        HaltsReleaseRequest: |it| read(admin::release(it, by()).map(Command::Release));
-        BudgetsSetRequest: |it| read(match admin::set_meter(it, by()).transpose() {
+    match_request! {
+        HaltsReleaseRequest: |request| read(admin::release(request, by()).map(Command::Release));
+        BudgetsSetRequest: |request| read(match admin::set_meter(request, by()).transpose() {
             Some(meter) => meter.map(Command::SetMeter),
-            None => admin::set_budget(it, by()).map(Command::SetBudget),
+            None => admin::set_budget(request, by()).map(Command::SetBudget),
         });
-        BudgetsGrantRequest: |it| read(admin::grant_budget(it, by()).map(Command::GrantBudget));
-        BudgetsAdjustRequest: |it| read(admin::adjust_budget(it, by()).map(Command::AdjustSpend));
-        BudgetsAllocateRequest: |it| read(admin::allocate(it, by()).map(Command::AllocateBudget));
-        BudgetsReturnRequest: |it| read(admin::return_allocation(it, by()).map(Command::ReturnAllocation));
-        GuardsPutRequest: |it| of(&bundle::of_one(it.clone()));
-        GuardsPutBundleRequest: |it| read(bundle::put_bundle(it, by()).map(Command::PutBundle));
-        ApprovalsDecideRequest: |it| read(approval::decide(it, by()).map(Command::Decide));
-        SessionsResetCircuitRequest: |it| match it.scope.is_empty() {
-            true => act(SessionAction::ResetCircuit, &it.request_id, &it.session_id, &it.justification),
-            false => read(admin::reset_latch(it, by()).map(Command::ResetLatch)),
+        BudgetsGrantRequest: |request| read(admin::grant_budget(request, by()).map(Command::GrantBudget));
+        BudgetsAdjustRequest: |request| read(admin::adjust_budget(request, by()).map(Command::AdjustSpend));
+        BudgetsAllocateRequest: |request| read(admin::allocate(request, by()).map(Command::AllocateBudget));
+        BudgetsReturnRequest: |request| read(admin::return_allocation(request, by()).map(Command::ReturnAllocation));
+        GuardsPutRequest: |request| of(&bundle::of_one(request.clone()));
+        GuardsPutBundleRequest: |request| read(bundle::put_bundle(request, by()).map(Command::PutBundle));
+        ApprovalsDecideRequest: |request| read(approval::decide(request, by()).map(Command::Decide));
+        SessionsResetCircuitRequest: |request| match request.scope.is_empty() {
+            true => act(SessionAction::ResetCircuit, &request.request_id, &request.session_id, &request.justification),
+            false => read(admin::reset_latch(request, by()).map(Command::ResetLatch)),
         };
-        SessionsResumeRequest: |it| act(SessionAction::Resume, &it.request_id, &it.session_id, &it.justification);
-        SessionsClearLabelsRequest: |it| read(admin::clear_labels(it, by()).map(Command::ClearLabels));
-        IdentitiesReinstateRequest: |it| read(admin::reinstate(it, by()).map(Command::SetRevocation));
-        IdentitiesSetAuthoritiesRequest: |it| read(set_authorities(it, by()).map(Command::SetAuthorities));
-        CredentialsIssueRequest: |it| {
-            let valid_for = DurationNs::from_secs(it.ttl_seconds.into());
-            Some(signed_command::issue_key(&it.request_id, &it.identity, &it.agents, valid_for))
+        SessionsResumeRequest: |request| act(SessionAction::Resume, &request.request_id, &request.session_id, &request.justification);
+        SessionsClearLabelsRequest: |request| read(admin::clear_labels(request, by()).map(Command::ClearLabels));
+        IdentitiesReinstateRequest: |request| read(admin::reinstate(request, by()).map(Command::SetRevocation));
+        IdentitiesSetAuthoritiesRequest: |request| read(set_authorities(request, by()).map(Command::SetAuthorities));
+        CredentialsIssueRequest: |request| {
+            let valid_for = DurationNs::from_secs(request.ttl_seconds.into());
+            Some(signed_command::issue_key(&request.request_id, &request.identity, &request.agents, valid_for))
         };
-        // Of no secret everybody knows the key.
-        CredentialsOpenConsoleRequest: |it| (!it.secret.is_empty()).then(|| signed_command::open_console(Some(browser_key(&it.secret).public())));
-        ClusterRetireKeyRequest: |it| read(admin::retire_key(it, by()).map(Command::RetireKey));
-        ClusterActivateVersionRequest: |it| Some(signed_command::activate_version(it.version));
-        ClusterAddLearnerRequest: |it| {
-            let member = it.member.as_ref()?;
+        // The key that is derived from an empty secret is public knowledge, so it must never be
+        // signed.
+        CredentialsOpenConsoleRequest: |request| (!request.secret.is_empty()).then(|| signed_command::open_console(Some(browser_key(&request.secret).public())));
+        ClusterRetireKeyRequest: |request| read(admin::retire_key(request, by()).map(Command::RetireKey));
+        ClusterActivateVersionRequest: |request| Some(signed_command::activate_version(request.version));
+        ClusterAddLearnerRequest: |request| {
+            let member = request.member.as_ref()?;
             Some(signed_command::change_members(&Members::adding(member.node_id, member.raft_id)))
         };
-        ClusterPromoteRequest: |it| Some(signed_command::change_members(&Members::promoting(it.raft_id)));
-        ClusterRemoveRequest: |it| Some(signed_command::change_members(&Members::removing(it.raft_id, it.force, &it.justification)));
+        ClusterPromoteRequest: |request| Some(signed_command::change_members(&Members::promoting(request.raft_id)));
+        ClusterRemoveRequest: |request| Some(signed_command::change_members(&Members::removing(request.raft_id, request.force, &request.justification)));
     }
     None
 }
 
-/// Sends a signature along with a request.
+/// Adds a signature and its signing time to the metadata of a request.
 pub fn attach(metadata: &mut MetadataMap, at: Timestamp, signature: &[u8]) {
-    let both = [&at.nanos().to_be_bytes(), signature].concat();
-    metadata.insert_bin(METADATA, MetadataValue::from_bytes(&both));
+    let encoded = [&at.nanos().to_be_bytes(), signature].concat();
+    metadata.insert_bin(METADATA, MetadataValue::from_bytes(&encoded));
 }
 
-/// The signature that came with a request, and its time.
+/// Returns the signing time and the signature from the metadata of a request, if it has them.
 ///
 /// # Errors
-/// Something came that is none.
+/// Fails if the metadata value is malformed or the signature is too long.
 pub fn attached(metadata: &MetadataMap) -> Result<Option<(Timestamp, Vec<u8>)>, ValidationError> {
     let read = |value: &MetadataValue<_>| {
-        let both = value.to_bytes().unwrap_or_default();
-        match both.split_first_chunk() {
+        let encoded = value.to_bytes().unwrap_or_default();
+        match encoded.split_first_chunk() {
             Some((at, signature)) if signature.len() <= SIGNATURE_BYTES_MAX => {
                 Ok((Timestamp::from_nanos(u64::from_be_bytes(*at)), signature.to_vec()))
             }
             _ => Err(ValidationError::new(
                 METADATA,
-                "must be a time in 8 bytes, and a signature",
+                "must contain an 8-byte timestamp followed by a signature of at most 1,024 bytes",
             )),
         }
     };
     metadata.get_bin(METADATA).map(read).transpose()
 }
 
+/// Parses an `Identities.SetAuthorities` request.
 pub fn set_authorities(
     message: &proto::IdentitiesSetAuthoritiesRequest,
     by: Principal,
 ) -> Result<SetAuthorities, ValidationError> {
-    let said = message.authorities.clone().unwrap_or_default();
+    let input = message.authorities.clone().unwrap_or_default();
     let authorities = TrustStore {
-        trust_domain: said.trust_domain,
-        certificates: said.certificates.into_iter().map(Into::into).collect(),
-        required: said.require_signed_commands,
-        signing_exempt: said.signing_exempt,
+        trust_domain: input.trust_domain,
+        certificates: input.certificates.into_iter().map(Into::into).collect(),
+        required: input.require_signed_commands,
+        signing_exempt: input.signing_exempt,
     };
     authorities
         .check_form()
-        .map_err(|why| ValidationError::new("authorities", why))?;
+        .map_err(|reason| ValidationError::new("authorities", reason))?;
     admin::justification(&message.justification)?;
     let request = required_request(&message.request_id, || {
         Fingerprint::of("set_authorities")
@@ -134,6 +142,7 @@ pub fn set_authorities(
     })
 }
 
+/// Converts the command-signing CAs and their settings to a message.
 pub fn authorities(authorities: TrustStore) -> proto::Authorities {
     proto::Authorities {
         trust_domain: authorities.trust_domain,

@@ -1,4 +1,4 @@
-//! Labels and signals as messages have them.
+//! Conversion of session labels (taint marks) and of signals (the findings of inspectors).
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -7,12 +7,12 @@ use decision::{Labels, Signal, Word};
 
 use crate::validate::{ValidationError, id};
 
-/// Reads the labels that a request names.
+/// Parses the label names in a request.
 pub(crate) fn named(labels: &[String]) -> Result<BTreeSet<Word>, ValidationError> {
     if labels.len() > LABELS_MAX {
         return Err(ValidationError::new(
             "labels",
-            format!("must be at most {LABELS_MAX}"),
+            format!("must have at most {LABELS_MAX} items"),
         ));
     }
     labels
@@ -21,6 +21,7 @@ pub(crate) fn named(labels: &[String]) -> Result<BTreeSet<Word>, ValidationError
         .collect()
 }
 
+/// Converts labels to a map from each name to its count.
 pub(crate) fn counts(labels: &Labels) -> HashMap<String, u32> {
     labels
         .0
@@ -29,26 +30,27 @@ pub(crate) fn counts(labels: &Labels) -> HashMap<String, u32> {
         .collect()
 }
 
-/// Reads back what an answer shows.
+/// Parses the signals and labels in a response.
 ///
 /// # Errors
-/// A word that this version does not know.
+/// Fails if a signal is unknown or a label is malformed.
 pub fn noticed(signals: &[String], labels: &HashMap<String, u32>) -> Result<Findings, ValidationError> {
-    let signals: Option<_> = signals.iter().map(|word| Signal::from_word(word)).collect();
-    let counted = |(label, count): (&String, &u32)| Ok((id("labels", Word::parse(label))?, *count));
+    let signals: Option<_> = signals.iter().map(|name| Signal::from_word(name)).collect();
+    let parse_label = |(label, count): (&String, &u32)| Ok((id("labels", Word::parse(label))?, *count));
     Ok(Findings {
         signals: signals
-            .ok_or_else(|| ValidationError::new("signals", "has one that this version does not know"))?,
+            .ok_or_else(|| ValidationError::new("signals", "contains an unknown signal"))?,
         labels: Labels(
             labels
                 .iter()
-                .map(counted)
+                .map(parse_label)
                 .collect::<Result<_, ValidationError>>()?,
         ),
     })
 }
 
-/// The same in sentences; words of a newer version stand as they are.
+/// Describes signals and labels in sentences. If they cannot be parsed, for example because a newer
+/// server sent an unknown signal, it returns the signal names instead.
 pub fn in_words(signals: &[String], labels: &HashMap<String, u32>) -> String {
-    noticed(signals, labels).map_or_else(|_| signals.join(" "), |noticed| noticed.to_string())
+    noticed(signals, labels).map_or_else(|_| signals.join(" "), |findings| findings.to_string())
 }

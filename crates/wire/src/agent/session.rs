@@ -1,4 +1,4 @@
-//! A session as it is shown: `shackle.v1.SessionState`.
+//! Conversion of a session to a `shackle.v1.SessionState` message.
 
 use decision::breaker::limits::Window;
 use decision::{Timestamp, ToolName};
@@ -11,16 +11,17 @@ use crate::enum_map;
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 
-/// How much of a session is shown.
+/// The amount of detail to include about a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DetailLevel {
-    /// All of it.
+    /// Includes all fields.
     Whole,
-    /// Without counters and metadata: one of many.
+    /// Omits the per-tool counters and the metadata, to keep lists of sessions small.
     Listed,
 }
 
-pub fn state(view: &SessionView, shown: DetailLevel) -> proto::SessionState {
+/// Converts a session to a message.
+pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
     let SessionView {
         id,
         session,
@@ -35,7 +36,7 @@ pub fn state(view: &SessionView, shown: DetailLevel) -> proto::SessionState {
     let account = account.as_ref();
     let last = session.last_call.as_ref();
     let windows = open_windows(session, guard, *now);
-    let whole = shown == DetailLevel::Whole;
+    let is_full = detail == DetailLevel::Whole;
     proto::SessionState {
         session_id: id.as_str().to_owned(),
         agent_id: session.agent.as_str().to_owned(),
@@ -47,18 +48,19 @@ pub fn state(view: &SessionView, shown: DetailLevel) -> proto::SessionState {
         budget_remaining_usd: account
             .and_then(|account| account.available())
             .map_or(0.0, money::to_dollars),
-        // Of a session that shares its organization's account, too.
+        // A session without an account, such as one that uses its organization's, reports its own
+        // cost.
         budget_spent_usd: money::to_dollars(account.map_or(session.cost, |account| account.spent)),
         total_calls: session.total_calls,
         repeat_counts: last
-            .filter(|_| whole)
+            .filter(|_| is_full)
             .map(|last| (last.tool.as_str().to_owned(), last.repeats))
             .into_iter()
             .collect(),
         window_counts: windows
             .iter()
-            .filter(|_| whole)
-            .map(|(tool, counted)| (tool.as_str().to_owned(), counted.calls))
+            .filter(|_| is_full)
+            .map(|(tool, usage)| (tool.as_str().to_owned(), usage.calls))
             .collect(),
         circuit_tripped: session.trip.is_some(),
         circuit_trip_reason: session
@@ -67,10 +69,11 @@ pub fn state(view: &SessionView, shown: DetailLevel) -> proto::SessionState {
             .map(|trip| trip.reason.word().into_owned())
             .unwrap_or_default(),
         circuit_tripped_at_ns: session.trip.as_ref().map_or(0, |trip| nanoseconds(trip.at)),
-        // The oldest one that is open.
+        // Each tool has its own window, but SP/1.0 has only one field. Report the oldest open
+        // window.
         window_start_ns: windows
             .iter()
-            .map(|(_, counted)| nanoseconds(counted.start))
+            .map(|(_, usage)| nanoseconds(usage.start))
             .min()
             .unwrap_or(0),
         window_duration_s: guard.window.map_or(0, |window| {
@@ -86,7 +89,7 @@ pub fn state(view: &SessionView, shown: DetailLevel) -> proto::SessionState {
         metadata: session
             .metadata
             .iter()
-            .filter(|_| whole)
+            .filter(|_| is_full)
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect(),
         budget_held_nanos: account.map_or(0, |account| account.held.nanos()),
@@ -99,15 +102,15 @@ pub fn state(view: &SessionView, shown: DetailLevel) -> proto::SessionState {
     }
 }
 
-/// Each tool has a window of its own.
+/// Returns the tools whose call window is open at `now`, with their windows.
 fn open_windows<'s>(session: &'s Session, guard: &Guard, now: Timestamp) -> Vec<(&'s ToolName, &'s Window)> {
     let Some(window) = guard.window else {
         return Vec::new();
     };
-    let open = |counted: &Window| counted.at(now, window.duration).calls > 0;
+    let open = |usage: &Window| usage.at(now, window.duration).calls > 0;
     session
         .windows
         .iter()
-        .filter(|(_, counted)| open(counted))
+        .filter(|(_, usage)| open(usage))
         .collect()
 }

@@ -1,4 +1,7 @@
-//! Tickets: signed where an ALLOW leaves, read where somebody wants to run on one.
+//! Tickets, which are signed, single-use authorizations to run one call.
+//!
+//! The node that returns an ALLOW signs the ticket. The component that runs the tool then redeems
+//! it with the cluster (specification section 21).
 
 pub use audit::Ticket;
 use audit::{KeyRing, Signer};
@@ -11,7 +14,7 @@ use crate::proto::shackle::v1 as proto;
 use crate::request_fingerprint::{Fingerprint, required_request};
 use crate::validate::ValidationError;
 
-/// Writes and signs the ticket of an ALLOW.
+/// Encodes and signs the ticket for an ALLOW.
 pub fn authorization(allowed: &Authorization, chain_id: &str, signer: &Signer) -> Vec<u8> {
     let machine::row::Ticket {
         id,
@@ -34,34 +37,43 @@ pub fn authorization(allowed: &Authorization, chain_id: &str, signer: &Signer) -
     .sign(signer)
 }
 
-/// Reads a ticket that this cluster signed.
+/// Decodes a ticket and verifies that this cluster signed it.
+///
+/// # Errors
+/// Fails if the ticket is malformed, is not signed by one of `keys`, or belongs to another cluster.
 pub fn ticket(bytes: &[u8], chain_id: &str, keys: &KeyRing) -> Result<Ticket, ValidationError> {
     let ticket = Ticket::verify(bytes, keys)
         .map_err(|error| ValidationError::new("authorization", error.to_string()))?;
     if ticket.chain_id != chain_id {
         return Err(ValidationError::new(
             "authorization",
-            "is a ticket of another cluster",
+            "is a ticket from another cluster",
         ));
     }
     Ok(ticket)
 }
 
-/// Reads a ticket without asking anyone: proves that a node with one of these public keys signed it, and **not** that
-/// it may still be used. A halt, a trip, a redemption, a new guard or time may have voided it; only Redeem knows.
+/// Verifies offline that one of `public_keys` signed a ticket.
+///
+/// This does **not** show that the ticket is still usable. It may have expired or been redeemed, or
+/// a halt, a tripped circuit breaker or a guard change may have voided it. Only the Redeem RPC can
+/// determine that.
 ///
 /// # Errors
-/// It is no ticket, or none of the keys signed it.
+/// Fails if a key or the ticket is malformed, or if none of the keys signed the ticket.
 pub fn origin(bytes: &[u8], public_keys: &[[u8; 32]]) -> Result<Ticket, ValidationError> {
     let mut keys = KeyRing::default();
-    for (place, key) in public_keys.iter().enumerate() {
-        keys.trust(*key, place.to_string())
+    for (index, key) in public_keys.iter().enumerate() {
+        keys.trust(*key, index.to_string())
             .map_err(|error| ValidationError::new("public_keys", error.to_string()))?;
     }
     Ticket::verify(bytes, &keys).map_err(|error| ValidationError::new("authorization", error.to_string()))
 }
 
-/// Reads the wish to use a ticket up.
+/// Parses a Redeem request. `ticket` must be the verified contents of its `authorization` field.
+///
+/// # Errors
+/// Fails if the request ID is missing or malformed.
 pub fn redeem(
     message: &proto::RedeemRequest,
     ticket: &Ticket,
@@ -80,7 +92,7 @@ pub fn redeem(
     })
 }
 
-/// Writes who won.
+/// Builds the response to a Redeem request.
 pub fn redeemed(reply: &Redeemed) -> proto::RedeemResponse {
     proto::RedeemResponse {
         redeemed: reply.refused.is_none(),

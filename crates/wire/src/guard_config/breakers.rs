@@ -1,4 +1,4 @@
-//! `shackle.v1.Breakers` ⇄ what is looked for in the last calls of a session.
+//! Conversion of a guard's breakers, which detect loops, retry storms and high error rates.
 
 use decision::breaker::patterns::{Cycle, ErrorRate, Storm};
 use decision::{Breakers, Loops};
@@ -10,7 +10,7 @@ use crate::validate::ValidationError;
 
 pub(super) fn read(breakers: &proto::Breakers) -> Result<Breakers, ValidationError> {
     let ratio = money::ratio("error_ratio", breakers.error_ratio)?;
-    let read = Breakers {
+    let parsed = Breakers {
         name_streak: above_zero(breakers.name_streak),
         storm: above_zero(breakers.storm_calls).map(|calls| Storm {
             calls,
@@ -38,35 +38,36 @@ pub(super) fn read(breakers: &proto::Breakers) -> Result<Breakers, ValidationErr
         })
         .filter(|loops| *loops != Loops::default()),
     };
-    match read.check() {
-        Ok(()) => Ok(read),
-        Err(out) => Err(refused(out.field)),
+    match parsed.check() {
+        Ok(()) => Ok(parsed),
+        Err(error) => Err(range_error(error.field)),
     }
 }
 
-/// Names the wire's field, and its range.
-fn refused(field: &str) -> ValidationError {
-    let (field, must) = match field {
+/// Converts the name of an invalid domain field to an error that gives the message field and its
+/// valid range.
+fn range_error(field: &str) -> ValidationError {
+    let (field, requirement) = match field {
         "name_streak" => ("name_streak", "must be at most 64"),
-        "storm.window" => ("storm_window", "must be 2 to 64 when storm_calls is set"),
+        "storm.window" => ("storm_window", "must be 2 to 64 if storm_calls is set"),
         "storm.calls" => ("storm_calls", "must be 2 to storm_window, or 0"),
         "cycle.longest" => ("cycle_longest", "must be 2 to 8, or 0"),
         "cycle.rounds" => (
             "cycle_rounds",
-            "must be at least 1 when cycle_longest is set, and with it span at most 64 calls",
+            "multiplied by cycle_longest must be at most 64",
         ),
         "error_rate.outcomes" => ("error_outcomes", "must be at most 64"),
-        "error_rate.ratio" => ("error_ratio", "must be above 0.0 when error_outcomes is set"),
-        "polling_tools" => ("polling_tools", "must be at most 64"),
+        "error_rate.ratio" => ("error_ratio", "must be above 0.0 if error_outcomes is set"),
+        "polling_tools" => ("polling_tools", "must have at most 64 items"),
         "loop_repeats" => ("loop_repeats", "must be 3 to 7, or 0"),
         "max_repeats_same_result" => ("max_repeats_same_result", "must be 3 to 32, or 0"),
         "max_repeats_any_result" => ("max_repeats_any_result", "must be at least 3, or 0"),
         "max_polling_repeats" => ("max_polling_repeats", "must be at least 3, or 0"),
         "unreported_streak_threshold" => ("unreported_streak_threshold", "must be at least 2, or 0"),
         "failure_excess_threshold" => ("failure_excess_threshold", "must be at least 2, or 0"),
-        _ => ("breakers", "are out of their range"),
+        _ => ("breakers", "has a value that is out of range"),
     };
-    ValidationError::new(field, must)
+    ValidationError::new(field, requirement)
 }
 
 pub(super) fn write(breakers: &Breakers) -> proto::Breakers {

@@ -1,4 +1,5 @@
-//! What a guard says of tools and their types ⇄ its catalogue; and the `given` of rules, which has the same words.
+//! Conversion of a guard's tool catalog and tool types, and of the `given` conditions that refer to
+//! them.
 
 use decision::catalogue::{
     BlastRadius, Catalogue, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Sink, TOOL_ROWS_MAX, ToolFact,
@@ -7,7 +8,7 @@ use decision::policy::{LabelTest, PATH_MAX, StateCondition, TEXT_MAX};
 use decision::{Pattern, Word};
 
 use super::setting::Setting;
-use super::{any, at, at_most, patterns, texts, tool};
+use super::{non_empty, parse_list, check_length, patterns, texts, tool};
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, id, optional};
 
@@ -16,19 +17,19 @@ impl Setting<Vec<proto::ToolFact>> for Option<Catalogue> {
         if wire.len() > TOOL_ROWS_MAX {
             return Err(ValidationError::new(
                 field,
-                format!("must be at most {TOOL_ROWS_MAX}"),
+                format!("must have at most {TOOL_ROWS_MAX} items"),
             ));
         }
-        Ok(any(at(field, &wire, row)?).map(|rows| Catalogue(rows.into())))
+        Ok(non_empty(parse_list(field, &wire, parse_tool_fact)?).map(|rows| Catalogue(rows.into())))
     }
 
     fn write(&self) -> Vec<proto::ToolFact> {
-        self.iter().flat_map(|rows| rows.0.iter()).map(written).collect()
+        self.iter().flat_map(|rows| rows.0.iter()).map(tool_fact_message).collect()
     }
 }
 
-fn row(row: &proto::ToolFact) -> Result<ToolFact, ValidationError> {
-    at_most("inspect", row.inspect.len())?;
+fn parse_tool_fact(row: &proto::ToolFact) -> Result<ToolFact, ValidationError> {
+    check_length("inspect", row.inspect.len())?;
     if row.level > LEVEL_MAX {
         return Err(ValidationError::new(
             "level",
@@ -40,12 +41,12 @@ fn row(row: &proto::ToolFact) -> Result<ToolFact, ValidationError> {
         of_type: optional("type", &row.r#type, Word::parse)?,
         operation: optional("operation", &row.operation, Word::parse)?,
         target: keys("target", &row.target, 0)?,
-        adds_labels: words("adds_labels", &row.adds_labels)?,
+        adds_labels: parse_names("adds_labels", &row.adds_labels)?,
         sinks: sinks(&row.sinks)?,
         blast_radius: one_or_none("blast_radius", &row.blast_radius, BlastRadius::ALL)?,
         irreversible: row.irreversible,
         level: row.level,
-        inspect: at("inspect", &row.inspect, inspect)?,
+        inspect: parse_list("inspect", &row.inspect, inspect)?,
         read_only: row.read_only,
     })
 }
@@ -65,19 +66,19 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
         Kind::Url | Kind::Mail => &[Dialect::Generic],
     };
     let allowlist = patterns("allowlist", &inspect.allowlist)?;
-    let never_fits = |allowlist: &Pattern| match (kind, allowlist.as_str()) {
-        (Kind::Path, root) if root.contains('*') => Some("must be folders, without `*`"),
+    let find_problem = |pattern: &Pattern| match (kind, pattern.as_str()) {
+        (Kind::Path, root) if root.contains('*') => Some("must contain directories without `*`"),
         (Kind::Url, host) if host.contains(['/', ':']) && !host.ends_with(']') => {
-            Some("must be hosts, without scheme, port or path")
+            Some("must contain hosts without a scheme, port or path")
         }
         (Kind::Url, host) if host.len() > 1 && host.ends_with('*') => {
-            Some("must not end with `*`: anybody can have a host that begins so")
+            Some("must not contain a host that ends with `*`, because an attacker could register a matching domain")
         }
-        (Kind::Mail, address) if !address.contains('@') => Some("must be addresses, such as *@example.com"),
+        (Kind::Mail, address) if !address.contains('@') => Some("must contain mail addresses, such as *@example.com"),
         _ => None,
     };
-    if let Some(why) = allowlist.iter().find_map(never_fits) {
-        return Err(ValidationError::new("allowlist", why));
+    if let Some(reason) = allowlist.iter().find_map(find_problem) {
+        return Err(ValidationError::new("allowlist", reason));
     }
     Ok(Inspect {
         path: keys("path", &inspect.path, 1)?,
@@ -88,7 +89,7 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
     })
 }
 
-fn written(row: &ToolFact) -> proto::ToolFact {
+fn tool_fact_message(row: &ToolFact) -> proto::ToolFact {
     let inspect = |inspect: &Inspect| proto::Inspect {
         path: inspect.path.clone(),
         r#as: inspect.kind.to_string(),
@@ -111,17 +112,17 @@ fn written(row: &ToolFact) -> proto::ToolFact {
     }
 }
 
-/// Empty is no matrix.
+/// The operations that each tool type permits. An empty list permits all operations.
 impl Setting<Vec<proto::DecisionType>> for Option<Vec<DecisionType>> {
     fn read(field: &'static str, wire: Vec<proto::DecisionType>, _: Self) -> Result<Self, ValidationError> {
-        at_most(field, wire.len())?;
+        check_length(field, wire.len())?;
         let row = |row: &proto::DecisionType| {
             Ok(DecisionType {
                 name: id("type", Word::parse(&row.r#type))?,
-                operations: words("operations", &row.operations)?,
+                operations: parse_names("operations", &row.operations)?,
             })
         };
-        at(field, &wire, row).map(any)
+        parse_list(field, &wire, row).map(non_empty)
     }
 
     fn write(&self) -> Vec<proto::DecisionType> {
@@ -133,10 +134,10 @@ impl Setting<Vec<proto::DecisionType>> for Option<Vec<DecisionType>> {
     }
 }
 
-/// Empty is no list.
+/// A list of names. An empty list means that the setting is not used.
 impl Setting<Vec<String>> for Option<Vec<Word>> {
     fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
-        words(field, &wire).map(any)
+        parse_names(field, &wire).map(non_empty)
     }
 
     fn write(&self) -> Vec<String> {
@@ -145,29 +146,29 @@ impl Setting<Vec<String>> for Option<Vec<Word>> {
 }
 
 pub(super) fn given(given: &proto::Given) -> Result<StateCondition, ValidationError> {
-    at_most("labels", given.labels.len())?;
+    check_length("labels", given.labels.len())?;
     if given.evidence_below > 0 {
         return Err(ValidationError::new(
             "evidence_below",
-            "is not known to this version",
+            "is not implemented and must be 0",
         ));
     }
     let test = |test: &proto::LabelTest| {
         Ok(LabelTest {
-            label: word("label", &test.label)?,
+            label: parse_name("label", &test.label)?,
             at_least: test.at_least.max(1),
         })
     };
     Ok(StateCondition {
-        labels: at("labels", &given.labels, test)?,
+        labels: parse_list("labels", &given.labels, test)?,
         sinks: sinks(&given.sinks)?,
-        types: words("types", &given.types)?,
+        types: parse_names("types", &given.types)?,
         blast_radius_at_least: one_or_none("blast_radius_at_least", &given.blast_radius_at_least, BlastRadius::ALL)?,
         irreversible: given.irreversible,
     })
 }
 
-pub(super) fn written_given(given: &StateCondition) -> proto::Given {
+pub(super) fn given_message(given: &StateCondition) -> proto::Given {
     let test = |test: &LabelTest| proto::LabelTest {
         label: test.label.to_string(),
         at_least: test.at_least,
@@ -182,52 +183,49 @@ pub(super) fn written_given(given: &StateCondition) -> proto::Given {
     }
 }
 
-pub(super) fn words(field: &'static str, words: &[String]) -> Result<Vec<Word>, ValidationError> {
-    at_most(field, words.len())?;
-    words.iter().map(|text| word(field, text)).collect()
+pub(super) fn parse_names(field: &'static str, names: &[String]) -> Result<Vec<Word>, ValidationError> {
+    check_length(field, names.len())?;
+    names.iter().map(|text| parse_name(field, text)).collect()
 }
 
-fn word(field: &'static str, text: &str) -> Result<Word, ValidationError> {
+fn parse_name(field: &'static str, text: &str) -> Result<Word, ValidationError> {
     if text == Word::OVERFLOW {
         return Err(ValidationError::new(
             field,
-            "must not be `overflow`, which stands for every label",
+            "must not be `overflow`, which is reserved for sessions that have too many labels",
         ));
     }
     id(field, Word::parse(text))
 }
 
-fn sinks(words: &[String]) -> Result<Vec<Sink>, ValidationError> {
-    at_most("sinks", words.len())?;
-    words
-        .iter()
-        .map(|word| one_of("sinks", word, Sink::ALL))
-        .collect()
+fn sinks(names: &[String]) -> Result<Vec<Sink>, ValidationError> {
+    check_length("sinks", names.len())?;
+    names.iter().map(|name| one_of("sinks", name, Sink::ALL)).collect()
 }
 
-fn keys(field: &'static str, keys: &[String], least: usize) -> Result<Vec<String>, ValidationError> {
-    if !(least..=PATH_MAX).contains(&keys.len()) || keys.iter().any(|key| key.len() > TEXT_MAX) {
+fn keys(field: &'static str, keys: &[String], min_keys: usize) -> Result<Vec<String>, ValidationError> {
+    if !(min_keys..=PATH_MAX).contains(&keys.len()) || keys.iter().non_empty(|key| key.len() > TEXT_MAX) {
         return Err(ValidationError::new(
             field,
-            format!("must be {least} to {PATH_MAX} keys of at most {TEXT_MAX} bytes"),
+            format!("must have {min_keys} to {PATH_MAX} keys of at most {TEXT_MAX} bytes each"),
         ));
     }
     Ok(keys.to_vec())
 }
 
-fn one_of<T: Copy + ToString>(field: &'static str, word: &str, all: &[T]) -> Result<T, ValidationError> {
-    let found = all.iter().copied().find(|known| known.to_string() == word);
+fn one_of<T: Copy + ToString>(field: &'static str, name: &str, all: &[T]) -> Result<T, ValidationError> {
+    let found = all.iter().copied().find(|known| known.to_string() == name);
     found.ok_or_else(|| ValidationError::new(field, format!("must be one of {}", texts(all).join(", "))))
 }
 
 fn one_or_none<T: Copy + ToString>(
     field: &'static str,
-    word: &str,
+    name: &str,
     all: &[T],
 ) -> Result<Option<T>, ValidationError> {
-    (!word.is_empty()).then(|| one_of(field, word, all)).transpose()
+    (!name.is_empty()).then(|| one_of(field, name, all)).transpose()
 }
 
-fn text(word: Option<impl ToString>) -> String {
-    word.as_ref().map_or(String::new(), ToString::to_string)
+fn text(name: Option<impl ToString>) -> String {
+    name.as_ref().map_or(String::new(), ToString::to_string)
 }

@@ -1,13 +1,15 @@
-//! Enums of a guard as files have them: the protocol's names in lower case, without their common beginning.
+//! Serialization of enums in guard files. A value is written as its protobuf name in lowercase,
+//! without the enum's prefix. For example, `HITL_ON_DENY` becomes `on_deny`.
 
 use serde::{Deserialize as _, Deserializer, Serializer};
 
 use crate::proto::shackle::v1 as proto;
 
-/// Numbers of an enum that are looked through for its words.
+/// The range of numbers that is searched for an enum's values, because prost cannot list them.
 const NUMBERS: std::ops::Range<i32> = 0..32;
 
-/// Declares how one enum is read and written, for `#[serde(with = …)]`.
+/// Defines a module for `#[serde(with = "...")]` for each enum. An entry consists of the module
+/// name, the enum and the prefix to remove.
 macro_rules! string_enum {
     ($($module:ident $enum:ident $prefix:literal)*) => {$(
         pub(crate) mod $module {
@@ -16,7 +18,7 @@ macro_rules! string_enum {
             fn values() -> impl Iterator<Item = (i32, String)> {
                 NUMBERS.filter_map(|number| {
                     let value = proto::$enum::try_from(number).ok()?;
-                    Some((number, word($prefix, value.as_str_name())?))
+                    Some((number, short_name($prefix, value.as_str_name())?))
                 })
             }
 
@@ -43,10 +45,10 @@ string_enum! {
     predicate_op PredicateOp "PREDICATE_OP_"
 }
 
-/// The word of one value; none for the one that says nothing.
-fn word(prefix: &str, name: &str) -> Option<String> {
-    let word = name.strip_prefix(prefix).unwrap_or(name).to_ascii_lowercase();
-    (word != "unspecified").then_some(word)
+/// Returns the name of a value in guard files, or `None` for the `UNSPECIFIED` value.
+fn short_name(prefix: &str, name: &str) -> Option<String> {
+    let short_name = name.strip_prefix(prefix).unwrap_or(name).to_ascii_lowercase();
+    (short_name != "unspecified").then_some(short_name)
 }
 
 fn write<S: Serializer>(
@@ -55,9 +57,9 @@ fn write<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     match values.find(|(value, _)| *value == number) {
-        Some((_, word)) => serializer.serialize_str(&word),
+        Some((_, short_name)) => serializer.serialize_str(&short_name),
         None => Err(serde::ser::Error::custom(format!(
-            "{number} is not a value that this version knows"
+            "unknown enum value {number}"
         ))),
     }
 }
@@ -66,21 +68,21 @@ fn read<'de, D: Deserializer<'de>>(
     values: impl Iterator<Item = (i32, String)>,
     deserializer: D,
 ) -> Result<i32, D::Error> {
-    let given = String::deserialize(deserializer)?;
-    let mut known = Vec::new();
-    for (number, word) in values {
-        if word == given {
+    let input = String::deserialize(deserializer)?;
+    let mut valid_names = Vec::new();
+    for (number, short_name) in values {
+        if short_name == input {
             return Ok(number);
         }
-        known.push(word);
+        valid_names.push(short_name);
     }
     Err(serde::de::Error::custom(format!(
-        "{given:?} is not one of {}",
-        known.join(", ")
+        "unknown value {input:?}; expected one of {}",
+        valid_names.join(", ")
     )))
 }
 
-/// Says whether a value is what the protocol has where nothing was said.
+/// Returns whether a value equals protobuf's zero value.
 pub(crate) fn is_empty<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

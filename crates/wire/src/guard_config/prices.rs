@@ -1,15 +1,16 @@
-//! Price tables and single tools' limits of a guard.
+//! Conversion of a guard's price tables and per-tool overrides.
 
 use decision::Pattern;
 use machine::ToolLimit;
 use machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
 
 use super::setting::Setting;
-use super::{above_zero, at, at_most, tool};
+use super::{above_zero, parse_list, check_length, tool};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::ValidationError;
 
+/// The `tool_prices`, `model_prices` and `other_models` fields of a `GuardConfig`.
 type Tables = (
     Vec<proto::ToolPrice>,
     Vec<proto::ModelPrice>,
@@ -19,31 +20,31 @@ type Tables = (
 impl Setting<Tables> for Prices {
     fn read(
         _: &'static str,
-        (tools, models, others): Tables,
-        shipped: Self,
+        (tools, models, other_models): Tables,
+        default: Self,
     ) -> Result<Self, ValidationError> {
-        at_most("tool_prices", tools.len())?;
-        at_most("model_prices", models.len())?;
+        check_length("tool_prices", tools.len())?;
+        check_length("model_prices", models.len())?;
         Ok(Self {
-            tools: at("tool_prices", &tools, |row| {
+            tools: parse_list("tool_prices", &tools, |row| {
                 Ok(ToolPrice {
                     tool: tool("tool", &row.tool)?,
                     cost: money::dollars("cost_usd", row.cost_usd)?,
                 })
             })?,
-            models: at("model_prices", &models, |row| {
+            models: parse_list("model_prices", &models, |row| {
                 let price = row
                     .price
-                    .ok_or_else(|| ValidationError::new("price", "is needed"))?;
+                    .ok_or_else(|| ValidationError::new("price", "is required"))?;
                 Ok(ModelPrice {
                     model: Pattern::parse(&row.model)
                         .map_err(|invalid| ValidationError::new("model", invalid.to_string()))?,
                     price: token_price(price).map_err(|invalid| invalid.within("price"))?,
                 })
             })?,
-            other_models: match others {
+            other_models: match other_models {
                 Some(price) => token_price(price).map_err(|invalid| invalid.within("other_models"))?,
-                None => shipped.other_models,
+                None => default.other_models,
             },
         })
     }
@@ -86,8 +87,8 @@ fn to_token_price(price: TokenPrice) -> proto::TokenPrice {
 
 impl Setting<Vec<proto::ToolOverride>> for Vec<ToolLimit> {
     fn read(field: &'static str, wire: Vec<proto::ToolOverride>, _: Self) -> Result<Self, ValidationError> {
-        at_most(field, wire.len())?;
-        at(field, &wire, |row| {
+        check_length(field, wire.len())?;
+        parse_list(field, &wire, |row| {
             let window = (row.window_duration_s, row.window_max_calls);
             Ok(ToolLimit {
                 tool: tool("tool", &row.tool)?,

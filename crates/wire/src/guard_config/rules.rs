@@ -1,4 +1,4 @@
-//! `shackle.v1.Rule` ⇄ a rule as data.
+//! Conversion of a guard's policy rules, including their predicates and expressions.
 
 use decision::RuleId;
 use decision::params::json::Value;
@@ -6,9 +6,9 @@ use decision::policy::{
     Decimal, Effect, Expr, InvalidRules, Predicate, RULES_MAX, Rule, Scalar, TagTest, Test, check_rules,
 };
 
-use super::catalogue::{given, words, written_given};
+use super::catalogue::{given, parse_names, given_message};
 use super::setting::Setting;
-use super::{above_zero, any, at, pattern, patterns, texts, tools};
+use super::{above_zero, non_empty, parse_list, pattern, patterns, texts, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, id, known};
@@ -27,31 +27,31 @@ fn read(rules: &[proto::Rule]) -> Result<Vec<Rule>, ValidationError> {
     if rules.len() > RULES_MAX {
         return Err(ValidationError::new(
             "rules",
-            format!("must be at most {RULES_MAX}"),
+            format!("must have at most {RULES_MAX} items"),
         ));
     }
-    let rules = at("rules", rules, rule)?;
+    let rules = parse_list("rules", rules, rule)?;
     match check_rules(&rules) {
-        Err(InvalidRules::SameId(id)) => Err(ValidationError::new("rules", format!("two have the id {id}"))),
+        Err(InvalidRules::SameId(id)) => Err(ValidationError::new("rules", format!("contains more than one rule with the ID {id}"))),
         Err(other) => Err(ValidationError::new("rules", other.to_string())),
         Ok(()) => Ok(rules),
     }
 }
 
 fn rule(rule: &proto::Rule) -> Result<Rule, ValidationError> {
-    let read = Rule {
+    let parsed = Rule {
         id: id("id", RuleId::parse(&rule.id))?,
         tools: tools("tools", &rule.tools)?,
-        tags: at("tags", &rule.tags, |tag| {
+        tags: parse_list("tags", &rule.tags, |tag| {
             Ok(TagTest {
                 key: tag.key.clone(),
                 pattern: pattern("matches", &tag.matches)?,
                 match_if_missing: tag.match_if_missing,
             })
         })?,
-        when: at("when", &rule.when, predicate)?,
+        when: parse_list("when", &rule.when, predicate)?,
         effect: effect(rule)?,
-        signals: any(patterns("signals", &rule.signals)?),
+        signals: non_empty(patterns("signals", &rule.signals)?),
         expr: match rule.expr.as_str() {
             "" => None,
             text => Some(expr(text)?),
@@ -62,18 +62,18 @@ fn rule(rule: &proto::Rule) -> Result<Rule, ValidationError> {
             .map(given)
             .transpose()
             .map_err(|invalid| invalid.within("given"))?,
-        labels: any(words("labels", &rule.labels)?),
+        labels: non_empty(parse_names("labels", &rule.labels)?),
         points: above_zero(rule.points),
         level: above_zero(rule.level),
     };
-    match read.check() {
-        Ok(()) => Ok(read),
-        Err(refused) => Err(ValidationError {
-            field: match refused.field.as_str() {
+    match parsed.check() {
+        Ok(()) => Ok(parsed),
+        Err(error) => Err(ValidationError {
+            field: match error.field.as_str() {
                 "effect" => "cost_usd".into(),
                 field => field.replace(".test", ".values").into(),
             },
-            why: refused.must.to_owned(),
+            why: error.must.to_owned(),
         }),
     }
 }
@@ -86,12 +86,12 @@ fn effect(rule: &proto::Rule) -> Result<Effect, ValidationError> {
         proto::RuleEffect::Cost => Effect::Cost(money::dollars("cost_usd", rule.cost_usd)?),
     };
     if rule.trips && !matches!(effect, Effect::Deny { .. }) {
-        return Err(ValidationError::new("trips", "is for rules that deny"));
+        return Err(ValidationError::new("trips", "is valid only for the effect deny"));
     }
     if rule.cost_usd != 0.0 && !matches!(effect, Effect::Cost(_)) {
         return Err(ValidationError::new(
             "cost_usd",
-            "is for rules with the effect cost",
+            "is valid only for the effect cost",
         ));
     }
     Ok(effect)
@@ -102,11 +102,11 @@ fn predicate(predicate: &proto::Predicate) -> Result<Predicate, ValidationError>
     let op: Op = known("op", predicate.op)?;
     let values = predicate.values.as_slice();
     let test = match (op, values) {
-        (Op::Unspecified, _) => return Err(ValidationError::new("op", "is needed")),
+        (Op::Unspecified, _) => return Err(ValidationError::new("op", "is required")),
         (Op::Exists, []) => Test::Exists,
         (Op::Absent, []) => Test::Absent,
         (Op::Exists | Op::Absent, _) => {
-            return Err(ValidationError::new("values", "must be empty for this op"));
+            return Err(ValidationError::new("values", "must be empty for this operator"));
         }
         (Op::OneOf, values) => Test::OneOf(scalars(values)?),
         (Op::NoneOf, values) => Test::NoneOf(scalars(values)?),
@@ -134,7 +134,7 @@ fn predicate(predicate: &proto::Predicate) -> Result<Predicate, ValidationError>
             | Op::NotMatches
             | Op::LongerThan,
             _,
-        ) => return Err(ValidationError::new("values", "must be one for this op")),
+        ) => return Err(ValidationError::new("values", "must have exactly one item for this operator")),
     };
     Ok(Predicate {
         path: predicate.path.clone(),
@@ -149,7 +149,7 @@ fn scalars(values: &[String]) -> Result<Vec<Scalar>, ValidationError> {
 fn scalar(text: &str) -> Result<Scalar, ValidationError> {
     match Value::parse(text.as_bytes(), 0) {
         Ok(Value::Null) => Ok(Scalar::Null),
-        Ok(Value::Bool(truth)) => Ok(Scalar::Bool(truth)),
+        Ok(Value::Bool(flag)) => Ok(Scalar::Bool(flag)),
         Ok(Value::Number(_)) => decimal(text.trim()).map(Scalar::Number),
         Ok(Value::String(text)) => Ok(Scalar::Text(text.into_owned())),
         Ok(Value::Array(_) | Value::Object(_)) | Err(_) => Err(ValidationError::new(
@@ -194,7 +194,7 @@ fn write(rules: &[Rule]) -> Vec<proto::Rule> {
             cost_usd,
             signals: texts(rule.signals.iter().flatten()),
             expr: rule.expr.as_ref().map_or(String::new(), |expr| expr.text.clone()),
-            given: rule.given.as_ref().map(written_given),
+            given: rule.given.as_ref().map(given_message),
             labels: texts(rule.labels.iter().flatten()),
             points: rule.points.unwrap_or(0),
             level: rule.level.unwrap_or(0),
@@ -232,7 +232,7 @@ fn to_text(scalar: &Scalar) -> String {
     match scalar {
         Scalar::Text(text) => serde_json::Value::from(text.as_str()).to_string(),
         Scalar::Number(number) => number.to_string(),
-        Scalar::Bool(truth) => truth.to_string(),
+        Scalar::Bool(flag) => flag.to_string(),
         Scalar::Null => "null".to_owned(),
     }
 }
@@ -241,5 +241,5 @@ fn expr(text: &str) -> Result<Expr, ValidationError> {
     let expr = Expr::parse(text).map_err(|invalid| ValidationError::new("expr", invalid.to_string()))?;
     expr.may_hold()
         .then_some(expr)
-        .ok_or_else(|| ValidationError::new("expr", "holds of no call"))
+        .ok_or_else(|| ValidationError::new("expr", "is false for every call, so the rule would never match"))
 }

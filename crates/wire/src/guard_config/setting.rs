@@ -1,4 +1,7 @@
-//! How each type of a guard's settings stands on the wire.
+//! Conversion of individual guard settings.
+//!
+//! The pair of a setting's domain type and its message type selects the implementation of
+//! [`Setting`]. That implementation defines the unit, and the meaning of a zero or absent value.
 
 use decision::RuleSet;
 use decision::breaker::limits::Rate;
@@ -9,21 +12,23 @@ use machine::Window;
 use machine::command::AgentPattern;
 use machine::row::guard::POLICY_KEYS_MAX;
 
-use super::{above_zero, any, at_most, breakers, tools};
+use super::{above_zero, non_empty, check_length, breakers, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, id, known, optional};
 
-/// A setting as one field of the wire, or as several that belong together.
+/// A guard setting that a message represents as `Wire`, which is either one field or a tuple of
+/// related fields.
 pub(crate) trait Setting<Wire>: Sized {
-    /// Reads it; what is refused has the name of the field. `shipped` stands for what the wire does not say, where
-    /// saying nothing does not mean "off".
-    fn read(field: &'static str, wire: Wire, shipped: Self) -> Result<Self, ValidationError>;
+    /// Parses the setting, and reports errors under the name `field`. Settings that cannot be
+    /// disabled use `default` if the message omits them.
+    fn read(field: &'static str, wire: Wire, default: Self) -> Result<Self, ValidationError>;
 
+    /// Converts the setting to its message field or fields.
     fn write(&self) -> Wire;
 }
 
-/// The same here and there.
+/// A value that has the same type in both representations.
 impl<T: Clone> Setting<T> for T {
     fn read(_: &'static str, wire: T, _: T) -> Result<T, ValidationError> {
         Ok(wire)
@@ -34,7 +39,7 @@ impl<T: Clone> Setting<T> for T {
     }
 }
 
-/// A number; 0 is off.
+/// A count. Zero disables the setting.
 impl Setting<u32> for Option<u32> {
     fn read(_: &'static str, wire: u32, _: Self) -> Result<Self, ValidationError> {
         Ok(above_zero(wire))
@@ -45,7 +50,7 @@ impl Setting<u32> for Option<u32> {
     }
 }
 
-/// A large number; 0 is off. Files have 63 bits for it.
+/// A 64-bit count. Zero disables the setting. It must fit in a TOML integer, which is signed.
 impl Setting<u64> for Option<u64> {
     fn read(field: &'static str, wire: u64, _: Self) -> Result<Self, ValidationError> {
         match i64::try_from(wire) {
@@ -60,7 +65,7 @@ impl Setting<u64> for Option<u64> {
     }
 }
 
-/// Seconds; 0 is off.
+/// A duration in seconds. Zero disables the setting.
 impl Setting<u32> for Option<DurationNs> {
     fn read(_: &'static str, wire: u32, _: Self) -> Result<Self, ValidationError> {
         Ok(span(wire))
@@ -71,10 +76,10 @@ impl Setting<u32> for Option<DurationNs> {
     }
 }
 
-/// Seconds that cannot be off; 0 is what is shipped.
+/// A duration in seconds that cannot be disabled. Zero selects the default.
 impl Setting<u32> for DurationNs {
-    fn read(_: &'static str, wire: u32, shipped: Self) -> Result<Self, ValidationError> {
-        Ok(span(wire).unwrap_or(shipped))
+    fn read(_: &'static str, wire: u32, default: Self) -> Result<Self, ValidationError> {
+        Ok(span(wire).unwrap_or(default))
     }
 
     fn write(&self) -> u32 {
@@ -82,7 +87,7 @@ impl Setting<u32> for DurationNs {
     }
 }
 
-/// Dollars; 0 is off.
+/// An amount in USD. Zero disables the setting.
 impl Setting<f64> for Option<NanoUsd> {
     fn read(field: &'static str, wire: f64, _: Self) -> Result<Self, ValidationError> {
         money::amount(field, wire, "", None)
@@ -93,7 +98,7 @@ impl Setting<f64> for Option<NanoUsd> {
     }
 }
 
-/// Dollars, of which 0 is an amount too; absent is off.
+/// An optional amount in USD, for which zero is a valid value.
 impl Setting<Option<f64>> for Option<NanoUsd> {
     fn read(field: &'static str, wire: Option<f64>, _: Self) -> Result<Self, ValidationError> {
         wire.map(|usd| money::dollars(field, usd)).transpose()
@@ -104,10 +109,10 @@ impl Setting<Option<f64>> for Option<NanoUsd> {
     }
 }
 
-/// Dollars that cannot be off; absent is what is shipped.
+/// An amount in USD that cannot be disabled. An absent value selects the default.
 impl Setting<Option<f64>> for NanoUsd {
-    fn read(field: &'static str, wire: Option<f64>, shipped: Self) -> Result<Self, ValidationError> {
-        wire.map_or(Ok(shipped), |usd| money::dollars(field, usd))
+    fn read(field: &'static str, wire: Option<f64>, default: Self) -> Result<Self, ValidationError> {
+        wire.map_or(Ok(default), |usd| money::dollars(field, usd))
     }
 
     fn write(&self) -> Option<f64> {
@@ -115,7 +120,7 @@ impl Setting<Option<f64>> for NanoUsd {
     }
 }
 
-/// A ratio; 0 is off.
+/// A ratio. Zero disables the setting.
 impl Setting<f64> for Option<PerBillion> {
     fn read(field: &'static str, wire: f64, _: Self) -> Result<Self, ValidationError> {
         Ok(Some(money::ratio(field, wire)?).filter(|ratio| *ratio > PerBillion::ZERO))
@@ -126,11 +131,11 @@ impl Setting<f64> for Option<PerBillion> {
     }
 }
 
-/// A ratio, and whether it holds.
+/// A ratio and a flag that enables it.
 impl Setting<(f64, bool)> for Option<PerBillion> {
-    fn read(field: &'static str, (ratio, holds): (f64, bool), _: Self) -> Result<Self, ValidationError> {
+    fn read(field: &'static str, (ratio, enabled): (f64, bool), _: Self) -> Result<Self, ValidationError> {
         let ratio = money::ratio(field, ratio)?;
-        Ok(holds.then_some(ratio))
+        Ok(enabled.then_some(ratio))
     }
 
     fn write(&self) -> (f64, bool) {
@@ -138,7 +143,7 @@ impl Setting<(f64, bool)> for Option<PerBillion> {
     }
 }
 
-/// The threshold, and the mode that may need it.
+/// The budget threshold and the HITL mode. Only one of the modes uses the threshold.
 impl Setting<(f64, i32)> for HitlRule {
     fn read(field: &'static str, (threshold, mode): (f64, i32), _: Self) -> Result<Self, ValidationError> {
         let threshold = money::ratio(field, threshold)?;
@@ -163,10 +168,11 @@ impl Setting<(f64, i32)> for HitlRule {
     }
 }
 
-/// The length in seconds, and the calls; no calls is off.
+/// The length of a fixed window in seconds, and its call limit. A limit of zero disables the
+/// window.
 impl Setting<(u32, u32)> for Option<Window> {
     fn read(field: &'static str, (seconds, calls): (u32, u32), _: Self) -> Result<Self, ValidationError> {
-        let calls = calls_within(field, seconds, calls, "window_max_calls")?;
+        let calls = call_limit(field, seconds, calls, "window_max_calls")?;
         Ok(calls.map(|(max_calls, duration)| Window { duration, max_calls }))
     }
 
@@ -177,10 +183,11 @@ impl Setting<(u32, u32)> for Option<Window> {
     }
 }
 
-/// The same.
+/// The length of a sliding window in seconds, and its call limit. A limit of zero disables the
+/// window.
 impl Setting<(u32, u32)> for Option<Rate> {
     fn read(field: &'static str, (seconds, calls): (u32, u32), _: Self) -> Result<Self, ValidationError> {
-        let calls = calls_within(field, seconds, calls, "rate_max_calls")?;
+        let calls = call_limit(field, seconds, calls, "rate_max_calls")?;
         Ok(calls.map(|(calls, span)| Rate { calls, span }))
     }
 
@@ -189,23 +196,24 @@ impl Setting<(u32, u32)> for Option<Rate> {
     }
 }
 
-fn calls_within(
+/// Parses a call limit and its window. A nonzero limit requires a nonzero window.
+fn call_limit(
     field: &'static str,
     seconds: u32,
     calls: u32,
-    of_calls: &str,
+    calls_field: &str,
 ) -> Result<Option<(u32, DurationNs)>, ValidationError> {
     match (above_zero(calls), span(seconds)) {
         (Some(calls), Some(span)) => Ok(Some((calls, span))),
         (Some(_), None) => Err(ValidationError::new(
             field,
-            format!("must be at least 1 when {of_calls} is set"),
+            format!("must be at least 1 if {calls_field} is set"),
         )),
         (None, _) => Ok(None),
     }
 }
 
-/// A guard's id; empty is none.
+/// The ID of a named guard. An empty string means none.
 impl Setting<String> for Option<GuardId> {
     fn read(field: &'static str, wire: String, _: Self) -> Result<Self, ValidationError> {
         optional(field, &wire, GuardId::parse)
@@ -216,10 +224,10 @@ impl Setting<String> for Option<GuardId> {
     }
 }
 
-/// Ids of agents, or prefixes of them with a `*` behind.
+/// A list of agent IDs, or of prefixes that end in `*`.
 impl Setting<Vec<String>> for Vec<AgentPattern> {
     fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
-        at_most(field, wire.len())?;
+        check_length(field, wire.len())?;
         let pattern = |text: &String| match text.strip_suffix('*') {
             Some("") => Ok(AgentPattern::Prefix(String::new())),
             Some(prefix) => id(field, AgentId::parse(prefix))
@@ -238,11 +246,12 @@ impl Setting<Vec<String>> for Vec<AgentPattern> {
     }
 }
 
-/// Names or patterns of tools; absent is every tool, an empty list is none.
+/// A list of tool names or patterns. An absent list allows all tools, and an empty list allows
+/// none.
 impl Setting<Option<proto::ToolList>> for Option<Vec<ToolPattern>> {
     fn read(field: &'static str, wire: Option<proto::ToolList>, _: Self) -> Result<Self, ValidationError> {
         let read = |list: proto::ToolList| {
-            at_most(field, list.tools.len())?;
+            check_length(field, list.tools.len())?;
             tools(field, &list.tools)
         };
         wire.map(read).transpose()
@@ -255,7 +264,8 @@ impl Setting<Option<proto::ToolList>> for Option<Vec<ToolPattern>> {
     }
 }
 
-/// Rules whose denial `on_deny` may turn into a question, by their words.
+/// The built-in rules whose denials can require approval instead, with their names in
+/// `on_deny_rules`.
 const ON_DENY: [(&str, Rule); 11] = [
     ("R5", Rule::R5),
     ("R5b", Rule::R5b),
@@ -272,12 +282,12 @@ const ON_DENY: [(&str, Rule); 11] = [
 
 impl Setting<Vec<String>> for RuleSet {
     fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
-        wire.iter().try_fold(Self::EMPTY, |set, word| {
-            match ON_DENY.iter().find(|(known, _)| known == word) {
+        wire.iter().try_fold(Self::EMPTY, |set, name| {
+            match ON_DENY.iter().find(|(known, _)| known == name) {
                 Some((_, rule)) => Ok(set.with(*rule)),
                 None => {
                     let known = ON_DENY.map(|(known, _)| known).join(", ");
-                    Err(ValidationError::new(field, format!("must be of {known}")))
+                    Err(ValidationError::new(field, format!("must contain only these rules: {known}")))
                 }
             }
         })
@@ -285,18 +295,18 @@ impl Setting<Vec<String>> for RuleSet {
 
     fn write(&self) -> Vec<String> {
         let set = ON_DENY.iter().filter(|(_, rule)| self.contains(*rule));
-        set.map(|(word, _)| (*word).to_owned()).collect()
+        set.map(|(name, _)| (*name).to_owned()).collect()
     }
 }
 
-/// Absent is what is shipped.
+/// The breakers. An absent message selects the default.
 impl Setting<Option<proto::Breakers>> for Breakers {
     fn read(
         field: &'static str,
         wire: Option<proto::Breakers>,
-        shipped: Self,
+        default: Self,
     ) -> Result<Self, ValidationError> {
-        wire.map_or(Ok(shipped), |wire| {
+        wire.map_or(Ok(default), |wire| {
             breakers::read(&wire).map_err(|invalid| invalid.within(field))
         })
     }
@@ -306,13 +316,13 @@ impl Setting<Option<proto::Breakers>> for Breakers {
     }
 }
 
-/// Public keys in hexadecimal.
+/// A list of Ed25519 public keys in hexadecimal.
 impl Setting<Vec<String>> for Option<Vec<[u8; 32]>> {
     fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
         if wire.len() > POLICY_KEYS_MAX {
             return Err(ValidationError::new(
                 field,
-                format!("must be at most {POLICY_KEYS_MAX}"),
+                format!("must have at most {POLICY_KEYS_MAX} items"),
             ));
         }
         let key = |text: &String| {
@@ -321,8 +331,8 @@ impl Setting<Vec<String>> for Option<Vec<[u8; 32]>> {
                 .filter(audit::bundle::is_key)
         };
         let keys: Option<_> = wire.iter().map(key).collect();
-        keys.map(any).ok_or_else(|| {
-            ValidationError::new(field, "must be Ed25519 public keys, 64 hexadecimal digits each")
+        keys.map(non_empty).ok_or_else(|| {
+            ValidationError::new(field, "must contain Ed25519 public keys of 64 hexadecimal digits each")
         })
     }
 
