@@ -18,8 +18,8 @@ const FILES: [&str; 5] = [
 
 /// The messages that make up a guard, and how each handles keys that a guard file omits.
 const GUARD_MESSAGES: [(&str, MissingKeys); 15] = [
-    ("GuardConfig", Absent::Is("crate::guard_config::default_config")),
-    ("Breakers", Absent::Is("crate::guard_config::default_breakers")),
+    ("GuardConfig", MissingKeys::DefaultFrom("crate::guard_config::default_config")),
+    ("Breakers", MissingKeys::DefaultFrom("crate::guard_config::default_breakers")),
     ("ToolPrice", MissingKeys::Rejected),
     ("ModelPrice", MissingKeys::Rejected),
     ("TokenPrice", MissingKeys::Rejected),
@@ -37,15 +37,15 @@ const GUARD_MESSAGES: [(&str, MissingKeys); 15] = [
 ];
 
 /// The handling of keys that a guard file omits.
-enum Absent {
+enum MissingKeys {
     /// They take their values from the message that this function returns.
-    Is(&'static str),
+    DefaultFrom(&'static str),
     /// They are an error, unless the field is optional.
-    Wrong,
+    Rejected,
     /// They take protobuf's zero values.
-    Empty,
+    Zero,
     /// The message has no keys, because it is serialized as its only field.
-    Whole,
+    Transparent,
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

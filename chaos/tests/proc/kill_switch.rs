@@ -120,7 +120,7 @@ async fn an_order_to_stop_passes_a_node_that_says_nothing() {
     assert_eq!(response.reason, "run_halted:organization", "{said}");
     assert!(took < Duration::from_secs(1), "{took:?}: {said}");
     assert!(
-        said.contains(&format!("node {}: does not answer", silent + 1)),
+        said.contains(&format!("node {}: unreachable", silent + 1)),
         "{said}"
     );
 }

@@ -76,6 +76,6 @@ fn denying(round: u64) -> sp::GuardConfig {
             }],
             ..sp::Rule::default()
         }],
-        ..wire::guard_config::shipped()
+        ..wire::guard_config::default_config()
     }
 }

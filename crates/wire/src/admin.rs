@@ -488,7 +488,7 @@ pub fn clear_labels(
     by: Principal,
 ) -> Result<ClearLabels, ValidationError> {
     let session = id("session_id", SessionId::parse(&message.session_id))?;
-    let labels = labels::key_id(&message.labels)?;
+    let labels = labels::named(&message.labels)?;
     justification(&message.justification)?;
     let request = required_request(&message.request_id, || {
         Fingerprint::of("clear_labels")

@@ -95,7 +95,7 @@ impl Code {
 
     /// Finds a code by its name. The gRPC status distinguishes the two codes that share a name.
     fn from_parts(name: &str, grpc: Grpc) -> Option<Self> {
-        let has_name = |code: &Self| code.name() == name;
+        let has_name = |code: &Self| code.word() == name;
         Self::ALL
             .into_iter()
             .find(|code| has_name(code) && code.grpc() == grpc)
@@ -318,7 +318,7 @@ mod tests {
         ];
         assert_eq!(rows.map(|row| row.0), Code::ALL);
         for (code, name, grpc) in rows {
-            assert_eq!((code.name(), code.grpc()), (name, grpc));
+            assert_eq!((code.word(), code.grpc()), (name, grpc));
         }
     }
 

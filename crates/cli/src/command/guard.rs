@@ -206,7 +206,7 @@ mod tests {
     fn guard_show_output_round_trips() {
         let config = GuardConfig {
             version: 3,
-            ..wire::guard_config::shipped()
+            ..wire::guard_config::default_config()
         };
         let guard = admin::Guard {
             scope: "default".to_owned(),

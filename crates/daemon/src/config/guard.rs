@@ -3,7 +3,7 @@
 use machine::Guard;
 use serde::Deserialize;
 use wire::ValidationError;
-use wire::guard_config::{guard, shipped};
+use wire::guard_config::{guard, default_config};
 use wire::proto::shackle::v1::GuardConfig;
 
 /// The default guard of a new cluster. Omitted keys have their built-in defaults.
@@ -13,7 +13,7 @@ pub struct GuardSection(pub GuardConfig);
 
 impl Default for GuardSection {
     fn default() -> Self {
-        Self(shipped())
+        Self(default_config())
     }
 }
 

@@ -61,7 +61,7 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, by: Principal) -> Result<
         (admin::ApprovalDecision::Modify, Some(input)) => {
             ApprovalDecision::Modify(successor(input).map_err(|invalid| invalid.within("successor"))?)
         }
-        (admin::ApprovalDecision::Modify, None) => return Err(ValidationError::new("is required for the decision modify", "is needed")),
+        (admin::ApprovalDecision::Modify, None) => return Err(ValidationError::new("successor", "is required for the decision modify")),
         (_, Some(_)) => return Err(ValidationError::new("successor", "is valid only for the decision modify")),
     };
     let info_digest = Digest::from_slice(&message.info_digest).ok_or_else(|| {

@@ -45,7 +45,7 @@ pub fn of(message: &dyn Any) -> Option<AdminCommand> {
             session_id,
             justification,
         };
-        read(admin::session_act(order, by()).map(Command::Session))
+        read(admin::session_act(command, by()).map(Command::Session))
     };
     match_request! {
         HaltsReleaseRequest: |request| read(admin::release(request, by()).map(Command::Release));

@@ -204,7 +204,7 @@ fn sinks(names: &[String]) -> Result<Vec<Sink>, ValidationError> {
 }
 
 fn keys(field: &'static str, keys: &[String], min_keys: usize) -> Result<Vec<String>, ValidationError> {
-    if !(min_keys..=PATH_MAX).contains(&keys.len()) || keys.iter().non_empty(|key| key.len() > TEXT_MAX) {
+    if !(min_keys..=PATH_MAX).contains(&keys.len()) || keys.iter().any(|key| key.len() > TEXT_MAX) {
         return Err(ValidationError::new(
             field,
             format!("must have {min_keys} to {PATH_MAX} keys of at most {TEXT_MAX} bytes each"),

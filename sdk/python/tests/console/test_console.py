@@ -146,7 +146,7 @@ def test_halt_is_shown_as_complete_only_after_every_node_confirms(
         page.get_by_label("Reason").fill("runaway")
         page.get_by_role("button", name="Stop org/acme" if script else "Stop", exact=True).click()
         active_halts = page.get_by_role("region", name="In force")
-        expect(active_halts.get_by_text("node 3: does not answer")).to_be_visible()
+        expect(active_halts.get_by_text("node 3: unreachable")).to_be_visible()
         expect(active_halts.get_by_text("confirmed", exact=False).first).to_be_visible()
         expect(page.get_by_text(re.compile("is stopped"))).to_have_count(0)
     finally:

@@ -109,7 +109,7 @@ def test_kill_switch_stops_agents_while_a_node_is_frozen(signed_in: OpenPage, sc
         stopped = time.monotonic()
         nodes = page.get_by_role("list", name="Nodes").get_by_role("listitem")
         expect(nodes).to_have_text(
-            ["node 1: confirmed", "node 2: confirmed", "node 3: does not answer"]
+            ["node 1: confirmed", "node 2: confirmed", "node 3: unreachable"]
         )
         expect(page.get_by_text("is stopped")).to_have_count(0)
         cluster.nodes[2].send_signal(signal.SIGCONT)

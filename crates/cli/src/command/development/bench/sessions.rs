@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use client::{Client, Registration, nonce, request_id};
 use tokio::task::JoinSet;
-use wire::guard_config::shipped;
+use wire::guard_config::default_config;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 use workload::Pool;
@@ -58,7 +58,7 @@ pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions
             files::presets(&[Preset::Content, Preset::Flow])
         ))
         .map_err(CliError::usage)?,
-        false => shipped(),
+        false => default_config(),
     };
     let admin = cluster.remote("admin")?;
     limit(&admin, &format!("org/{ORGANIZATION}"), ORGANIZATION_BUDGET_USD).await?;
