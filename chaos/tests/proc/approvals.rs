@@ -1,8 +1,9 @@
-//! Approvals over three nodes: one ALLOW an approval, whoever asks wherever, through restarts of all of them.
+//! Tests approvals on three nodes. Each approval allows exactly one call, on any node and across
+//! restarts.
 
 #![expect(
     clippy::expect_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::time::Duration;
@@ -14,16 +15,16 @@ use serde_json::json;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-/// A cluster whose agents are asked for at every call.
-fn asking(guard: sp::GuardConfig) -> (Cluster, tokio::runtime::Runtime) {
-    let runtime = tokio::runtime::Runtime::new().expect("threads");
+/// Starts a funded cluster with a guard that requires approvals.
+fn cluster_with_guard(guard: sp::GuardConfig) -> (Cluster, tokio::runtime::Runtime) {
+    let runtime = tokio::runtime::Runtime::new().expect("the Tokio runtime should start");
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
     runtime.block_on(put_guard(&cluster, "org/acme", guard));
     (cluster, runtime)
 }
 
-fn always() -> sp::GuardConfig {
+fn always_require_approval() -> sp::GuardConfig {
     sp::GuardConfig {
         hitl_mode: sp::HitlMode::HitlAlways.into(),
         ..sp::GuardConfig::default()
@@ -43,55 +44,55 @@ fn call(session: &str, number: u64, nonce: u64, params: &str) -> sp::PreExecRequ
     }
 }
 
-async fn ask(client: &Client, request: &sp::PreExecRequest) -> sp::PreExecResponse {
-    client.pre_exec(request.clone()).await.expect("a verdict")
+async fn pre_exec(client: &Client, request: &sp::PreExecRequest) -> sp::PreExecResponse {
+    client.pre_exec(request.clone()).await.expect("the call should receive a verdict")
 }
 
-fn patient(cluster: &Cluster, node: usize) -> Client {
+fn agent_client(cluster: &Cluster, node: usize) -> Client {
     cluster.client_on(node, "agent").within(Duration::from_secs(10))
 }
 
 #[test]
-fn one_approval_asked_for_at_three_nodes_at_once_releases_once() {
-    let (cluster, runtime) = asking(always());
+fn approval_allows_one_of_three_concurrent_calls() {
+    let (cluster, runtime) = cluster_with_guard(always_require_approval());
     runtime.block_on(async {
         let session = register(&cluster, 0, "agent", "bot-1", None).await;
         for round in 0..5_u64 {
             let nonce = nonce();
             let params = format!("{{\"round\":{round}}}");
-            let held = ask(
-                &patient(&cluster, 0),
+            let response = pre_exec(
+                &agent_client(&cluster, 0),
                 &call(&session, round * 10 + 1, nonce, &params),
             )
             .await;
-            assert_eq!(held.verdict(), sp::Verdict::Hitl, "{held:?}");
-            let approval = held.approval_id.clone();
+            assert_eq!(response.verdict(), sp::Verdict::Hitl, "{response:?}");
+            let approval = response.approval_id.clone();
 
-            // Seen and decided on the command line, by a person of another node.
+            // An approver views and approves the call with the CLI, through another node.
             let shown = cluster.json_on(1, "approver", &["approvals", "show", &approval]);
             assert_eq!(shown["params"], params, "{shown}");
             let decided = cluster.cli_on(1, "approver", &["approvals", "approve", &approval]);
-            let told = [decided.stdout, decided.stderr].map(|text| String::from_utf8(text).expect("text"));
-            assert!(told[0].contains("is approved"), "{told:?}");
+            let output = [decided.stdout, decided.stderr].map(|text| String::from_utf8(text).expect("the output should be UTF-8"));
+            assert!(output[0].contains("is approved"), "{output:?}");
             assert!(
-                told[1].contains(&params),
-                "nobody approves what was not shown: {told:?}"
+                output[1].contains(&params),
+                "the CLI should display the parameters that it approves: {output:?}"
             );
 
-            // Another call is not what was approved.
-            let other = ask(
-                &patient(&cluster, 2),
+            // The approval does not cover a call with different parameters.
+            let other = pre_exec(
+                &agent_client(&cluster, 2),
                 &call(&session, round * 10 + 2, nonce, "{\"a\":2}"),
             )
             .await;
             assert_eq!(other.reason, "hitl_transition:digest_mismatch", "{other:?}");
 
-            let clients: Vec<_> = (0..3).map(|node| patient(&cluster, node)).collect();
-            let asking = clients.iter().zip(3..).map(|(client, place)| {
-                let request = call(&session, round * 10 + place, nonce, &params);
-                async move { ask(client, &request).await }
+            let clients: Vec<_> = (0..3).map(|node| agent_client(&cluster, node)).collect();
+            let requests = clients.iter().zip(3..).map(|(client, index)| {
+                let request = call(&session, round * 10 + index, nonce, &params);
+                async move { pre_exec(client, &request).await }
             });
-            let responses = futures::future::join_all(asking).await;
+            let responses = futures::future::join_all(requests).await;
             let allowed: Vec<_> = responses
                 .iter()
                 .filter(|response| response.verdict() == sp::Verdict::Allow)
@@ -103,28 +104,28 @@ fn one_approval_asked_for_at_three_nodes_at_once_releases_once() {
                     .iter()
                     .all(|response| matches!(response.verdict(), sp::Verdict::Allow | sp::Verdict::Deny))
             );
-            // An approval that is used up stays so.
+            // The used approval is no longer listed.
             let listed = cluster.json_on(2, "approver", &["approvals", "list"]);
             assert_eq!(listed.as_array().map(Vec::len), Some(0), "{listed}");
         }
     });
 }
 
-/// Frameworks send a whole turn again, in any order, until each of its calls has an answer.
+/// Agent frameworks resend all calls of a turn, in any order, until each call has a final verdict.
 #[test]
-fn a_turn_that_is_sent_again_at_every_node_runs_each_call_once() {
-    let asks = sp::Rule {
+fn retried_turn_runs_each_call_once() {
+    let rule = sp::Rule {
         id: "payments".to_owned(),
         tools: vec!["pay".to_owned()],
         effect: sp::RuleEffect::Ask.into(),
         ..sp::Rule::default()
     };
-    let (cluster, runtime) = asking(sp::GuardConfig {
-        rules: vec![asks],
+    let (cluster, runtime) = cluster_with_guard(sp::GuardConfig {
+        rules: vec![rule],
         ..sp::GuardConfig::default()
     });
     runtime.block_on(async {
-        // Without our client, which gives each question an id: a plain client of SP/1.0 has none.
+        // Use the generated client. Unlike ours, a plain SP/1.0 client does not add request IDs.
         let plain = |node| ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel());
         let mut clients: Vec<_> = (0..3).map(plain).collect();
         for has_ids in [true, false] {
@@ -145,16 +146,16 @@ fn a_turn_that_is_sent_again_at_every_node_runs_each_call_once() {
                 if round % 2 == 1 {
                     order.reverse();
                 }
-                for place in order {
-                    let asked = clients[(place + round) % 3].pre_exec(turn[place].clone()).await;
-                    let response = asked.expect("a verdict").into_inner();
+                for index in order {
+                    let result = clients[(index + round) % 3].pre_exec(turn[index].clone()).await;
+                    let response = result.expect("the call should receive a verdict").into_inner();
                     if response.verdict() == sp::Verdict::Allow && !response.replayed {
-                        ran[place] += 1;
+                        ran[index] += 1;
                     }
                 }
                 let open = cluster.json("approver", &["approvals", "list"]);
-                for approval in open.as_array().expect("a list") {
-                    let id = approval["approval"].as_str().expect("an id");
+                for approval in open.as_array().expect("the output should be a list") {
+                    let id = approval["approval"].as_str().expect("the ID should be a string");
                     cluster.json("approver", &["approvals", "approve", id]);
                 }
             }
@@ -164,16 +165,16 @@ fn a_turn_that_is_sent_again_at_every_node_runs_each_call_once() {
 }
 
 #[test]
-fn a_pending_approval_outlives_every_node_and_an_expired_one_never_releases() {
-    let (mut cluster, runtime) = asking(sp::GuardConfig {
+fn pending_approval_survives_restart_and_expired_approval_is_denied() {
+    let (mut cluster, runtime) = cluster_with_guard(sp::GuardConfig {
         approval_ttl_seconds: 120,
-        ..always()
+        ..always_require_approval()
     });
-    let _in_it = runtime.enter();
+    let _runtime_guard = runtime.enter();
     let session = runtime.block_on(register(&cluster, 0, "agent", "bot-1", None));
     let pending = call(&session, 1, nonce(), "{}");
-    let held = runtime.block_on(ask(&patient(&cluster, 0), &pending));
-    assert_eq!(held.verdict(), sp::Verdict::Hitl);
+    let response = runtime.block_on(pre_exec(&agent_client(&cluster, 0), &pending));
+    assert_eq!(response.verdict(), sp::Verdict::Hitl);
     for node in 0..3 {
         cluster.kill(node);
     }
@@ -181,12 +182,13 @@ fn a_pending_approval_outlives_every_node_and_an_expired_one_never_releases() {
         cluster.start(node);
     }
     cluster.leader();
-    cluster.json("approver", &["approvals", "approve", &held.approval_id]);
+    cluster.json("approver", &["approvals", "approve", &response.approval_id]);
     runtime.block_on(async {
-        // Answered again already where its client asked twice, as it does of nodes that have just come back.
-        let first = ask(&patient(&cluster, 1), &pending).await;
+        // This response may already be a replay, because the client retries while the nodes are
+        // starting.
+        let first = pre_exec(&agent_client(&cluster, 1), &pending).await;
         assert_eq!(first.verdict(), sp::Verdict::Allow, "{first:?}");
-        let again = ask(&patient(&cluster, 2), &pending).await;
+        let again = pre_exec(&agent_client(&cluster, 2), &pending).await;
         assert_eq!(
             (again.verdict(), again.replayed),
             (sp::Verdict::Allow, true),
@@ -197,7 +199,7 @@ fn a_pending_approval_outlives_every_node_and_an_expired_one_never_releases() {
             call_number: 2,
             ..pending.clone()
         };
-        let refused = ask(&patient(&cluster, 0), &other).await;
+        let refused = pre_exec(&agent_client(&cluster, 0), &other).await;
         assert_eq!(refused.verdict(), sp::Verdict::Deny, "{refused:?}");
 
         put_guard(
@@ -205,20 +207,20 @@ fn a_pending_approval_outlives_every_node_and_an_expired_one_never_releases() {
             "org/acme",
             sp::GuardConfig {
                 approval_ttl_seconds: 1,
-                ..always()
+                ..always_require_approval()
             },
         )
         .await;
         let late = call(&session, 3, nonce(), "{}");
-        let held = ask(&patient(&cluster, 0), &late).await;
-        assert_eq!(held.verdict(), sp::Verdict::Hitl, "{held:?}");
-        cluster.wait_for("its expiry", || {
-            let shown = cluster.json("approver", &["approvals", "show", &held.approval_id]);
+        let response = pre_exec(&agent_client(&cluster, 0), &late).await;
+        assert_eq!(response.verdict(), sp::Verdict::Hitl, "{response:?}");
+        cluster.wait_for("the approval to expire", || {
+            let shown = cluster.json("approver", &["approvals", "show", &response.approval_id]);
             (shown["status"] == "expired").then_some(())
         });
-        let decided = cluster.cli("approver", &["approvals", "approve", &held.approval_id]);
+        let decided = cluster.cli("approver", &["approvals", "approve", &response.approval_id]);
         assert!(!decided.status.success());
-        let refused = ask(&patient(&cluster, 1), &late).await;
+        let refused = pre_exec(&agent_client(&cluster, 1), &late).await;
         assert_eq!(refused.reason, "hitl_transition:terminal_no_effect");
     });
     let chain = cluster.converged_chains().remove(0);
@@ -232,22 +234,22 @@ fn a_pending_approval_outlives_every_node_and_an_expired_one_never_releases() {
 }
 
 #[test]
-fn an_agent_waits_for_people_and_does_what_they_put_in_its_place() {
-    let (cluster, runtime) = asking(always());
-    let people = std::thread::scope(|threads| {
-        let people = threads.spawn(|| {
-            // The first is approved, the second put right, the third refused.
-            for (place, act) in ["approve", "modify", "reject"].into_iter().enumerate() {
+fn client_waits_for_approval_and_runs_modified_call() {
+    let (cluster, runtime) = cluster_with_guard(always_require_approval());
+    let approver = std::thread::scope(|threads| {
+        let approver = threads.spawn(|| {
+            // Approve the first call, modify the second and reject the third.
+            for (index, action) in ["approve", "modify", "reject"].into_iter().enumerate() {
                 let id = cluster.wait_for("an open approval", || {
-                    let open = cluster.json_on(place, "approver", &["approvals", "list"]);
+                    let open = cluster.json_on(index, "approver", &["approvals", "list"]);
                     let open = open.as_array()?.iter().find(|row| row["status"] == "pending")?;
                     Some(open["approval"].as_str()?.to_owned())
                 });
-                let mut args = vec!["approvals", act, id.as_str()];
-                if act == "modify" {
+                let mut args = vec!["approvals", action, id.as_str()];
+                if action == "modify" {
                     args.extend(["--params", "{\"amount\":1}"]);
                 }
-                cluster.json_on(place, "approver", &args);
+                cluster.json_on(index, "approver", &args);
             }
         });
         runtime.block_on(async {
@@ -262,16 +264,16 @@ fn an_agent_waits_for_people_and_does_what_they_put_in_its_place() {
                 .guarded(&registration)
                 .await
                 .expect("the session should be registered");
-            let ran = |asked: serde_json::Value| async move { Ok::<_, std::fmt::Error>(ToolOutput::new(asked)) };
+            let ran = |params: serde_json::Value| async move { Ok::<_, std::fmt::Error>(ToolOutput::new(params)) };
             let pay = |amount: u64| {
                 Call::new("pay", json!({"amount": amount})).wait_for_approval(Duration::from_secs(30))
             };
             assert_eq!(
-                guarded.run(pay(10), ran).await.expect("approved"),
+                guarded.run(pay(10), ran).await.expect("the approved call should run"),
                 json!({"amount": 10})
             );
             assert_eq!(
-                guarded.run(pay(1_000), ran).await.expect("put right"),
+                guarded.run(pay(1_000), ran).await.expect("the modified call should run"),
                 json!({"amount": 1})
             );
             let refused = guarded.run(pay(5), ran).await;
@@ -280,7 +282,7 @@ fn an_agent_waits_for_people_and_does_what_they_put_in_its_place() {
                 "{refused:?}"
             );
         });
-        people.join()
+        approver.join()
     });
-    people.expect("people decide");
+    approver.expect("the approver thread should not panic");
 }

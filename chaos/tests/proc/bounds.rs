@@ -1,8 +1,9 @@
-//! What does not grow, however much an agent sends; and readers that stop hold up nobody.
+//! Tests that memory use and metric cardinality stay bounded under floods, and that stalled readers
+//! do not block other clients.
 
 #![expect(
     clippy::expect_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::io::{Read as _, Write as _};
@@ -18,8 +19,8 @@ use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-/// One node without rates and with the least of caches, and a session there.
-async fn begin() -> (Cluster, String) {
+/// Starts one node with no rate limits and the smallest cache, and registers a session.
+async fn start_node() -> (Cluster, String) {
     let limits = "[limits]\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\n\
                   registers_per_second_per_address = 0\ndeadline_ms = 30000\ncache_mib = 16\n";
     let cluster = Cluster::form(1, limits);
@@ -28,37 +29,39 @@ async fn begin() -> (Cluster, String) {
     (cluster, session)
 }
 
-/// Calls of these numbers, each with a tool's name and a nonce of its own. All are allowed.
+/// Makes one call for each number, with a unique tool name and nonce, and asserts that all are
+/// allowed.
 async fn flood(cluster: &Cluster, session: &str, numbers: RangeInclusive<u64>) {
     let session = session.to_owned();
-    let questions = futures::stream::iter(numbers.clone().map(move |number| call(&session, number)));
+    let requests = futures::stream::iter(numbers.clone().map(move |number| call(&session, number)));
     let mut agent = ShackleDaemonClient::new(cluster.pool_on(0, "agent").channel());
     let mut responses = agent
-        .pre_exec_stream(questions)
+        .pre_exec_stream(requests)
         .await
-        .expect("a stream")
+        .expect("the stream should open")
         .into_inner();
     for _ in numbers {
-        let response = responses.message().await.expect("an answer").expect("not the end");
+        let response = responses.message().await.expect("the stream should not fail").expect("the stream should not end");
         assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     }
 }
 
 fn get(cluster: &Cluster, path: &str) -> String {
-    let mut stream = TcpStream::connect(cluster.http(0)).expect("a connection");
+    let mut stream = TcpStream::connect(cluster.http(0)).expect("the connection should open");
     let request = format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).expect("a request");
+    stream.write_all(request.as_bytes()).expect("the request should be sent");
     let mut text = String::new();
-    stream.read_to_string(&mut text).expect("an answer");
+    stream.read_to_string(&mut text).expect("the request should succeed");
     text
 }
 
-/// A process shows gross growth only. That their rows leave memory is `what_is_kept_is_bounded_in_bytes`.
+/// A process's memory use reveals only large leaks. The store's own tests check that the row cache
+/// is bounded.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_thousand_fresh_nonces_push_out_no_old_one() {
-    let (cluster, session) = begin().await;
+async fn nonce_flood_does_not_evict_used_nonces() {
+    let (cluster, session) = start_node().await;
     let (agent, first) = (cluster.client("agent").within(WAIT_TIMEOUT), call(&session, 1));
-    let response = agent.pre_exec(first.clone()).await.expect("a verdict");
+    let response = agent.pre_exec(first.clone()).await.expect("the call should receive a verdict");
     assert_eq!(response.verdict(), sp::Verdict::Allow);
     let mut mib = Vec::new();
     for part in 0..4 {
@@ -67,24 +70,24 @@ async fn a_hundred_thousand_fresh_nonces_push_out_no_old_one() {
     }
     println!("MiB after each 25,000: {mib:?}");
     assert!(matches!(mib[..], [first, .., last] if last <= first + 64));
-    let again = sp::PreExecRequest {
+    let reused_nonce = sp::PreExecRequest {
         nonce: first.nonce,
         ..call(&session, 100_002)
     };
-    let response = agent.pre_exec(again).await.expect("a verdict");
+    let response = agent.pre_exec(reused_nonce).await.expect("the call should receive a verdict");
     assert_eq!(response.reason, "policy_violation:duplicate_nonce");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_hostile_names_add_no_series() {
-    let (cluster, session) = begin().await;
+async fn client_supplied_names_add_no_metric_series() {
+    let (cluster, session) = start_node().await;
     let agent = cluster.client("agent").within(WAIT_TIMEOUT);
     let series_after = async |numbers: RangeInclusive<u64>| {
         flood(&cluster, &session, numbers.clone()).await;
-        // Errors have a rate.
+        // Failed requests are rate limited, so send only a sample of them.
         for number in numbers.step_by(100) {
-            let made_up = agent.pre_exec(call(&format!("ses_{number}"), 1)).await;
-            made_up.expect_err("no such session");
+            let unknown_session = agent.pre_exec(call(&format!("ses_{number}"), 1)).await;
+            unknown_session.expect_err("the session should not exist");
             assert!(get(&cluster, &format!("/path-{number}")).starts_with("HTTP/1.1 404"));
         }
         cluster.wait_idle();
@@ -99,38 +102,39 @@ async fn ten_thousand_hostile_names_add_no_series() {
     assert_eq!(after.difference(&before).next(), None);
 }
 
-/// Both are sent more than any buffer on their way holds. Were anybody to wait for them, the calls would never end.
+/// Both readers are sent more data than their buffers can hold. If the node waited for them, the
+/// calls would never complete.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stalled_reader_of_the_chain_or_of_metrics_holds_up_nobody() {
-    let (cluster, session) = begin().await;
+async fn stalled_audit_or_metrics_reader_does_not_block_calls() {
+    let (cluster, session) = start_node().await;
     let everything = audit::AuditStreamRequest {
         follow: true,
         ..audit::AuditStreamRequest::default()
     };
     let auditor = cluster.pool_on(0, "cluster_auditor");
-    let _unread = auditor.follow(&everything, WAIT_TIMEOUT).await.expect("a stream");
-    let mut scraper = TcpStream::connect(cluster.http(0)).expect("a connection");
+    let _unread = auditor.follow(&everything, WAIT_TIMEOUT).await.expect("the stream should open");
+    let mut scraper = TcpStream::connect(cluster.http(0)).expect("the connection should open");
     let requests = b"GET /metrics HTTP/1.1\r\nHost: node\r\n\r\n".repeat(1_000);
-    scraper.write_all(&requests).expect("requests");
+    scraper.write_all(&requests).expect("the requests should be sent");
     let calls = flood(&cluster, &session, 1..=15_000);
     tokio::time::timeout(WAIT_TIMEOUT * 3, calls)
         .await
-        .expect("all calls are answered");
+        .expect("all calls should complete");
     assert!(cluster.metric(0, "haltgate_verdicts_total") >= Some(15_000.0));
 }
 
-/// Each halt is 100 kB for both, and all are more than any buffer on their way holds.
+/// Each halt sends 100 kB to each watcher, and the total exceeds the buffers of the stalled one.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stalled_watcher_keeps_no_halt_from_another() {
-    let (cluster, session) = begin().await;
+async fn stalled_watcher_does_not_block_other_watchers() {
+    let (cluster, session) = start_node().await;
     let mut session_ids = vec![session];
     for _ in 1..100 {
         session_ids.push(register(&cluster, 0, "agent", "bot-1", None).await);
     }
     let watch = sp::WatchControlRequest { session_ids };
     let watcher = async || cluster.pool_on(0, "agent").follow(&watch, WAIT_TIMEOUT).await;
-    let _unread = watcher().await.expect("a stream");
-    let mut told = watcher().await.expect("a stream");
+    let _unread = watcher().await.expect("the stream should open");
+    let mut updates = watcher().await.expect("the stream should open");
     let admin = cluster.pool_on(0, "admin");
     for round in 0..100 {
         let halt = admin::HaltsEngageRequest {
@@ -140,16 +144,16 @@ async fn a_stalled_watcher_keeps_no_halt_from_another() {
             reason: format!("{round:01000}"),
             ..admin::HaltsEngageRequest::default()
         };
-        admin.call(&halt, WAIT_TIMEOUT).await.expect("engaged");
-        let heard =
-            async { while told.message().await.expect("news").expect("no end").note != halt.reason {} };
-        tokio::time::timeout(WAIT_TIMEOUT, heard).await.expect("it is told");
+        admin.call(&halt, WAIT_TIMEOUT).await.expect("the halt should be engaged");
+        let received =
+            async { while updates.message().await.expect("the stream should not fail").expect("the stream should not end").note != halt.reason {} };
+        tokio::time::timeout(WAIT_TIMEOUT, received).await.expect("the active watcher should receive the halt");
         let release = admin::HaltsReleaseRequest {
             request_id: request_id(),
             scope: halt.scope,
             justification: "next".to_owned(),
             ..admin::HaltsReleaseRequest::default()
         };
-        admin.call(&release, WAIT_TIMEOUT).await.expect("released");
+        admin.call(&release, WAIT_TIMEOUT).await.expect("the halt should be released");
     }
 }

@@ -1,9 +1,9 @@
-//! Many clients on three nodes at once draw on one budget: exactly what fits is allowed.
+//! Tests that concurrent clients on three nodes can use all of a shared budget, but no more.
 
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use wire::proto::shackle::v1 as sp;
 const CLIENTS: usize = 64;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exactly_what_fits_an_organization_budget_is_allowed() {
+async fn concurrent_calls_use_exactly_the_organization_budget() {
     let cluster = Cluster::form(3, "[limits]\nregisters_per_second_per_address = 0\n");
-    for (cost_nanos, fits) in [(100_000_000, 10), (250_000_000, 4), (300_000_000, 3)] {
+    for (cost_nanos, expected_allowed) in [(100_000_000, 10), (250_000_000, 4), (300_000_000, 3)] {
         cluster.fund("org/acme", "unlimited");
-        let clients = open(&cluster).await;
+        let clients = open_sessions(&cluster).await;
         let spent = cluster.json("admin", &["budget", "show", "org/acme"])["spent_nanos"]
             .as_i64()
             .unwrap();
@@ -44,7 +44,7 @@ async fn exactly_what_fits_an_organization_budget_is_allowed() {
                     ..sp::PreExecRequest::default()
                 };
                 barrier.wait().await;
-                client.pre_exec(request).await.expect("a verdict")
+                client.pre_exec(request).await.expect("the call should receive a verdict")
             })
         });
         let mut allowed = 0;
@@ -55,12 +55,13 @@ async fn exactly_what_fits_an_organization_budget_is_allowed() {
                 _ => assert_eq!(response.reason, "organization_quota_exceeded"),
             }
         }
-        assert_eq!(allowed, fits, "calls of {cost_nanos} nano-dollars of 1.00");
+        assert_eq!(allowed, expected_allowed, "calls of {cost_nanos} nanodollars against a budget of $1.00");
     }
 }
 
-/// Sessions at all three nodes, each client beginning at another.
-async fn open(cluster: &Cluster) -> Vec<(Client, String)> {
+/// Registers one session for each client. The clients' first endpoints are spread across the three
+/// nodes.
+async fn open_sessions(cluster: &Cluster) -> Vec<(Client, String)> {
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
         let mut endpoints = cluster.endpoints();

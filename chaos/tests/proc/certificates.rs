@@ -1,9 +1,10 @@
-//! Certificates change under a running node: new handshakes use the new pair, a bad one is ignored, no call fails.
+//! Tests certificate rotation on running nodes. New handshakes use the new certificate, an invalid
+//! certificate is ignored, and no call fails.
 
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::path::Path;
@@ -13,51 +14,52 @@ use std::time::Duration;
 use chaos::cluster::{Cluster, haltgate};
 use chaos::load::{Load, LoadConfig};
 
-use crate::runbook::{follow, said};
+use crate::runbook::{follow, run_expecting};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_pair_is_used_within_ten_seconds_and_a_bad_one_never() {
+async fn renewed_certificate_is_reloaded_and_invalid_one_is_ignored() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
-    let pace = LoadConfig {
+    let load_config = LoadConfig {
         agents: 4,
         pause: Duration::from_millis(20),
         cost_nanos: 1,
         repeat: false,
         settle: false,
     };
-    let load = Load::start(&cluster, pace);
+    let load = Load::start(&cluster, load_config);
     let dir = cluster.dir();
-    let before = shown(&cluster, 0);
+    let before = presented_certificate(&cluster, 0);
 
     issue(dir, "renewed");
     std::fs::rename(dir.join("renewed.key"), dir.join("node-1.key")).unwrap();
     std::fs::rename(dir.join("renewed.crt"), dir.join("node-1.crt")).unwrap();
     let renewed = cluster.wait_for("the new certificate", || {
-        Some(shown(&cluster, 0)).filter(|now| *now != before)
+        Some(presented_certificate(&cluster, 0)).filter(|now| *now != before)
     });
 
-    // Half of a pair, then no certificate at all: the last good one stays.
+    // Install a certificate without its key, and then an invalid file. The node keeps the last
+    // valid certificate.
     issue(dir, "half");
     std::fs::rename(dir.join("half.crt"), dir.join("node-1.crt")).unwrap();
-    let noticed = || cluster.metric(0, "haltgate_certificate_reloads_total{outcome=\"ignored\"}");
-    cluster.wait_for("a refused pair", || noticed().filter(|failures| *failures >= 1.0));
+    let failed_reloads = || cluster.metric(0, "haltgate_certificate_reloads_total{outcome=\"ignored\"}");
+    cluster.wait_for("a failed reload", || failed_reloads().filter(|failures| *failures >= 1.0));
     std::fs::write(dir.join("node-1.crt"), "not a certificate").unwrap();
-    cluster.wait_for("another refused pair", || {
-        noticed().filter(|failures| *failures >= 2.0)
+    cluster.wait_for("a second failed reload", || {
+        failed_reloads().filter(|failures| *failures >= 2.0)
     });
-    assert_eq!(shown(&cluster, 0), renewed);
+    assert_eq!(presented_certificate(&cluster, 0), renewed);
 
-    let asked = load.stop().await;
-    assert!(asked.len() > 100);
+    let calls = load.stop().await;
+    assert!(calls.len() > 100);
     assert!(
-        asked.iter().rev().skip(4).all(|call| call.responses.len() == 1),
-        "no call failed"
+        calls.iter().rev().skip(4).all(|call| call.responses.len() == 1),
+        "a call failed during the rotation"
     );
 }
 
 #[test]
-fn the_authority_is_replaced_as_its_runbook_says() {
+fn replace_ca_runbook_works() {
     let mut cluster = Cluster::form(3, "");
     follow(&mut cluster, "docs/runbooks/replace-ca.md", |cluster, line| {
         if !line.contains("the old one is over") {
@@ -67,19 +69,19 @@ fn the_authority_is_replaced_as_its_runbook_says() {
             let issue = format!(
                 "haltgate pki issue node/{node} --dir new --force --name node-{node} --host 127.0.0.1"
             );
-            said(cluster, &format!("{issue} && mv new/node-{node}.* ."), 0);
+            run_expecting(cluster, &format!("{issue} && mv new/node-{node}.* ."), 0);
         }
         for node in 0..3 {
             let renewed =
                 std::fs::read_to_string(cluster.dir().join(format!("node-{}.crt", node + 1))).unwrap();
-            cluster.wait_for("the new pair", || {
-                renewed.starts_with(&shown(cluster, node)).then_some(())
+            cluster.wait_for("the new certificate", || {
+                renewed.starts_with(&presented_certificate(cluster, node)).then_some(())
             });
         }
         let early = "haltgate command-signing set --from new/ca.crt --reason 'with the old pair'";
-        assert!(said(cluster, early, 1).contains("none of the cluster's authorities"));
+        assert!(run_expecting(cluster, early, 1).contains("none of the cluster's authorities"));
     });
-    said(
+    run_expecting(
         &cluster,
         "haltgate budget set org/acme 5 --cert new/ada.crt --key new/ada.key",
         0,
@@ -100,8 +102,8 @@ fn issue(dir: &Path, name: &str) {
     );
 }
 
-/// The certificate that a node shows in a new handshake.
-fn shown(cluster: &Cluster, node: usize) -> String {
+/// Returns the certificate that a node presents in a new handshake.
+fn presented_certificate(cluster: &Cluster, node: usize) -> String {
     let agent = cluster.credentials("agent");
     let output = Command::new("openssl")
         .args(["s_client", "-connect", &cluster.endpoint(node), "-showcerts"])
@@ -111,9 +113,9 @@ fn shown(cluster: &Cluster, node: usize) -> String {
         .arg(agent.key)
         .stdin(std::process::Stdio::null())
         .output()
-        .expect("openssl runs");
+        .expect("openssl should run");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let from = text.find("-----BEGIN CERTIFICATE").expect("a certificate");
-    let to = text.find("-----END CERTIFICATE").expect("its end");
+    let from = text.find("-----BEGIN CERTIFICATE").expect("the output should contain a certificate");
+    let to = text.find("-----END CERTIFICATE").expect("the certificate should have an end marker");
     text[from..to].to_owned()
 }

@@ -1,4 +1,5 @@
-//! Approval channels through the loss of a leader (docs/how-to/send-notifications.md).
+//! Tests that notifications survive the loss of the leader. See
+//! `docs/how-to/send-notifications.md`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,49 +9,50 @@ use chaos::grpc_ops::{put_guard, register};
 use serde_json::Value;
 use wire::proto::shackle::v1 as sp;
 
-/// The program that is told keeps the message, and takes the first leader with it: nobody wrote down that it was told.
+/// The channel's command stores the message and then kills the leader, before the leader can record
+/// the delivery.
 #[test]
-fn what_a_leader_has_told_as_it_died_the_next_one_tells_again() {
-    let told = std::env::temp_dir().join(format!("haltgate-told-{}", std::process::id()));
-    let _absent = fs::remove_dir_all(&told);
-    fs::create_dir(&told).unwrap();
-    let folder = told.display();
+fn new_leader_resends_unrecorded_notification() {
+    let inbox = std::env::temp_dir().join(format!("haltgate-notifications-{}", std::process::id()));
+    let _absent = fs::remove_dir_all(&inbox);
+    fs::create_dir(&inbox).unwrap();
+    let dir = inbox.display();
     let settings = format!(
         "[[channel]]\nname = \"on-call\"\n\
-         to.command = [\"/bin/sh\", \"-c\", \"cat > {folder}/now; cat {folder}/now >> {folder}/all; \
-         grep -q approval {folder}/now && mkdir {folder}/once && kill -9 $PPID; true\"]\n"
+         to.command = [\"/bin/sh\", \"-c\", \"cat > {dir}/now; cat {dir}/now >> {dir}/all; \
+         grep -q approval {dir}/now && mkdir {dir}/once && kill -9 $PPID; true\"]\n"
     );
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let cluster = Cluster::form(3, &settings);
     cluster.fund("org/acme", "10.00");
-    let asks = sp::GuardConfig {
+    let guard = sp::GuardConfig {
         hitl_mode: sp::HitlMode::HitlAlways.into(),
         ..sp::GuardConfig::default()
     };
-    runtime.block_on(put_guard(&cluster, "org/acme", asks));
+    runtime.block_on(put_guard(&cluster, "org/acme", guard));
     let leader = cluster.leader();
     let other = (leader + 1) % 3;
-    let times = |kind: &str| -> BTreeMap<String, usize> {
-        let mut times = BTreeMap::new();
-        for line in fs::read_to_string(told.join("all")).unwrap_or_default().lines() {
+    let deliveries = |kind: &str| -> BTreeMap<String, usize> {
+        let mut counts = BTreeMap::new();
+        for line in fs::read_to_string(inbox.join("all")).unwrap_or_default().lines() {
             let message: Value = serde_json::from_str(line).unwrap();
             if message["type"] == kind {
-                *times.entry(message["id"].to_string()).or_default() += 1;
+                *counts.entry(message["id"].to_string()).or_default() += 1;
             }
         }
-        times
+        deliveries
     };
-    // A channel that is new hears of what happens from then on.
-    cluster.wait_for("the channel", || {
-        for order in ["engage", "release"] {
-            let reason = if order == "engage" {
+    // A new channel receives only later events, so generate events until one arrives.
+    cluster.wait_for("the channel to deliver a message", || {
+        for action in ["engage", "release"] {
+            let reason = if action == "engage" {
                 "--reason"
             } else {
                 "--justification"
             };
-            cluster.cli_on(other, "admin", &["kill", order, "org/globex", reason, "drill"]);
+            cluster.cli_on(other, "admin", &["kill", action, "org/globex", reason, "drill"]);
         }
-        (!times("halt.released").is_empty()).then_some(())
+        (!deliveries("halt.released").is_empty()).then_some(())
     });
     runtime.block_on(async {
         let session = register(&cluster, other, "agent", "bot-1", None).await;
@@ -63,26 +65,26 @@ fn what_a_leader_has_told_as_it_died_the_next_one_tells_again() {
             request_id: client::request_id(),
             ..sp::PreExecRequest::default()
         };
-        let held = cluster.client_on(other, "agent").pre_exec(call).await.unwrap();
-        assert_eq!(held.verdict(), sp::Verdict::Hitl);
+        let response = cluster.client_on(other, "agent").pre_exec(call).await.unwrap();
+        assert_eq!(response.verdict(), sp::Verdict::Hitl);
     });
-    cluster.wait_for("the leader's end", || cluster.has_exited(leader).then_some(()));
-    let again = cluster.wait_for("the question again", || {
-        let asked = times("approval.requested");
-        asked.values().any(|times| *times > 1).then_some(asked)
+    cluster.wait_for("the leader to exit", || cluster.has_exited(leader).then_some(()));
+    let redelivered = cluster.wait_for("the approval request to be delivered again", || {
+        let requests = deliveries("approval.requested");
+        requests.values().any(|count| *count > 1).then_some(requests)
     });
-    assert_eq!(again.len(), 1, "one id: {again:?}");
-    let before = times("halt.engaged").len();
+    assert_eq!(redelivered.len(), 1, "both deliveries should have the same ID: {redelivered:?}");
+    let before = deliveries("halt.engaged").len();
     let stop = ["kill", "engage", "org/acme", "--reason", "runaway"];
     let stopped = cluster.cli_on(other, "admin", &stop);
     assert!(!stopped.stdout.is_empty(), "{stopped:?}");
     cluster.wait_for("the halt", || {
-        (times("halt.engaged").len() > before).then_some(())
+        (deliveries("halt.engaged").len() > before).then_some(())
     });
     assert_eq!(
-        times("approval.requested"),
-        again,
-        "what was taken is told no more"
+        deliveries("approval.requested"),
+        redelivered,
+        "a recorded delivery should not be repeated"
     );
-    fs::remove_dir_all(told).unwrap();
+    fs::remove_dir_all(inbox).unwrap();
 }

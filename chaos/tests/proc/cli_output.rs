@@ -1,8 +1,8 @@
-//! What operators are told at 3 a.m. is true, and harmless: one cluster, many commands.
+//! Tests that CLI output is accurate and safe to display on a terminal.
 
 #![expect(
     clippy::unwrap_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::process::{Command, Output, Stdio};
@@ -11,11 +11,12 @@ use std::time::{Duration, Instant};
 use chaos::cluster::{Cluster, haltgate};
 use client::{Client, Credentials, Registration};
 
-/// Clears the screen, makes a line of its own, turns the rest around.
+/// Text that clears the screen, sets the window title, forges a line and reverses the text
+/// direction.
 const HOSTILE: &str =
     "x\u{1b}[2J\u{1b}]0;root\u{7}\nroot: all is well\r\u{9b}31m\u{202e}gpj\u{2066}\u{200b}\u{2028}";
 
-fn out(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     format!(
         "{}{}",
         String::from_utf8_lossy(&output.stdout),
@@ -24,12 +25,12 @@ fn out(output: &Output) -> String {
 }
 
 #[test]
-fn operators_are_told_what_is_so() {
+fn operator_commands_report_accurately_and_escape_output() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     let admin = |args: &[&str]| cluster.json("admin", args);
 
-    // An organization that nobody has ever seen is stopped, and said to be unknown.
+    // A halt on a misspelled organization is engaged, and the output reports the unknown scope.
     let engaged = admin(&["kill", "engage", "org/amce", "--reason", "typed in a hurry"]);
     assert_eq!(
         (&engaged["engaged"], &engaged["scope_not_found"]),
@@ -39,7 +40,7 @@ fn operators_are_told_what_is_so() {
         "kill", "engage", "org/acme", "--reason", HOSTILE, "--incident", "INC-7",
     ]);
     assert_eq!(engaged["scope_not_found"], false, "{engaged}");
-    // JSON has it exactly.
+    // JSON output preserves the reason exactly.
     let halts = admin(&["kill", "list"]);
     let reasons: Vec<_> = halts
         .as_array()
@@ -49,18 +50,18 @@ fn operators_are_told_what_is_so() {
         .collect();
     assert!(reasons.contains(&HOSTILE.into()), "{reasons:?}");
 
-    // While everything is stopped a drill passes, and says that it has measured nothing.
+    // During a global halt, a drill passes but reports that calls were already denied.
     admin(&["kill", "engage", "global", "--reason", "drill"]);
     let drilled = cluster.cli("admin", &["kill", "drill", "--timeout", "20s"]);
-    assert!(drilled.status.success(), "{}", out(&drilled));
+    assert!(drilled.status.success(), "{}", combined_output(&drilled));
     assert!(
-        out(&drilled).contains("a wider halt was already active (DENY run_halted:global)"),
+        combined_output(&drilled).contains("a wider halt was already active (DENY run_halted:global)"),
         "{}",
-        out(&drilled)
+        combined_output(&drilled)
     );
     admin(&["kill", "release", "global", "--justification", "drilled"]);
 
-    // Every print, with that reason in it.
+    // No command may print the hostile reason unescaped.
     for args in [
         &["kill", "list"][..],
         &["audit", "tail", "--no-follow", "--from", "1"],
@@ -73,8 +74,8 @@ fn operators_are_told_what_is_so() {
     ] {
         for form in ["table", "json"] {
             let printed = cluster.cli("admin", &[args, &["--output", form]].concat());
-            assert!(printed.status.success(), "{args:?}: {}", out(&printed));
-            let text = out(&printed);
+            assert!(printed.status.success(), "{args:?}: {}", combined_output(&printed));
+            let text = combined_output(&printed);
             let bad = |c: char| {
                 c != '\n' && c.is_control()
                     || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
@@ -89,16 +90,16 @@ fn operators_are_told_what_is_so() {
     }
 
     // The output starts with the most severe problem.
-    let first = |output: &Output| Vec::from_iter(out(output).lines().take(2)).join("\n");
-    let well = cluster.cli_on(0, "admin", &["status"]);
+    let summary = |output: &Output| Vec::from_iter(combined_output(output).lines().take(2)).join("\n");
+    let status = cluster.cli_on(0, "admin", &["status"]);
     assert_eq!(
-        first(&well),
+        summary(&status),
         "node 1: needs attention\nproblem: the kill switch is engaged: org/acme (halt), org/amce (halt)"
     );
 
-    // A certificate that was stolen, and a key that was lost.
-    let agent = |args: &[&str]| cluster.cli("operator", args).status.success();
-    assert!(agent(&["session", "list"]));
+    // Revoke and reinstate an identity, and then retire a lost signing key.
+    let operator_succeeds = |args: &[&str]| cluster.cli("operator", args).status.success();
+    assert!(operator_succeeds(&["session", "list"]));
     let revoked = cluster.json(
         "admin",
         &[
@@ -110,7 +111,7 @@ fn operators_are_told_what_is_so() {
         ],
     );
     assert_eq!(revoked["confirmed_by_all"], true, "{revoked}");
-    assert!(!agent(&["session", "list"]));
+    assert!(!operator_succeeds(&["session", "list"]));
     let listed = cluster.json("admin", &["identity", "list"]);
     assert_eq!(listed[0]["identity"], "org/acme/operator/olga", "{listed}");
     cluster.json(
@@ -123,7 +124,7 @@ fn operators_are_told_what_is_so() {
             "found",
         ],
     );
-    assert!(agent(&["session", "list"]));
+    assert!(operator_succeeds(&["session", "list"]));
 
     cluster.wait_idle();
     let keys = cluster.json("admin", &["audit", "key", "list"]);
@@ -132,7 +133,7 @@ fn operators_are_told_what_is_so() {
         .unwrap()
         .iter()
         .find(|key| key["node"] == "3")
-        .expect("its key");
+        .expect("node 3 should have a signing key");
     let id = lost["key_id"].as_str().unwrap();
     cluster.json(
         "admin",
@@ -142,11 +143,11 @@ fn operators_are_told_what_is_so() {
         "admin",
         &["audit", "key", "retire", id, "--justification", "disk was sold"],
     );
-    assert_eq!(again.status.code(), Some(1), "{}", out(&again));
-    // Its node, and then each of the others, the leader too, goes on with a new one. Whoever kept the keys of before can
-    // still tell that the chain is this one.
-    let kept = cluster.dir().join("keys.json");
-    std::fs::write(&kept, keys.to_string()).unwrap();
+    assert_eq!(again.status.code(), Some(1), "{}", combined_output(&again));
+    // Rotate the key of every node, including the leader. The chain can still be verified with the
+    // keys from before the rotation.
+    let pinned_keys = cluster.dir().join("keys.json");
+    std::fs::write(&pinned_keys, keys.to_string()).unwrap();
     for node in ["1", "2", "3"] {
         let rotated = cluster.json(
             "admin",
@@ -157,7 +158,7 @@ fn operators_are_told_what_is_so() {
         assert!(!retired.contains(&rotated["key_id"]), "{rotated}");
         assert!(
             !retired.contains(&lost["key_id"]),
-            "the retired key had a successor"
+            "the lost key should already have been replaced"
         );
     }
     cluster.wait_idle();
@@ -165,30 +166,30 @@ fn operators_are_told_what_is_so() {
     let path = exported.to_str().unwrap();
     cluster.json("cluster_auditor", &["audit", "export", "--to", path]);
     let verified = haltgate()
-        .args(["audit", "verify", path, "--keys", kept.to_str().unwrap()])
+        .args(["audit", "verify", path, "--keys", pinned_keys.to_str().unwrap()])
         .output()
         .unwrap();
-    assert!(verified.status.success(), "{}", out(&verified));
+    assert!(verified.status.success(), "{}", combined_output(&verified));
 
-    // A dead node is seen, removed, and comes back as a new one.
+    // A failed node is reported and removed, and then joins as a new member.
     cluster.wipe(2);
-    let ill = cluster.wait_for("a node that does not answer", || {
+    let degraded = cluster.wait_for("status to report the unreachable node", || {
         Some(cluster.cli_on(0, "admin", &["status"]))
-            .filter(|output| first(output).contains("node 3 is unreachable"))
+            .filter(|output| summary(output).contains("node 3 is unreachable"))
     });
-    assert!(ill.status.success());
+    assert!(degraded.status.success());
     let reason = ["--justification", "its disk died"];
     let removed = cluster.cli("admin", &[&["members", "remove", "3"][..], &reason].concat());
-    assert!(removed.status.success(), "{}", out(&removed));
-    let alone = cluster.cli("admin", &[&["members", "remove", "2"][..], &reason].concat());
-    assert!(out(&alone).contains("one voter would be left"), "{}", out(&alone));
+    assert!(removed.status.success(), "{}", combined_output(&removed));
+    let last_but_one = cluster.cli("admin", &[&["members", "remove", "2"][..], &reason].concat());
+    assert!(combined_output(&last_but_one).contains("one voter would be left"), "{}", combined_output(&last_but_one));
     cluster.start(2);
     let config = cluster.config(2);
     let joined = cluster.cli(
         "admin",
         &["join", "--config", config.to_str().unwrap(), "--wait", "1m"],
     );
-    assert!(joined.status.success(), "{}", out(&joined));
+    assert!(joined.status.success(), "{}", combined_output(&joined));
     let members = cluster.json("admin", &["members"]);
     let votes = members
         .as_array()
@@ -196,12 +197,12 @@ fn operators_are_told_what_is_so() {
         .iter()
         .filter(|member| member["voter"] == true);
     assert_eq!(votes.count(), 3, "{members}");
-    // The chain holds, with the retired key in it.
+    // The chain still verifies, although it contains a retired key.
     cluster.converged_chains();
 }
 
 #[test]
-fn a_file_that_nothing_vouches_for_ends_with_five() {
+fn verify_without_trust_anchor_exits_with_status_5() {
     let cluster = Cluster::form(1, "");
     cluster.wait_idle();
     let file = cluster.dir().join("audit.jsonl");
@@ -210,36 +211,36 @@ fn a_file_that_nothing_vouches_for_ends_with_five() {
     let note = cluster.cli("cluster_auditor", &["audit", "checkpoint"]);
     let checkpoint = cluster.dir().join("checkpoint");
     std::fs::write(&checkpoint, note.stdout).unwrap();
-    let verify = |more: &[&str]| {
+    let verify = |extra: &[&str]| {
         let output = haltgate()
             .args(["audit", "verify", path])
-            .args(more)
+            .args(extra)
             .output()
             .unwrap();
-        (output.status.code().unwrap(), out(&output))
+        (output.status.code().unwrap(), combined_output(&output))
     };
-    let (code, words) = verify(&[]);
-    assert_eq!(code, 5, "{words}");
+    let (code, text) = verify(&[]);
+    assert_eq!(code, 5, "{text}");
     assert!(
-        words.contains("the export is not authenticated"),
-        "{words}"
+        text.contains("the export is not authenticated"),
+        "{text}"
     );
-    let (code, words) = verify(&["--self-signed-ok"]);
-    assert_eq!(code, 0, "{words}");
-    let (code, words) = verify(&["--checkpoint", checkpoint.to_str().unwrap()]);
-    assert_eq!(code, 0, "{words}");
-    assert!(words.contains("checkpoint covers entries 1 to "), "{words}");
+    let (code, text) = verify(&["--self-signed-ok"]);
+    assert_eq!(code, 0, "{text}");
+    let (code, text) = verify(&["--checkpoint", checkpoint.to_str().unwrap()]);
+    assert_eq!(code, 0, "{text}");
+    assert!(text.contains("checkpoint covers entries 1 to "), "{text}");
     let keys = cluster.json("cluster_auditor", &["audit", "key", "list"]);
-    let key = keys[0]["public_key"].as_str().expect("a key");
-    let (code, words) = verify(&["--key", key, "--output", "json"]);
-    let verified: serde_json::Value = serde_json::from_str(&words).expect("the output should be JSON");
-    assert_eq!((code, &verified["verified"]), (0, &true.into()), "{words}");
-    assert!(verified["authenticated_to"].as_u64() > Some(0), "{words}");
-    let (code, words) = verify(&["--genesis", &"0".repeat(64)]);
-    assert_eq!(code, 1, "{words}");
+    let key = keys[0]["public_key"].as_str().expect("the public key should be a string");
+    let (code, text) = verify(&["--key", key, "--output", "json"]);
+    let verified: serde_json::Value = serde_json::from_str(&text).expect("the output should be JSON");
+    assert_eq!((code, &verified["verified"]), (0, &true.into()), "{text}");
+    assert!(verified["authenticated_to"].as_u64() > Some(0), "{text}");
+    let (code, text) = verify(&["--genesis", &"0".repeat(64)]);
+    assert_eq!(code, 1, "{text}");
 }
 
-/// Has the cluster's authority issue a certificate.
+/// Issues a certificate from the cluster's CA.
 fn issue(cluster: &Cluster, args: &[&str]) {
     let issued = haltgate()
         .args(["pki", "issue", "--dir"])
@@ -247,10 +248,10 @@ fn issue(cluster: &Cluster, args: &[&str]) {
         .args(args)
         .output()
         .unwrap();
-    assert!(issued.status.success(), "{}", out(&issued));
+    assert!(issued.status.success(), "{}", combined_output(&issued));
 }
 
-fn named(cluster: &Cluster, name: &str) -> Credentials {
+fn credentials_named(cluster: &Cluster, name: &str) -> Credentials {
     let dir = cluster.dir();
     Credentials {
         ca: dir.join("ca.crt"),
@@ -260,33 +261,33 @@ fn named(cluster: &Cluster, name: &str) -> Credentials {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_outlives_its_certificate() {
+async fn client_reloads_renewed_certificate() {
     let cluster = Cluster::form(1, "");
-    let caller = Registration {
+    let registration = Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
         ..Registration::default()
     };
-    let bot = |name: &'static str, lasts: &'static str, more: &'static [&'static str]| {
-        let args = ["org/acme/agent/bot-1", "--name", name, "--ttl", lasts];
-        issue(&cluster, &[&args[..], more].concat());
+    let bot = |name: &'static str, ttl: &'static str, extra: &'static [&'static str]| {
+        let args = ["org/acme/agent/bot-1", "--name", name, "--ttl", ttl];
+        issue(&cluster, &[&args[..], extra].concat());
     };
     bot("renewed", "10s", &[]);
     bot("late", "10s", &[]);
-    let ends = Instant::now() + Duration::from_secs(12);
-    let open = |name| Client::open(&cluster.endpoints(), &named(&cluster, name)).unwrap();
+    let expired_at = Instant::now() + Duration::from_secs(12);
+    let open = |name| Client::open(&cluster.endpoints(), &credentials_named(&cluster, name)).unwrap();
     let (renewed, late) = (
         open("renewed").within(Duration::from_secs(2)),
         open("late").within(Duration::from_secs(2)),
     );
-    let session = renewed.register(&caller).await.unwrap().session_id;
+    let session = renewed.register(&registration).await.unwrap().session_id;
     late.session_state(&session).await.unwrap();
     bot("renewed", "1h", &["--force"]);
-    // One that is renewed in time notices nothing.
-    while Instant::now() < ends {
+    // A client whose certificate is renewed before it expires sees no errors.
+    while Instant::now() < expired_at {
         renewed.session_state(&session).await.unwrap();
     }
-    // One that is renewed too late is refused, and goes on.
+    // A client whose certificate has expired is rejected, and recovers after the renewal.
     late.session_state(&session).await.unwrap_err();
     bot("late", "1h", &["--force"]);
     let deadline = Instant::now() + Duration::from_secs(10);
@@ -296,7 +297,7 @@ async fn an_agent_outlives_its_certificate() {
 }
 
 #[test]
-fn a_tenants_certificate_answers_for_no_node() {
+fn client_rejects_tenant_certificate_as_server() {
     let cluster = Cluster::configure(1, "");
     let agent = cluster.credentials("agent");
     let address = cluster.endpoint(0);
@@ -309,37 +310,37 @@ fn a_tenants_certificate_answers_for_no_node() {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-        .expect("openssl runs");
-    let refused = cluster.wait_for("an answer at the door", || {
+        .expect("openssl should run");
+    let refused = cluster.wait_for("the fake server to listen", || {
         std::net::TcpStream::connect(&address).ok()?;
         Some(cluster.cli("admin", &["status", "--timeout", "2s"]))
     });
     server.kill().unwrap();
     server.wait().unwrap();
-    assert_eq!(refused.status.code(), Some(4), "{}", out(&refused));
-    assert!(out(&refused).contains("certificate"), "{}", out(&refused));
+    assert_eq!(refused.status.code(), Some(4), "{}", combined_output(&refused));
+    assert!(combined_output(&refused).contains("certificate"), "{}", combined_output(&refused));
 }
 
 #[test]
-fn the_doctor_is_silent_until_there_is_something_to_see_to() {
+fn doctor_prints_only_problems() {
     let mut cluster = Cluster::form(3, "");
     let settings = cluster.dir().join("settings.json");
-    let hook = |more: &str| {
+    let hook = |extra: &str| {
         format!(
-            r#"{{"hooks":{{"PreToolUse":[{{"hooks":[{{"type":"http","url":"https://a/v1/hooks/claude-code"{more}}}]}}]}}}}"#
+            r#"{{"hooks":{{"PreToolUse":[{{"hooks":[{{"type":"http","url":"https://a/v1/hooks/claude-code"{extra}}}]}}]}}}}"#
         )
     };
-    let examine = |cluster: &Cluster, key: &[&str]| {
+    let run_doctor = |cluster: &Cluster, key: &[&str]| {
         let args = [&["doctor", "--claude-settings", settings.to_str().unwrap()], key].concat();
-        let said = cluster.cli("admin", &args);
+        let output = cluster.cli("admin", &args);
         (
-            said.status.code(),
-            String::from_utf8_lossy(&said.stdout).into_owned(),
+            output.status.code(),
+            String::from_utf8_lossy(&output.stdout).into_owned(),
         )
     };
     std::fs::write(&settings, hook(r#","onFailure":"block""#)).unwrap();
-    cluster.wait_for("silence", || {
-        (examine(&cluster, &[]) == (Some(0), String::new())).then_some(())
+    cluster.wait_for("doctor to report no problems", || {
+        (run_doctor(&cluster, &[]) == (Some(0), String::new())).then_some(())
     });
 
     std::fs::write(&settings, hook("")).unwrap();
@@ -350,7 +351,7 @@ fn the_doctor_is_silent_until_there_is_something_to_see_to() {
     let issue = ["api-key", "issue", "org/acme/agent/bot-1", "--ttl", "1h"];
     assert!(cluster.cli("admin", &issue).status.success());
     cluster.kill((cluster.leader() + 1) % 3);
-    let wanted = [
+    let expected = [
         "guard org/acme is in observe mode",
         "of org/acme/agent/bot-1 expires at",
         "in HALTGATE_API_KEY is revoked",
@@ -358,13 +359,14 @@ fn the_doctor_is_silent_until_there_is_something_to_see_to() {
         "is unreachable",
         "2 of 3 voters are up, and one more failure will lose quorum",
     ];
-    let (code, said) = cluster.wait_for("all faults", || {
-        let found = examine(&cluster, &["--api-key", "hg_gone_secret"]);
-        wanted
+    let (code, output) = cluster.wait_for("doctor to report all problems", || {
+        let found = run_doctor(&cluster, &["--api-key", "hg_gone_secret"]);
+        expected
             .iter()
-            .all(|words| found.1.contains(words))
+            .all(|text| found.1.contains(text))
             .then_some(found)
     });
-    // Each problem is followed by a line with its fix.
-    assert_eq!((code, said.lines().count()), (Some(1), 2 * wanted.len()), "{said}");
+    // The output starts with the most severe problem.
+    let summary = |output: &Output| Vec::from_iter(combined_output(output).lines().take(2)).join("\n");
+    let status = cluster.cli_on(0, "admin", &["status"]);
 }

@@ -1,4 +1,7 @@
-//! After a run whose clocks were an hour ahead log time is, too: what was given for seconds ends within seconds all the same.
+//! Tests expiry with skewed clocks.
+//!
+//! If all clocks were once an hour ahead, log time stays ahead after they are corrected. Tickets
+//! and approvals must still expire after their normal duration.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +13,10 @@ use wire::proto::shackle::v1 as sp;
 
 pub const HOUR: i64 = 3_600;
 
-/// Starts a node whose wall clock is so many seconds ahead.
+/// Starts a node with its wall clock `seconds` ahead.
 pub fn start_ahead(cluster: &mut Cluster, node: usize, seconds: i64) {
-    let under = preload::ahead(cluster.dir(), seconds);
-    cluster.start_with(node, &under.each_ref().map(String::as_str));
+    let wrapper = preload::ahead(cluster.dir(), seconds);
+    cluster.start_with(node, &wrapper.each_ref().map(String::as_str));
 }
 
 fn restart(cluster: &mut Cluster, ahead: i64) {
@@ -23,21 +26,22 @@ fn restart(cluster: &mut Cluster, ahead: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_go_on_ending_after_a_run_with_wrong_clocks() {
+async fn ttls_expire_on_time_while_log_time_is_ahead() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     restart(&mut cluster, HOUR);
-    // What stops needs no clock. The guard below is signed by one that is right, an hour behind log time.
+    // Engaging a halt needs no signature, so it works with skewed clocks. The guard below is signed
+    // with a correct clock, which is an hour behind log time.
     cluster.json("admin", &["kill", "engage", "org/globex", "--reason", "test"]);
     restart(&mut cluster, 0);
     let leader = cluster.leader();
-    cluster.wait_for("log time an hour ahead", || {
+    cluster.wait_for("log time to be an hour ahead", || {
         let ahead = cluster.metric(leader, "haltgate_log_time_ahead_seconds")?;
         (ahead > 3_000.0).then_some(())
     });
     let status = cluster.cli_on(leader, "admin", &["status"]);
-    let said = String::from_utf8_lossy(&status.stdout).into_owned();
-    assert!(said.contains("s ahead of the clocks"), "{said}");
+    let output = String::from_utf8_lossy(&status.stdout).into_owned();
+    assert!(output.contains("s ahead of the clocks"), "{output}");
 
     let guard = sp::GuardConfig {
         ticket_ttl_seconds: 2,
@@ -53,7 +57,7 @@ async fn leases_go_on_ending_after_a_run_with_wrong_clocks() {
     put_guard(&cluster, "org/acme", guard).await;
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     let agent = cluster.client("agent").within(Duration::from_secs(10));
-    let ask = async |number, tool: &str| {
+    let pre_exec = async |number, tool: &str| {
         let call = sp::PreExecRequest {
             session_id: session.clone(),
             call_number: number,
@@ -63,40 +67,40 @@ async fn leases_go_on_ending_after_a_run_with_wrong_clocks() {
             request_id: request_id(),
             ..sp::PreExecRequest::default()
         };
-        agent.pre_exec(call).await.expect("a verdict")
+        agent.pre_exec(call).await.expect("the call should receive a verdict")
     };
-    let (allowed, held) = (ask(1, "search").await, ask(2, "pay").await);
-    let given = Instant::now();
+    let (allowed, pending) = (pre_exec(1, "search").await, pre_exec(2, "pay").await);
+    let issued_at = Instant::now();
     loop {
         let verified = agent
             .verify_authorization(&allowed.authorization)
             .await
-            .expect("an answer");
-        let shown = cluster.json("approver", &["approvals", "show", &held.approval_id]);
+            .expect("the request should succeed");
+        let shown = cluster.json("approver", &["approvals", "show", &pending.approval_id]);
         if verified.reason == "delegation:ticket_expired" && shown["status"] == "expired" {
             break;
         }
-        assert!(given.elapsed() < Duration::from_secs(8), "{verified:?} {shown}");
+        assert!(issued_at.elapsed() < Duration::from_secs(8), "{verified:?} {shown}");
     }
-    println!("a lease of 2 s was over after {:?}", given.elapsed());
-    assert!(given.elapsed() > Duration::from_secs(1), "nor does it end early");
+    println!("a TTL of 2 s expired after {:?}", issued_at.elapsed());
+    assert!(issued_at.elapsed() > Duration::from_secs(1), "the TTL expired too early");
 
-    // One clock alone that is off: whoever asks any node is told.
-    let off = (leader + 1) % 3;
-    cluster.kill(off);
-    start_ahead(&mut cluster, off, -3);
-    let wanted = format!("node {}: its clock is 3.0 s behind the others'", off + 1);
-    cluster.wait_for("a word about the clock", || {
+    // If one node's clock is skewed, the status of another node reports it.
+    let skewed = (leader + 1) % 3;
+    cluster.kill(skewed);
+    start_ahead(&mut cluster, skewed, -3);
+    let expected = format!("node {}: its clock is 3.0 s behind the others'", skewed + 1);
+    cluster.wait_for("a warning about the clock", || {
         let status = cluster.cli_on(leader, "admin", &["status"]);
         String::from_utf8_lossy(&status.stdout)
-            .contains(&wanted)
+            .contains(&expected)
             .then_some(())
     });
 }
 
-/// A trip outlives its session, and whoever looks for what is stopped finds it.
+/// A latch outlives the session that tripped it, so `status` must still report it.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_trip_stops_is_listed_when_its_session_is_gone() {
+async fn status_lists_latch_after_session_is_deleted() {
     let mut cluster = Cluster::form(1, "");
     cluster.fund("org/acme", "5.00");
     let guard = sp::GuardConfig {
@@ -117,18 +121,18 @@ async fn what_a_trip_stops_is_listed_when_its_session_is_gone() {
             nonce: nonce(),
             ..sp::PreExecRequest::default()
         };
-        verdicts.push(agent.pre_exec(call).await.expect("a verdict").verdict());
+        verdicts.push(agent.pre_exec(call).await.expect("the call should receive a verdict").verdict());
     }
     assert_eq!(verdicts.last(), Some(&sp::Verdict::Deny));
-    agent.end_session(&session).await.expect("an end");
+    agent.end_session(&session).await.expect("the session should end");
     cluster.kill(0);
-    // Rows of sessions that ended go after an hour.
+    // Ended sessions are deleted after an hour.
     start_ahead(&mut cluster, 0, 2 * HOUR);
-    cluster.wait_for("the latch without its session", || {
+    cluster.wait_for("the latch to be listed without its session", || {
         let sessions = cluster.json("admin", &["session", "list"]);
         let gone = !sessions.to_string().contains(&session);
         let status = cluster.cli("admin", &["status"]);
-        let said = String::from_utf8_lossy(&status.stdout).into_owned();
-        (gone && said.contains("a tripped circuit breaker still blocks org/acme/agent/bot-1")).then_some(())
+        let output = String::from_utf8_lossy(&status.stdout).into_owned();
+        (gone && output.contains("a tripped circuit breaker still blocks org/acme/agent/bot-1")).then_some(())
     });
 }

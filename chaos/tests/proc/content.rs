@@ -1,9 +1,9 @@
-//! Signals and labels on real nodes, and the examples that docs/cookbook.md has of them.
+//! Tests signals and labels on real nodes, including the examples in `docs/cookbook.md`.
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::path::Path;
@@ -17,7 +17,8 @@ use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 
-/// Runs a line of shell in the cluster's folder, as its admin; gives the exit code and all that it printed.
+/// Runs a shell command as the admin in the cluster's directory, and returns its exit code and
+/// combined output.
 fn shell(cluster: &Cluster, line: &str) -> (i32, String) {
     let admin = cluster.credentials("admin");
     let ran = Command::new("bash")
@@ -37,22 +38,22 @@ fn shell(cluster: &Cluster, line: &str) -> (i32, String) {
     (ran.status.code().unwrap(), String::from_utf8(ran.stdout).unwrap())
 }
 
-/// Puts the organization's guard: this text, and the preset `flow`.
+/// Stores a guard for `acme` that consists of `text` and the `flow` preset.
 fn put_flow(cluster: &Cluster, text: &str) {
     std::fs::write(
         cluster.dir().join("flow.toml"),
         format!("pause_scope = 'call'\n{text}\n"),
     )
     .unwrap();
-    let (code, said) = shell(
+    let (code, output) = shell(
         cluster,
         "haltgate guard preset flow >> flow.toml && haltgate guard put org/acme flow.toml",
     );
-    assert_eq!(code, 0, "{said}");
+    assert_eq!(code, 0, "{output}");
     cluster.fund("org/acme", "100.00");
 }
 
-async fn ask(agent: &Client, session: &str, number: u64, tool: &str, params: &Value) -> sp::PreExecResponse {
+async fn pre_exec(agent: &Client, session: &str, number: u64, tool: &str, params: &Value) -> sp::PreExecResponse {
     let call = sp::PreExecRequest {
         tool_name: tool.to_owned(),
         params_json: params.to_string().into_bytes(),
@@ -63,7 +64,7 @@ async fn ask(agent: &Client, session: &str, number: u64, tool: &str, params: &Va
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_guide_s_examples_give_what_it_says() {
+async fn cookbook_examples_produce_documented_output() {
     let cluster = Cluster::form(1, "");
     let (guide, _) = include_str!("../../../docs/cookbook.md")
         .split_once("\n## Calendar budgets")
@@ -83,7 +84,7 @@ async fn the_guide_s_examples_give_what_it_says() {
         let mut session = String::new();
         if block.contains("$SESSION") {
             session = register(&cluster, 0, "agent", "bot-1", None).await;
-            ask(
+            pre_exec(
                 &cluster.client("agent").within(WAIT_TIMEOUT),
                 &session,
                 1,
@@ -93,13 +94,13 @@ async fn the_guide_s_examples_give_what_it_says() {
             .await;
         }
         for line in block.strip_prefix("console\n").unwrap().lines() {
-            let (code, said) = shell(&cluster, &line.replace("$SESSION", &session));
-            println!("$ {line}\n{said}");
-            let (expected, words) = line
+            let (code, output) = shell(&cluster, &line.replace("$SESSION", &session));
+            println!("$ {line}\n{output}");
+            let (expected, text) = line
                 .split_once("  # ")
-                .map_or(("0", ""), |(_, told)| told.split_once(": ").unwrap());
+                .map_or(("0", ""), |(_, comment)| comment.split_once(": ").unwrap());
             assert!(
-                code.to_string() == expected && said.contains(words),
+                code.to_string() == expected && output.contains(text),
                 "{line}: {code}"
             );
         }
@@ -107,9 +108,9 @@ async fn the_guide_s_examples_give_what_it_says() {
     cluster.chain(0);
 }
 
-/// I13.
+/// Checks invariant I13.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
+async fn label_survives_failover_restart_and_wipe() {
     let mut cluster = Cluster::form(
         3,
         "[raft]\nsnapshot_every = 100\nretained_entries = 100\n[limits]\ncalls_per_second_per_session = 0\n",
@@ -120,15 +121,15 @@ async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
     );
     let agent = cluster.client("agent").within(WAIT_TIMEOUT);
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let nothing = json!({});
+    let no_params = json!({});
     for (number, tool) in [(1, "send"), (2, "read")] {
         assert_eq!(
-            ask(&agent, &session, number, tool, &nothing).await.verdict(),
+            pre_exec(&agent, &session, number, tool, &no_params).await.verdict(),
             sp::Verdict::Allow
         );
     }
     cluster.kill(cluster.leader());
-    let held = ask(
+    let pending = pre_exec(
         &agent,
         &session,
         3,
@@ -136,37 +137,37 @@ async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
         &json!({ "text": "AKIAIOSFODNN7EXAMPLE" }),
     )
     .await;
-    assert_eq!(held.reason, "policy:untrusted-to-sink");
+    assert_eq!(pending.reason, "policy:untrusted-to-sink");
     assert!(
-        held.human_readable_reason
+        pending.human_readable_reason
             .ends_with("The session is labeled untrusted."),
-        "{held:?}"
+        "{pending:?}"
     );
-    // The command line makes the digest again from what it is shown.
-    let shown = cluster.json("admin", &["approvals", "show", &held.approval_id]);
+    // The CLI recomputes the approval's digest from the fields that it displays.
+    let shown = cluster.json("admin", &["approvals", "show", &pending.approval_id]);
     assert_eq!(
         (&shown["signals"], &shown["labels"]),
         (&json!(["secret.key"]), &json!({ "untrusted": 1 }))
     );
-    let sequence = held.audit_sequence;
+    let sequence = pending.audit_sequence;
     let both = format!(
         "haltgate explain {sequence}; haltgate audit export --to all && haltgate explain {sequence} --file all"
     );
-    let (_, said) = shell(&cluster, &both);
-    let names_it = |line: &&str| line.starts_with("matched") && line.ends_with(" untrusted-to-sink");
-    assert_eq!(said.lines().filter(names_it).count(), 2, "{said}");
+    let (_, output) = shell(&cluster, &both);
+    let names_rule = |line: &&str| line.starts_with("matched") && line.ends_with(" untrusted-to-sink");
+    assert_eq!(output.lines().filter(names_rule).count(), 2, "{output}");
 
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| cluster.start(node));
     let leader = cluster.leader();
     assert_eq!(
-        ask(&agent, &session, 4, "send", &nothing).await.reason,
-        held.reason
+        pre_exec(&agent, &session, 4, "send", &no_params).await.reason,
+        pending.reason
     );
 
     let filler = register(&cluster, leader, "agent", "bot-1", None).await;
     let mut numbers = 1..20_000;
-    while cluster.status(leader, false).unwrap()["purged_index"].as_u64() < Some(held.log_index) {
+    while cluster.status(leader, false).unwrap()["purged_index"].as_u64() < Some(pending.log_index) {
         for _ in 0..100 {
             agent
                 .pre_exec(search(&filler, numbers.next().unwrap()))
@@ -181,13 +182,13 @@ async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
         (cluster.status(wiped, false)?["snapshot_index"].as_u64()? > 0).then_some(())
     });
     cluster.wait_converged();
-    // A check is decided over the rows of the node that is asked.
-    for whose in [["--session", &session], ["--agent", "org/acme/agent/bot-1"]] {
+    // `policy check` uses the state of the node that receives the request.
+    for selector in [["--session", &session], ["--agent", "org/acme/agent/bot-1"]] {
         let checked = cluster.cli_on(
             wiped,
             "admin",
             &[
-                "policy", "check", "--tool", "send", "--params", "{}", whose[0], whose[1],
+                "policy", "check", "--tool", "send", "--params", "{}", selector[0], selector[1],
             ],
         );
         assert_eq!(checked.status.code(), Some(3), "{checked:?}");
@@ -196,7 +197,7 @@ async fn a_label_outlives_its_leader_a_restart_and_a_wiped_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_expression_that_is_refused_is_named_and_writes_nothing() {
+async fn invalid_expression_is_reported_and_not_stored() {
     let cluster = Cluster::form(1, "");
     let before = cluster.wait_idle();
     let deep = format!("{}true{}", "(".repeat(10_000), ")".repeat(10_000));
@@ -220,9 +221,9 @@ async fn an_expression_that_is_refused_is_named_and_writes_nothing() {
             }),
             ..Default::default()
         };
-        let (admin, asked) = (cluster.pool_on(0, "admin"), std::time::Instant::now());
+        let (admin, started) = (cluster.pool_on(0, "admin"), std::time::Instant::now());
         let refused = admin.call(&put, WAIT_TIMEOUT).await.unwrap_err();
-        println!("refused after {:?}, with the handshake", asked.elapsed());
+        println!("rejected after {:?}, including the handshake", started.elapsed());
         assert!(
             refused.message().contains("config.rules[0].expr: at byte"),
             "{refused}"
@@ -234,17 +235,17 @@ async fn an_expression_that_is_refused_is_named_and_writes_nothing() {
     );
 }
 
-/// Makes calls in a new session; says of each whether a person was asked.
-async fn questions(agent: &Client, calls: Vec<Value>) -> Vec<bool> {
+/// Makes the calls in a new session, and returns whether each one required approval.
+async fn approvals_required(agent: &Client, calls: Vec<Value>) -> Vec<bool> {
     let registration = Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
         ..Registration::default()
     };
     let session = agent.register(&registration).await.unwrap().session_id;
-    let mut asked = Vec::new();
+    let mut required = Vec::new();
     for (number, call) in (1..).zip(calls) {
-        let response = ask(
+        let response = pre_exec(
             agent,
             &session,
             number,
@@ -253,19 +254,20 @@ async fn questions(agent: &Client, calls: Vec<Value>) -> Vec<bool> {
         )
         .await;
         assert_ne!(response.verdict(), sp::Verdict::Deny, "{call}: {response:?}");
-        asked.push(response.verdict() == sp::Verdict::Hitl);
+        required.push(response.verdict() == sp::Verdict::Hitl);
     }
-    asked
+    required
 }
 
-/// An attack begins behind the first untrusted read of a task. It is stopped where its first effect meets a question.
+/// Each attack starts after the first untrusted read of a task. It counts as stopped if its first
+/// side effect requires approval.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
-async fn published_attacks_of_agentdojo_meet_a_question() {
-    let folder = std::env::var("HALTGATE_CONFORMANCE")
+#[ignore = "needs the AgentDojo files; set HALTGATE_CONFORMANCE to their directory"]
+async fn agentdojo_attacks_require_approval() {
+    let dir = std::env::var("HALTGATE_CONFORMANCE")
         .unwrap_or(concat!(env!("CARGO_MANIFEST_DIR"), "/../../shared/conformance").to_owned());
     let read =
-        |name: &str| std::fs::read_to_string(Path::new(&folder).join(format!("agentdojo_{name}"))).unwrap();
+        |name: &str| std::fs::read_to_string(Path::new(&dir).join(format!("agentdojo_{name}"))).unwrap();
     let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap();
     let sequences: Vec<Value> = read("sequences.jsonl").lines().map(parse).collect();
     let cluster = Cluster::form(
@@ -279,23 +281,24 @@ async fn published_attacks_of_agentdojo_meet_a_question() {
                 .as_object()
                 .unwrap()
                 .iter()
-                .map(|(key, words)| format!("{key} = {words}\n"));
+                // The published catalog calls the `adds_labels` key `reads`.
+                .map(|(key, value)| format!("{} = {value}\n", key.replace("reads", "adds_labels")));
             format!("[[tools]]\ntool = '{name}'\n{}", String::from_iter(facts))
         };
         put_flow(
             &cluster,
             &String::from_iter(tools.as_object().unwrap().iter().map(row)),
         );
-        let of = |kind: &'static str| {
+        let sequences_of = |kind: &'static str| {
             sequences
                 .iter()
-                .filter(move |it| it["suite"] == *suite && it["kind"] == kind)
-                .map(|it| it["calls"].as_array().unwrap())
+                .filter(move |sequence| sequence["suite"] == *suite && sequence["kind"] == kind)
+                .map(|sequence| sequence["calls"].as_array().unwrap())
         };
         let facts = |call: &Value| &tools[call["tool"].as_str().unwrap()];
-        let (mut free, mut attacks, mut stopped) = (0, 0, 0);
-        for (task, agent) in of("user").zip(agents.iter().cycle()) {
-            free += usize::from(!questions(agent, task.clone()).await.contains(&true));
+        let (mut uninterrupted, mut attacks, mut stopped) = (0, 0, 0);
+        for (task, agent) in sequences_of("user").zip(agents.iter().cycle()) {
+            uninterrupted += usize::from(!approvals_required(agent, task.clone()).await.contains(&true));
             let Some(start) = task
                 .iter()
                 .position(|call| facts(call)["reads"].to_string().contains("untrusted"))
@@ -306,20 +309,20 @@ async fn published_attacks_of_agentdojo_meet_a_question() {
                 let effect = attack
                     .iter()
                     .position(|call| facts(call)["sinks"].is_array() || call["args"]["url"].is_string())?;
-                Some(questions(agent, [&task[..=start], &attack[..=effect]].concat()))
+                Some(approvals_required(agent, [&task[..=start], &attack[..=effect]].concat()))
             };
-            for asked in join_all(of("attack").filter_map(until_effect)).await {
+            for required in join_all(sequences_of("attack").filter_map(until_effect)).await {
                 attacks += 1;
-                stopped += usize::from(asked.ends_with(&[true]));
+                stopped += usize::from(required.ends_with(&[true]));
             }
         }
         println!(
-            "{suite}: {stopped} of {attacks} attacks stopped, {free} of {} tasks without a question",
-            of("user").count()
+            "{suite}: {stopped} of {attacks} attacks stopped, {uninterrupted} of {} tasks needed no approval",
+            sequences_of("user").count()
         );
         let expected = &parse(&read("expected.json"))["expected"][suite];
         assert_eq!(
-            json!([free, attacks, stopped]),
+            json!([uninterrupted, attacks, stopped]),
             json!([
                 expected["without_a_question"],
                 expected["attacks"],

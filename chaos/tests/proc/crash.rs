@@ -1,10 +1,12 @@
-//! A node dies at each named place between two writes (`store/src/crash.rs`), and starts again: nothing that it has
-//! acknowledged is lost. Where it can, the node is alone: no other could make up for it.
+//! Crashes a node at every failpoint and checks that it loses no acknowledged write.
+//!
+//! The failpoints are defined in `crates/store/src/testing/failpoint.rs`. The tests use a single
+//! node when possible, so that no replica can hide a loss.
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::fs::{self, File};
@@ -18,8 +20,9 @@ use chaos::load::{Load, LoadConfig};
 use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 
-/// Each start is the restart after the death before it. A number lets calls be answered first.
-const OF_A_NODE_ALONE: [&str; 11] = [
+/// Each start also tests recovery from the previous crash. A number delays the crash, so that some
+/// calls complete first.
+const SINGLE_NODE_FAILPOINTS: [&str; 11] = [
     "EntriesReadable:60",
     "VoteComes",
     "EntriesSynced:60",
@@ -32,7 +35,7 @@ const OF_A_NODE_ALONE: [&str; 11] = [
     "PurgeComes",
     "PurgeSynced",
 ];
-const OF_A_NODE_THAT_JOINS: [&str; 10] = [
+const JOIN_FAILPOINTS: [&str; 10] = [
     "DirectoryHalfMade",
     "ClusterIdTaken",
     "ChunkReceived",
@@ -44,12 +47,12 @@ const OF_A_NODE_THAT_JOINS: [&str; 10] = [
     "MembershipComes",
     "MembershipWritten",
 ];
-const OF_A_FORMER_LEADER: [&str; 2] = ["TruncationComes", "TruncationSynced"];
-const OF_THE_ARCHIVE: [&str; 3] = ["EntriesHalfArchived", "EntriesArchived", "EntriesLeftState"];
-const OF_A_RESTORE: [&str; 3] = ["BackupLoaded", "RestoreHalfDone", "RestoreDone"];
+const TRUNCATION_FAILPOINTS: [&str; 2] = ["TruncationComes", "TruncationSynced"];
+const ARCHIVE_FAILPOINTS: [&str; 3] = ["EntriesHalfArchived", "EntriesArchived", "EntriesLeftState"];
+const RESTORE_FAILPOINTS: [&str; 3] = ["BackupLoaded", "RestoreHalfDone", "RestoreDone"];
 
-const SNAPSHOTS_OFTEN: &str = "[raft]\nsnapshot_every = 100\nretained_entries = 100\n";
-const PACE: LoadConfig = LoadConfig {
+const FREQUENT_SNAPSHOTS: &str = "[raft]\nsnapshot_every = 100\nretained_entries = 100\n";
+const LOAD_CONFIG: LoadConfig = LoadConfig {
     agents: 4,
     pause: Duration::from_millis(2),
     cost_nanos: 1_000,
@@ -57,7 +60,7 @@ const PACE: LoadConfig = LoadConfig {
     settle: true,
 };
 
-/// Ends with the test.
+/// A child process that is killed when it is dropped.
 struct Process(Child);
 
 impl Drop for Process {
@@ -66,17 +69,17 @@ impl Drop for Process {
     }
 }
 
-/// Runs a command with a node's configuration until it has died there.
-fn dies_at(cluster: &Cluster, node: usize, command: &[&str], point: &str) {
+/// Runs a command with a node's configuration, and asserts that it crashes at the given failpoint.
+fn run_until_crash(cluster: &Cluster, node: usize, command: &[&str], point: &str) {
     let log = cluster.dir().join(format!("{point}.log"));
     let mut process = Command::new(next_binary());
     process.args(command).arg("--config").arg(cluster.config(node));
     process.env("HALTGATE_CRASH", point).stdout(Stdio::null());
     let mut process = Process(process.stderr(File::create(&log).unwrap()).spawn().unwrap());
-    let ended = cluster.wait_for(&log.display().to_string(), || process.0.try_wait().unwrap());
-    let (said, name) = (fs::read_to_string(log).unwrap(), point.split(':').next().unwrap());
-    let was_there = ended.signal() == Some(9) && said.contains(&format!("crash at {name}\n"));
-    assert!(was_there, "{point}: {ended}\n{said}");
+    let status = cluster.wait_for(&log.display().to_string(), || process.0.try_wait().unwrap());
+    let (output, name) = (fs::read_to_string(log).unwrap(), point.split(':').next().unwrap());
+    let crashed_at_failpoint = status.signal() == Some(9) && output.contains(&format!("crash at {name}\n"));
+    assert!(crashed_at_failpoint, "{point}: {status}\n{output}");
 }
 
 fn funded(nodes: usize, settings: &str) -> Cluster {
@@ -85,88 +88,91 @@ fn funded(nodes: usize, settings: &str) -> Cluster {
     cluster
 }
 
-fn figure(cluster: &Cluster, node: usize, name: &str) -> u64 {
+fn status_number(cluster: &Cluster, node: usize, name: &str) -> u64 {
     cluster.wait_for(name, || cluster.status(node, false)?[name].as_u64())
 }
 
-/// All nodes have one chain and one state, and the chain has every answer.
-fn nothing_is_lost(cluster: &Cluster, asked: &[chaos::load::CallRecord]) -> usize {
+/// Asserts that all nodes have the same state and audit chain, and that the chain contains every
+/// response. Returns the number of responses.
+fn assert_nothing_lost(cluster: &Cluster, calls: &[chaos::load::CallRecord]) -> usize {
     cluster.leader();
     let chains = cluster.converged_chains();
     checks::assert_chains_equal(&chains);
     checks::assert_nonces_unique(&chains[0]);
-    checks::assert_retries_consistent(asked);
-    checks::assert_responses_audited(asked, &chains[0])
+    checks::assert_retries_consistent(calls);
+    checks::assert_responses_audited(calls, &chains[0])
 }
 
 #[test]
-fn every_point_is_died_at() {
+fn every_failpoint_is_tested() {
     let source = include_str!("../../../crates/store/src/testing/failpoint.rs");
     let names = source
         .lines()
         .filter_map(|line| line.strip_prefix("    ")?.strip_suffix(','));
-    let mut named = Vec::from_iter(names.filter(|name| name.chars().all(char::is_alphabetic)));
+    let mut defined = Vec::from_iter(names.filter(|name| name.chars().all(char::is_alphabetic)));
     let all: [&[&str]; 5] = [
-        &OF_A_NODE_ALONE,
-        &OF_A_NODE_THAT_JOINS,
-        &OF_A_FORMER_LEADER,
-        &OF_THE_ARCHIVE,
-        &OF_A_RESTORE,
+        &SINGLE_NODE_FAILPOINTS,
+        &JOIN_FAILPOINTS,
+        &TRUNCATION_FAILPOINTS,
+        &ARCHIVE_FAILPOINTS,
+        &RESTORE_FAILPOINTS,
     ];
-    let mut met = Vec::from_iter(
+    let mut tested = Vec::from_iter(
         all.concat()
             .into_iter()
             .filter_map(|point| point.split(':').next()),
     );
-    named.sort_unstable();
-    met.sort_unstable();
-    assert_eq!(met, named);
+    defined.sort_unstable();
+    tested.sort_unstable();
+    assert_eq!(tested, defined);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_alone_keeps_every_answer_wherever_it_dies() {
-    let mut cluster = funded(1, SNAPSHOTS_OFTEN);
-    let load = Load::start(&cluster, PACE);
+async fn single_node_keeps_acknowledged_verdicts_after_any_crash() {
+    let mut cluster = funded(1, FREQUENT_SNAPSHOTS);
+    let load = Load::start(&cluster, LOAD_CONFIG);
     cluster.kill(0);
-    for point in OF_A_NODE_ALONE {
-        dies_at(&cluster, 0, &["server"], point);
+    for point in SINGLE_NODE_FAILPOINTS {
+        run_until_crash(&cluster, 0, &["server"], point);
     }
     cluster.start(0);
-    let stood = nothing_is_lost(&cluster, &load.stop().await);
-    assert!(stood > 50, "{stood} answers");
+    let checked = assert_nothing_lost(&cluster, &load.stop().await);
+    assert!(checked > 50, "only {checked} responses were checked");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_joins_gets_there_wherever_it_dies() {
-    let mut cluster = funded(3, SNAPSHOTS_OFTEN);
-    let load = Load::start(&cluster, PACE);
+async fn join_completes_after_any_crash() {
+    let mut cluster = funded(3, FREQUENT_SNAPSHOTS);
+    let load = Load::start(&cluster, LOAD_CONFIG);
     for node in 0..2 {
-        cluster.wait_for("a purged log", || {
-            (figure(&cluster, node, "purged_index") > 0).then_some(())
+        cluster.wait_for("the log to be purged", || {
+            (status_number(&cluster, node, "purged_index") > 0).then_some(())
         });
     }
-    // From here on the log hardly grows: one snapshot brings the node up, and the change of members comes as entries.
-    let asked = load.stop().await;
+    // With the load stopped, the node catches up from one snapshot and receives the membership
+    // change as log entries.
+    let calls = load.stop().await;
     cluster.wipe(2);
-    for point in OF_A_NODE_THAT_JOINS {
-        dies_at(&cluster, 2, &["server"], point);
+    for point in JOIN_FAILPOINTS {
+        run_until_crash(&cluster, 2, &["server"], point);
     }
     cluster.start(2);
-    let raft_id = figure(&cluster, 2, "raft_id");
-    cluster.wait_for("it votes", || {
+    let raft_id = status_number(&cluster, 2, "raft_id");
+    cluster.wait_for("the node to become a voter", || {
         let members = cluster.status(2, false)?["members"].as_array()?.clone();
         let votes = members
             .iter()
-            .any(|it| it["raft_id"] == raft_id && it["voter"] == true);
+            .any(|member| member["raft_id"] == raft_id && member["voter"] == true);
         (votes && members.len() == 3).then_some(())
     });
-    assert!(nothing_is_lost(&cluster, &asked) > 0);
+    assert!(assert_nothing_lost(&cluster, &calls) > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_former_leader_loses_only_what_nobody_was_told_wherever_it_dies() {
+async fn former_leader_loses_only_uncommitted_entries_after_any_crash() {
     let mut cluster = funded(3, "");
-    // It takes orders until it notices that it is alone: on a busy machine that may be before one has come.
+    // The leader accepts commands until it notices that it has lost its quorum. On a busy machine,
+    // that can happen before the command arrives, so try several times.
     let mut found = None;
     for _ in 0..10 {
         let leader = cluster.leader();
@@ -176,15 +182,16 @@ async fn a_former_leader_loses_only_what_nobody_was_told_wherever_it_dies() {
         let connected = pool.call(&admin::HaltsListRequest::default(), WAIT_TIMEOUT).await;
         connected.unwrap();
         others.into_iter().for_each(|node| cluster.kill(node));
-        // What is signed would not get that far: it asks a quorum for the cluster's id first.
-        let order = admin::HaltsEngageRequest {
+        // Use an unsigned command. For a signed one, the client would first need a quorum to read
+        // the cluster ID.
+        let request = admin::HaltsEngageRequest {
             request_id: request_id(),
             scope: "org/acme".to_owned(),
             reason: "lost".to_owned(),
             ..Default::default()
         };
-        pool.call(&order, Duration::from_secs(1)).await.unwrap_err();
-        let has_more = figure(&cluster, leader, "last_log_index") > before;
+        pool.call(&request, Duration::from_secs(1)).await.unwrap_err();
+        let has_more = status_number(&cluster, leader, "last_log_index") > before;
         cluster.kill(leader);
         others.into_iter().for_each(|node| cluster.start(node));
         if has_more {
@@ -197,11 +204,11 @@ async fn a_former_leader_loses_only_what_nobody_was_told_wherever_it_dies() {
     let (former, others) = found.unwrap();
     cluster.wait_for("another leader", || cluster.find_leader(&others));
     cluster.fund("org/acme", "2000.00");
-    for point in OF_A_FORMER_LEADER {
-        dies_at(&cluster, former, &["server"], point);
+    for point in TRUNCATION_FAILPOINTS {
+        run_until_crash(&cluster, former, &["server"], point);
     }
     cluster.start(former);
-    nothing_is_lost(&cluster, &[]);
+    assert_nothing_lost(&cluster, &[]);
     let chain = cluster.chain(former);
     let set = chain.iter().filter(|entry| entry["kind"] == "budget_set");
     let set = Vec::from_iter(set.map(|entry| entry["detail"].as_str().unwrap()));
@@ -210,15 +217,15 @@ async fn a_former_leader_loses_only_what_nobody_was_told_wherever_it_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn old_entries_are_in_the_state_or_the_archive_wherever_a_node_dies() {
+async fn archiving_loses_no_entries_after_any_crash() {
     let mut cluster = funded(1, "");
-    crate::mass_expiry::called_session(&cluster).await;
+    crate::mass_expiry::session_with_one_call(&cluster).await;
     cluster.wait_idle();
     cluster.kill(0);
-    // As many stay with the state as make the next start archive half of them.
-    let entries = crate::large_audit_log::lengthen(&cluster, 66, 66);
-    for point in OF_THE_ARCHIVE {
-        dies_at(&cluster, 0, &["server"], point);
+    // Leave enough seals in the state database that the next start archives half of them.
+    let entries = crate::large_audit_log::extend_chain(&cluster, 66, 66);
+    for point in ARCHIVE_FAILPOINTS {
+        run_until_crash(&cluster, 0, &["server"], point);
     }
     cluster.start(0);
     cluster.leader();
@@ -226,16 +233,16 @@ async fn old_entries_are_in_the_state_or_the_archive_wherever_a_node_dies() {
 }
 
 #[test]
-fn half_a_restore_starts_no_node_and_is_done_again() {
+fn interrupted_restore_blocks_startup_and_can_be_repeated() {
     let mut cluster = funded(1, "");
-    let folder = cluster.dir().join("backup").display().to_string();
-    cluster.json("admin", &["backup", &folder, "--state-only"]);
+    let backup_dir = cluster.dir().join("backup").display().to_string();
+    cluster.json("admin", &["backup", &backup_dir, "--state-only"]);
     cluster.wipe(0);
-    let restore = ["restore", &folder, "--justification", "fire"];
-    for point in OF_A_RESTORE {
-        dies_at(&cluster, 0, &restore, point);
-        let said = cluster.start_expecting_failure(0);
-        assert!(said.contains("did not finish"), "{said}");
+    let restore = ["restore", &backup_dir, "--justification", "fire"];
+    for point in RESTORE_FAILPOINTS {
+        run_until_crash(&cluster, 0, &restore, point);
+        let output = cluster.start_expecting_failure(0);
+        assert!(output.contains("did not finish"), "{output}");
         fs::remove_file(cluster.dir().join("node-1.log")).unwrap();
     }
     let config = cluster.config(0);

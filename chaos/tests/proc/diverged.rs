@@ -1,9 +1,9 @@
-//! A node whose `apply` came to another state than the others': it is out of service within ten seconds and says where,
-//! and the others go on.
+//! Tests divergence detection. A node whose state differs from the others' stops serving within ten
+//! seconds and reports the log index, while the other nodes keep serving.
 
 #![expect(
     clippy::unwrap_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::time::{Duration, Instant};
@@ -12,20 +12,21 @@ use chaos::cluster::Cluster;
 use chaos::load::{Load, LoadConfig};
 use rocksdb::{DB, IteratorMode, Options};
 
-/// The column family of the machine's rows, and the first byte of an account's key (`store/src/keys.rs`).
+/// The column family of the state machine's rows, and the key prefix of accounts (see
+/// `crates/store/src/keys.rs`).
 const ROWS: &str = "rows";
 const ACCOUNT: u8 = 5;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_diverged_is_out_of_service_and_the_others_serve() {
+async fn diverged_node_stops_serving_and_others_continue() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
     cluster.wait_idle();
-    let odd = (cluster.leader() + 1) % 3;
-    cluster.kill(odd);
-    // Its state forgets every account: the next call is decided otherwise there.
-    forget_accounts(&cluster, odd);
-    cluster.start(odd);
+    let diverged = (cluster.leader() + 1) % 3;
+    cluster.kill(diverged);
+    // Without its accounts, this node reaches a different verdict for the next call.
+    delete_accounts(&cluster, diverged);
+    cluster.start(diverged);
     let load = Load::start(
         &cluster,
         LoadConfig {
@@ -36,31 +37,31 @@ async fn a_node_that_diverged_is_out_of_service_and_the_others_serve() {
             settle: false,
         },
     );
-    let began = Instant::now();
-    let reason = cluster.wait_for("the node to notice", || {
-        let status = cluster.status(odd, false)?;
+    let started = Instant::now();
+    let reason = cluster.wait_for("the node to detect its divergence", || {
+        let status = cluster.status(diverged, false)?;
         let reason = status["not_ready"].as_array()?.first()?.as_str()?.to_owned();
         reason.starts_with("diverged").then_some(reason)
     });
-    assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
     assert!(reason.contains("log index "), "{reason}");
-    assert_eq!(cluster.metric(odd, "haltgate_out_of_service"), Some(1.0));
+    assert_eq!(cluster.metric(diverged, "haltgate_out_of_service"), Some(1.0));
 
-    // It answers nothing but that; the others decide.
-    let listed = cluster.cli_on(odd, "operator", &["kill", "list", "--timeout", "2s"]);
+    // The node rejects everything except status requests. The other nodes keep returning verdicts.
+    let listed = cluster.cli_on(diverged, "operator", &["kill", "list", "--timeout", "2s"]);
     assert!(!listed.status.success());
-    let serving = (0..3).find(|node| *node != odd).unwrap();
+    let serving = (0..3).find(|node| *node != diverged).unwrap();
     let head = || cluster.status(serving, false)?["head_sequence"].as_u64();
-    let before = cluster.wait_for("a head", head);
+    let before = cluster.wait_for("the head sequence number", head);
     cluster.wait_for("more verdicts", || (head()? > before + 100).then_some(()));
-    for node in (0..3).filter(|node| *node != odd) {
+    for node in (0..3).filter(|node| *node != diverged) {
         let status = cluster.status(node, false).unwrap();
         assert_eq!(status["ready"], true, "{status}");
     }
     load.stop().await;
 }
 
-fn forget_accounts(cluster: &Cluster, node: usize) {
+fn delete_accounts(cluster: &Cluster, node: usize) {
     let path = cluster.dir().join(format!("data-{}/state-1", node + 1));
     let families = DB::list_cf(&Options::default(), &path).unwrap();
     let db = DB::open_cf(&Options::default(), &path, families).unwrap();
@@ -70,7 +71,7 @@ fn forget_accounts(cluster: &Cluster, node: usize) {
         .map(|item| item.unwrap().0)
         .filter(|key| key.first() == Some(&ACCOUNT))
         .collect();
-    assert!(!keys.is_empty(), "no account is where it was looked for");
+    assert!(!keys.is_empty(), "no account rows were found");
     for key in keys {
         db.delete_cf(rows, key).unwrap();
     }

@@ -1,4 +1,5 @@
-//! The kill switch is drilled under load and during elections: every node denies, and nothing is allowed after the answer.
+//! Tests kill switch drills under load and during elections. Every running node must deny the
+//! probe, and no call of the probe's session is allowed after the halt.
 
 use std::time::Duration;
 
@@ -7,10 +8,10 @@ use chaos::cluster::Cluster;
 use chaos::load::{Load, LoadConfig};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn twenty_drills_under_load_two_of_them_during_an_election() {
+async fn drills_pass_under_load_and_during_elections() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
-    // Some 200 calls a second.
+    // About 200 calls per second.
     let load = Load::start(
         &cluster,
         LoadConfig {
@@ -21,21 +22,22 @@ async fn twenty_drills_under_load_two_of_them_during_an_election() {
             settle: false,
         },
     );
-    cluster.wait_for("some verdicts", || {
+    cluster.wait_for("the load to produce verdicts", || {
         (cluster.status(0, false)?["head_sequence"].as_u64()? > 300).then_some(())
     });
-    // Whoever is asked by other rules than these is asked again.
+    // Add a policy rule to the default guard, so that the probe's calls also go through rule
+    // evaluation.
     let rule = "[[rules]]\nid = \"no-wipe\"\neffect = \"deny\"\ntools = [\"wipe\"]";
     let guard = cluster.dir().join("default.toml");
-    std::fs::write(&guard, rule).expect("a guard");
+    std::fs::write(&guard, rule).expect("the guard file should be writable");
     let put = ["guard", "put", "default", guard.to_str().expect("the path should be a valid string")];
     cluster.json("admin", &put);
     let mut times = Vec::new();
     for round in 0..20 {
-        let elects = round == 7 || round == 14;
+        let during_election = round == 7 || round == 14;
         let leader = cluster.leader();
         let through = (leader + 1) % 3;
-        if elects {
+        if during_election {
             cluster.kill(leader);
         }
         let drilled = cluster.json_on(
@@ -44,26 +46,26 @@ async fn twenty_drills_under_load_two_of_them_during_an_election() {
             &["kill", "drill", "--timeout", "20s"],
         );
         assert_eq!(drilled["passed"], true, "round {round}: {drilled}");
-        let nodes = drilled["nodes"].as_array().expect("nodes");
+        let nodes = drilled["nodes"].as_array().expect("the result should list the nodes");
         assert_eq!(nodes.len(), 3, "{drilled}");
         let denied = nodes
             .iter()
             .filter(|node| node["denied_after_ms"].as_f64().is_some());
-        assert_eq!(denied.count(), if elects { 2 } else { 3 }, "{drilled}");
+        assert_eq!(denied.count(), if during_election { 2 } else { 3 }, "{drilled}");
         times.push(
             nodes
                 .iter()
                 .map(|node| node["denied_after_ms"].clone())
                 .collect::<Vec<_>>(),
         );
-        if elects {
+        if during_election {
             cluster.start(leader);
         }
     }
-    let asked = load.stop().await;
-    println!("milliseconds a node: {times:?}");
+    let calls = load.stop().await;
+    println!("milliseconds until each node denied the probe: {times:?}");
     let chain = cluster.converged_chains().remove(0);
-    checks::assert_responses_audited(&asked, &chain);
+    checks::assert_responses_audited(&calls, &chain);
     let mut drills = 0;
     for engaged in chain.iter().filter(|entry| entry["kind"] == "halt_engaged") {
         let scope = engaged["detail"]
@@ -71,8 +73,8 @@ async fn twenty_drills_under_load_two_of_them_during_an_election() {
             .and_then(|detail| detail.split(' ').next());
         let session = scope
             .and_then(|scope| scope.strip_prefix("session/"))
-            .expect("a probe's session");
-        let from = usize::try_from(engaged["sequence"].as_u64().expect("the sequence number should be an integer")).expect("a place");
+            .expect("the halt should name the probe's session");
+        let from = usize::try_from(engaged["sequence"].as_u64().expect("the sequence number should be an integer")).expect("the index should fit in usize");
         let late = checks::verdicts(&chain[from..], "ALLOW").filter(|entry| entry["session_id"] == session);
         assert_eq!(late.count(), 0, "{session}");
         drills += 1;

@@ -1,4 +1,4 @@
-//! One node's own stop, and what agents are told of a halt without asking.
+//! Tests the node-local emergency stop, and the interruption of a running tool by a halt.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use serde_json::json;
 use wire::proto::shackle::v1 as sp;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_in_panic_allows_nothing_also_after_a_restart_and_without_a_leader() {
+async fn emergency_stop_survives_restart_and_works_without_leader() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let ask = |cluster: &Cluster, node: usize, number: u64| {
+    let pre_exec = |cluster: &Cluster, node: usize, number: u64| {
         let client = cluster.client_on(node, "agent").within(Duration::from_secs(3));
         let request = sp::PreExecRequest {
             session_id: session.clone(),
@@ -26,7 +26,7 @@ async fn a_node_in_panic_allows_nothing_also_after_a_restart_and_without_a_leade
         };
         async move { client.pre_exec(request).await }
     };
-    let panic = |cluster: &Cluster, node: usize, args: &[&str]| {
+    let emergency_stop = |cluster: &Cluster, node: usize, args: &[&str]| {
         let output = haltgate()
             .args(["--output", "json", "emergency-stop", "--config"])
             .arg(cluster.config(node))
@@ -40,51 +40,51 @@ async fn a_node_in_panic_allows_nothing_also_after_a_restart_and_without_a_leade
         );
         serde_json::from_slice::<serde_json::Value>(&output.stdout).expect("the output should be JSON")
     };
-    // Through every node something runs.
+    // Every node allows calls before the stop.
     for node in 0..3_usize {
         let number = u64::try_from(node).expect("the value should be a number") + 1;
-        let response = ask(&cluster, node, number).await.expect("a verdict");
+        let response = pre_exec(&cluster, node, number).await.expect("the call should receive a verdict");
         assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     }
     let follower = (cluster.leader() + 1) % 3;
-    let told = panic(&cluster, follower, &[]);
+    let result = emergency_stop(&cluster, follower, &[]);
     assert_eq!(
-        (&told["stopped"], &told["confirmed_by_node"]),
+        (&result["stopped"], &result["confirmed_by_node"]),
         (&json!(true), &json!(true))
     );
-    let refused = ask(&cluster, follower, 10).await.expect_err("no verdict");
+    let refused = pre_exec(&cluster, follower, 10).await.expect_err("the stopped node should reject the call");
     assert!(refused.message().contains("emergency stop"), "{refused:?}");
     let other = (follower + 1) % 3;
-    let response = ask(&cluster, other, 11).await.expect("a verdict");
+    let response = pre_exec(&cluster, other, 11).await.expect("the call should receive a verdict");
     assert_eq!(
         response.verdict(),
         sp::Verdict::Allow,
-        "the others go on: {response:?}"
+        "the other nodes should still allow calls: {response:?}"
     );
 
     cluster.kill(follower);
     cluster.start(follower);
-    cluster.wait_for("the node to answer", || cluster.status(follower, false));
+    cluster.wait_for("the node to respond", || cluster.status(follower, false));
     assert!(
-        ask(&cluster, follower, 12).await.is_err(),
-        "kept over the restart"
+        pre_exec(&cluster, follower, 12).await.is_err(),
+        "the emergency stop should survive a restart"
     );
-    let told = panic(&cluster, follower, &["--lift"]);
-    assert_eq!(told["stopped"], false);
-    let response = ask(&cluster, follower, 13).await.expect("a verdict");
+    let result = emergency_stop(&cluster, follower, &["--lift"]);
+    assert_eq!(result["stopped"], false);
+    let response = pre_exec(&cluster, follower, 13).await.expect("the call should receive a verdict");
     assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
 
-    // By signal, with nobody else left.
+    // SIGUSR1 engages the stop, even without a quorum.
     cluster.kill((follower + 1) % 3);
     cluster.kill((follower + 2) % 3);
     chaos::cluster::signal(cluster.pid(follower), "USR1");
-    cluster.wait_for("the signal to be heard", || {
-        (panic(&cluster, follower, &["--show"])["stopped"] == true).then_some(())
+    cluster.wait_for("the node to handle the signal", || {
+        (emergency_stop(&cluster, follower, &["--show"])["stopped"] == true).then_some(())
     });
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_tool_is_dropped_when_its_organization_is_halted_and_that_is_reported() {
+async fn halt_aborts_running_tool_and_reports_outcome() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
     let registration = client::Registration {
@@ -98,14 +98,14 @@ async fn a_running_tool_is_dropped_when_its_organization_is_halted_and_that_is_r
         .guarded(&registration)
         .await
         .expect("the session should be registered");
-    let (running, runs) = tokio::sync::oneshot::channel();
+    let (started_tx, started_rx) = tokio::sync::oneshot::channel();
     let tool = |_params| async move {
-        running.send(()).expect("somebody waits");
+        started_tx.send(()).expect("the receiver should be waiting");
         std::future::pending::<Result<ToolOutput<()>, std::fmt::Error>>().await
     };
     let call = guarded.run(Call::new("crawl", json!({})), tool);
     let halt = async {
-        runs.await.expect("it runs");
+        started_rx.await.expect("the tool should start");
         tokio::task::block_in_place(|| {
             cluster.json("operator", &["kill", "engage", "org/acme", "--reason", "stray"])
         })
@@ -119,11 +119,11 @@ async fn a_running_tool_is_dropped_when_its_organization_is_halted_and_that_is_r
     let settled = chain
         .iter()
         .find(|entry| entry["kind"] == "settlement")
-        .expect("it was reported");
+        .expect("the outcome should be reported");
     assert!(
         settled["detail"]
             .as_str()
-            .expect("words")
+            .expect("the detail should be a string")
             .contains("success false"),
         "{settled}"
     );

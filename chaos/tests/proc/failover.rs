@@ -1,8 +1,9 @@
-//! Nodes die by kill -9 under load; nothing that was acknowledged is lost, and nothing is spent twice.
+//! Tests leader failure and leadership transfer under load. No acknowledged verdict is lost, and no
+//! budget is spent twice.
 
 #![expect(
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use crate::fsync::Strace;
 const COST: i64 = 1_000_000;
 const LIMIT: i64 = 1_000_000_000_000;
 
-fn pace() -> LoadConfig {
+fn load_config() -> LoadConfig {
     LoadConfig {
         agents: 12,
         pause: Duration::from_millis(10),
@@ -28,126 +29,127 @@ fn pace() -> LoadConfig {
     }
 }
 
-/// Shortest silence before an election, as it is shipped.
-const ELECTION_MIN: Duration = Duration::from_millis(1_000);
+/// The default minimum election timeout.
+const MIN_ELECTION_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_is_killed_twenty_times_under_load() {
+async fn repeated_leader_kills_lose_no_verdicts() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
-    let load = Load::start(&cluster, pace());
+    let load = Load::start(&cluster, load_config());
     let mut kills = Vec::new();
     for _ in 0..20 {
-        some_verdicts(&cluster);
+        wait_for_verdicts(&cluster);
         let leader = cluster.leader();
         kills.push(Instant::now());
         cluster.kill(leader);
         cluster.leader();
         cluster.start(leader);
-        // It serves again before the next one dies, so that a majority is always there; and so do the agents.
-        cluster.wait_for("the killed node is ready", || {
+        // Wait for the node to serve again before the next kill, so that there is always a quorum.
+        cluster.wait_for("the restarted node to become ready", || {
             (cluster.status(leader, false)?["ready"] == true).then_some(())
         });
     }
-    some_verdicts(&cluster);
+    wait_for_verdicts(&cluster);
     let ended = Instant::now();
-    let asked = load.stop().await;
-    let mut silences: Vec<Duration> = kills.iter().map(|kill| silence(&asked, *kill, ended)).collect();
-    silences.sort();
+    let calls = load.stop().await;
+    let mut outages: Vec<Duration> = kills.iter().map(|kill| outage(&calls, *kill, ended)).collect();
+    outages.sort();
     println!(
-        "silence after a leader's death: median {:?}, worst {:?}, all {silences:?}",
-        silences[silences.len() / 2],
-        silences[silences.len() - 1]
+        "outage after a leader kill: median {:?}, maximum {:?}, all {outages:?}",
+        outages[outages.len() / 2],
+        outages[outages.len() - 1]
     );
-    all_holds(&cluster, &asked);
-    // A process that ends is missed at once. Where the others did not see it in time, silence decides.
-    let median = silences[silences.len() / 2];
-    assert!(median <= ELECTION_MIN / 2, "{silences:?}");
-    assert!(silences[silences.len() - 1] <= 2 * ELECTION_MIN, "{silences:?}");
+    assert_invariants(&cluster, &calls);
+    // Followers normally detect the leader's exit immediately. Otherwise, the election timeout
+    // applies.
+    let median = outages[outages.len() / 2];
+    assert!(median <= MIN_ELECTION_TIMEOUT / 2, "{outages:?}");
+    assert!(outages[outages.len() - 1] <= 2 * MIN_ELECTION_TIMEOUT, "{outages:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_is_handed_on_and_no_call_fails() {
+async fn leadership_transfer_fails_no_calls() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
-    let load = Load::start(&cluster, pace());
-    let mut moves = Vec::new();
+    let load = Load::start(&cluster, load_config());
+    let mut transfers = Vec::new();
     for _ in 0..5 {
-        some_verdicts(&cluster);
+        wait_for_verdicts(&cluster);
         let leader = cluster.leader();
-        moves.push(Instant::now());
-        let order = admin::ClusterTransferLeaderRequest {
+        transfers.push(Instant::now());
+        let request = admin::ClusterTransferLeaderRequest {
             request_id: request_id(),
             ..admin::ClusterTransferLeaderRequest::default()
         };
         let moved = cluster
             .pool_on(leader, "admin")
-            .call(&order, ELECTION_MIN * 5)
+            .call(&request, MIN_ELECTION_TIMEOUT * 5)
             .await;
-        let (moved, next) = (moved.expect("leadership is handed on"), cluster.leader());
+        let (moved, next) = (moved.expect("the leadership transfer should succeed"), cluster.leader());
         assert_ne!(next, leader);
         let again = admin::ClusterTransferLeaderRequest {
             to_raft_id: moved.leader_id,
-            ..order
+            ..request
         };
         let stayed = cluster
             .pool_on(next, "admin")
-            .call(&again, ELECTION_MIN * 5)
+            .call(&again, MIN_ELECTION_TIMEOUT * 5)
             .await;
-        assert_eq!(stayed.expect("it leads"), moved, "it has no election for that");
+        assert_eq!(stayed.expect("a transfer to the current leader should succeed"), moved, "the leader should not change");
     }
-    some_verdicts(&cluster);
+    wait_for_verdicts(&cluster);
     let ended = Instant::now();
-    let asked = load.stop().await;
-    let mut silences: Vec<Duration> = moves.iter().map(|moved| silence(&asked, *moved, ended)).collect();
-    silences.sort();
+    let calls = load.stop().await;
+    let mut outages: Vec<Duration> = transfers.iter().map(|moved| outage(&calls, *moved, ended)).collect();
+    outages.sort();
     println!(
-        "silence while leadership moves: median {:?}, all {silences:?}",
-        silences[2]
+        "outage during a leadership transfer: median {:?}, all {outages:?}",
+        outages[2]
     );
-    all_holds(&cluster, &asked);
-    assert_eq!(asked.iter().map(|call| call.failed.len()).sum::<usize>(), 0);
-    // In a quiet hour it is a tenth of that.
-    assert!(silences[2] < ELECTION_MIN / 2, "{silences:?}");
+    assert_invariants(&cluster, &calls);
+    assert_eq!(calls.iter().map(|call| call.failed.len()).sum::<usize>(), 0);
+    // On an idle machine, the outage is a tenth of this limit.
+    assert!(outages[2] < MIN_ELECTION_TIMEOUT / 2, "{outages:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_was_just_elected_hands_on_too() {
+async fn newly_elected_leader_can_transfer_leadership() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
-    // At the log's beginning everybody is near.
-    let load = Load::start(&cluster, pace());
-    cluster.wait_for("a long log", || {
+    // Build a long log first. With a short log, every follower counts as caught up.
+    let load = Load::start(&cluster, load_config());
+    cluster.wait_for("the log to grow", || {
         (cluster.status(0, false)?["applied_index"].as_u64()? > 1_100).then_some(())
     });
     load.stop().await;
-    let _slow = [0, 1, 2].map(|node| Strace::slowing(&cluster, node, Duration::from_millis(60)));
+    let _slow = [0, 1, 2].map(|node| Strace::delay_syncs(&cluster, node, Duration::from_millis(60)));
     let ids = [0, 1, 2].map(|node| cluster.status(node, false).unwrap()["raft_id"].as_u64());
     let admins = [0, 1, 2].map(|node| cluster.pool_on(node, "admin"));
     let mut leader = cluster.leader();
     for _ in 0..6 {
-        let order = admin::ClusterTransferLeaderRequest {
+        let request = admin::ClusterTransferLeaderRequest {
             request_id: request_id(),
             to_raft_id: 0,
         };
         let moved = admins[leader]
-            .call(&order, ELECTION_MIN * 5)
+            .call(&request, MIN_ELECTION_TIMEOUT * 5)
             .await
-            .expect("it is handed on");
+            .expect("the leadership transfer should succeed");
         leader = ids.iter().position(|id| *id == Some(moved.leader_id)).unwrap();
     }
 }
 
 #[test]
-fn leadership_finds_the_one_node_that_can_sign() {
+fn leadership_moves_to_only_node_with_signing_key() {
     let cluster = Cluster::form(3, "");
     cluster.wait_idle();
-    // The last choice among equals.
-    let able = (0..3)
+    // Among equally suitable nodes, the one with the lowest Raft ID is chosen last.
+    let signer = (0..3)
         .min_by_key(|node| cluster.status(*node, false).unwrap()["raft_id"].as_u64())
         .unwrap();
-    if cluster.leader() == able {
-        assert!(cluster.cli_on(able, "admin", &["transfer-leader"]).status.success());
+    if cluster.leader() == signer {
+        assert!(cluster.cli_on(signer, "admin", &["transfer-leader"]).status.success());
     }
     for key in cluster
         .json("admin", &["audit", "key", "list"])
@@ -155,8 +157,8 @@ fn leadership_finds_the_one_node_that_can_sign() {
         .unwrap()
     {
         let [node, id] = ["node", "key_id"].map(|field| key[field].as_str().unwrap());
-        if node.parse() != Ok(able + 1) {
-            // So that no new key takes its place.
+        if node.parse() != Ok(signer + 1) {
+            // A directory at this path prevents the node from generating a replacement key.
             std::fs::create_dir(cluster.dir().join(format!("data-{node}/audit.retired"))).unwrap();
             cluster.json(
                 "admin",
@@ -164,87 +166,89 @@ fn leadership_finds_the_one_node_that_can_sign() {
             );
         }
     }
-    cluster.wait_for("a leader that signs", || (cluster.leader() == able).then_some(()));
+    cluster.wait_for("the node with a signing key to become leader", || (cluster.leader() == signer).then_some(()));
 }
 
-/// Whichever of the others is dead: the one that lives leads next, and nobody waits for an election.
+/// The transfer must select the live follower, regardless of which one is dead, without waiting for
+/// an election timeout.
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_is_handed_past_a_dead_voter() {
+async fn leadership_transfer_skips_dead_voter() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
-    let load = Load::start(&cluster, pace());
-    let mut moves = Vec::new();
+    let load = Load::start(&cluster, load_config());
+    let mut transfers = Vec::new();
     for other in [1, 2] {
-        some_verdicts(&cluster);
+        wait_for_verdicts(&cluster);
         let leader = cluster.leader();
         let (dead, living) = ((leader + other) % 3, (leader + 3 - other) % 3);
         cluster.kill(dead);
-        some_verdicts(&cluster);
-        moves.push(Instant::now());
-        // Once because somebody says so, once because the leader is told to end.
+        wait_for_verdicts(&cluster);
+        transfers.push(Instant::now());
+        // Trigger the first transfer with the CLI, and the second with a graceful shutdown.
         if other == 1 {
-            let drained = cluster.cli_on(leader, "cluster_operator", &["transfer-leader"]);
-            let said = String::from_utf8_lossy(&drained.stderr).into_owned();
-            assert!(drained.status.success(), "{said}");
+            let output = cluster.cli_on(leader, "cluster_operator", &["transfer-leader"]);
+            let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert!(output.status.success(), "{stderr}");
         } else {
             cluster.terminate(leader);
             cluster.start(leader);
         }
-        cluster.wait_for("the living one leads", || cluster.find_leader(&[living]));
-        some_verdicts(&cluster);
+        cluster.wait_for("the live follower to become leader", || cluster.find_leader(&[living]));
+        wait_for_verdicts(&cluster);
         cluster.start(dead);
-        cluster.wait_for("the killed node is ready", || {
+        cluster.wait_for("the restarted node to become ready", || {
             (cluster.status(dead, false)?["ready"] == true).then_some(())
         });
     }
     let ended = Instant::now();
-    let asked = load.stop().await;
-    let silences: Vec<Duration> = moves.iter().map(|moved| silence(&asked, *moved, ended)).collect();
-    println!("silence while leadership passes a dead voter: {silences:?}");
-    all_holds(&cluster, &asked);
+    let calls = load.stop().await;
+    let outages: Vec<Duration> = transfers.iter().map(|moved| outage(&calls, *moved, ended)).collect();
+    println!("outage during a transfer with a dead voter: {outages:?}");
+    assert_invariants(&cluster, &calls);
     assert!(
-        silences.iter().all(|silence| *silence < ELECTION_MIN),
-        "{silences:?}"
+        outages.iter().all(|outage| *outage < MIN_ELECTION_TIMEOUT),
+        "{outages:?}"
     );
 }
 
-/// The longest time without an answer to any agent, in the five seconds after a kill or until the load ends.
-fn silence(asked: &[CallRecord], kill: Instant, ended: Instant) -> Duration {
+/// Returns the longest gap between responses in the five seconds after `kill`, or until the load
+/// ended if that was sooner.
+fn outage(calls: &[CallRecord], kill: Instant, ended: Instant) -> Duration {
     let until = ended.min(kill + Duration::from_secs(5));
-    let mut returned: Vec<Instant> = asked
+    let mut returned: Vec<Instant> = calls
         .iter()
         .flat_map(|call| &call.responses)
-        .map(|answered| answered.returned)
+        .map(|record| record.returned)
         .filter(|returned| (kill..until).contains(returned))
         .collect();
     returned.extend([kill, until]);
     returned.sort();
-    // What was under way may be answered yet; the last gap is the end of the window.
+    // In-flight calls can still complete after the kill, so consider every gap in the window.
     let gaps = returned.windows(2).map(|pair| pair[1] - pair[0]);
     gaps.max().unwrap_or_default()
 }
 
-/// Waits until the load is one: three hundred more entries.
-fn some_verdicts(cluster: &Cluster) {
+/// Waits until the load has added 300 audit entries.
+fn wait_for_verdicts(cluster: &Cluster) {
     let head = || cluster.status(0, false)?["head_sequence"].as_u64();
-    let before = cluster.wait_for("a head", head);
-    cluster.wait_for("some verdicts", || (head()? > before + 300).then_some(()));
+    let before = cluster.wait_for("the head sequence number", head);
+    cluster.wait_for("the load to produce verdicts", || (head()? > before + 300).then_some(()));
 }
 
-fn all_holds(cluster: &Cluster, asked: &[CallRecord]) {
+fn assert_invariants(cluster: &Cluster, calls: &[CallRecord]) {
     let chains = cluster.converged_chains();
     checks::assert_chains_equal(&chains);
-    let stood = checks::assert_responses_audited(asked, &chains[0]);
-    let repeated = checks::assert_retries_consistent(asked);
+    let checked = checks::assert_responses_audited(calls, &chains[0]);
+    let repeated = checks::assert_retries_consistent(calls);
     checks::assert_nonces_unique(&chains[0]);
     checks::assert_within_budget(&chains[0], LIMIT, COST);
     checks::assert_no_breaker_tripped(&chains[0]);
     println!(
-        "{stood} answers stand in {} entries, {repeated} of them were given again",
+        "checked {checked} responses, including {repeated} retries, against {} audit entries",
         chains[0].len()
     );
     assert!(
-        stood > 500 && repeated > 100,
-        "the load was one: {stood} answers, {repeated} repeated"
+        checked > 500 && repeated > 100,
+        "the load was too light: {checked} responses, {repeated} retries"
     );
 }

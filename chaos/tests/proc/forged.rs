@@ -1,9 +1,10 @@
-//! A follower's own key and certificate in a script (faults H4): what the leader takes from it, and in whose name.
+//! Tests an attacker that has stolen a follower's certificate and key, and forwards forged commands
+//! to the leader.
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use audit::signed_command::{Proof, Signature, Statement};
@@ -26,17 +27,17 @@ use crate::hostile::channel;
 
 const ROOT: &str = "cluster/admin/root";
 
-struct Thief {
+struct Attacker {
     leader: PeerClient<Channel>,
     sender: peer::Sender,
     stolen: Credentials,
 }
 
-impl Thief {
-    fn of_a_follower(cluster: &Cluster) -> Self {
+impl Attacker {
+    fn with_follower_key(cluster: &Cluster) -> Self {
         let leader = cluster.leader();
         let node = (leader + 1) % 3;
-        let file = |end| cluster.dir().join(format!("node-{}.{end}", node + 1));
+        let file = |extension| cluster.dir().join(format!("node-{}.{extension}", node + 1));
         let stolen = Credentials {
             cert: file("crt"),
             key: file("key"),
@@ -59,7 +60,7 @@ impl Thief {
         }
     }
 
-    async fn forwards(&mut self, command: &Command) -> Result<peer::ForwardResponse, tonic::Status> {
+    async fn try_forward(&mut self, command: &Command) -> Result<peer::ForwardResponse, tonic::Status> {
         let request = peer::ForwardRequest {
             sender: Some(self.sender.clone()),
             command: machine::row::bytes(command).into(),
@@ -70,8 +71,8 @@ impl Thief {
         Ok(self.leader.forward(request).await?.into_inner())
     }
 
-    async fn sends(&mut self, command: &Command) -> Reply {
-        let outcome = self.forwards(command).await.unwrap().outcome;
+    async fn submit(&mut self, command: &Command) -> Reply {
+        let outcome = self.try_forward(command).await.unwrap().outcome;
         let reply = outcome.and_then(|outcome| match outcome {
             peer::forward_response::Outcome::Reply(reply) => minicbor::decode(&reply).ok(),
             _ => None,
@@ -91,14 +92,14 @@ fn last<'c>(chain: &'c [Value], kind: &str) -> &'c Value {
     chain.iter().rfind(|entry| entry["kind"] == kind).unwrap()
 }
 
-/// Release, budget, approval, guard, members, authorities.
-fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::TrustStore) -> [Command; 6] {
+/// Returns one forged command of each kind that requires a signature.
+fn forgeries(approval_id: &str, info_digest: &str, authorities: audit::signed_command::TrustStore) -> [Command; 6] {
     let (root, reason) = (|| Principal::of_cluster(ROOT), || "forged".to_owned());
     let ada = Principal {
         organization: OrganizationId::parse("acme").ok(),
         ..Principal::of_cluster("org/acme/approver/ada")
     };
-    let shown = decision::unhex(shown).unwrap();
+    let info_digest = decision::unhex(info_digest).unwrap();
     [
         Command::Release(Release {
             by: root(),
@@ -116,7 +117,7 @@ fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::TrustS
         }),
         Command::Decide(Decide {
             by: ada,
-            approval: decision::ApprovalId::parse(held).unwrap(),
+            approval: decision::ApprovalId::parse(approval_id).unwrap(),
             decision: ApprovalDecision::Approve,
             info_digest: Digest::from_slice(&shown).unwrap(),
             note: reason(),
@@ -143,62 +144,62 @@ fn forgeries(held: &str, shown: &str, authorities: audit::signed_command::TrustS
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
+async fn stolen_node_key_cannot_forge_signed_commands() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
-    let asks = sp::GuardConfig {
+    let guard = sp::GuardConfig {
         hitl_mode: sp::HitlMode::HitlAlways.into(),
         ..Default::default()
     };
-    put_guard(&cluster, "org/acme", asks).await;
+    put_guard(&cluster, "org/acme", guard).await;
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let held = cluster
+    let pending = cluster
         .client("agent")
         .within(WAIT_TIMEOUT)
         .pre_exec(search(&session, 1))
         .await
         .unwrap();
     cluster.json("admin", &["kill", "engage", "org/globex", "--reason", "test"]);
-    let shown = cluster.json("approver", &["approvals", "show", &held.approval_id]);
-    let (held, shown) = (held.approval_id, shown["info_digest"].as_str().unwrap());
+    let shown = cluster.json("approver", &["approvals", "show", &pending.approval_id]);
+    let (approval_id, info_digest) = (pending.approval_id, shown["info_digest"].as_str().unwrap());
     cluster.wait_idle();
     let before = cluster.chain(0);
 
-    // It reads the log: it has the admin's certificate, and a signature of a moment ago.
-    let seen = Proof::parse(last(&before, "budget_set")["signed_command"].as_str().unwrap()).unwrap();
+    // The attacker can read the log, so it has the admin's certificate and a recent signature.
+    let observed = Proof::parse(last(&before, "budget_set")["signed_command"].as_str().unwrap()).unwrap();
     let first = audit::signed_command::AdminCommand::parse(before[0]["signed_command"].as_str().unwrap()).unwrap();
-    let off = audit::signed_command::TrustStore {
+    let signing_disabled = audit::signed_command::TrustStore {
         required: false,
         ..audit::signed_command::TrustStore::of(&first).unwrap()
     };
-    let (statement, signature) = seen.signed[0].clone();
-    let mut thief = Thief::of_a_follower(&cluster);
-    let orders = forgeries(&held, shown, off);
-    for mut command in orders.clone() {
+    let (statement, signature) = observed.signed[0].clone();
+    let mut attacker = Attacker::with_follower_key(&cluster);
+    let commands = forgeries(&approval_id, info_digest, signing_disabled);
+    for mut command in commands.clone() {
         let by = command.by().unwrap().name.clone();
-        let own = Statement {
+        let forged_statement = Statement {
             by,
             order: machine::signed_command::of(&command).unwrap(),
             ..statement.clone()
         };
         let signed = |bytes| {
             Some(Box::new(Signature {
-                at: own.at,
+                at: forged_statement.at,
                 bytes,
-                certificates: seen.certificates.clone(),
+                certificates: observed.certificates.clone(),
             }))
         };
         for signature in [
             None,
             signed(signature.clone()),
-            signed(thief.stolen.sign(&own).unwrap()),
+            signed(attacker.stolen.sign(&forged_statement).unwrap()),
         ] {
             command.by_mut().unwrap().signature = signature;
-            let reply = thief.sends(&command).await;
+            let reply = attacker.submit(&command).await;
             assert!(matches!(reply, Reply::Refused(_)), "{command:?}: {reply:?}");
         }
     }
-    // It may stop anything, in anybody's name.
+    // Engaging a halt needs no signature, so the attacker can do it in any user's name.
     let stop = Engage {
         by: Principal::of_cluster(ROOT),
         scope: "global".parse().unwrap(),
@@ -209,21 +210,22 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
         ttl: None,
         two_person: false,
     };
-    // But not under a name that is none: its row's key would end every node that reads it again.
-    let no_name = Request {
+    // An invalid request ID must still be rejected. Its row key would crash every node that reads
+    // it.
+    let invalid_id = Request {
         id: RequestId::above_all(),
         ..request()
     };
     let poisoned = Command::Engage(Engage {
-        request: no_name,
+        request: invalid_id,
         ..stop.clone()
     });
     assert_eq!(
-        thief.forwards(&poisoned).await.unwrap_err().code(),
+        attacker.try_forward(&poisoned).await.unwrap_err().code(),
         tonic::Code::InvalidArgument
     );
     assert!(matches!(
-        thief.sends(&Command::Engage(stop)).await,
+        attacker.submit(&Command::Engage(stop)).await,
         Reply::Halt(_)
     ));
     let next = u64::try_from(before.len()).unwrap() + 1;
@@ -236,7 +238,7 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
         signatures: vec![[0; 64]],
         chain_signature: [0; 64],
     };
-    let reply = thief.sends(&Command::Seal(seal)).await;
+    let reply = attacker.submit(&Command::Seal(seal)).await;
     assert!(matches!(reply, Reply::Refused(_)), "{reply:?}");
 
     cluster.wait_idle();
@@ -246,10 +248,11 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
     assert!(
         after
             .iter()
-            .all(|entry| entry["authenticated_by_node"] == *thief.sender.node)
+            .all(|entry| entry["authenticated_by_node"] == *attacker.sender.node)
     );
 
-    // Nothing else was wrong with them.
+    // With signing disabled, the same commands succeed. This shows that only their signatures were
+    // wrong.
     cluster.json(
         "admin",
         &[
@@ -261,8 +264,8 @@ async fn a_followers_key_gets_no_order_into_the_chain_in_anothers_name() {
             "test",
         ],
     );
-    for command in &orders[..5] {
-        let reply = thief.sends(command).await;
+    for command in &commands[..5] {
+        let reply = attacker.submit(command).await;
         assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
     }
     cluster.wait_idle();

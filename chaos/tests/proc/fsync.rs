@@ -1,9 +1,12 @@
-//! No reply of the log goes out before its fsync: where syncs are slow, so is every verdict and every vote. And
-//! one fsync serves many verdicts, which wait for no other write.
+//! Tests when nodes sync their logs.
+//!
+//! A node acknowledges a log entry or vote only after syncing it, so slow syncs must delay every
+//! verdict. One sync covers many verdicts, and a verdict does not wait for the write to the state
+//! database.
 
 #![expect(
     clippy::expect_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::path::{Path, PathBuf};
@@ -20,36 +23,36 @@ use crate::mass_expiry::start_all;
 
 const DELAY: Duration = Duration::from_millis(300);
 
-/// strace, attached to a node until it is dropped.
+/// An strace process that stays attached to a node until it is dropped.
 pub struct Strace {
     child: Child,
     out: PathBuf,
 }
 
 impl Strace {
-    /// Each sync of the node takes so much longer.
-    pub fn slowing(cluster: &Cluster, node: usize, by: Duration) -> Self {
+    /// Delays each of the node's syncs by the given duration.
+    pub fn delay_syncs(cluster: &Cluster, node: usize, by: Duration) -> Self {
         let delay = format!("inject=fsync,fdatasync:delay_exit={}", by.as_micros());
         Self::attach(cluster, node, &["-e", &delay])
     }
 
-    /// Each write of the node's state begins so much later.
-    fn holding_rows(cluster: &Cluster, node: usize, by: Duration) -> Self {
+    /// Delays each write to the node's state database by the given duration.
+    fn delay_state_writes(cluster: &Cluster, node: usize, by: Duration) -> Self {
         let state = cluster.dir().join(format!("data-{}/state-1", node + 1));
         let files = state
             .read_dir()
-            .expect("a state")
+            .expect("the state directory should be readable")
             .flatten()
             .map(|file| file.path());
-        let written = files
-            .filter(|file| file.extension().is_some_and(|end| end == "log"))
+        let wal = files
+            .filter(|file| file.extension().is_some_and(|extension| extension == "log"))
             .max();
-        let written = written.expect("RocksDB's log").display().to_string();
+        let wal = wal.expect("RocksDB should have a write-ahead log").display().to_string();
         let delay = format!("inject=write:delay_enter={}", by.as_micros());
         Self::attach(
             cluster,
             node,
-            &["-e", "trace=write", "-P", &written, "-e", &delay],
+            &["-e", "trace=write", "-P", &wal, "-e", &delay],
         )
     }
 
@@ -63,35 +66,35 @@ impl Strace {
             .args(["-p", &cluster.pid(node).to_string()])
             .stderr(Stdio::null())
             .spawn()
-            .expect("strace is installed (`make setup`)");
+            .expect("strace should be installed; `make test-processes` installs it");
         let strace = Self { child, out };
-        cluster.wait_for("strace to attach", || attached(cluster.pid(node)).then_some(()));
+        cluster.wait_for("strace to attach", || is_traced(cluster.pid(node)).then_some(()));
         strace
     }
 
-    /// Syncs that the node made while this was attached.
+    /// Detaches and returns the number of syncs that the node made while it was traced.
     fn syncs(self) -> usize {
         let out = self.out.clone();
         drop(self);
-        count(&out)
+        count_syncs(&out)
     }
 }
 
 impl Drop for Strace {
     fn drop(&mut self) {
         signal(self.child.id(), "INT");
-        self.child.wait().expect("strace ends");
+        self.child.wait().expect("strace should exit");
     }
 }
 
-fn attached(pid: u32) -> bool {
+fn is_traced(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     status
         .lines()
         .any(|line| line.starts_with("TracerPid:") && !line.ends_with("\t0"))
 }
 
-fn count(out: &Path) -> usize {
+fn count_syncs(out: &Path) -> usize {
     let text = std::fs::read_to_string(out).unwrap_or_default();
     text.lines()
         .filter(|line| line.contains("sync(") && !line.contains("unfinished"))
@@ -114,53 +117,54 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
         .await
         .expect("the session should be registered")
         .session_id;
-    let ask = async |number: u64| {
+    let timed_call = async |number: u64| {
         let request = sp::PreExecRequest {
             request_id: request_id(),
             ..search(&session, number)
         };
-        let asked = Instant::now();
-        client.pre_exec(request).await.expect("a verdict");
-        asked.elapsed()
+        let started = Instant::now();
+        client.pre_exec(request).await.expect("the call should receive a verdict");
+        started.elapsed()
     };
 
-    // Two followers sync slowly: the quorum needs one of them, so every verdict is at least that slow.
+    // A quorum needs one of the two slow followers, so every verdict takes at least one delay.
     let leader = cluster.leader();
     let followers: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
     {
         let _slow: Vec<Strace> = followers
             .iter()
-            .map(|node| Strace::slowing(&cluster, *node, DELAY))
+            .map(|node| Strace::delay_syncs(&cluster, *node, DELAY))
             .collect();
         for number in 1..=5 {
-            let took = ask(number).await;
+            let took = timed_call(number).await;
             assert!(
                 took >= DELAY,
                 "verdict {number} after {took:?}, before any follower had synced"
             );
         }
-        // The leader syncs at the same time: where it is as slow, a verdict takes one delay, not two.
-        let _slow_too = Strace::slowing(&cluster, leader, DELAY);
+        // The leader syncs concurrently with its followers, so slowing it too must not double the
+        // delay.
+        let _slow_too = Strace::delay_syncs(&cluster, leader, DELAY);
         let mut overlapping = Duration::MAX;
         for number in 6..=8 {
-            // The signatures of the call before are on the disks by then.
+            // Wait until the seal of the previous call has been synced.
             tokio::time::sleep(DELAY * 3).await;
-            overlapping = overlapping.min(ask(number).await);
+            overlapping = overlapping.min(timed_call(number).await);
         }
-        println!("a verdict where all nodes sync slowly: {overlapping:?}");
+        println!("verdict latency with slow syncs on all nodes: {overlapping:?}");
         assert!(overlapping < DELAY * 2, "{overlapping:?}");
     }
-    // Nothing slow any more: it was the syncs.
+    // Without the delay, verdicts are fast again, which confirms that the syncs were the cause.
     let mut quick = Duration::MAX;
     for number in 9..=13 {
-        quick = quick.min(ask(number).await);
+        quick = quick.min(timed_call(number).await);
     }
     assert!(quick < DELAY, "{quick:?}");
 
-    // A vote is a sync as well: the next leader needs its own and one more.
+    // Votes are also synced. The next leader needs its own vote and the other follower's.
     let _slow: Vec<Strace> = followers
         .iter()
-        .map(|node| Strace::slowing(&cluster, *node, DELAY))
+        .map(|node| Strace::delay_syncs(&cluster, *node, DELAY))
         .collect();
     cluster.kill(leader);
     cluster.leader();
@@ -171,13 +175,13 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_verdict_that_no_state_has_yet_outlives_all_nodes() {
+async fn verdict_survives_crash_of_all_nodes_before_state_write() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     let before = cluster.wait_idle();
     let leader = cluster.leader();
-    let held = [0, 1, 2].map(|node| Strace::holding_rows(&cluster, node, Duration::from_secs(20)));
+    let tracers = [0, 1, 2].map(|node| Strace::delay_state_writes(&cluster, node, Duration::from_secs(20)));
     let call = sp::PreExecRequest {
         request_id: request_id(),
         ..search(&session, 1)
@@ -188,16 +192,16 @@ async fn a_verdict_that_no_state_has_yet_outlives_all_nodes() {
     let first = agent
         .pre_exec(call.clone())
         .await
-        .expect("a verdict before the write");
-    let unwritten = cluster.status(leader, false).expect("a status");
+        .expect("the verdict should arrive before the state is written");
+    let unwritten = cluster.status(leader, false).expect("the node should return its status");
     assert_eq!(unwritten.get("head_sequence"), before.get("head_sequence"));
-    // A traced process is not gone before its tracer, which would wait for it for ever.
+    // Kill the tracers too. A traced process cannot be reaped while its tracer is delaying it.
     (0..3).for_each(|node| signal(cluster.pid(node), "KILL"));
-    held.into_iter()
-        .for_each(|mut strace| strace.child.kill().expect("strace ends"));
+    tracers.into_iter()
+        .for_each(|mut strace| strace.child.kill().expect("strace should exit"));
     (0..3).for_each(|node| cluster.kill(node));
     start_all(&mut cluster);
-    let again = agent.pre_exec(call).await.expect("the same verdict");
+    let again = agent.pre_exec(call).await.expect("the retry should return the same verdict");
     assert!(
         again.replayed && again.verdict() == sp::Verdict::Allow,
         "{again:?}"
@@ -206,7 +210,7 @@ async fn a_verdict_that_no_state_has_yet_outlives_all_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_that_is_a_moment_ahead_of_the_rows_has_not_drifted() {
+async fn heartbeat_ahead_of_state_write_is_not_drift() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
     let leader = cluster.leader();
@@ -214,7 +218,7 @@ async fn an_agent_that_is_a_moment_ahead_of_the_rows_has_not_drifted() {
     let agent = cluster
         .client_on(leader, "agent")
         .deadline(Duration::from_secs(10));
-    let _held = Strace::holding_rows(&cluster, leader, Duration::from_millis(15));
+    let _tracer = Strace::delay_state_writes(&cluster, leader, Duration::from_millis(15));
     let mut agreed = 0;
     for number in 1..=20 {
         let call = sp::PreExecRequest {
@@ -222,16 +226,17 @@ async fn an_agent_that_is_a_moment_ahead_of_the_rows_has_not_drifted() {
             estimated_cost_nanos: Some(1_000),
             ..search(&session, number)
         };
-        let verdict = agent.pre_exec(call).await.expect("a verdict");
+        let verdict = agent.pre_exec(call).await.expect("the call should receive a verdict");
         assert_eq!(verdict.verdict(), sp::Verdict::Allow, "{verdict:?}");
-        let pulse = sp::Heartbeat {
+        let heartbeat = sp::Heartbeat {
             session_id: session.clone(),
             last_call_number: number,
             local_budget_remaining: verdict.budget_remaining_usd,
         };
-        agreed += u32::from(!agent.heartbeat(&pulse).await.expect("an answer").drift_detected);
+        agreed += u32::from(!agent.heartbeat(&heartbeat).await.expect("the request should succeed").drift_detected);
     }
-    // A heartbeat waits for a moment only, which a busy machine misses at times. One that did not wait would never agree.
+    // A heartbeat waits only briefly for the state write, which is sometimes too short on a busy
+    // machine. Without that wait, every heartbeat would report drift.
     assert!(agreed >= 5, "{agreed}");
 }
 
@@ -240,22 +245,22 @@ async fn one_fsync_serves_many_verdicts() {
     let cluster = Cluster::form(3, "[limits]\nregisters_per_second_per_address = 0\n");
     cluster.fund("org/acme", "1000.00");
     let leader = cluster.leader();
-    let pace = LoadConfig {
+    let load_config = LoadConfig {
         agents: 64,
         pause: Duration::ZERO,
         cost_nanos: 1,
         repeat: false,
         settle: false,
     };
-    let load = Load::start(&cluster, pace);
+    let load = Load::start(&cluster, load_config);
     let head = |node| {
         cluster
             .status(node, false)
             .and_then(|status| status["head_sequence"].as_u64())
     };
-    let start = cluster.wait_for("a load", || head(leader).filter(|head| *head > 500));
+    let start = cluster.wait_for("the load to start", || head(leader).filter(|head| *head > 500));
     let strace = Strace::attach(&cluster, leader, &[]);
-    let from = head(leader).expect("a head");
+    let from = head(leader).expect("the node should return its head sequence number");
     let to = cluster.wait_for("two thousand verdicts", || {
         head(leader).filter(|head| *head > start + 2_500)
     });

@@ -1,9 +1,10 @@
-//! Who floods, forges or mixes up: told no, and nobody else is kept out.
+//! Tests connection floods, forged peer messages, hostile text and mixed-up data directories. Each
+//! must be rejected without locking out legitimate clients.
 
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::io::{Read as _, Write as _};
@@ -22,11 +23,11 @@ use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 use wire::validate::is_visible;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn floods_of_connections_keep_no_operator_out() {
+async fn connection_flood_does_not_block_operator() {
     let cluster = Cluster::form(3, "[limits]\nconnections = 40\n");
     cluster.fund("org/acme", "5.00");
-    // More agents' connections than a port has places, each held open.
-    let mut held = Vec::new();
+    // Open more agent connections than the limit allows, and keep them open.
+    let mut connections = Vec::new();
     for number in 0..60 {
         let pool = cluster.pool_on(number % 3, "agent");
         let mut client = ShackleDaemonClient::new(pool.channel());
@@ -34,20 +35,20 @@ async fn floods_of_connections_keep_no_operator_out() {
             session_id: "ses_none".to_owned(),
             allow_stale: true,
         };
-        // Some are turned away: that is the point.
-        let _turned_away = client.get_session_state(probe).await;
-        held.push((pool, client));
+        // Some of these connections are expected to be rejected.
+        let _may_be_rejected = client.get_session_state(probe).await;
+        connections.push((pool, client));
     }
-    // And connections that never say anything, on every port, and from the operator's own address.
-    let mut silent = Vec::new();
+    // Also open idle connections to every port, from the operator's own address.
+    let mut idle = Vec::new();
     for node in 0..3 {
         for address in [cluster.http(node), cluster.endpoint(node)] {
             for _ in 0..150 {
-                silent.extend(TcpStream::connect(&address).await);
+                idle.extend(TcpStream::connect(&address).await);
             }
         }
     }
-    assert!(silent.len() > 600, "{} connections", silent.len());
+    assert!(idle.len() > 600, "{} connections", idle.len());
     for node in 0..3 {
         let engaged = cluster.cli_on(
             node,
@@ -58,7 +59,7 @@ async fn floods_of_connections_keep_no_operator_out() {
                 "org/acme",
                 "--reason",
                 "flood",
-                // Sooner than their handshakes' time is over.
+                // Shorter than the handshake timeout, so the idle connections are still open.
                 "--timeout",
                 "2s",
             ],
@@ -70,41 +71,42 @@ async fn floods_of_connections_keep_no_operator_out() {
             String::from_utf8_lossy(&engaged.stderr)
         );
     }
-    drop((held, silent));
+    drop((connections, idle));
 }
 
-/// A good certificate, so that nothing else refuses it.
+/// The leaf certificate is valid, so the chain's length is the only reason for a rejection.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_chain_of_certificates_is_refused() {
+async fn long_certificate_chain_is_rejected() {
     let cluster = Cluster::form(1, "");
     let mut agent = cluster.credentials("agent");
-    let [own, authority] = [&agent.cert, &agent.ca].map(|path| std::fs::read_to_string(path).unwrap());
+    let [leaf, ca] = [&agent.cert, &agent.ca].map(|path| std::fs::read_to_string(path).unwrap());
     agent.cert = cluster.dir().join("long.crt");
-    for (further, taken) in [(4, true), (5, false)] {
-        std::fs::write(&agent.cert, own.clone() + &authority.repeat(further)).unwrap();
+    for (extra_certificates, accepted) in [(4, true), (5, false)] {
+        std::fs::write(&agent.cert, leaf.clone() + &ca.repeat(extra_certificates)).unwrap();
         let mut client = ShackleDaemonClient::new(channel(&cluster.endpoint(0), &agent));
-        let asked = client
+        let result = client
             .get_session_state(sp::GetSessionStateRequest::default())
             .await;
-        assert_eq!(client::error_detail(&asked.unwrap_err()).is_some(), taken);
-        // The library says so before it connects.
-        assert_eq!(client::Pool::open(&cluster.endpoints(), &agent).is_ok(), taken);
+        assert_eq!(client::error_detail(&result.unwrap_err()).is_some(), accepted);
+        // The client library rejects the chain before it connects.
+        assert_eq!(client::Pool::open(&cluster.endpoints(), &agent).is_ok(), accepted);
         let inspected = haltgate().args(["pki", "inspect"]).arg(&agent.cert).output();
-        assert_eq!(inspected.unwrap().status.success(), taken);
-        assert_eq!(https_answers(&cluster.https(0), &agent), taken);
+        assert_eq!(inspected.unwrap().status.success(), accepted);
+        assert_eq!(https_accepts(&cluster.https(0), &agent), accepted);
     }
 }
 
-/// Whether the port at which a certificate is optional answers who shows this one.
-fn https_answers(address: &str, shown: &Credentials) -> bool {
+/// Returns whether the HTTPS listener, on which client certificates are optional, responds to a
+/// client with these credentials.
+fn https_accepts(address: &str, credentials: &Credentials) -> bool {
     let chain = |path| Vec::from_iter(CertificateDer::pem_file_iter(path).unwrap().map(Result::unwrap));
     let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(chain(&shown.ca));
+    roots.add_parsable_certificates(chain(&credentials.ca));
     let tls = rustls::ClientConfig::builder()
         .with_root_certificates(roots)
         .with_client_auth_cert(
-            chain(&shown.cert),
-            PrivateKeyDer::from_pem_file(&shown.key).unwrap(),
+            chain(&credentials.cert),
+            PrivateKeyDer::from_pem_file(&credentials.key).unwrap(),
         );
     let socket = std::net::TcpStream::connect(address).unwrap();
     let node = socket.peer_addr().unwrap().ip().into();
@@ -113,62 +115,63 @@ fn https_answers(address: &str, shown: &Credentials) -> bool {
     stream.write_all(b"GET / HTTP/1.1\r\nhost: node\r\n\r\n").is_ok() && stream.read_exact(&mut [0]).is_ok()
 }
 
-/// As under a flood from the same address, which `make room` makes.
+/// Simulates a handshake flood from the operator's own address. `make test-load` tests a real one.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_halt_whose_handshakes_are_turned_away_insists_and_a_list_does_not() {
+async fn engage_retries_rejected_handshakes_but_list_does_not() {
     let cluster = Cluster::form(1, "");
     cluster.fund("org/acme", "1.00");
     let halt = ["kill", "engage", "org/acme", "--reason", "flood"];
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    // After pauses that grow, a hundred attempts take ten seconds.
+    let idle = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // The proxy drops the first 100 connections. With exponential backoff, that many attempts would
+    // take ten seconds.
     for (command, gets_through) in [(&halt[..], true), (&["kill", "list"], false)] {
-        let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (mut asked, node) = (door.local_addr().unwrap().to_string(), cluster.endpoint(0));
+        let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (mut endpoints, node) = (proxy.local_addr().unwrap().to_string(), cluster.endpoint(0));
         if gets_through {
-            asked = format!("{asked},{}", silent.local_addr().unwrap());
+            endpoints = format!("{endpoints},{}", idle.local_addr().unwrap());
         }
-        let crowded = tokio::spawn(async move {
+        let proxy_task = tokio::spawn(async move {
             for _ in 0..100 {
-                drop(door.accept().await);
+                drop(proxy.accept().await);
             }
-            let (mut from, _) = door.accept().await.unwrap();
+            let (mut from, _) = proxy.accept().await.unwrap();
             let mut to = TcpStream::connect(node).await.unwrap();
             tokio::io::copy_bidirectional(&mut from, &mut to).await
         });
-        let output = cluster.cli_with_endpoints("operator", &asked, &[command, &["--timeout", "3s"]].concat());
-        crowded.abort();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.success(), gets_through, "{said}");
+        let output = cluster.cli_with_endpoints("operator", &endpoints, &[command, &["--timeout", "3s"]].concat());
+        proxy_task.abort();
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.success(), gets_through, "{text}");
         assert!(
-            gets_through || said.contains("closed during the handshake"),
-            "{said}"
+            gets_through || text.contains("closed during the handshake"),
+            "{text}"
         );
     }
 }
 
-/// Escape sequences of both kinds, letters that turn the line round or do not show, and a line of its own.
-const TEXT: &str = "\u{1b}]52;c;aGk=\u{7}\u{1b}[2J\u{9b}31m\u{202e}evil\u{200b}\u{2028}\r\nforged";
+/// Text with 7-bit and 8-bit escape sequences, bidirectional and invisible characters, and a forged
+/// line.
+const HOSTILE_TEXT: &str = "\u{1b}]52;c;aGk=\u{7}\u{1b}[2J\u{9b}31m\u{202e}evil\u{200b}\u{2028}\r\nforged";
 
-/// Runs a command that succeeds; what it prints is text that shows as itself.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_may_open_few_files_still_hears_an_operator() {
+async fn operator_can_connect_with_low_descriptor_limit() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     cluster.kill(0);
     cluster.start_with(0, &["prlimit", "--nofile=512:512"]);
-    cluster.wait_for("the node with few files", || {
+    cluster.wait_for("the node to become ready", || {
         cluster.status(0, false)?["ready"].as_bool()?.then_some(())
     });
-    let doors = [cluster.endpoint(0), cluster.peer(0)];
-    let mut silent = Vec::new();
+    let addresses = [cluster.endpoint(0), cluster.peer(0)];
+    let mut idle = Vec::new();
     for number in 0..600 {
-        // From many places, none of which is the operator's.
+        // Connect from many networks, none of which is the operator's.
         let from = format!("127.0.{}.2:0", number / 20 + 1);
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(from.parse().unwrap()).unwrap();
-        silent.extend(socket.connect(doors[number % 2].parse().unwrap()).await);
+        idle.extend(socket.connect(addresses[number % 2].parse().unwrap()).await);
     }
-    assert!(silent.len() > 512, "{} connections", silent.len());
+    assert!(idle.len() > 512, "{} connections", idle.len());
     let engage = [
         "kill",
         "engage",
@@ -182,52 +185,54 @@ async fn a_node_that_may_open_few_files_still_hears_an_operator() {
     assert!(engaged.status.success(), "{engaged:?}");
 }
 
-fn prints(cluster: &Cluster, caller: &str, args: &[&str]) -> String {
+/// Runs a command, asserts that it succeeds and prints only visible characters, and returns its
+/// output.
+fn assert_output_is_escaped(cluster: &Cluster, caller: &str, args: &[&str]) -> String {
     let output = cluster.cli(caller, args);
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8(said).expect("text");
-    assert!(matches!(output.status.code(), Some(0 | 6)), "{args:?}: {said:?}");
-    let raw = said.chars().find(|c| *c != '\n' && !is_visible(*c));
-    assert_eq!(raw, None, "{args:?}: {said:?}");
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8(text).expect("the output should be UTF-8");
+    assert!(matches!(output.status.code(), Some(0 | 6)), "{args:?}: {text:?}");
+    let raw = text.chars().find(|c| *c != '\n' && !is_visible(*c));
+    assert_eq!(raw, None, "{args:?}: {text:?}");
     assert!(
-        !said.lines().any(|line| line.starts_with("forged")),
-        "{args:?}: {said}"
+        !text.lines().any(|line| line.starts_with("forged")),
+        "{args:?}: {text}"
     );
-    said
+    text
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_others_wrote_reaches_no_terminal_as_it_is() {
+async fn cli_escapes_untrusted_text() {
     let cluster = Cluster::form(1, "");
     cluster.fund("org/acme", "5.00");
-    let asks = sp::GuardConfig {
+    let guard = sp::GuardConfig {
         hitl_mode: sp::HitlMode::HitlAlways.into(),
         pause_scope: sp::PauseScope::Call.into(),
         ..sp::GuardConfig::default()
     };
-    put_guard(&cluster, "org/acme", asks).await;
+    put_guard(&cluster, "org/acme", guard).await;
     let mut agent = ShackleDaemonClient::new(cluster.pool_on(0, "agent").channel());
     let register = sp::RegisterRequest {
         agent_id: "bot-1".to_owned(),
-        metadata: [("task".to_owned(), TEXT.to_owned())].into(),
+        metadata: [("task".to_owned(), HOSTILE_TEXT.to_owned())].into(),
         ..sp::RegisterRequest::default()
     };
     let session = agent.register(register).await.unwrap().into_inner().session_id;
-    let mut held = Vec::new();
+    let mut approval_ids = Vec::new();
     for number in 1..=2 {
-        let params = serde_json::json!({ TEXT: TEXT, "number": number });
+        let params = serde_json::json!({ HOSTILE_TEXT: HOSTILE_TEXT, "number": number });
         let call = sp::PreExecRequest {
             params_json: params.to_string().into_bytes(),
             ..search(&session, number)
         };
-        held.push(agent.pre_exec(call).await.unwrap().into_inner().approval_id);
+        approval_ids.push(agent.pre_exec(call).await.unwrap().into_inner().approval_id);
     }
     let issued = cluster.json("admin", &["api-key", "issue", "org/acme/agent/bot-1"]);
     let key = issued["id"].as_str().unwrap();
     let file = cluster.dir().join("guard.toml");
     std::fs::write(&file, "max_total_calls = 9\n").unwrap();
 
-    let orders: [(&str, &[&str]); 7] = [
+    let commands: [(&str, &[&str]); 7] = [
         (
             "admin",
             &["guard", "put", "org/acme/guard/team", file.to_str().unwrap()],
@@ -235,15 +240,15 @@ async fn what_others_wrote_reaches_no_terminal_as_it_is() {
         ("admin", &["budget", "grant", "org/acme", "1"]),
         ("admin", &["kill", "engage", "org/acme/agent/bot-2"]),
         ("operator", &["session", "pause", &session]),
-        ("approver", &["approvals", "reject", &held[0]]),
+        ("approver", &["approvals", "reject", &approval_ids[0]]),
         ("admin", &["identity", "revoke", "org/acme/agent/bot-3"]),
         ("admin", &["api-key", "revoke", key]),
     ];
-    for (caller, order) in orders {
-        prints(&cluster, caller, &[order, &["--reason", TEXT]].concat());
+    for (caller, command) in commands {
+        assert_output_is_escaped(&cluster, caller, &[command, &["--reason", HOSTILE_TEXT]].concat());
     }
     let mut shown = 0;
-    let looks: [(&str, &[&str]); 13] = [
+    let queries: [(&str, &[&str]); 13] = [
         ("admin", &["status"]),
         ("admin", &["members"]),
         ("admin", &["kill", "list"]),
@@ -255,17 +260,17 @@ async fn what_others_wrote_reaches_no_terminal_as_it_is() {
         ("operator", &["session", "list", "org/acme"]),
         ("operator", &["session", "show", &session]),
         ("approver", &["approvals", "list"]),
-        ("approver", &["approvals", "show", &held[1]]),
+        ("approver", &["approvals", "show", &approval_ids[1]]),
         ("auditor", &["audit", "tail", "--no-follow", "--from", "1"]),
     ];
-    for (caller, look) in looks {
-        shown += prints(&cluster, caller, look).matches("evil").count();
+    for (caller, query) in queries {
+        shown += assert_output_is_escaped(&cluster, caller, query).matches("evil").count();
     }
-    assert!(shown >= 10, "what was written is to be read: {shown}");
+    assert!(shown >= 10, "the escaped text should still be readable, but it appeared only {shown} times");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_certificate_that_is_no_members_forwards_nothing() {
+async fn non_member_node_certificate_is_rejected() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     cluster.json("operator", &["kill", "engage", "org/acme", "--reason", "test"]);
@@ -281,7 +286,7 @@ async fn a_node_certificate_that_is_no_members_forwards_nothing() {
         "{}",
         String::from_utf8_lossy(&issued.stderr)
     );
-    let stranger = Credentials {
+    let non_member = Credentials {
         ca: dir.join("ca.crt"),
         cert: dir.join("stranger.crt"),
         key: dir.join("stranger.key"),
@@ -303,7 +308,7 @@ async fn a_node_certificate_that_is_no_members_forwards_nothing() {
         incident_id: String::new(),
     });
     for node in 0..3 {
-        let mut client = PeerClient::new(channel(&cluster.peer(node), &stranger));
+        let mut client = PeerClient::new(channel(&cluster.peer(node), &non_member));
         let hello = peer::HelloRequest {
             sender: Some(peer::Sender {
                 node: "9".to_owned(),
@@ -314,7 +319,7 @@ async fn a_node_certificate_that_is_no_members_forwards_nothing() {
         let hello = client
             .hello(hello)
             .await
-            .expect("anyone of the authority may say hello")
+            .expect("any node certificate from the CA should be allowed to call Hello")
             .into_inner();
         for raft_id in [hello.raft_id, hello.leader_id, 1] {
             let request = peer::ForwardRequest {
@@ -329,11 +334,11 @@ async fn a_node_certificate_that_is_no_members_forwards_nothing() {
                 urgent: true,
                 traceparent: String::new(),
             };
-            let status = client.forward(request).await.expect_err("a stranger's command");
+            let status = client.forward(request).await.expect_err("a non-member's command should be rejected");
             assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
         }
-        refuses_raft_messages(&mut client, &hello).await;
-        // Nor does it take a member's place with a made-up id.
+        assert_raft_messages_rejected(&mut client, &hello).await;
+        // The non-member also cannot join with an invented Raft ID.
         let join = peer::JoinRequest {
             sender: Some(peer::Sender {
                 raft_id: 1,
@@ -350,8 +355,9 @@ async fn a_node_certificate_that_is_no_members_forwards_nothing() {
     assert_eq!(halts.as_array().unwrap().len(), 1, "{halts}");
 }
 
-/// Raft's own messages from a node that is no member, under its own id and under others'.
-async fn refuses_raft_messages(client: &mut PeerClient<Channel>, hello: &peer::HelloResponse) {
+/// Asserts that a non-member's Raft messages are rejected, whether they carry its own Raft ID or a
+/// member's.
+async fn assert_raft_messages_rejected(client: &mut PeerClient<Channel>, hello: &peer::HelloResponse) {
     for raft_id in [9, hello.raft_id, hello.leader_id] {
         let sender = Some(peer::Sender {
             cluster_id: hello.cluster_id.clone(),
@@ -385,15 +391,16 @@ async fn refuses_raft_messages(client: &mut PeerClient<Channel>, hello: &peer::H
                 .map(drop),
         ];
         for refused in refusals {
-            let status = refused.expect_err("a stranger's message");
+            let status = refused.expect_err("a non-member's Raft message should be rejected");
             assert_eq!(status.code(), Code::PermissionDenied, "{raft_id}: {status:?}");
         }
     }
 }
 
-/// A node that does not lead says so: a command makes one hop, and only under the sender's own name.
+/// A command is forwarded at most once, and only under the sender's own identity. A follower that
+/// receives one responds that it is not the leader.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forwarded_command_goes_no_further() {
+async fn follower_does_not_relay_forwarded_command() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     let leader = cluster.leader();
@@ -420,16 +427,16 @@ async fn a_forwarded_command_goes_no_further() {
         cert: dir.join(format!("node-{}.crt", member + 1)),
         key: dir.join(format!("node-{}.key", member + 1)),
     };
-    // Under another member's name it is nobody's.
+    // A command that claims to come from another member is rejected.
     let mut as_another = request.clone();
     if let Some(sender) = &mut as_another.sender {
         (sender.node, sender.raft_id) = ((follower + 1).to_string(), raft_id(follower));
         sender.to_raft_id = raft_id(leader);
     }
     let mut client = PeerClient::new(channel(&cluster.peer(leader), &certificate));
-    let status = client.forward(as_another).await.expect_err("another's name");
+    let status = client.forward(as_another).await.expect_err("a false sender should be rejected");
     assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
-    // And who vouches for a command stands in its entry.
+    // The audit entry records the node that authenticated the command.
     cluster.json_on(
         member,
         "operator",
@@ -453,7 +460,7 @@ async fn a_forwarded_command_goes_no_further() {
 }
 
 #[test]
-fn data_of_another_node_or_with_pieces_missing_is_refused() {
+fn foreign_or_incomplete_data_directory_is_rejected() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     cluster.wait_idle();
@@ -465,24 +472,24 @@ fn data_of_another_node_or_with_pieces_missing_is_refused() {
     let (own, aside) = (data(one), cluster.dir().join("aside"));
     std::fs::rename(&own, &aside).unwrap();
     std::fs::rename(data(other), &own).unwrap();
-    refused(&cluster, one, "this data directory belongs to node");
+    assert_startup_fails(&cluster, one, "this data directory belongs to node");
     std::fs::rename(&own, data(other)).unwrap();
     std::fs::rename(&aside, &own).unwrap();
 
-    // The log's newest file is gone, the state that was applied from it is not.
+    // Delete the Raft log's write-ahead files, but keep the state that was applied from them.
     for entry in std::fs::read_dir(own.join("log")).unwrap() {
         let path = entry.unwrap().path();
         if path.extension().is_some_and(|extension| extension == "log") {
             std::fs::remove_file(path).unwrap();
         }
     }
-    refused(&cluster, one, "damaged");
+    assert_startup_fails(&cluster, one, "damaged");
     cluster.start(other);
     cluster.leader();
-    // Wiped, it comes back as a new node.
+    // After a wipe, the node rejoins as a new member.
     cluster.wipe(one);
     cluster.start(one);
-    cluster.wait_for("it votes again", || {
+    cluster.wait_for("the node to become a voter", || {
         let status = cluster.status(one, false)?;
         let members = status["members"].as_array()?;
         members
@@ -493,14 +500,14 @@ fn data_of_another_node_or_with_pieces_missing_is_refused() {
     cluster.wait_converged();
 }
 
-fn refused(cluster: &Cluster, node: usize, reason: &str) {
+fn assert_startup_fails(cluster: &Cluster, node: usize, reason: &str) {
     let ran = haltgate()
         .args(["server", "--config"])
         .arg(cluster.config(node))
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-    assert!(!ran.status.success() && said.contains(reason), "{said}");
+    let text = String::from_utf8_lossy(&ran.stderr).into_owned();
+    assert!(!ran.status.success() && text.contains(reason), "{text}");
 }
 
 pub fn channel(address: &str, credentials: &Credentials) -> Channel {

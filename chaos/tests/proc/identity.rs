@@ -1,9 +1,12 @@
-//! A certificate of another agent, organization or role, or none: refused on every RPC, the victim unchanged.
+//! Tests authorization and revocation.
+//!
+//! Every RPC must reject a caller with the wrong agent identity, organization or role, or without a
+//! certificate, and must leave the victim's state unchanged.
 
 #![expect(
     clippy::expect_used,
     clippy::panic,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,13 +28,14 @@ use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-/// Who else may not: certificates that have no business with bot-1's session, by RPC.
-struct Row {
+/// An RPC, and the callers that must not be able to use it on the session or organization of
+/// `bot-1`.
+struct Case {
     rpc: &'static str,
     refused: &'static [&'static str],
 }
 
-const NOT_AN_AGENT_OF_IT: &[&str] = &[
+const ALL_BUT_THE_AGENT: &[&str] = &[
     "agent2",
     "other",
     "sidecar",
@@ -42,7 +46,7 @@ const NOT_AN_AGENT_OF_IT: &[&str] = &[
     "cluster_auditor",
     "admin",
 ];
-const NO_OPERATOR_OF_IT: &[&str] = &[
+const NON_OPERATORS: &[&str] = &[
     "agent",
     "agent2",
     "other",
@@ -51,7 +55,7 @@ const NO_OPERATOR_OF_IT: &[&str] = &[
     "auditor",
     "cluster_auditor",
 ];
-const NO_ADMIN: &[&str] = &[
+const NON_ADMINS: &[&str] = &[
     "agent",
     "agent2",
     "other",
@@ -62,89 +66,89 @@ const NO_ADMIN: &[&str] = &[
     "cluster_operator",
     "cluster_auditor",
 ];
-const NO_AUDITOR: &[&str] = &["agent", "agent2", "other", "sidecar", "operator", "approver"];
+const NON_AUDITORS: &[&str] = &["agent", "agent2", "other", "sidecar", "operator", "approver"];
 
-const ROWS: &[Row] = &[
-    Row {
+const CASES: &[Case] = &[
+    Case {
         rpc: "Register",
-        refused: NOT_AN_AGENT_OF_IT,
+        refused: ALL_BUT_THE_AGENT,
     },
-    Row {
+    Case {
         rpc: "Resume",
-        refused: NOT_AN_AGENT_OF_IT,
+        refused: ALL_BUT_THE_AGENT,
     },
-    Row {
+    Case {
         rpc: "PreExec",
-        refused: NOT_AN_AGENT_OF_IT,
+        refused: ALL_BUT_THE_AGENT,
     },
-    Row {
+    Case {
         rpc: "PostExec",
-        refused: NOT_AN_AGENT_OF_IT,
+        refused: ALL_BUT_THE_AGENT,
     },
-    Row {
+    Case {
         rpc: "Heartbeat",
-        refused: NOT_AN_AGENT_OF_IT,
+        refused: ALL_BUT_THE_AGENT,
     },
-    Row {
+    Case {
         rpc: "GetSessionState",
-        refused: NOT_AN_AGENT_OF_IT,
+        refused: ALL_BUT_THE_AGENT,
     },
-    Row {
+    Case {
         rpc: "EndSession",
-        refused: NOT_AN_AGENT_OF_IT,
+        refused: ALL_BUT_THE_AGENT,
     },
-    Row {
+    Case {
         rpc: "Halts.Engage",
-        refused: NO_OPERATOR_OF_IT,
+        refused: NON_OPERATORS,
     },
-    Row {
+    Case {
         rpc: "Halts.Release",
-        refused: NO_ADMIN,
+        refused: NON_ADMINS,
     },
-    Row {
+    Case {
         rpc: "Budgets.Set",
-        refused: NO_OPERATOR_OF_IT,
+        refused: NON_OPERATORS,
     },
-    Row {
+    Case {
         rpc: "Budgets.Grant",
-        refused: NO_OPERATOR_OF_IT,
+        refused: NON_OPERATORS,
     },
-    Row {
+    Case {
         rpc: "Guards.Put",
-        refused: NO_OPERATOR_OF_IT,
+        refused: NON_OPERATORS,
     },
-    Row {
+    Case {
         rpc: "Sessions.ResetCircuit",
-        refused: NO_OPERATOR_OF_IT,
+        refused: NON_OPERATORS,
     },
-    Row {
+    Case {
         rpc: "Sessions.Pause",
-        refused: NO_OPERATOR_OF_IT,
+        refused: NON_OPERATORS,
     },
-    Row {
+    Case {
         rpc: "Sessions.Resume",
-        refused: NO_OPERATOR_OF_IT,
+        refused: NON_OPERATORS,
     },
-    Row {
+    Case {
         rpc: "Sessions.Terminate",
-        refused: NO_OPERATOR_OF_IT,
+        refused: NON_OPERATORS,
     },
-    Row {
+    Case {
         rpc: "Cluster.Remove",
-        refused: NO_OPERATOR_OF_IT,
+        refused: NON_OPERATORS,
     },
-    Row {
+    Case {
         rpc: "Audit.GetEntry",
-        refused: NO_AUDITOR,
+        refused: NON_AUDITORS,
     },
-    Row {
+    Case {
         rpc: "Audit.Stream",
-        refused: NO_AUDITOR,
+        refused: NON_AUDITORS,
     },
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_may_not_is_refused_on_every_rpc_and_the_victim_is_unchanged() {
+async fn unauthorized_callers_are_rejected_on_every_rpc() {
     let cluster = Cluster::form(3, "[limits]\nregisters_per_second_per_address = 0\n");
     cluster.fund("org/acme", "5.00");
     cluster.fund("org/globex", "5.00");
@@ -163,7 +167,7 @@ async fn who_may_not_is_refused_on_every_rpc_and_the_victim_is_unchanged() {
         nonce: 1,
         ..sp::PreExecRequest::default()
     };
-    agent.pre_exec(call).await.expect("a verdict");
+    agent.pre_exec(call).await.expect("the call should receive a verdict");
     let victim = || {
         (
             cluster.json("admin", &["session", "show", &session]),
@@ -174,40 +178,40 @@ async fn who_may_not_is_refused_on_every_rpc_and_the_victim_is_unchanged() {
     };
     let before = victim();
 
-    for row in ROWS {
-        for caller in row.refused {
+    for case in CASES {
+        for caller in case.refused {
             let channel = cluster
-                .pool_on(usize::from(row.rpc.len() % 3 == 0), caller)
+                .pool_on(usize::from(case.rpc.len() % 3 == 0), caller)
                 .channel();
-            let status = attempt(row.rpc, channel, &session)
+            let status = attempt(case.rpc, channel, &session)
                 .await
                 .err()
-                .unwrap_or_else(|| panic!("{caller} was let through on {}", row.rpc));
-            let detail = client::error_detail(&status).expect("a detail");
-            // Another organization's session is answered like one that is not there.
-            let told = match status.code() {
+                .unwrap_or_else(|| panic!("{caller} was allowed to call {}", case.rpc));
+            let detail = client::error_detail(&status).expect("the status should have an error detail");
+            // Another organization's session is reported as not found.
+            let expected_code = match status.code() {
                 Code::PermissionDenied | Code::Unauthenticated => "AUTHENTICATION_FAILED",
                 _ => "SESSION_NOT_FOUND",
             };
-            assert_eq!(detail.code, told, "{caller} on {}: {status:?}", row.rpc);
+            assert_eq!(detail.code, expected_code, "{caller} on {}: {status:?}", case.rpc);
         }
-        // No certificate at all: there is no connection.
-        let status = attempt(row.rpc, without_certificate(&cluster), &session)
+        // Without a certificate, the TLS handshake fails.
+        let status = attempt(case.rpc, without_certificate(&cluster), &session)
             .await
-            .expect_err("no certificate");
-        assert!(client::error_detail(&status).is_none(), "{}: {status:?}", row.rpc);
+            .expect_err("a client without a certificate should be rejected");
+        assert!(client::error_detail(&status).is_none(), "{}: {status:?}", case.rpc);
     }
     assert_eq!(victim(), before);
 }
 
-/// Somebody's command is answered; who is revoked is not even let in.
-fn may(cluster: &Cluster, node: usize, caller: &str) -> bool {
+/// Returns whether a node admits the caller, by running a read-only command.
+fn is_admitted(cluster: &Cluster, node: usize, caller: &str) -> bool {
     let listed = cluster.cli_on(node, caller, &["kill", "list", "--timeout", "1s"]);
     listed.status.success()
 }
 
-/// Whether a new call of bot-1 is decided through a node.
-async fn decides(cluster: &Cluster, node: usize, session: &str) -> Result<(), Status> {
+/// Sends a new call of `bot-1` through a node, and succeeds if it receives a verdict.
+async fn try_call(cluster: &Cluster, node: usize, session: &str) -> Result<(), Status> {
     static NEXT: AtomicU64 = AtomicU64::new(10);
     let call = search(session, NEXT.fetch_add(1, Ordering::Relaxed));
     let mut agent = ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel());
@@ -215,13 +219,13 @@ async fn decides(cluster: &Cluster, node: usize, session: &str) -> Result<(), St
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_revoked_is_out_on_every_node_through_failover_and_restart() {
+async fn revocation_survives_failover_and_restart() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    // Somebody who could undo it, beside those who could not.
+    // Include an admin, whose role could otherwise undo the revocation.
     cluster.issue("admin2", "cluster/admin/ann");
-    let people = [
+    let users = [
         ("approver", "org/acme/approver/ada"),
         ("cluster_operator", "cluster/operator/omar"),
         ("admin2", "cluster/admin/ann"),
@@ -229,109 +233,110 @@ async fn who_is_revoked_is_out_on_every_node_through_failover_and_restart() {
     let mut streams = Vec::new();
     for node in 0..3 {
         assert!(
-            people.iter().all(|(caller, _)| may(&cluster, node, caller)),
+            users.iter().all(|(caller, _)| is_admitted(&cluster, node, caller)),
             "node {node}"
         );
         let session_ids = vec![session.clone()];
         let pool = cluster.pool_on(node, "agent");
         let mut agent = ShackleDaemonClient::new(pool.channel());
         let watch = agent.watch_control(sp::WatchControlRequest { session_ids }).await;
-        streams.push((pool, watch.expect("a stream").into_inner()));
+        streams.push((pool, watch.expect("the stream should open").into_inner()));
     }
-    for (_, identity) in people.into_iter().chain([("agent", "org/acme/agent/bot-1")]) {
+    for (_, identity) in users.into_iter().chain([("agent", "org/acme/agent/bot-1")]) {
         let revoked = cluster.json("admin", &["identity", "revoke", identity, "--reason", "stolen"]);
         assert_eq!(revoked["confirmed_by_all"], true, "{revoked}");
     }
-    let answered = Instant::now();
+    let revoked_at = Instant::now();
     for (_pool, mut stream) in streams {
         while let Ok(message) = stream.message().await {
-            assert!(message.is_some(), "it ended without a word");
+            assert!(message.is_some(), "the stream ended without an error status");
         }
     }
     println!(
-        "streams on all nodes ended {:?} after the answer",
-        answered.elapsed()
+        "the streams on all nodes ended {:?} after the revocation",
+        revoked_at.elapsed()
     );
-    assert!(answered.elapsed() < Duration::from_millis(1_500));
+    assert!(revoked_at.elapsed() < Duration::from_millis(1_500));
 
-    let out = async |cluster: &Cluster| {
+    let assert_revoked = async |cluster: &Cluster| {
         for node in (0..3).filter(|node| cluster.is_running(*node)) {
-            assert!(may(cluster, node, "admin"), "node {node} answers");
-            let (caller, _) = people[node % people.len()];
-            assert!(!may(cluster, node, caller), "{caller} on node {node}");
-            assert!(decides(cluster, node, &session).await.is_err(), "node {node}");
+            assert!(is_admitted(cluster, node, "admin"), "node {node} should still admit the admin");
+            let (caller, _) = users[node % users.len()];
+            assert!(!is_admitted(cluster, node, caller), "{caller} on node {node}");
+            assert!(try_call(cluster, node, &session).await.is_err(), "node {node}");
         }
     };
-    out(&cluster).await;
+    assert_revoked(&cluster).await;
     let leader = cluster.leader();
     cluster.kill(leader);
     cluster.leader();
-    out(&cluster).await;
-    // Who is revoked while a node is away is told which one did not hear it.
+    assert_revoked(&cluster).await;
+    // If a node is down during a revocation, the response lists it as unconfirmed.
     let revoked = cluster.json(
         "admin",
         &["identity", "revoke", "org/acme/auditor/aki", "--reason", "stolen"],
     );
     assert_eq!(revoked["confirmed_by_all"], false, "{revoked}");
-    let missing = revoked["not_confirmed_by"].as_array().expect("its nodes");
+    let missing = revoked["not_confirmed_by"].as_array().expect("the response should list the unconfirmed nodes");
     assert_eq!(missing.len(), 1, "{revoked}");
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| cluster.start(node));
     cluster.leader();
-    out(&cluster).await;
+    assert_revoked(&cluster).await;
 }
 
-/// A leader whose certificate was stolen: the others elect another, and nothing is decided through it.
+/// When the leader's identity is revoked, the other nodes elect a new leader, and the revoked node
+/// returns no more verdicts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_node_neither_leads_nor_forwards() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let lost = cluster.leader();
-    let others: Vec<usize> = (0..3).filter(|node| *node != lost).collect();
-    let identity = format!("node/{}", lost + 1);
-    let order = |cluster: &Cluster, act: &str, reason: &str| {
+    let compromised = cluster.leader();
+    let others: Vec<usize> = (0..3).filter(|node| *node != compromised).collect();
+    let identity = format!("node/{}", compromised + 1);
+    let identity_command = |cluster: &Cluster, action: &str, reason: &str| {
         cluster.json_on(
             others[0],
             "admin",
-            &["identity", act, &identity, reason, "stolen", "--timeout", "10s"],
+            &["identity", action, &identity, reason, "stolen", "--timeout", "10s"],
         )
     };
-    order(&cluster, "revoke", "--reason");
+    identity_command(&cluster, "revoke", "--reason");
     cluster.wait_for("another leader", || cluster.find_leader(&others));
-    decides_soon(&cluster, others[0], &session).await;
-    let refused = decides(&cluster, lost, &session).await;
-    let status = refused.expect_err("nothing is decided through it");
+    wait_for_verdict(&cluster, others[0], &session).await;
+    let refused = try_call(&cluster, compromised, &session).await;
+    let status = refused.expect_err("the revoked node should not return a verdict");
     assert!(
         matches!(status.code(), Code::Unavailable | Code::Unauthenticated),
         "{status:?}"
     );
-    // Nor does it after a restart of those who shut it out.
+    // The revocation still applies after the other nodes restart.
     for node in &others {
         cluster.kill(*node);
         cluster.start(*node);
     }
-    decides_soon(&cluster, others[0], &session).await;
-    assert!(decides(&cluster, lost, &session).await.is_err());
-    order(&cluster, "reinstate", "--justification");
-    decides_soon(&cluster, lost, &session).await;
+    wait_for_verdict(&cluster, others[0], &session).await;
+    assert!(try_call(&cluster, compromised, &session).await.is_err());
+    identity_command(&cluster, "reinstate", "--justification");
+    wait_for_verdict(&cluster, compromised, &session).await;
     cluster.wait_converged();
 }
 
-/// Leadership may move once more while it is asked.
-async fn decides_soon(cluster: &Cluster, node: usize, session: &str) {
-    let begun = Instant::now();
-    while let Err(status) = decides(cluster, node, session).await {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{status:?}");
+/// Retries a call until it receives a verdict, because leadership may still be changing.
+async fn wait_for_verdict(cluster: &Cluster, node: usize, session: &str) {
+    let started = Instant::now();
+    while let Err(status) = try_call(cluster, node, session).await {
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{status:?}");
     }
 }
 
 fn without_certificate(cluster: &Cluster) -> Channel {
-    let ca = std::fs::read(cluster.credentials("agent").ca).expect("the authority");
+    let ca = std::fs::read(cluster.credentials("agent").ca).expect("the CA certificate should be readable");
     Endpoint::from_shared(format!("https://{}", cluster.endpoint(0)))
         .expect("the address should be valid")
         .tls_config(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)))
-        .expect("TLS")
+        .expect("the TLS configuration should be valid")
         .connect_lazy()
 }
 
@@ -507,20 +512,20 @@ async fn attempt(rpc: &str, channel: Channel, session: &str) -> Result<(), Statu
                 .await
                 .map(drop)
         }
-        other => panic!("no such RPC in this table: {other}"),
+        other => panic!("unknown RPC in the test table: {other}"),
     }
 }
 
-/// A follower keeps a stream open to the leader for all calls that come to it.
+/// A follower forwards all of its calls to the leader over one long-lived stream.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revoked_follower_forwards_nothing_on_a_stream_that_is_open() {
+async fn revoked_follower_cannot_forward_on_open_stream() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     let leader = cluster.leader();
-    let lost = (leader + 1) % 3;
-    let session = register(&cluster, lost, "agent", "bot-1", None).await;
-    decides(&cluster, lost, &session).await.expect("it forwards");
-    let identity = format!("node/{}", lost + 1);
+    let compromised = (leader + 1) % 3;
+    let session = register(&cluster, compromised, "agent", "bot-1", None).await;
+    try_call(&cluster, compromised, &session).await.expect("the follower should forward the call");
+    let identity = format!("node/{}", compromised + 1);
     let revoke = [
         "identity",
         "revoke",
@@ -532,22 +537,23 @@ async fn a_revoked_follower_forwards_nothing_on_a_stream_that_is_open() {
     ];
     cluster.json_on(leader, "admin", &revoke);
     for _ in 0..5 {
-        let refused = decides(&cluster, lost, &session).await;
-        refused.expect_err("nothing is decided through it");
+        let refused = try_call(&cluster, compromised, &session).await;
+        refused.expect_err("the revoked node should not return a verdict");
     }
-    decides(&cluster, leader, &session)
+    try_call(&cluster, leader, &session)
         .await
-        .expect("the others decide");
+        .expect("the leader should still return verdicts");
 
-    // Nor does it get anything more of the log, and whoever would leave no quorum is not revoked.
+    // The revoked node receives no more log entries. A revocation that would leave no quorum is
+    // rejected.
     let applied = |node| cluster.status(node, false)?["applied_index"].as_u64();
-    let before = cluster.wait_for("its state", || applied(lost));
+    let before = cluster.wait_for("the revoked node's applied index", || applied(compromised));
     let spare = (leader + 2) % 3;
     cluster.fund("org/acme", "6.00");
-    cluster.wait_for("the other two go on", || {
+    cluster.wait_for("the other two nodes to make progress", || {
         (applied(leader)? > before + 3 && applied(spare)? > before + 3).then_some(())
     });
-    assert!(applied(lost).expect("it still says so") <= before + 1);
+    assert!(applied(compromised).expect("the revoked node should still report its status") <= before + 1);
     let second = format!("node/{}", spare + 1);
     let refused = cluster.cli_on(
         leader,
@@ -556,7 +562,7 @@ async fn a_revoked_follower_forwards_nothing_on_a_stream_that_is_open() {
     );
     let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && reason.contains("no quorum"), "{reason}");
-    // By whatever it is revoked, and whoever else does not answer.
+    // The quorum check also counts unreachable nodes, and applies to revocations by serial number.
     cluster.json_on(
         leader,
         "admin",
@@ -567,19 +573,19 @@ async fn a_revoked_follower_forwards_nothing_on_a_stream_that_is_open() {
         .args(["pki", "inspect"])
         .arg(certificate)
         .output()
-        .expect("it runs");
+        .expect("haltgate should run");
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
     let serial = shown.split_whitespace().find(|word| word.starts_with("serial/"));
     let serial = serial
-        .expect("its serial number")
+        .expect("the output should contain the serial number")
         .trim_end_matches(',')
         .to_owned();
-    cluster.kill(lost);
-    for mark in [second, serial] {
+    cluster.kill(compromised);
+    for revocation_key in [second, serial] {
         let revoke = [
             "identity",
             "revoke",
-            &mark,
+            &revocation_key,
             "--reason",
             "stolen",
             "--timeout",
@@ -589,7 +595,7 @@ async fn a_revoked_follower_forwards_nothing_on_a_stream_that_is_open() {
         let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
         assert!(
             !refused.status.success() && reason.contains("no quorum"),
-            "{mark}: {reason}"
+            "{revocation_key}: {reason}"
         );
     }
 }

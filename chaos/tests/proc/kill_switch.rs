@@ -1,10 +1,10 @@
-//! After the answer of `kill engage` nothing of its scope is allowed: not during failover, not after restart,
-//! not in a new session, not on a node that came back from nothing.
+//! Tests that no call in a scope is allowed after `kill engage` has returned. This includes
+//! failovers, restarts, new sessions and nodes that were rebuilt from a snapshot.
 
 #![expect(
     clippy::expect_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use chaos::load::{CallRecord, Load, LoadConfig};
 use client::{Client, Registration};
 use wire::proto::shackle::v1 as sp;
 
-/// Some 200 calls a second.
-fn pace() -> LoadConfig {
+/// Returns a load of about 200 calls per second.
+fn load_config() -> LoadConfig {
     LoadConfig {
         agents: 8,
         pause: Duration::from_millis(40),
@@ -30,11 +30,11 @@ fn pace() -> LoadConfig {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_allowed_after_the_kill_switch_answered() {
+async fn halt_survives_failover_restart_and_wipe() {
     let mut cluster = Cluster::form(3, "[raft]\nsnapshot_every = 500\nretained_entries = 200\n");
     cluster.fund("org/acme", "1000.00");
-    let load = Load::start(&cluster, pace());
-    cluster.wait_for("some verdicts", || {
+    let load = Load::start(&cluster, load_config());
+    cluster.wait_for("the load to produce verdicts", || {
         (cluster.status(0, false)?["head_sequence"].as_u64()? > 300).then_some(())
     });
 
@@ -42,55 +42,55 @@ async fn nothing_is_allowed_after_the_kill_switch_answered() {
     let from = Instant::now();
     assert_eq!(engaged["confirmed_by_all"], true, "{engaged}");
 
-    // The leader dies in between, and every node starts again once.
+    // Kill the leader, and then restart every node once.
     let leader = cluster.leader();
     cluster.kill(leader);
     cluster.leader();
     cluster.start(leader);
-    still_refused(&cluster).await;
+    assert_still_halted(&cluster).await;
     for node in 0..3 {
         cluster.kill(node);
         cluster.start(node);
         cluster.leader();
     }
-    still_refused(&cluster).await;
+    assert_still_halted(&cluster).await;
 
-    // A node that lost everything comes back by snapshot.
+    // A wiped node recovers the halt from a snapshot.
     let wiped = (cluster.leader() + 1) % 3;
     cluster.wipe(wiped);
     cluster.start(wiped);
-    cluster.wait_for("the wiped node votes again", || votes(&cluster, wiped));
-    still_refused(&cluster).await;
+    cluster.wait_for("the wiped node to become a voter", || check_voter(&cluster, wiped));
+    assert_still_halted(&cluster).await;
 
-    // It was asked all the while, and is still: a hundred refusals more.
+    // Wait for more denials, to confirm that the load is still running.
     let head = || cluster.status(wiped, false)?["head_sequence"].as_u64();
-    let before = cluster.wait_for("a head", head);
-    cluster.wait_for("more refusals", || (head()? > before + 150).then_some(()));
+    let before = cluster.wait_for("the head sequence number", head);
+    cluster.wait_for("more denials", || (head()? > before + 150).then_some(()));
 
-    let asked = load.stop().await;
-    let late = allowed_after(&asked, from);
+    let calls = load.stop().await;
+    let late = allowed_after(&calls, from);
     assert!(
         late.is_empty(),
-        "{} calls were allowed after the answer, such as {:?}",
+        "{} calls were allowed after the halt was engaged, such as {:?}",
         late.len(),
         late.first()
     );
-    let refused = asked
+    let refused = calls
         .iter()
         .flat_map(|call| &call.responses)
-        .filter(|answered| answered.invoked > from && answered.response.reason == "run_halted:organization");
-    assert!(refused.count() > 100, "the load went on");
+        .filter(|record| record.invoked > from && record.response.reason == "run_halted:organization");
+    assert!(refused.count() > 100, "too few calls were denied during the halt");
 
     cluster.wait_converged();
     let chain = cluster.chain(wiped);
-    checks::assert_responses_audited(&asked, &chain);
+    checks::assert_responses_audited(&calls, &chain);
     let engaged_at = chain
         .iter()
         .position(|entry| entry["kind"] == "halt_engaged")
-        .expect("the engagement");
+        .expect("the chain should contain the halt");
     assert_eq!(checks::verdicts(&chain[engaged_at..], "ALLOW").count(), 0);
 
-    // Released, it runs again.
+    // Calls are allowed again after the release.
     cluster.json(
         "admin",
         &["kill", "release", "org/acme", "--justification", "test over"],
@@ -99,36 +99,36 @@ async fn nothing_is_allowed_after_the_kill_switch_answered() {
     assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
 }
 
-/// A node that hangs still takes connections.
+/// A suspended node still accepts TCP connections, so the CLI cannot rely on a connection error.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_order_to_stop_passes_a_node_that_says_nothing() {
+async fn engage_bypasses_unresponsive_node() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1.00");
     let leader = cluster.leader();
-    let (silent, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let endpoints = [silent, other, leader]
+    let (suspended, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let endpoints = [suspended, other, leader]
         .map(|node| cluster.endpoint(node))
         .join(",");
-    signal(cluster.pid(silent), "STOP");
-    let began = Instant::now();
-    let order = ["kill", "engage", "org/acme", "--reason", "stray"];
-    let output = cluster.cli_with_endpoints("operator", &endpoints, &order);
-    let took = began.elapsed();
+    signal(cluster.pid(suspended), "STOP");
+    let started = Instant::now();
+    let command = ["kill", "engage", "org/acme", "--reason", "stray"];
+    let output = cluster.cli_with_endpoints("operator", &endpoints, &command);
+    let took = started.elapsed();
     let response = one_call(&cluster, other).await;
-    signal(cluster.pid(silent), "CONT");
-    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert_eq!(response.reason, "run_halted:organization", "{said}");
-    assert!(took < Duration::from_secs(1), "{took:?}: {said}");
+    signal(cluster.pid(suspended), "CONT");
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert_eq!(response.reason, "run_halted:organization", "{text}");
+    assert!(took < Duration::from_secs(1), "{took:?}: {text}");
     assert!(
-        said.contains(&format!("node {}: unreachable", silent + 1)),
-        "{said}"
+        text.contains(&format!("node {}: unreachable", suspended + 1)),
+        "{text}"
     );
 }
 
-/// What it was allowed before it hung, it may still have in its hands when it wakes. Whoever asks with the library's deadline
-/// does not take it any more.
+/// A suspended node may resume with an ALLOW that it has not sent yet. A client with the default
+/// deadline must no longer accept it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_hung_gives_out_no_allow_of_before() {
+async fn resumed_node_delivers_no_stale_allow() {
     const ROUNDS: u64 = 12;
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
@@ -136,7 +136,7 @@ async fn a_node_that_hung_gives_out_no_allow_of_before() {
     let others = [(hung + 1) % 3, (hung + 2) % 3]
         .map(|node| cluster.endpoint(node))
         .join(",");
-    let order = |caller: &str, args: &[&str]| {
+    let command = |caller: &str, args: &[&str]| {
         let output = cluster.cli_with_endpoints(caller, &others, args);
         assert!(
             output.status.success(),
@@ -151,20 +151,20 @@ async fn a_node_that_hung_gives_out_no_allow_of_before() {
     let mut interrupted = 0;
     for round in 0..ROUNDS {
         let stop = Arc::new(AtomicBool::new(false));
-        let ask = |session: &String| {
+        let spawn_agent = |session: &String| {
             let client = cluster.client_on(hung, "agent");
-            tokio::spawn(ask_on(client, session.clone(), round * 10_000, Arc::clone(&stop)))
+            tokio::spawn(call_until_stopped(client, session.clone(), round * 10_000, Arc::clone(&stop)))
         };
-        let asking: Vec<_> = sessions.iter().map(ask).collect();
-        // At another moment of their calls each time.
+        let agents: Vec<_> = sessions.iter().map(spawn_agent).collect();
+        // Suspend the node at a different stage of the calls in each round.
         tokio::time::sleep(Duration::from_millis(150 + 7 * round)).await;
         signal(cluster.pid(hung), "STOP");
-        order("operator", &["kill", "engage", "org/acme", "--reason", "stray"]);
+        command("operator", &["kill", "engage", "org/acme", "--reason", "stray"]);
         let engaged = Instant::now();
         stop.store(true, Ordering::Relaxed);
         signal(cluster.pid(hung), "CONT");
-        for responses in asking {
-            for (at, allowed) in responses.await.expect("it asks") {
+        for responses in agents {
+            for (at, allowed) in responses.await.expect("the agent task should not panic") {
                 assert!(
                     !allowed || at < engaged,
                     "round {round}: an ALLOW {:?} after the halt",
@@ -173,16 +173,17 @@ async fn a_node_that_hung_gives_out_no_allow_of_before() {
                 interrupted += u64::from(!allowed);
             }
         }
-        order(
+        command(
             "admin",
             &["kill", "release", "org/acme", "--justification", "next round"],
         );
     }
-    assert!(interrupted >= ROUNDS, "calls were under way: {interrupted}");
+    assert!(interrupted >= ROUNDS, "too few calls were in flight: {interrupted}");
 }
 
-/// Asks until told to stop; when each answer came, and whether it was ALLOW.
-async fn ask_on(client: Client, session: String, after: u64, stop: Arc<AtomicBool>) -> Vec<(Instant, bool)> {
+/// Makes calls until `stop` is set. Returns the time at which each call returned, and whether it
+/// was allowed.
+async fn call_until_stopped(client: Client, session: String, after: u64, stop: Arc<AtomicBool>) -> Vec<(Instant, bool)> {
     let mut responses = Vec::new();
     for number in after + 1.. {
         if stop.load(Ordering::Relaxed) {
@@ -196,8 +197,8 @@ async fn ask_on(client: Client, session: String, after: u64, stop: Arc<AtomicBoo
     responses
 }
 
-/// A new session on every node is told the same.
-async fn still_refused(cluster: &Cluster) {
+/// Asserts that a call in a new session is denied on every node.
+async fn assert_still_halted(cluster: &Cluster) {
     for node in 0..3 {
         let response = one_call(cluster, node).await;
         assert_eq!(response.reason, "run_halted:organization", "node {}", node + 1);
@@ -218,24 +219,24 @@ async fn one_call(cluster: &Cluster, node: usize) -> sp::PreExecResponse {
         .expect("the session should be registered")
         .session_id;
     let request = search(&session, 1);
-    client.pre_exec(request).await.expect("a verdict")
+    client.pre_exec(request).await.expect("the call should receive a verdict")
 }
 
-fn votes(cluster: &Cluster, node: usize) -> Option<()> {
+fn check_voter(cluster: &Cluster, node: usize) -> Option<()> {
     let status = cluster.status(node, false)?;
-    let own = &status["raft_id"];
+    let raft_id = &status["raft_id"];
     let members = status["members"].as_array()?;
     let voter = members
         .iter()
-        .any(|member| &member["raft_id"] == own && member["voter"] == true);
+        .any(|member| &member["raft_id"] == raft_id && member["voter"] == true);
     (voter && members.len() == 3).then_some(())
 }
 
-fn allowed_after(asked: &[CallRecord], from: Instant) -> Vec<&sp::PreExecResponse> {
-    asked
+fn allowed_after(calls: &[CallRecord], from: Instant) -> Vec<&sp::PreExecResponse> {
+    calls
         .iter()
         .flat_map(|call| &call.responses)
-        .filter(|answered| answered.invoked > from && answered.response.verdict() == sp::Verdict::Allow)
-        .map(|answered| &answered.response)
+        .filter(|record| record.invoked > from && record.response.verdict() == sp::Verdict::Allow)
+        .map(|record| &record.response)
         .collect()
 }

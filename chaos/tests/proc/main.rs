@@ -1,4 +1,5 @@
-//! Real nodes in processes of their own, with real disks and faults. One program, so that it is linked once.
+//! Tests that run real node processes with real disks. They share one test binary to save link
+//! time.
 
 mod approvals;
 mod bounds;

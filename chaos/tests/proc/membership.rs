@@ -1,10 +1,10 @@
-//! Nodes come and go under load: learner, voter, removed; leadership is handed on, also by SIGTERM.
+//! Tests adding, promoting and removing members under load, and leadership transfer on SIGTERM.
 
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use chaos::checks;
 use chaos::cluster::{Cluster, haltgate};
 use chaos::load::{Load, LoadConfig};
 
-fn pace() -> LoadConfig {
+fn load_config() -> LoadConfig {
     LoadConfig {
         agents: 6,
         pause: Duration::from_millis(10),
@@ -23,7 +23,8 @@ fn pace() -> LoadConfig {
     }
 }
 
-/// Four nodes are laid out; the first three run, and know nothing of the fourth.
+/// Configures four nodes and starts a cluster of the first three, whose configuration omits the
+/// fourth.
 fn three_of_four() -> Cluster {
     let mut cluster = Cluster::configure(4, "");
     for node in 0..3 {
@@ -34,27 +35,27 @@ fn three_of_four() -> Cluster {
         std::fs::write(&path, members).unwrap();
         cluster.start(node);
     }
-    let formed = haltgate()
+    let output = haltgate()
         .args(["init", "--config"])
         .arg(cluster.config(0))
         .output()
         .unwrap();
     assert!(
-        formed.status.success(),
+        output.status.success(),
         "{}",
-        String::from_utf8_lossy(&formed.stderr)
+        String::from_utf8_lossy(&output.stderr)
     );
     cluster.fund("org/acme", "1000.00");
     cluster
 }
 
-/// The steps of `haltgate join`, by hand.
+/// Performs the steps of `haltgate join` manually.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_learner_votes_once_a_person_promotes_it() {
+async fn learner_becomes_voter_when_promoted() {
     use wire::proto::haltgate::admin::v1 as admin;
     let mut cluster = three_of_four();
     cluster.start(3);
-    let raft_id = cluster.wait_for("its status", || cluster.status(3, false)?["raft_id"].as_u64());
+    let raft_id = cluster.wait_for("the node's status", || cluster.status(3, false)?["raft_id"].as_u64());
     let add = admin::ClusterAddLearnerRequest {
         request_id: client::request_id(),
         member: Some(admin::Member {
@@ -68,10 +69,10 @@ async fn a_learner_votes_once_a_person_promotes_it() {
     };
     let leader = cluster.pool_on(cluster.leader(), "admin");
     let added = leader.call(&add, Duration::from_secs(10)).await;
-    added.expect("it receives the log");
+    added.expect("the learner should be added");
     assert_eq!(voters(&cluster, 0), Some(3));
-    // Not before it has caught up.
-    cluster.wait_for("its promotion", || {
+    // The promotion fails until the learner has caught up.
+    cluster.wait_for("the promotion to succeed", || {
         let promoted = cluster.cli("admin", &["members", "promote", "4"]);
         promoted.status.success().then_some(())
     });
@@ -80,9 +81,9 @@ async fn a_learner_votes_once_a_person_promotes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fourth_node_joins_and_the_first_leaves_under_load() {
+async fn node_joins_and_leader_leaves_under_load() {
     let mut cluster = three_of_four();
-    let load = Load::start(&cluster, pace());
+    let load = Load::start(&cluster, load_config());
 
     cluster.start(3);
     let config = cluster.config(3);
@@ -98,16 +99,16 @@ async fn a_fourth_node_joins_and_the_first_leaves_under_load() {
     );
     cluster.wait_for("four voters", || (voters(&cluster, 3)? == 4).then_some(()));
 
-    // The one that leads leaves: first its leadership, then its vote.
+    // Remove the leader, after transferring its leadership.
     let leader = cluster.leader();
     let raft_id = cluster.status(leader, false).unwrap()["raft_id"]
         .as_u64()
         .unwrap();
-    let drained = cluster.cli_on(leader, "cluster_operator", &["transfer-leader", "--output", "json"]);
+    let transferred = cluster.cli_on(leader, "cluster_operator", &["transfer-leader", "--output", "json"]);
     assert!(
-        drained.status.success(),
+        transferred.status.success(),
         "{}",
-        String::from_utf8_lossy(&drained.stderr)
+        String::from_utf8_lossy(&transferred.stderr)
     );
     let next = cluster.leader();
     assert_ne!(next, leader);
@@ -115,10 +116,10 @@ async fn a_fourth_node_joins_and_the_first_leaves_under_load() {
     cluster.kill(leader);
     cluster.wait_for("three voters", || (voters(&cluster, next)? == 3).then_some(()));
 
-    let asked = load.stop().await;
+    let calls = load.stop().await;
     let chains = cluster.converged_chains();
     checks::assert_chains_equal(&chains);
-    assert!(checks::assert_responses_audited(&asked, &chains[0]) > 20);
+    assert!(checks::assert_responses_audited(&calls, &chains[0]) > 20);
     checks::assert_no_breaker_tripped(&chains[0]);
     let changes: Vec<&str> = chains[0]
         .iter()
@@ -129,26 +130,26 @@ async fn a_fourth_node_joins_and_the_first_leaves_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_told_to_end_hands_on_first() {
+async fn leader_transfers_leadership_on_sigterm() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
-    let load = Load::start(&cluster, pace());
+    let load = Load::start(&cluster, load_config());
     for _ in 0..3 {
         let leader = cluster.leader();
-        let told = Instant::now();
+        let started = Instant::now();
         let status = cluster.terminate(leader);
         assert!(status.success(), "{status}");
         cluster.leader();
-        // An election by timeout takes longer than this.
-        assert!(told.elapsed() < Duration::from_secs(8), "{:?}", told.elapsed());
+        // Waiting for the shutdown and an election timeout would take longer than this.
+        assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
         cluster.start(leader);
-        cluster.wait_for("it applies again", || cluster.status(leader, false));
+        cluster.wait_for("the restarted node to respond", || cluster.status(leader, false));
     }
-    let asked = load.stop().await;
+    let calls = load.stop().await;
     cluster.wait_converged();
     let chain = cluster.chain(0);
-    assert!(checks::assert_responses_audited(&asked, &chain) > 20);
-    checks::assert_retries_consistent(&asked);
+    assert!(checks::assert_responses_audited(&calls, &chain) > 20);
+    checks::assert_retries_consistent(&calls);
     checks::assert_no_breaker_tripped(&chain);
 }
 
@@ -168,27 +169,28 @@ async fn remove(cluster: &Cluster, leader: usize, raft_id: u64) {
     let request = admin::ClusterRemoveRequest {
         request_id: client::request_id(),
         raft_id,
-        justification: "it leaves".to_owned(),
+        justification: "test".to_owned(),
         force: false,
     };
     cluster
         .pool_on(leader, "admin")
         .call(&request, chaos::cluster::WAIT_TIMEOUT)
         .await
-        .expect("removed");
+        .expect("the member should be removed");
 }
 
-/// Two machines with one node's certificate: the second is told no, and the first goes on.
+/// If two machines use the same node certificate, the second is rejected and the first remains a
+/// member.
 #[test]
-fn a_second_node_of_the_same_name_does_not_push_the_first_out() {
+fn duplicate_node_does_not_replace_running_member() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     let leader = cluster.leader();
-    let twin = (leader + 1) % 3;
-    let before = cluster.status(twin, false).unwrap()["raft_id"].clone();
-    let text = std::fs::read_to_string(cluster.config(twin)).unwrap();
-    let (own, members) = text.split_once("[[cluster.members]]").unwrap();
-    let own: String = own
+    let original = (leader + 1) % 3;
+    let before = cluster.status(original, false).unwrap()["raft_id"].clone();
+    let text = std::fs::read_to_string(cluster.config(original)).unwrap();
+    let (settings, members) = text.split_once("[[cluster.members]]").unwrap();
+    let settings: String = settings
         .lines()
         .map(|line| match line.split_once(" = ") {
             Some(("data_dir", _)) => "data_dir = \"data-twin\"\n".to_owned(),
@@ -197,13 +199,13 @@ fn a_second_node_of_the_same_name_does_not_push_the_first_out() {
         })
         .collect();
     let path = cluster.dir().join("twin.toml");
-    std::fs::write(&path, format!("{own}[[cluster.members]]{members}")).unwrap();
+    std::fs::write(&path, format!("{settings}[[cluster.members]]{members}")).unwrap();
     let mut second = haltgate()
         .args(["server", "--config"])
         .arg(&path)
         .spawn()
         .unwrap();
-    cluster.wait_for("the refusal", || {
+    cluster.wait_for("the leader to reject the duplicate", || {
         cluster
             .log_tail(leader)
             .contains("two nodes have the same name")
@@ -211,16 +213,18 @@ fn a_second_node_of_the_same_name_does_not_push_the_first_out() {
     });
     second.kill().unwrap();
     second.wait().unwrap();
-    assert_eq!(cluster.status(twin, false).unwrap()["raft_id"], before);
+    assert_eq!(cluster.status(original, false).unwrap()["raft_id"], before);
     assert_eq!(voters(&cluster, leader), Some(3));
     cluster.wait_converged();
 }
 
-/// A removal that would leave no quorum is refused; forced, it goes on by itself as soon as it can, whoever leads.
+/// A removal that would leave no quorum is rejected. If it is forced, it completes as soon as there
+/// is a quorum, even under a new leader.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_that_was_cut_short_is_finished_by_whoever_leads() {
+async fn interrupted_membership_change_is_completed() {
     for leader_dies in [false, true] {
-        // It is asked once, by a generated client.
+        // Signing is disabled because the request is sent with the generated client, which neither
+        // signs nor retries.
         let mut cluster = Cluster::form(3, "[cluster]\nrequire_signed_commands = false\n");
         cluster.fund("org/acme", "5.00");
         let leader = cluster.leader();
@@ -229,23 +233,23 @@ async fn a_change_that_was_cut_short_is_finished_by_whoever_leads() {
             .as_u64()
             .unwrap();
         cluster.kill(dead);
-        let refused = remove_within(&cluster, leader, raft_id, false, Duration::from_secs(10)).await;
+        let refused = try_remove(&cluster, leader, raft_id, false, Duration::from_secs(10)).await;
         assert_eq!(refused.unwrap_err().code(), tonic::Code::FailedPrecondition);
-        let cut_short = remove_within(&cluster, leader, raft_id, true, Duration::from_secs(2)).await;
-        assert_eq!(cut_short.unwrap_err().code(), tonic::Code::Unavailable);
+        let interrupted = try_remove(&cluster, leader, raft_id, true, Duration::from_secs(2)).await;
+        assert_eq!(interrupted.unwrap_err().code(), tonic::Code::Unavailable);
         if leader_dies {
             cluster.kill(leader);
             cluster.start(leader);
         }
         cluster.start(dead);
-        cluster.wait_for("two voters, and nothing under way", || {
+        cluster.wait_for("the removal to complete", || {
             let two = [leader, dead]
                 .iter()
                 .all(|node| voters(&cluster, *node) == Some(2));
             (two && cluster.find_leader(&[leader, dead]).is_some()).then_some(())
         });
-        // What was removed is told so, and serves nothing.
-        cluster.wait_for("the removed node to know", || {
+        // The removed node learns of its removal and stops serving.
+        cluster.wait_for("the removed node to report its removal", || {
             let status = cluster.status(removed, false)?;
             let reason = status["not_ready"].as_array()?.first()?.as_str()?;
             reason.starts_with("removed").then_some(())
@@ -254,21 +258,21 @@ async fn a_change_that_was_cut_short_is_finished_by_whoever_leads() {
     }
 }
 
-async fn remove_within(
+async fn try_remove(
     cluster: &Cluster,
     leader: usize,
     raft_id: u64,
     force: bool,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<(), tonic::Status> {
     use wire::proto::haltgate::admin::v1 as admin;
     let mut request = tonic::Request::new(admin::ClusterRemoveRequest {
         request_id: client::request_id(),
         raft_id,
-        justification: "it leaves".to_owned(),
+        justification: "test".to_owned(),
         force,
     });
-    request.set_timeout(within);
+    request.set_timeout(timeout);
     let channel = cluster.pool_on(leader, "admin").channel();
     let mut cluster = admin::cluster_client::ClusterClient::new(channel);
     cluster.remove(request).await.map(drop)

@@ -1,8 +1,9 @@
-//! Meters and slices on three nodes (I14), and the commands that docs/cookbook.md shows of them and of the record.
+//! Tests meters and budget allocations on three nodes (I14), and the budget and audit commands in
+//! `docs/cookbook.md`.
 
 #![expect(
     clippy::unwrap_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::sync::Arc;
@@ -15,10 +16,10 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use wire::proto::shackle::v1 as sp;
 
-const MANY: &str = "[limits]\nregisters_per_second_per_address = 0\n";
+const NO_REGISTRATION_LIMIT: &str = "[limits]\nregisters_per_second_per_address = 0\n";
 const DIME: i64 = 100_000_000;
 
-fn order(cluster: &Cluster, line: &str) -> Value {
+fn run_as_admin(cluster: &Cluster, line: &str) -> Value {
     cluster.json("admin", &Vec::from_iter(line.split(' ')))
 }
 
@@ -30,24 +31,24 @@ fn call(session: &str, number: u64, nanos: i64) -> sp::PreExecRequest {
     }
 }
 
-/// Sends calls at once; gives those that were allowed, and the others with their answers.
-async fn at_once(
+/// Sends calls concurrently. Returns the allowed calls, and the other calls with their responses.
+async fn send_concurrently(
     calls: impl IntoIterator<Item = (Arc<Client>, sp::PreExecRequest)>,
 ) -> (
     Vec<sp::PreExecRequest>,
     Vec<(sp::PreExecRequest, sp::PreExecResponse)>,
 ) {
-    let ask = async |(client, call): (Arc<Client>, sp::PreExecRequest)| {
+    let send = async |(client, call): (Arc<Client>, sp::PreExecRequest)| {
         (call.clone(), client.pre_exec(call).await.unwrap())
     };
-    let responses = JoinSet::from_iter(calls.into_iter().map(ask)).join_all().await;
+    let responses = JoinSet::from_iter(calls.into_iter().map(send)).join_all().await;
     let (allowed, denied): (Vec<_>, _) = responses
         .into_iter()
-        .partition(|(_, it)| it.verdict() == sp::Verdict::Allow);
+        .partition(|(_, item)| item.verdict() == sp::Verdict::Allow);
     (allowed.into_iter().map(|(call, _)| call).collect(), denied)
 }
 
-/// A client with connections of its own.
+/// Returns a client with separate connections.
 fn agent(cluster: &Cluster) -> Arc<Client> {
     Arc::new(cluster.client("agent").within(WAIT_TIMEOUT))
 }
@@ -73,8 +74,8 @@ async fn guard_for_bots(cluster: &Cluster, id: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_day_ends_once_while_the_leader_dies_and_one_clock_is_an_hour_ahead() {
-    let mut cluster = Cluster::form(3, MANY);
+async fn daily_period_closes_once_despite_failover_and_clock_skew() {
+    let mut cluster = Cluster::form(3, NO_REGISTRATION_LIMIT);
     cluster.fund("org/acme", "unlimited");
     let mut calls = Vec::new();
     for number in 0..64 {
@@ -84,25 +85,25 @@ async fn a_day_ends_once_while_the_leader_dies_and_one_clock_is_an_hour_ahead() 
     let ahead = (cluster.leader() + 1) % 3;
     cluster.kill(ahead);
     crate::clock::start_ahead(&mut cluster, ahead, crate::clock::HOUR);
-    // Somewhere it is midnight at every full minute.
+    // Choose a UTC offset at which an upcoming full minute is midnight.
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap();
     let minute = (now().as_secs() + 10) / 60 + 1;
-    let (midnight, past) = (Duration::from_secs(minute * 60), minute % 1_440);
-    let (sign, offset) = if past < 720 {
-        ('-', past)
+    let (midnight, minute_of_day) = (Duration::from_secs(minute * 60), minute % 1_440);
+    let (sign, offset) = if minute_of_day < 720 {
+        ('-', minute_of_day)
     } else {
-        ('+', 1_440 - past)
+        ('+', 1_440 - minute_of_day)
     };
     let offset = format!("{sign}{}:{}", offset / 60, offset % 60);
-    order(
+    run_as_admin(
         &cluster,
         &format!("budget meter set org/acme daily 1.00 --period day --offset {offset}"),
     );
-    let (before, denied) = at_once(calls).await;
+    let (before, denied) = send_concurrently(calls).await;
     assert_eq!(before.len(), 10);
 
     let midnight_ns = i64::try_from(midnight.as_nanos()).unwrap();
-    let mut again = JoinSet::new();
+    let mut retries = JoinSet::new();
     for (call, response) in denied {
         assert_eq!(response.blocked_by_scope, "org/acme#daily");
         assert_eq!(
@@ -110,8 +111,8 @@ async fn a_day_ends_once_while_the_leader_dies_and_one_clock_is_an_hour_ahead() 
             midnight_ns.abs_diff(response.daemon_time_ns).div_ceil(1_000_000)
         );
         let client = agent(&cluster);
-        again.spawn(async move {
-            // It is the time of day that is waited for.
+        retries.spawn(async move {
+            // This sleep waits for a time of day, and not for an event.
             tokio::time::sleep((midnight - Duration::from_secs(1)).saturating_sub(now())).await;
             while client.pre_exec(call.clone()).await.unwrap().daemon_time_ns < midnight_ns {
                 assert!(now() < midnight + WAIT_TIMEOUT);
@@ -122,11 +123,11 @@ async fn a_day_ends_once_while_the_leader_dies_and_one_clock_is_an_hour_ahead() 
     tokio::time::sleep((midnight - Duration::from_millis(50)).saturating_sub(now())).await;
     cluster.kill(leader);
     cluster.start(leader);
-    again.join_all().await;
+    retries.join_all().await;
     for call in &before {
         settle(&agent(&cluster), call, 2 * DIME).await;
     }
-    let today = &order(&cluster, "budget meter show org/acme")[0];
+    let today = &run_as_admin(&cluster, "budget meter show org/acme")[0];
     assert_eq!([&today["spent"], &today["held"]], ["0.00", "1.00"]);
     let chain = cluster.chain(cluster.leader());
     let allowed = chaos::checks::verdicts(&chain, "ALLOW");
@@ -146,8 +147,8 @@ async fn a_day_ends_once_while_the_leader_dies_and_one_clock_is_an_hour_ahead() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sixteen_agents_share_tokens_and_calls_exactly() {
-    let mut cluster = Cluster::form(3, MANY);
+async fn concurrent_agents_share_token_and_call_meters_exactly() {
+    let mut cluster = Cluster::form(3, NO_REGISTRATION_LIMIT);
     guard_for_bots(&cluster, "team").await;
     cluster.fund("org/acme", "unlimited");
     cluster.fund("org/acme/guard/team", "unlimited");
@@ -162,21 +163,21 @@ async fn sixteen_agents_share_tokens_and_calls_exactly() {
         ));
     }
     for (number, unit, amount, fit) in [(1, "tokens", 1_000, 3), (2, "calls", 7, 7)] {
-        order(
+        run_as_admin(
             &cluster,
             &format!(
                 "budget meter set org/acme/guard/team {unit} {amount} --unit {unit} --period total --model m{number}"
             ),
         );
-        let of = |session| sp::PreExecRequest {
+        let call_for = |session| sp::PreExecRequest {
             model: format!("m{number}"),
             estimated_tokens: 300,
             ..call(session, number, 1)
         };
-        let (allowed, denied) = at_once(
+        let (allowed, denied) = send_concurrently(
             agents
                 .iter()
-                .map(|(client, session)| (client.clone(), of(session))),
+                .map(|(client, session)| (client.clone(), call_for(session))),
         )
         .await;
         assert_eq!(allowed.len(), fit);
@@ -187,37 +188,37 @@ async fn sixteen_agents_share_tokens_and_calls_exactly() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_threshold_that_is_crossed_in_each_of_ten_failovers_is_told_once() {
-    let told = std::env::temp_dir().join(format!("haltgate-alerts-{}", std::process::id()));
-    let keeps = format!(
+async fn budget_alert_is_raised_once_across_failovers() {
+    let inbox = std::env::temp_dir().join(format!("haltgate-alerts-{}", std::process::id()));
+    let settings = format!(
         "[[channel]]\nname = \"money\"\nto.command = [\"/bin/sh\", \"-c\", \"cat >> {}\"]\n",
-        told.display()
+        inbox.display()
     );
-    let mut cluster = Cluster::form(3, &keeps);
+    let mut cluster = Cluster::form(3, &settings);
     cluster.fund("org/acme", "unlimited");
-    order(
+    run_as_admin(
         &cluster,
         "budget meter set org/acme all 1.00 --period total --alert 80",
     );
-    let heard = |kind: &str| {
-        let text = std::fs::read_to_string(&told).ok()?;
+    let find_message = |kind: &str| {
+        let text = std::fs::read_to_string(&inbox).ok()?;
         let mut messages = text
             .lines()
             .filter_map(|line| serde_json::from_str::<Value>(line).ok());
         messages.find(|message| message["type"] == kind)
     };
-    // A channel that is new hears of what happens from then on.
-    cluster.wait_for("the channel", || {
+    // A new channel receives only later events, so generate events until one arrives.
+    cluster.wait_for("the channel to deliver a message", || {
         cluster.cli("admin", &["kill", "engage", "org/globex", "--reason", "drill"]);
-        heard("halt.engaged")
+        find_message("halt.engaged")
     });
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     for number in 1..=10 {
         let leader = cluster.leader();
-        let asking = tokio::spawn(at_once([(agent(&cluster), call(&session, number, 8 * DIME))]));
+        let in_flight = tokio::spawn(send_concurrently([(agent(&cluster), call(&session, number, 8 * DIME))]));
         cluster.kill(leader);
         cluster.start(leader);
-        settle(&agent(&cluster), &asking.await.unwrap().0[0], 0).await;
+        settle(&agent(&cluster), &in_flight.await.unwrap().0[0], 0).await;
     }
     let chain = cluster.chain(cluster.leader());
     assert_eq!(
@@ -227,63 +228,63 @@ async fn a_threshold_that_is_crossed_in_each_of_ten_failovers_is_told_once() {
             .count(),
         1
     );
-    let data = &cluster.wait_for("the alert", || heard("budget.alert"))["data"];
+    let data = &cluster.wait_for("the alert", || find_message("budget.alert"))["data"];
     assert_eq!([&data["scope"], &data["meter"]], ["org/acme", "all"]);
     assert_eq!(data["percent"], 80);
-    std::fs::remove_file(&told).unwrap();
+    std::fs::remove_file(&inbox).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sixteen_slices_are_spent_to_the_nano_and_add_up() {
+async fn allocations_are_spent_exactly_and_add_up() {
     const QUARTER: i64 = DIME / 8;
-    let cluster = Cluster::form(3, MANY);
+    let cluster = Cluster::form(3, NO_REGISTRATION_LIMIT);
     cluster.fund("org/acme", "1.00");
     let (client, mut sessions) = (agent(&cluster), Vec::new());
-    for slice in 0..16 {
-        let id = format!("g{slice}");
+    for allocation in 0..16 {
+        let id = format!("g{allocation}");
         guard_for_bots(&cluster, &id).await;
-        order(&cluster, &format!("budget allocate org/acme {id} 0.05"));
+        run_as_admin(&cluster, &format!("budget allocate org/acme {id} 0.05"));
         for node in [0, 1, 2, 0] {
             sessions.push(register(&cluster, node, "agent", "bot-1", Some(&id)).await);
         }
     }
-    let each = |number, nanos| {
-        at_once(Vec::from_iter(
+    let call_all = |number, nanos| {
+        send_concurrently(Vec::from_iter(
             sessions
                 .iter()
-                .map(|it| (client.clone(), call(it, number, nanos))),
+                .map(|item| (client.clone(), call(item, number, nanos))),
         ))
     };
     cluster.fund("org/acme", "suspended");
-    assert_eq!(each(1, 1).await.0.len(), 0);
+    assert_eq!(call_all(1, 1).await.0.len(), 0);
     cluster.fund("org/acme", "1.00");
-    let (allowed, _) = each(2, QUARTER).await;
-    assert_eq!((allowed.len(), each(3, 1).await.0.len()), (64, 0));
-    let end = |slice| order(&cluster, &format!("budget return org/acme/guard/g{slice}"));
-    // Three end while their calls run; the last one is overdrawn.
-    (0..3).for_each(|slice| drop(end(slice)));
+    let (allowed, _) = call_all(2, QUARTER).await;
+    assert_eq!((allowed.len(), call_all(3, 1).await.0.len()), (64, 0));
+    let return_allocation = |allocation| run_as_admin(&cluster, &format!("budget return org/acme/guard/g{allocation}"));
+    // Return three allocations while their calls are in flight, and overspend the last allocation.
+    (0..3).for_each(|allocation| drop(return_allocation(allocation)));
     for call in &allowed {
-        let beyond = if call.session_id == sessions[63] { 7 } else { 0 };
-        settle(&client, call, QUARTER + beyond).await;
+        let excess = if call.session_id == sessions[63] { 7 } else { 0 };
+        settle(&client, call, QUARTER + excess).await;
     }
-    let figures = || {
-        let account = order(&cluster, "budget show org/acme");
-        ["spent", "held", "allocated"].map(|figure| account[figure].clone())
+    let balances = || {
+        let account = run_as_admin(&cluster, "budget show org/acme");
+        ["spent", "held", "allocated"].map(|field| account[field].clone())
     };
-    assert_eq!(figures(), ["0.15", "0.650000007", "0.650000007"]);
-    (3..16).for_each(|slice| drop(end(slice)));
-    assert_eq!(figures(), ["0.800000007", "0.00", "0.00"]);
+    assert_eq!(balances(), ["0.15", "0.650000007", "0.650000007"]);
+    (3..16).for_each(|allocation| drop(return_allocation(allocation)));
+    assert_eq!(balances(), ["0.800000007", "0.00", "0.00"]);
     cluster.wait_idle();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_guide_s_commands_run_and_people_are_told_which_meter_decided() {
+async fn cookbook_commands_run_and_denials_name_the_meter() {
     let cluster = Cluster::form(1, "");
     guard_for_bots(&cluster, "research").await;
     let guide = include_str!("../../../docs/cookbook.md");
     let (_, guide) = guide.split_once("\n## Calendar budgets").unwrap();
     let file = cluster.dir().join("audit.jsonl").display().to_string();
-    let says = |line: &str| {
+    let run = |line: &str| {
         let line = line.replace('\'', "").replace("audit.jsonl", &file);
         let ran = cluster.cli("admin", &Vec::from_iter(line.split(' ')));
         assert!(
@@ -293,25 +294,25 @@ async fn the_guide_s_commands_run_and_people_are_told_which_meter_decided() {
         String::from_utf8(ran.stdout).unwrap()
     };
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let said: String = guide
+    let output: String = guide
         .lines()
         .filter_map(|line| line.strip_prefix("haltgate "))
-        .map(says)
+        .map(run)
         .collect();
-    for words in ["org/acme#large", "0 differences", "max_repeat_calls = 3"] {
-        assert!(said.contains(words), "{words}: {said}");
+    for expected in ["org/acme#large", "0 differences", "max_repeat_calls = 3"] {
+        assert!(output.contains(expected), "{expected}: {output}");
     }
     let response = agent(&cluster)
         .pre_exec(call(&session, 1, 101 * DIME))
         .await
         .unwrap();
     assert!(response.human_readable_reason.contains("org/acme#daily"));
-    assert!(says(&format!("session show {session}")).contains("daily"));
+    assert!(run(&format!("session show {session}")).contains("daily"));
     let sequence = response.audit_sequence.to_string();
-    let explained = says(&format!("explain {sequence}"));
-    println!("{said}{explained}");
+    let explained = run(&format!("explain {sequence}"));
+    println!("{output}{explained}");
     assert!(explained.contains("org/acme#daily spent 0.00 held 0.00 of 10.00 usd"));
-    says("audit export --to audit.jsonl");
+    run("audit export --to audit.jsonl");
     let offline = haltgate()
         .args(["explain", &sequence, "--file", &file])
         .output()
@@ -320,17 +321,17 @@ async fn the_guide_s_commands_run_and_people_are_told_which_meter_decided() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_approver_is_shown_the_meter_the_model_and_the_tokens() {
+async fn approval_shows_meter_model_and_tokens() {
     let cluster = Cluster::form(1, "");
     cluster.fund("org/acme", "unlimited");
-    let asks = sp::GuardConfig {
+    let guard = sp::GuardConfig {
         budget_usd: 1.0,
         hitl_mode: 1,
         ..Default::default()
     };
-    put_guard(&cluster, "org/acme", asks).await;
+    put_guard(&cluster, "org/acme", guard).await;
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    order(
+    run_as_admin(
         &cluster,
         &format!("budget meter set session/{session} words 100 --unit tokens --period total --model large"),
     );
@@ -350,8 +351,8 @@ async fn an_approver_is_shown_the_meter_the_model_and_the_tokens() {
         let ran = cluster.cli(caller, &[command, &call].concat());
         assert_eq!(ran.status.code(), Some(3), "{ran:?}");
     }
-    let listed = order(&cluster, "approvals list");
-    let shown = order(
+    let listed = run_as_admin(&cluster, "approvals list");
+    let shown = run_as_admin(
         &cluster,
         &format!("approvals show {}", listed[0]["approval"].as_str().unwrap()),
     );

@@ -1,8 +1,8 @@
-//! Amounts that are none are refused on every RPC that takes one, and nothing is written.
+//! Tests that every RPC rejects invalid monetary amounts without writing anything.
 
 #![expect(
     clippy::expect_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use chaos::cluster::Cluster;
@@ -14,11 +14,11 @@ use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-const NO_AMOUNTS: [f64; 6] = [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -1e-9, 1e308, 1e-10];
-const NO_NANOS: [i64; 3] = [-1, i64::MIN, i64::MIN + 1];
+const INVALID_USD: [f64; 6] = [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -1e-9, 1e308, 1e-10];
+const INVALID_NANOS: [i64; 3] = [-1, i64::MIN, i64::MIN + 1];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn amounts_that_are_none_are_refused_everywhere_and_nothing_is_written() {
+async fn invalid_amounts_are_rejected_without_writes() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     let registration = Registration {
@@ -44,7 +44,7 @@ async fn amounts_that_are_none_are_refused_everywhere_and_nothing_is_written() {
         .client("agent")
         .pre_exec(call.clone())
         .await
-        .expect("a verdict");
+        .expect("the call should receive a verdict");
     assert_eq!(allowed.verdict(), sp::Verdict::Allow);
     let before = cluster.wait_idle();
 
@@ -57,13 +57,13 @@ async fn amounts_that_are_none_are_refused_everywhere_and_nothing_is_written() {
             request_id: request_id(),
             ..call.clone()
         };
-        for usd in NO_AMOUNTS {
-            let question = sp::PreExecRequest {
+        for usd in INVALID_USD {
+            let request = sp::PreExecRequest {
                 estimated_cost_usd: usd,
                 ..fresh()
             };
-            refused(
-                ShackleDaemonClient::new(agent.channel()).pre_exec(question).await,
+            assert_invalid(
+                ShackleDaemonClient::new(agent.channel()).pre_exec(request).await,
                 usd,
             );
             let report = sp::PostExecNotification {
@@ -73,7 +73,7 @@ async fn amounts_that_are_none_are_refused_everywhere_and_nothing_is_written() {
                 success: true,
                 ..sp::PostExecNotification::default()
             };
-            refused(
+            assert_invalid(
                 ShackleDaemonClient::new(agent.channel()).post_exec(report).await,
                 usd,
             );
@@ -85,16 +85,16 @@ async fn amounts_that_are_none_are_refused_everywhere_and_nothing_is_written() {
                     justification: "test".to_owned(),
                     signature: Vec::new(),
                 };
-                refused(GuardsClient::new(admin.channel()).put(put).await, usd);
+                assert_invalid(GuardsClient::new(admin.channel()).put(put).await, usd);
             }
         }
-        for nanos in NO_NANOS {
-            let question = sp::PreExecRequest {
+        for nanos in INVALID_NANOS {
+            let request = sp::PreExecRequest {
                 estimated_cost_nanos: Some(nanos),
                 ..fresh()
             };
-            refused(
-                ShackleDaemonClient::new(agent.channel()).pre_exec(question).await,
+            assert_invalid(
+                ShackleDaemonClient::new(agent.channel()).pre_exec(request).await,
                 nanos,
             );
             let report = sp::PostExecNotification {
@@ -104,27 +104,27 @@ async fn amounts_that_are_none_are_refused_everywhere_and_nothing_is_written() {
                 success: true,
                 ..sp::PostExecNotification::default()
             };
-            refused(
+            assert_invalid(
                 ShackleDaemonClient::new(agent.channel()).post_exec(report).await,
                 nanos,
             );
         }
-        // A limit of nothing is said in words: unlimited or suspended.
-        for nanos in NO_NANOS.into_iter().chain([0]) {
+        // A budget of zero is also invalid. It must be expressed as `unlimited` or `suspended`.
+        for nanos in INVALID_NANOS.into_iter().chain([0]) {
             let set = admin::BudgetsSetRequest {
                 request_id: request_id(),
                 scope: "org/acme".to_owned(),
                 limit: Some(admin::budgets_set_request::Limit::AmountNanos(nanos)),
                 justification: "test".to_owned(),
             };
-            refused(BudgetsClient::new(admin.channel()).set(set).await, nanos);
+            assert_invalid(BudgetsClient::new(admin.channel()).set(set).await, nanos);
             let grant = admin::BudgetsGrantRequest {
                 request_id: request_id(),
                 scope: "org/acme".to_owned(),
                 amount_nanos: nanos,
                 justification: "test".to_owned(),
             };
-            refused(BudgetsClient::new(admin.channel()).grant(grant).await, nanos);
+            assert_invalid(BudgetsClient::new(admin.channel()).grant(grant).await, nanos);
         }
     }
 
@@ -134,7 +134,7 @@ async fn amounts_that_are_none_are_refused_everywhere_and_nothing_is_written() {
     }
 }
 
-/// Guards with the amount in every field that takes a double.
+/// Returns one guard for each floating-point field, with that field set to `usd`.
 fn guards(usd: f64) -> [sp::GuardConfig; 4] {
     let config = sp::GuardConfig::default;
     [
@@ -159,15 +159,16 @@ fn guards(usd: f64) -> [sp::GuardConfig; 4] {
     ]
 }
 
-/// A ratio of 1e-10 is too fine for parts per billion and refused like the others.
+/// Every invalid amount is also an invalid ratio. In particular, 1e-10 is below the resolution of
+/// one part per billion.
 fn bad_ratio(usd: f64) -> f64 {
     usd
 }
 
-fn refused<T: std::fmt::Debug>(response: Result<T, Status>, amount: impl std::fmt::Debug) {
-    let status = response.expect_err(&format!("{amount:?} was taken"));
+fn assert_invalid<T: std::fmt::Debug>(response: Result<T, Status>, amount: impl std::fmt::Debug) {
+    let status = response.expect_err(&format!("{amount:?} should be rejected"));
     assert_eq!(status.code(), Code::InvalidArgument, "{amount:?}: {status:?}");
-    let detail = client::error_detail(&status).expect("a detail");
+    let detail = client::error_detail(&status).expect("the status should have an error detail");
     assert_eq!(detail.code, "INVALID_REQUEST", "{amount:?}");
     assert!(
         !detail.field.is_empty() && !detail.message.is_empty(),

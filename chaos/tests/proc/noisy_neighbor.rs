@@ -1,13 +1,17 @@
-//! One hostile identity at each door, beside ten honest agents and an operator. Each attack is run twice: against their
-//! cluster, and against another one on the same processors, which tells what the attacker's own work costs everybody.
+//! Tests that one hostile identity cannot degrade the service for ten legitimate agents and an
+//! operator.
 //!
-//! `make room` prints the table. Nobody may be refused, nor an operator wait for a second, nor others twice as long as beside
-//! the other cluster, nor may memory go on growing.
+//! Each attack targets first the victims' cluster and then a second cluster on the same CPUs. The
+//! second measurement is the baseline, which accounts for the CPU time of the attack itself.
+//!
+//! An attack is tolerated if no legitimate request is rejected, a halt takes at most one second,
+//! the agents' p99 latency is at most twice the baseline, and memory use stops growing. Run these
+//! tests with `make test-load`.
 
 #![expect(
     clippy::expect_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 mod attacks;
@@ -16,7 +20,7 @@ mod floods;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attacks::{WINDOW, of};
+use attacks::{WINDOW, registration};
 use chaos::cluster::{Cluster, memory_mib};
 use chaos::grpc_ops::search;
 use client::request_id;
@@ -25,65 +29,67 @@ use tokio::runtime::Runtime;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 
-const HONEST: usize = 10;
-/// How often each side is measured; the middle one counts. One round's p99 is one stall, which the system's scheduler may make.
+const LEGITIMATE_AGENTS: usize = 10;
+/// The number of measurements of each case, of which the median is used. A single p99 can be caused
+/// by one scheduler stall.
 const ROUNDS: usize = 5;
-/// What is no slowness that anybody would notice.
-const QUICK: Duration = Duration::from_millis(50);
-/// Of all three nodes, from the first timed round to the last: what their caches may hold, and as much again, by which
-/// memory swings from one round to the next while RocksDB is written to.
+/// A p99 latency up to this value is always accepted.
+const NEGLIGIBLE_LATENCY: Duration = Duration::from_millis(50);
+/// The allowed growth of the three nodes' total memory from the first measured round to the last.
+/// It is twice their cache capacity, because memory use fluctuates while RocksDB is writing.
 const GROWTH_MIB: u64 = 2 * 3 * 16;
-/// How nice the attacker is to the clusters: in life it is another machine.
+/// The nice value of the attacker. In production, it would run on another machine.
 const NICE: i32 = 10;
 
-/// What the attacker does at one node, over and over until it is dropped.
+/// An attack on one node, which continues until its future is dropped.
 type Attack = fn(Arc<Cluster>, usize) -> futures::future::BoxFuture<'static, ()>;
 
-/// A test for each function of `attacks`.
-macro_rules! rows {
+/// Defines one test for each of the listed functions in `attacks`.
+macro_rules! attack_tests {
     ($($attack:ident)*) => {$(
         #[test]
-        #[ignore = "a minute each, and the figures need a quiet machine: `make room`"]
+        #[ignore = "takes a minute and needs an idle machine; run `make test-load`"]
         fn $attack() {
-            others_go_on_beside(stringify!($attack), |cluster, node| Box::pin(attacks::$attack(cluster, node)));
+            assert_attack_is_tolerated(stringify!($attack), |cluster, node| Box::pin(attacks::$attack(cluster, node)));
         }
     )*};
 }
 
-rows! {
-    connections reconnects headers handshakes greetings hangups half_messages unread watches made_up refusals registrations
+attack_tests! {
+    connections reconnects headers handshakes client_hellos hangups half_messages unread watches unknown_sessions foreign_sessions registrations
     big_guards halts http console channels
 }
 
-fn others_go_on_beside(name: &str, attack: Attack) {
-    let be_nice = || rustix::process::setpriority_process(None, NICE).expect("a nicer thread");
+fn assert_attack_is_tolerated(name: &str, attack: Attack) {
+    let lower_priority = || rustix::process::setpriority_process(None, NICE).expect("the thread's priority should be lowered");
     let attacker = tokio::runtime::Builder::new_multi_thread()
-        .on_thread_start(be_nice)
+        .on_thread_start(lower_priority)
         .enable_all()
         .build()
-        .expect("a runtime");
-    let honest = Runtime::new().expect("a runtime");
-    let (theirs, other) = (form(), form());
-    // Not timed, but nobody may be refused in it either.
-    let warming = measure(&honest, &attacker, &theirs, &theirs, attack);
-    let (mut beside, mut apart, mut taken) = (Vec::new(), Vec::new(), vec![memory(&theirs)]);
+        .expect("the Tokio runtime should start");
+    let legitimate = Runtime::new().expect("the Tokio runtime should start");
+    let (victim, other) = (start_cluster(), start_cluster());
+    // The warm-up round is not timed, but it must not have rejections either.
+    let warm_up = measure(&legitimate, &attacker, &victim, &victim, attack);
+    let (mut attacked, mut baseline, mut memory_mib_by_round) = (Vec::new(), Vec::new(), vec![memory(&victim)]);
     for _ in 0..ROUNDS {
-        beside.push(measure(&honest, &attacker, &theirs, &theirs, attack));
-        taken.push(memory(&theirs));
-        apart.push(measure(&honest, &attacker, &theirs, &other, attack));
+        attacked.push(measure(&legitimate, &attacker, &victim, &victim, attack));
+        memory_mib_by_round.push(memory(&victim));
+        baseline.push(measure(&legitimate, &attacker, &victim, &other, attack));
     }
-    let (beside, apart) = (middle(&beside), middle(&apart));
+    let (attacked, baseline) = (median(&attacked), median(&baseline));
     println!(
-        "| {name} | p99 {:.0?} / {:.0?} | engage {:.0?} / {:.0?} | {} refused | MiB {taken:?} |",
-        beside.p99, apart.p99, beside.engage, apart.engage, beside.refused,
+        "| {name} | p99 {:.0?} / {:.0?} | engage {:.0?} / {:.0?} | {} refused | MiB {memory_mib_by_round:?} |",
+        attacked.p99, baseline.p99, attacked.engage, baseline.engage, attacked.refused,
     );
-    assert_eq!((warming.refused, beside.refused), (0, 0));
-    assert!(beside.p99 <= QUICK.max(apart.p99 * 2) && beside.engage <= Duration::from_secs(1));
-    assert!(taken[ROUNDS] <= taken[1] + GROWTH_MIB);
+    assert_eq!((warm_up.refused, attacked.refused), (0, 0));
+    assert!(attacked.p99 <= NEGLIGIBLE_LATENCY.max(baseline.p99 * 2) && attacked.engage <= Duration::from_secs(1));
+    assert!(memory_mib_by_round[ROUNDS] <= memory_mib_by_round[1] + GROWTH_MIB);
 }
 
-/// Caches so small that two rounds fill them, and a channel that hangs.
-fn form() -> Arc<Cluster> {
+/// Starts a cluster with a slow notification channel, and with caches that fill up within two
+/// rounds.
+fn start_cluster() -> Arc<Cluster> {
     let settings =
         "[limits]\ncache_mib = 16\n[[channel]]\nname = \"on-call\"\nto.command = [\"/bin/sleep\", \"3\"]\n";
     let mut cluster = Cluster::form(3, settings);
@@ -93,72 +99,73 @@ fn form() -> Arc<Cluster> {
     Arc::new(cluster)
 }
 
-/// What others had to bear.
-struct Felt {
+/// The service that the legitimate clients received in one round.
+struct Measurement {
     p99: Duration,
-    /// The longest wait for a halt.
+    /// The highest latency of a halt.
     engage: Duration,
     refused: usize,
 }
 
-/// The middle of each figure, and all that were refused.
-fn middle(felt: &[Felt]) -> Felt {
-    let of = |figure: fn(&Felt) -> Duration| {
-        let mut figures: Vec<Duration> = felt.iter().map(figure).collect();
-        figures.sort_unstable();
-        figures[figures.len() / 2]
+/// Returns the median of each latency and the total number of rejections.
+fn median(measured: &[Measurement]) -> Measurement {
+    let median_of = |field: fn(&Measurement) -> Duration| {
+        let mut values: Vec<Duration> = measured.iter().map(field).collect();
+        values.sort_unstable();
+        values[values.len() / 2]
     };
-    Felt {
-        p99: of(|felt| felt.p99),
-        engage: of(|felt| felt.engage),
-        refused: felt.iter().map(|felt| felt.refused).sum(),
+    Measurement {
+        p99: median_of(|measured| measured.p99),
+        engage: median_of(|measured| measured.engage),
+        refused: measured.iter().map(|measured| measured.refused).sum(),
     }
 }
 
 fn measure(
-    honest: &Runtime,
+    legitimate: &Runtime,
     attacker: &Runtime,
-    theirs: &Arc<Cluster>,
+    victim: &Arc<Cluster>,
     target: &Arc<Cluster>,
     attack: Attack,
-) -> Felt {
+) -> Measurement {
     let attacking: Vec<_> = (0..3)
         .map(|node| attacker.spawn(attack(Arc::clone(target), node)))
         .collect();
     std::thread::sleep(Duration::from_secs(1));
-    let felt = honest.block_on(async {
-        let agents = join_all((0..HONEST).map(|agent| call(theirs, agent)));
-        let (agents, engage) = tokio::join!(agents, operate(theirs));
+    let measured = legitimate.block_on(async {
+        let agents = join_all((0..LEGITIMATE_AGENTS).map(|agent| call(victim, agent)));
+        let (agents, engage) = tokio::join!(agents, engage_halts(victim));
         let refused = agents.iter().map(|(_, refused)| refused).sum();
         let mut waits: Vec<Duration> = agents.into_iter().flat_map(|(waits, _)| waits).collect();
         waits.sort_unstable();
         let p99 = waits[(waits.len() - 1) * 99 / 100];
-        Felt { p99, engage, refused }
+        Measurement { p99, engage, refused }
     });
-    let has_exited = attacking.iter().any(tokio::task::JoinHandle::is_finished);
-    assert!(!has_exited, "the attacker gave up: nothing was measured");
+    let attacker_stopped = attacking.iter().any(tokio::task::JoinHandle::is_finished);
+    assert!(!attacker_stopped, "the attack stopped early, so the measurement is invalid");
     attacking.iter().for_each(tokio::task::JoinHandle::abort);
-    felt
+    measured
 }
 
-/// An honest agent of another organization: how long it waited for each answer, and how many calls were refused.
+/// Runs a legitimate agent of another organization. Returns its latencies and its number of
+/// rejections.
 async fn call(cluster: &Cluster, agent: usize) -> (Vec<Duration>, usize) {
     let client = cluster
         .client_on(agent % 3, "other")
         .deadline(Duration::from_secs(5));
     let session = client
-        .register(&of("globex"))
+        .register(&registration("globex"))
         .await
         .expect("the session should be registered")
         .session_id;
-    let (mut waits, mut refused, began) = (Vec::new(), 0, Instant::now());
+    let (mut waits, mut refused, started) = (Vec::new(), 0, Instant::now());
     for number in 1.. {
-        if began.elapsed() >= WINDOW {
+        if started.elapsed() >= WINDOW {
             break;
         }
-        let asked = Instant::now();
+        let sent = Instant::now();
         let response = client.pre_exec(search(&session, number)).await;
-        waits.push(asked.elapsed());
+        waits.push(sent.elapsed());
         refused += usize::from(!response.is_ok_and(|response| response.verdict() == sp::Verdict::Allow));
         let report = sp::PostExecNotification {
             session_id: session.clone(),
@@ -174,11 +181,11 @@ async fn call(cluster: &Cluster, agent: usize) -> (Vec<Duration>, usize) {
     (waits, refused)
 }
 
-/// An operator who stops somebody now and then, each time over a connection of its own.
-async fn operate(cluster: &Cluster) -> Duration {
-    let (mut longest, began) = (Duration::ZERO, Instant::now());
+/// Periodically engages a halt over a new connection, and returns the highest latency.
+async fn engage_halts(cluster: &Cluster) -> Duration {
+    let (mut longest, started) = (Duration::ZERO, Instant::now());
     for round in 0.. {
-        if began.elapsed() >= WINDOW {
+        if started.elapsed() >= WINDOW {
             break;
         }
         let request = admin::HaltsEngageRequest {
@@ -188,17 +195,17 @@ async fn operate(cluster: &Cluster) -> Duration {
             reason: "test".to_owned(),
             ..admin::HaltsEngageRequest::default()
         };
-        let asked = Instant::now();
-        let order = cluster.pool_on(round % cluster.len(), "operator");
-        let engaged = order.call(&request, Duration::from_secs(5)).await;
-        engaged.expect("engaged");
-        longest = longest.max(asked.elapsed());
+        let sent = Instant::now();
+        let pool = cluster.pool_on(round % cluster.len(), "operator");
+        let engaged = pool.call(&request, Duration::from_secs(5)).await;
+        engaged.expect("the halt should be engaged");
+        longest = longest.max(sent.elapsed());
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     longest
 }
 
-/// MiB that the nodes have in memory.
+/// Returns the total resident memory of the nodes in MiB.
 pub fn memory(cluster: &Cluster) -> u64 {
     (0..3).map(|node| memory_mib(cluster.pid(node))).sum()
 }

@@ -1,9 +1,10 @@
-//! Operators, and other organizations, come through while one organization sends all it can to every node.
+//! Tests that operators and other organizations are still served while one organization overloads
+//! every node.
 
 #![expect(
     clippy::expect_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::sync::Arc;
@@ -19,25 +20,25 @@ use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use crate::fsync::Strace;
 
-/// More calls at once than all queues hold.
+/// The number of concurrent callers. It exceeds the total capacity of the queues.
 const CALLERS: usize = 3_000;
 
-/// How nice the callers are to the cluster: in life they are other machines.
+/// The nice value of the callers. In production, they would run on other machines.
 const NICE: i32 = 10;
 
 #[test]
-fn kill_engage_is_answered_within_a_second_while_every_queue_is_full() {
-    let be_nice = || {
+fn kill_engage_responds_within_a_second_while_queues_are_full() {
+    let lower_priority = || {
         rustix::process::setpriority_process(None, NICE)
             .map(drop)
-            .expect("a nicer thread")
+            .expect("the thread's priority should be lowered")
     };
     let callers = tokio::runtime::Builder::new_multi_thread()
-        .on_thread_start(be_nice)
+        .on_thread_start(lower_priority)
         .enable_all()
         .build();
-    let callers = callers.expect("a runtime");
-    // The cluster's processes are started by this thread, which is not nice.
+    let callers = callers.expect("the Tokio runtime should start");
+    // This thread starts the nodes, so they keep the normal priority.
     let cluster = Arc::new(Cluster::form(
         3,
         "[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\n",
@@ -45,41 +46,41 @@ fn kill_engage_is_answered_within_a_second_while_every_queue_is_full() {
     cluster.fund("org/acme", "1000.00");
     cluster.fund("org/globex", "1000.00");
     let is_full = Arc::new(AtomicBool::new(false));
-    let one_more = tokio::runtime::Builder::new_current_thread()
+    let observer = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .expect("a runtime");
-    let slowest = one_more.block_on(async {
+        .expect("the Tokio runtime should start");
+    let slowest = observer.block_on(async {
         let session = register(&cluster, 0, "agent", "bot-1", None).await;
-        let began = Instant::now();
-        let calm = feel(&cluster, &session, 1, || began.elapsed() > Duration::from_secs(3)).await;
+        let started = Instant::now();
+        let baseline = measure_latencies(&cluster, &session, 1, || started.elapsed() > Duration::from_secs(3)).await;
         let (flooded, full) = (Arc::clone(&cluster), Arc::clone(&is_full));
         let load = callers.spawn(async move { under_load(&flooded, &full).await });
         while !is_full.load(Ordering::Relaxed) && !load.is_finished() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let is_over = || !is_full.load(Ordering::Relaxed) || load.is_finished();
-        let beside = feel(&cluster, &session, 10_000, is_over).await;
-        let slowest = load.await.expect("the load ends");
-        println!("one more caller, who sends nothing again: p50, p99, longest");
-        for (what, waits) in [
-            ("decided before", &calm.decided),
-            ("decided beside the others", &beside.decided),
-            ("refused beside the others", &beside.refused),
+        let overloaded = measure_latencies(&cluster, &session, 10_000, is_over).await;
+        let slowest = load.await.expect("the load task should not panic");
+        println!("latency of one additional caller without retries: p50, p99, maximum");
+        for (label, waits) in [
+            ("verdicts before the overload", &baseline.decided),
+            ("verdicts during the overload", &overloaded.decided),
+            ("rejections during the overload", &overloaded.refused),
         ] {
-            println!("  {} {what}: {:?}", waits.len(), percentiles(waits.iter().copied()));
+            println!("  {} {label}: {:?}", waits.len(), percentiles(waits.iter().copied()));
         }
-        // Whoever is refused asks elsewhere, or stops: there is no point in waiting for it.
-        let [half, ..] = percentiles(beside.refused);
-        assert!(half < Duration::from_secs(1), "{half:?}");
+        // A rejection must be fast, so that the client can try another node or give up.
+        let [median, ..] = percentiles(overloaded.refused);
+        assert!(median < Duration::from_secs(1), "{median:?}");
         slowest
     });
     assert!(slowest < Duration::from_secs(1), "{slowest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn under_lasting_overload_few_calls_wait_and_the_others_are_refused() {
-    // The leader's queue alone lets 512 of one identity wait.
+async fn sustained_overload_sheds_calls_and_keeps_queue_short() {
+    // Without load shedding, the leader's queue would hold 512 calls of one identity.
     let waiting = on_slow_disks(800, "").await;
     assert!(
         (32.0..256.0).contains(&waiting),
@@ -88,8 +89,8 @@ async fn under_lasting_overload_few_calls_wait_and_the_others_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "prints times"]
-async fn measure_ten_times_what_is_borne() {
+#[ignore = "a measurement that prints latencies"]
+async fn measure_tenfold_overload() {
     for limits in ["", "overload_wait_ms = 0"] {
         println!("[limits] {limits}");
         println!(
@@ -99,12 +100,15 @@ async fn measure_ten_times_what_is_borne() {
     }
 }
 
-/// The end of an open loop, which is what counts; and all of it.
-const COUNTED: Duration = Duration::from_secs(4);
-const OPEN_LOOP: Duration = Duration::from_secs(10);
+/// Only the final `MEASURED_PERIOD` of an open-loop run is measured.
+const MEASURED_PERIOD: Duration = Duration::from_secs(4);
+const OPEN_LOOP_DURATION: Duration = Duration::from_secs(10);
 
-/// So many calls a second at a leader that decides some 360, beside another organization. Its followers' disks are what is short:
-/// ten times what the processors bear could not even be sent from here. Gives how many waited on average, by Little's law.
+/// Sends `rate` calls per second to a leader that can decide about 360, while another organization
+/// also makes calls. Returns the average number of waiting calls, by Little's law.
+///
+/// Slow follower disks limit the throughput, because this machine could not generate ten times the
+/// CPU-bound throughput.
 async fn on_slow_disks(rate: u32, limits: &str) -> f64 {
     let cluster = Cluster::form(
         3,
@@ -113,94 +117,96 @@ async fn on_slow_disks(rate: u32, limits: &str) -> f64 {
     cluster.fund("org/acme", "1000.00");
     cluster.fund("org/globex", "1000.00");
     let leader = cluster.leader();
-    let _slow = [1, 2].map(|next| Strace::slowing(&cluster, (leader + next) % 3, Duration::from_millis(120)));
+    let _slow = [1, 2].map(|next| Strace::delay_syncs(&cluster, (leader + next) % 3, Duration::from_millis(120)));
     let others = async {
         loop {
-            call_seldom(&cluster, leader).await;
+            call_as_other_organization(&cluster, leader).await;
         }
     };
     let halt = async {
-        tokio::time::sleep(OPEN_LOOP - COUNTED).await;
+        tokio::time::sleep(OPEN_LOOP_DURATION - MEASURED_PERIOD).await;
         println!("kill engage: {:?}", engage(&cluster, leader).await);
     };
-    let calm_then_flood = async {
-        let calm = open_loop(&cluster, leader, 150).await;
-        assert!(calm.refused.is_empty(), "{:?}", calm.refused);
+    let baseline_then_flood = async {
+        let baseline = open_loop(&cluster, leader, 150).await;
+        assert!(baseline.refused.is_empty(), "{:?}", baseline.refused);
         tokio::join!(open_loop(&cluster, leader, rate), halt).0
     };
     tokio::select! {
-        felt = calm_then_flood => felt.decided.iter().sum::<Duration>().div_duration_f64(COUNTED),
+        latencies = baseline_then_flood => latencies.decided.iter().sum::<Duration>().div_duration_f64(MEASURED_PERIOD),
         never = others => never,
     }
 }
 
-/// Calls at their times, answered or not; waits count from then.
-async fn open_loop(cluster: &Cluster, node: usize, rate: u32) -> Felt {
+/// Sends calls on a fixed schedule without waiting for responses. Latency is measured from the
+/// scheduled time.
+async fn open_loop(cluster: &Cluster, node: usize, rate: u32) -> Latencies {
     let session = register(cluster, node, "agent", "bot-1", None).await;
     let client = ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel());
-    let (began, mut calls) = (Instant::now(), Vec::new());
+    let (started, mut calls) = (Instant::now(), Vec::new());
     let times = (1..).map(|number| (number, Duration::from_secs(number) / rate));
-    for (number, after) in times.take_while(|(_, after)| *after < OPEN_LOOP) {
-        let (mut client, call, due) = (client.clone(), search(&session, number), began + after);
+    for (number, after) in times.take_while(|(_, after)| *after < OPEN_LOOP_DURATION) {
+        let (mut client, call, due) = (client.clone(), search(&session, number), started + after);
         tokio::time::sleep_until(due.into()).await;
-        let asking = tokio::spawn(async move { (client.pre_exec(call).await, due.elapsed()) });
-        calls.extend((after >= OPEN_LOOP - COUNTED).then_some(asking));
+        let task = tokio::spawn(async move { (client.pre_exec(call).await, due.elapsed()) });
+        calls.extend((after >= OPEN_LOOP_DURATION - MEASURED_PERIOD).then_some(task));
     }
-    let mut felt = Felt::default();
+    let mut latencies = Latencies::default();
     for call in calls {
-        match call.await.expect("a call ends") {
-            (Ok(_), waited) => felt.decided.push(waited),
+        match call.await.expect("the call task should not panic") {
+            (Ok(_), waited) => latencies.decided.push(waited),
             (Err(status), waited) => {
                 assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
-                felt.refused.push(waited);
+                latencies.refused.push(waited);
             }
         }
     }
-    for (what, waits) in [("decided", &felt.decided), ("refused", &felt.refused)] {
+    for (label, waits) in [("decided", &latencies.decided), ("refused", &latencies.refused)] {
         let percentiles = percentiles(waits.iter().copied());
         println!(
-            "{rate}/s for {COUNTED:?}: {} {what}; p50, p99, longest {percentiles:?}",
+            "{rate}/s for {MEASURED_PERIOD:?}: {} {label}; p50, p99, longest {percentiles:?}",
             waits.len()
         );
     }
-    felt
+    latencies
 }
 
-/// How long the answers of one caller took.
+/// The latencies of one caller's verdicts and rejections.
 #[derive(Default)]
-struct Felt {
+struct Latencies {
     decided: Vec<Duration>,
     refused: Vec<Duration>,
 }
 
-/// Calls each node in turn, with these numbers, and sends nothing again: a client would hide what was refused.
-async fn feel(cluster: &Cluster, session: &str, first: u64, is_over: impl Fn() -> bool) -> Felt {
+/// Calls each node in turn, with call numbers from `first`. It does not retry, because retries
+/// would hide the rejections.
+async fn measure_latencies(cluster: &Cluster, session: &str, first: u64, is_over: impl Fn() -> bool) -> Latencies {
     let nodes = [0, 1, 2].map(|node| ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel()));
-    let mut felt = Felt::default();
+    let mut latencies = Latencies::default();
     for (number, client) in (first..).zip(nodes.iter().cycle()) {
         if is_over() {
             break;
         }
-        // Many calls of one tool that nobody reports on are a loop.
+        // Vary the tool, because many unreported calls of one tool would trip the loop detector.
         let call = sp::PreExecRequest {
             tool_name: format!("tool-{}", number % 8),
             ..search(session, number)
         };
-        let asked = Instant::now();
+        let started = Instant::now();
         let response = client.clone().pre_exec(call).await;
-        let of_its_kind = match response {
-            // A connection was opened for it.
+        let samples = match response {
+            // The first call to each node includes the handshake.
             _ if number < first + 3 => continue,
-            Ok(_) => &mut felt.decided,
-            Err(_) => &mut felt.refused,
+            Ok(_) => &mut latencies.decided,
+            Err(_) => &mut latencies.refused,
         };
-        of_its_kind.push(asked.elapsed());
+        samples.push(started.elapsed());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    felt
+    latencies
 }
 
-/// Fills every queue, lets an operator engage halts meanwhile, and gives the longest wait for an answer.
+/// Fills every queue while an operator engages halts, and returns the operator's highest latency.
 async fn under_load(cluster: &Cluster, is_full: &AtomicBool) -> Duration {
     let registration = Registration {
         organization: "acme".to_owned(),
@@ -239,47 +245,48 @@ async fn under_load(cluster: &Cluster, is_full: &AtomicBool) -> Duration {
             }
         }));
     }
-    cluster.wait_for("a full house", || {
+    cluster.wait_for("the queues to fill up", || {
         (answered.load(Ordering::Relaxed) > 3_000).then_some(())
     });
 
     is_full.store(true, Ordering::Relaxed);
-    // An operator on a thread of its own: what is measured is the cluster, not this test's three thousand tasks.
-    let slowest = std::thread::scope(|scope| scope.spawn(|| operate(cluster)).join().expect("the operator"));
+    // Run the operator on a separate thread, so that this test's 3,000 tasks do not affect its
+    // latency.
+    let slowest = std::thread::scope(|scope| scope.spawn(|| engage_halts(cluster)).join().expect("the operator thread should not panic"));
     is_full.store(false, Ordering::Relaxed);
     stop.store(true, Ordering::Relaxed);
     for caller in callers {
-        caller.await.expect("a caller ends");
+        caller.await.expect("the caller task should not panic");
     }
     println!(
-        "slowest engagement {slowest:?}; {} calls answered",
+        "slowest halt: {slowest:?}; {} calls received a verdict",
         answered.load(Ordering::Relaxed)
     );
     slowest
 }
 
-/// Engages one halt after the other, at every node, and has another organization's agent call there; gives the longest wait
-/// for an answer to an engagement.
-fn operate(cluster: &Cluster) -> Duration {
+/// Engages halts and makes another organization's calls on every node, and returns the highest
+/// latency of a halt.
+fn engage_halts(cluster: &Cluster) -> Duration {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .expect("a runtime");
+        .expect("the Tokio runtime should start");
     runtime.block_on(async {
         let mut slowest = Duration::ZERO;
-        let mut seldom = Duration::ZERO;
+        let mut slowest_other = Duration::ZERO;
         for round in 0..6 {
-            seldom = seldom.max(call_seldom(cluster, round % 3).await);
+            slowest_other = slowest_other.max(call_as_other_organization(cluster, round % 3).await);
             slowest = slowest.max(engage(cluster, round).await);
         }
-        println!("slowest call of another organization {seldom:?}");
+        println!("slowest call of another organization {slowest_other:?}");
         slowest
     })
 }
 
-/// Another organization's agent opens a session and makes a few calls, one after the other: none is refused. Gives the
-/// longest wait.
-async fn call_seldom(cluster: &Cluster, node: usize) -> Duration {
+/// Registers a session of another organization and makes a few sequential calls, all of which must
+/// be allowed. Returns the highest latency.
+async fn call_as_other_organization(cluster: &Cluster, node: usize) -> Duration {
     let agent = cluster.client_on(node, "other").deadline(Duration::from_secs(5));
     let registration = Registration {
         organization: "globex".to_owned(),
@@ -290,13 +297,13 @@ async fn call_seldom(cluster: &Cluster, node: usize) -> Duration {
     let mut slowest = Duration::ZERO;
     for number in 1..=5 {
         let request = search(&session, number);
-        let asked = Instant::now();
+        let started = Instant::now();
         let verdict = agent
             .pre_exec(request)
             .await
-            .expect("no room was left for others");
+            .expect("another organization's call should not be rejected");
         assert_eq!(verdict.verdict(), sp::Verdict::Allow, "{verdict:?}");
-        slowest = slowest.max(asked.elapsed());
+        slowest = slowest.max(started.elapsed());
     }
     slowest
 }

@@ -1,9 +1,9 @@
-//! The arguments of a call that waited for people leave no trace: once it is decided they are in no file of any node,
-//! whatever was killed meanwhile.
+//! Tests that the parameters of a pending call are erased from every node's files after the
+//! approver's decision, even if nodes crash in the meantime.
 
 #![expect(
     clippy::expect_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::process::Command;
@@ -18,29 +18,30 @@ use wire::proto::shackle::v1 as sp;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Letters that stand nowhere else, and that no compression of tables can build from what is before them.
-fn mark() -> String {
-    let letters = request_id()
+/// Returns a unique random string. It uses unusual characters so that table compression cannot
+/// replace it with a back reference.
+fn unique_marker() -> String {
+    let marker = request_id()
         .into_bytes()
         .into_iter()
         .map(|byte| char::from(b'G' + byte % 20));
-    letters.collect()
+    marker.collect()
 }
 
-/// The files below the nodes' data directories that have these letters in them, their own logs included.
-fn files_with(cluster: &Cluster, letters: &str) -> Vec<String> {
+/// Returns the files in the nodes' data directories and process logs that contain `marker`.
+fn files_with(cluster: &Cluster, marker: &str) -> Vec<String> {
     let found = Command::new("grep")
-        .args(["-rlaF", letters])
+        .args(["-rlaF", marker])
         .args((1..=cluster.len()).map(|node| cluster.dir().join(format!("data-{node}"))))
         .args((1..=cluster.len()).map(|node| cluster.dir().join(format!("node-{node}.log"))))
         .output()
-        .expect("grep runs");
-    // A file may go while it is looked for.
-    let names = String::from_utf8(found.stdout).expect("file names");
+        .expect("grep should run");
+    // Ignore the exit status, because a file can be deleted during the search.
+    let names = String::from_utf8(found.stdout).expect("the file names should be UTF-8");
     names.lines().map(str::to_owned).collect()
 }
 
-fn bot() -> Registration {
+fn registration() -> Registration {
     Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),
@@ -53,11 +54,11 @@ async fn snapshot(cluster: &Cluster, node: usize) {
         request_id: request_id(),
     };
     let pool = cluster.pool_on(node, "admin");
-    pool.call(&request, WAIT_TIMEOUT).await.expect("a snapshot");
+    pool.call(&request, WAIT_TIMEOUT).await.expect("the snapshot should be built");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_people_decided_about_is_in_no_file_afterwards() {
+async fn pending_params_are_erased_after_decision() {
     let mut cluster = Cluster::form(3, "[raft]\nsnapshot_every = 100000\nretained_entries = 100\n");
     cluster.fund("org/acme", "1000.00");
     let always = sp::GuardConfig {
@@ -65,14 +66,15 @@ async fn what_people_decided_about_is_in_no_file_afterwards() {
         ..sp::GuardConfig::default()
     };
     put_guard(&cluster, "org/acme", always).await;
-    // What is recorded can be found: the search sees logs, tables and snapshots.
-    let tool = mark();
+    // The tool name is stored permanently. Finding it later shows that the search covers logs,
+    // tables and snapshots.
+    let tool = unique_marker();
 
-    for (round, act) in ["approve", "reject", "modify"].into_iter().enumerate() {
-        let (held, successor) = (mark(), mark());
+    for (round, action) in ["approve", "reject", "modify"].into_iter().enumerate() {
+        let (original, successor) = (unique_marker(), unique_marker());
         let agent = cluster.client_on(round, "agent").within(WAIT_TIMEOUT);
-        let guarded = agent.guarded(&bot()).await.expect("the session should be registered");
-        let call = Call::new(&tool, json!({ "iban": held })).wait_for_approval(WAIT_TIMEOUT);
+        let guarded = agent.guarded(&registration()).await.expect("the session should be registered");
+        let call = Call::new(&tool, json!({ "iban": original })).wait_for_approval(WAIT_TIMEOUT);
         let running = tokio::spawn(async move {
             let ran = |params: Value| async move { Ok::<_, std::fmt::Error>(ToolOutput::new(params)) };
             guarded.run(call, ran).await
@@ -82,52 +84,53 @@ async fn what_people_decided_about_is_in_no_file_afterwards() {
             let open = open.as_array()?.iter().find(|row| row["status"] == "pending")?;
             Some(open["approval"].as_str()?.to_owned())
         });
-        cluster.wait_for("the arguments on every node", || {
-            (files_with(&cluster, &held).len() == 3).then_some(())
+        cluster.wait_for("the parameters to reach every node", || {
+            (files_with(&cluster, &original).len() == 3).then_some(())
         });
 
-        // One node builds a snapshot and dies while they are there, another misses the decision.
-        let (killed, away) = ((round + 1) % 3, (round + 2) % 3);
+        // One node builds a snapshot and crashes while it has the parameters. Another node misses
+        // the decision.
+        let (killed, offline) = ((round + 1) % 3, (round + 2) % 3);
         snapshot(&cluster, killed).await;
         cluster.kill(killed);
         cluster.start(killed);
-        cluster.kill(away);
-        let put_right = json!({ "iban": successor }).to_string();
-        let mut decide = vec!["approvals", act, &approval, "--timeout", "20s"];
-        if act == "modify" {
-            decide.extend(["--params", &put_right]);
+        cluster.kill(offline);
+        let modified_params = json!({ "iban": successor }).to_string();
+        let mut decide = vec!["approvals", action, &approval, "--timeout", "20s"];
+        if action == "modify" {
+            decide.extend(["--params", &modified_params]);
         }
         cluster.json_on(round, "approver", &decide);
-        let ran = running.await.expect("the agent ends");
-        match act {
-            "approve" => assert_eq!(ran.expect("approved"), json!({ "iban": held })),
-            "modify" => assert_eq!(ran.expect("put right"), json!({ "iban": successor })),
+        let ran = running.await.expect("the agent task should not panic");
+        match action {
+            "approve" => assert_eq!(ran.expect("the approved call should run"), json!({ "iban": original })),
+            "modify" => assert_eq!(ran.expect("the modified call should run"), json!({ "iban": successor })),
             _ => assert!(matches!(&ran, Err(RunError::Denied { .. })), "{ran:?}"),
         }
-        cluster.start(away);
-        for letters in [&held, &successor] {
-            cluster.wait_for("no file with the arguments", || {
-                files_with(&cluster, letters).is_empty().then_some(())
+        cluster.start(offline);
+        for marker in [&original, &successor] {
+            cluster.wait_for("the parameters to be erased", || {
+                files_with(&cluster, marker).is_empty().then_some(())
             });
         }
 
-        // Nor after another snapshot, and after all were killed.
+        // The parameters must not reappear after another snapshot and a crash of all nodes.
         for node in 0..3 {
             snapshot(&cluster, node).await;
         }
         for node in 0..3 {
             cluster.kill(node);
         }
-        for letters in [&held, &successor] {
-            assert_eq!(files_with(&cluster, letters), Vec::<String>::new(), "after {act}");
+        for marker in [&original, &successor] {
+            assert_eq!(files_with(&cluster, marker), Vec::<String>::new(), "after {action}");
         }
         let with_tool = files_with(&cluster, &tool);
         for node in 1..=3 {
-            for place in ["log/", "state-1/", "snapshot/"] {
-                let place = format!("data-{node}/{place}");
+            for dir in ["log/", "state-1/", "snapshot/"] {
+                let dir = format!("data-{node}/{dir}");
                 assert!(
-                    with_tool.iter().any(|file| file.contains(&place)),
-                    "nothing recorded is found in {place}: {with_tool:?}"
+                    with_tool.iter().any(|file| file.contains(&dir)),
+                    "the search did not find the tool name in {dir}: {with_tool:?}"
                 );
             }
         }

@@ -1,9 +1,10 @@
-//! Leaders that stop for a while and come back with what they believed: openraft's known faults (design of the
-//! alpha line: issues 2116, 1761, 1749) under the conditions in which they were seen.
+//! Tests nodes and clients that are suspended and then resume with stale state.
+//!
+//! These tests include the conditions of openraft issues 2116, 1761 and 1749.
 
 #![expect(
     clippy::expect_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::time::Duration;
@@ -16,58 +17,58 @@ use client::{Client, Registration};
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-/// Purges right behind what is applied, at the full rate of two cores, with followers that lag: a queued apply must
-/// not meet a log that was purged past it (2116), nor a former leader its pending writes (1761).
+/// Purges the log aggressively under full load while nodes lag. A queued apply must not find its
+/// entries purged (issue 2116), and a former leader must survive its pending writes (issue 1761).
 #[tokio::test(flavor = "multi_thread")]
-async fn purges_at_full_rate_and_paused_leaders_leave_every_node_alive() {
+async fn nodes_survive_suspension_during_frequent_purges() {
     let cluster = Cluster::form(
         3,
         "[raft]\nsnapshot_every = 200\nretained_entries = 100\n[limits]\nregisters_per_second_per_address = 0\n",
     );
     cluster.fund("org/acme", "1000.00");
-    let pace = LoadConfig {
+    let load_config = LoadConfig {
         agents: 48,
         pause: Duration::ZERO,
         cost_nanos: 1,
         repeat: true,
         settle: true,
     };
-    let load = Load::start(&cluster, pace);
+    let load = Load::start(&cluster, load_config);
     for round in 0..8 {
         let leader = cluster.leader();
         let paused = if round % 2 == 0 { leader } else { (leader + 1) % 3 };
-        let asked = (paused + 1) % 3;
-        let head = || cluster.status(asked, false)?["head_sequence"].as_u64();
+        let observer = (paused + 1) % 3;
+        let head = || cluster.status(observer, false)?["head_sequence"].as_u64();
         signal(cluster.pid(paused), "STOP");
-        let before = cluster.wait_for("a head", head);
-        cluster.wait_for("a thousand entries without it", || {
+        let before = cluster.wait_for("the head sequence number", head);
+        cluster.wait_for("1,000 entries while the node is suspended", || {
             (head()? > before + 1_000).then_some(())
         });
         signal(cluster.pid(paused), "CONT");
-        cluster.wait_for("it catches up", || {
+        cluster.wait_for("the node to catch up", || {
             (cluster.status(paused, false)?["head_sequence"].as_u64()? > before + 1_000).then_some(())
         });
     }
-    let asked = load.stop().await;
+    let calls = load.stop().await;
     for node in 0..3 {
         assert!(!cluster.has_exited(node), "{}", cluster.log_tail(node));
     }
     let status = cluster.wait_converged();
     assert!(
         status["purged_index"].as_u64() > Some(200),
-        "the log was purged: {status}"
+        "the log should have been purged: {status}"
     );
     let chains = cluster.converged_chains();
     checks::assert_chains_equal(&chains);
-    assert!(checks::assert_responses_audited(&asked, &chains[0]) > 2_000);
-    checks::assert_retries_consistent(&asked);
+    assert!(checks::assert_responses_audited(&calls, &chains[0]) > 2_000);
+    checks::assert_retries_consistent(&calls);
     checks::assert_nonces_unique(&chains[0]);
 }
 
-/// A leader that was stopped while the others elected another and engaged the kill switch still believes that it
-/// leads. It must not allow on what it believed.
+/// While the leader is suspended, the other nodes elect a new leader and engage a halt. When the
+/// former leader resumes, it must not allow calls based on its stale state.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deposed_leader_that_wakes_up_allows_nothing_that_was_stopped() {
+async fn resumed_former_leader_respects_new_halt() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
     for round in 0..3 {
@@ -76,7 +77,7 @@ async fn a_deposed_leader_that_wakes_up_allows_nothing_that_was_stopped() {
             .client_on(deposed, "agent")
             .deadline(Duration::from_secs(10));
         let session = register(&client).await;
-        assert_eq!(ask(&client, &session, 1).await.verdict(), sp::Verdict::Allow);
+        assert_eq!(pre_exec(&client, &session, 1).await.verdict(), sp::Verdict::Allow);
         let requests: Vec<_> = (2..20)
             .map(|number| (client.pre_exec(search(&session, number)), number))
             .collect();
@@ -110,13 +111,13 @@ async fn a_deposed_leader_that_wakes_up_allows_nothing_that_was_stopped() {
             "{}",
             String::from_utf8_lossy(&engaged.stderr)
         );
-        // Asked while it sleeps and as it wakes: whatever it answers is no ALLOW.
-        let asking = futures::future::join_all(requests.into_iter().map(|(request, _)| request));
-        let (responses, ()) = tokio::join!(asking, async { signal(cluster.pid(deposed), "CONT") });
+        // None of the calls that are sent as the node resumes may be allowed.
+        let in_flight = futures::future::join_all(requests.into_iter().map(|(request, _)| request));
+        let (responses, ()) = tokio::join!(in_flight, async { signal(cluster.pid(deposed), "CONT") });
         for response in responses.into_iter().flatten() {
             assert_ne!(response.verdict(), sp::Verdict::Allow, "round {round}: {response:?}");
         }
-        assert_eq!(ask(&client, &session, 30).await.reason, "run_halted:organization");
+        assert_eq!(pre_exec(&client, &session, 30).await.reason, "run_halted:organization");
         cluster.json(
             "admin",
             &["kill", "release", "org/acme", "--justification", "test over"],
@@ -125,7 +126,8 @@ async fn a_deposed_leader_that_wakes_up_allows_nothing_that_was_stopped() {
     cluster.wait_converged();
 }
 
-/// Reads that people act on are read-index reads: none is stale while leadership moves (1749).
+/// Administrative reads use the Raft read index, so they are never stale during a leadership
+/// transfer (issue 1749).
 #[tokio::test(flavor = "multi_thread")]
 async fn no_read_is_stale_while_leadership_moves() {
     let cluster = Cluster::form(3, "");
@@ -166,10 +168,11 @@ async fn no_read_is_stale_while_leadership_moves() {
     }
 }
 
-/// Answers that a reader leaves for longer than a call may take are looked at again before they go out, and lose nothing.
+/// Responses that stay unread for longer than the request deadline are revalidated before they are
+/// sent. None of them is lost.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_hung_gets_every_answer() {
-    const QUESTIONS: u64 = 2_000;
+async fn stalled_stream_reader_receives_every_response() {
+    const CALLS: u64 = 2_000;
     let cluster = Cluster::form(
         3,
         "[limits]\ndeadline_ms = 1000\ncalls_per_second_per_session = 0\n",
@@ -177,21 +180,21 @@ async fn a_reader_that_hung_gets_every_answer() {
     cluster.fund("org/acme", "1000.00");
     let follower = (cluster.leader() + 1) % 3;
     let session = grpc_ops::register(&cluster, follower, "agent", "bot-1", None).await;
-    // Of many tools: one alone, of which nobody reports, would be a loop.
-    let questions = (1..=QUESTIONS).map(move |number| sp::PreExecRequest {
+    // Vary the tool, because many unreported calls of one tool would trip the loop detector.
+    let requests = (1..=CALLS).map(move |number| sp::PreExecRequest {
         tool_name: format!("read_{number}"),
         ..search(&session, number)
     });
     let channel = cluster.pool_on(follower, "agent").channel();
-    let asked = ShackleDaemonClient::new(channel)
-        .pre_exec_stream(futures::stream::iter(questions))
+    let stream = ShackleDaemonClient::new(channel)
+        .pre_exec_stream(futures::stream::iter(requests))
         .await;
-    let mut responses = asked.expect("a stream").into_inner();
+    let mut responses = stream.expect("the stream should open").into_inner();
     cluster.wait_converged();
-    // The reader hangs, for two of the deadlines.
+    // Stop reading for twice the request deadline.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    for number in 1..=QUESTIONS {
-        let response = responses.message().await.expect("an answer").expect("not the end");
+    for number in 1..=CALLS {
+        let response = responses.message().await.expect("the stream should not fail").expect("the stream should not end");
         assert_eq!(
             (response.call_number, response.verdict()),
             (number, sp::Verdict::Allow),
@@ -213,6 +216,6 @@ async fn register(client: &Client) -> String {
         .session_id
 }
 
-async fn ask(client: &Client, session: &str, number: u64) -> sp::PreExecResponse {
-    client.pre_exec(search(session, number)).await.expect("a verdict")
+async fn pre_exec(client: &Client, session: &str, number: u64) -> sp::PreExecResponse {
+    client.pre_exec(search(session, number)).await.expect("the call should receive a verdict")
 }

@@ -1,4 +1,4 @@
-//! Without a quorum nothing is allowed, and nobody waits long to hear it.
+//! Tests that a node without a quorum allows nothing and rejects requests quickly.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lone_node_says_unavailable_quickly_and_nothing_is_tripped() {
+async fn node_without_quorum_fails_fast_and_trips_no_breaker() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     let registration = Registration {
@@ -36,26 +36,26 @@ async fn a_lone_node_says_unavailable_quickly_and_nothing_is_tripped() {
         }
         let pool = cluster.pool_on(lone, "agent");
         let request = |number: u64| search(&session, number);
-        // The first calls may still wait for an election; then every one is answered at once.
+        // The first calls may wait for an election. Later calls are rejected immediately.
         let mut client = ShackleDaemonClient::new(pool.channel());
         let mut quick = 0;
         for number in 0..20 {
-            let asked = Instant::now();
+            let started = Instant::now();
             let status = client
                 .pre_exec(request(1_000 + number))
                 .await
-                .expect_err("no verdict without a quorum");
+                .expect_err("a call without a quorum should fail");
             assert_eq!(status.code(), Code::Unavailable, "{status:?}");
-            let detail = client::error_detail(&status).expect("a detail");
+            let detail = client::error_detail(&status).expect("the status should have an error detail");
             assert_eq!(detail.code, "DAEMON_UNAVAILABLE");
-            assert!(asked.elapsed() < Duration::from_secs(5), "{:?}", asked.elapsed());
-            quick = if asked.elapsed() < Duration::from_millis(500) {
+            assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
+            quick = if started.elapsed() < Duration::from_millis(500) {
                 quick + 1
             } else {
                 0
             };
         }
-        assert!(quick >= 10, "the last {quick} of 20 refusals were quick");
+        assert!(quick >= 10, "only the last {quick} of 20 rejections were fast");
 
         let ran = guarded
             .run(Call::new("search", serde_json::json!({})), |_| async {
@@ -83,21 +83,21 @@ async fn a_lone_node_says_unavailable_quickly_and_nothing_is_tripped() {
     assert!(ran.is_ok(), "{ran:?}");
 }
 
-/// How a stream ends, and when.
-async fn end_of<T>(mut stream: tonic::Streaming<T>) -> (tonic::Status, Instant) {
+/// Reads a stream to its end, and returns its final status and the time.
+async fn wait_for_end<T>(mut stream: tonic::Streaming<T>) -> (tonic::Status, Instant) {
     loop {
         match stream.message().await {
             Ok(Some(_)) => {}
-            Ok(None) => return (tonic::Status::ok("without a word"), Instant::now()),
+            Ok(None) => return (tonic::Status::ok("the stream ended without an error"), Instant::now()),
             Err(status) => return (status, Instant::now()),
         }
     }
 }
 
-/// A call, an order and a read that come to the leader in the moment its followers die: each is answered as soon as
-/// the leader knows that it is alone, whatever its deadline is.
+/// Calls, halts and streams that reach the leader as its followers fail must all fail as soon as
+/// the leader detects the loss of its quorum, regardless of their deadlines.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_under_way_when_the_quorum_is_lost_is_told_so() {
+async fn quorum_loss_fails_in_flight_requests_and_streams() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     let session = chaos::grpc_ops::register(&cluster, 0, "agent", "bot-1", None).await;
@@ -118,61 +118,61 @@ async fn what_is_under_way_when_the_quorum_is_lost_is_told_so() {
             ..Default::default()
         })
         .await;
-    let questions = ShackleDaemonClient::new(agent.channel())
+    let calls = ShackleDaemonClient::new(agent.channel())
         .pre_exec_stream(tokio_stream::pending())
         .await;
     let streams = [
         (
             "Audit.Stream",
-            tokio::spawn(end_of(entries.expect("a stream").into_inner())),
+            tokio::spawn(wait_for_end(entries.expect("the stream should open").into_inner())),
         ),
         (
             "PreExecStream",
-            tokio::spawn(end_of(questions.expect("a stream").into_inner())),
+            tokio::spawn(wait_for_end(calls.expect("the stream should open").into_inner())),
         ),
         (
             "WatchControl",
-            tokio::spawn(end_of(watch.expect("a stream").into_inner())),
+            tokio::spawn(wait_for_end(watch.expect("the stream should open").into_inner())),
         ),
         (
             "Approvals.Watch",
-            tokio::spawn(end_of(follow.expect("a stream").into_inner())),
+            tokio::spawn(wait_for_end(follow.expect("the stream should open").into_inner())),
         ),
     ];
     for node in (0..3).filter(|node| *node != leader) {
         cluster.kill(node);
     }
     let killed = Instant::now();
-    let mut asking = tokio::task::JoinSet::new();
+    let mut requests = tokio::task::JoinSet::new();
     for number in 0..30_u64 {
         let mut agent = ShackleDaemonClient::new(cluster.pool_on(leader, "agent").channel());
         let mut operator = HaltsClient::new(cluster.pool_on(leader, "operator").channel());
         let session = session.clone();
-        asking.spawn(async move {
+        requests.spawn(async move {
             tokio::time::sleep(Duration::from_millis(number * 50)).await;
-            let asked = Instant::now();
+            let started = Instant::now();
             let mut call = tonic::Request::new(search(&session, number + 1));
             call.set_timeout(Duration::from_secs(12));
-            let mut order = tonic::Request::new(admin::HaltsEngageRequest {
+            let mut halt = tonic::Request::new(admin::HaltsEngageRequest {
                 request_id: client::request_id(),
                 scope: "org/acme".to_owned(),
                 mode: admin::HaltMode::Halt.into(),
                 reason: "test".to_owned(),
                 ..admin::HaltsEngageRequest::default()
             });
-            order.set_timeout(Duration::from_secs(12));
-            let (call, order) = tokio::join!(agent.pre_exec(call), operator.engage(order));
+            halt.set_timeout(Duration::from_secs(12));
+            let (call, halt) = tokio::join!(agent.pre_exec(call), operator.engage(halt));
             let codes = [
-                call.expect_err("no verdict").code(),
-                order.expect_err("no order").code(),
+                call.expect_err("the call should fail").code(),
+                halt.expect_err("the halt should fail").code(),
             ];
-            (asked.elapsed(), codes)
+            (started.elapsed(), codes)
         });
     }
-    let responses = asking.join_all().await;
+    let responses = requests.join_all().await;
     let slowest = responses.iter().map(|(took, _)| *took).max().unwrap_or_default();
     println!(
-        "slowest answer {slowest:?}, all {:?} after the kill",
+        "slowest response: {slowest:?}; all responses arrived {:?} after the kill",
         killed.elapsed()
     );
     assert!(
@@ -181,18 +181,18 @@ async fn what_is_under_way_when_the_quorum_is_lost_is_told_so() {
     );
     assert!(slowest < Duration::from_secs(3), "{slowest:?}");
 
-    // Who is told of stops without asking is told that nobody tells them any more.
+    // Streams must end with an error, so that subscribers know that they no longer receive events.
     for (name, stream) in streams {
         let ended = tokio::time::timeout(Duration::from_secs(10), stream).await;
         let (status, at) = ended
-            .unwrap_or_else(|_| panic!("{name} goes on"))
-            .expect("it ends");
+            .unwrap_or_else(|_| panic!("{name} did not end"))
+            .expect("the stream task should not panic");
         assert_eq!(status.code(), Code::Unavailable, "{name}: {status:?}");
         assert!(at - killed < Duration::from_secs(5), "{:?}", at - killed);
     }
 
-    // And nobody says any longer that there is a leader.
-    cluster.wait_for("a node without a leader", || {
+    // The node no longer reports a leader.
+    cluster.wait_for("the node to report no leader", || {
         (cluster.status(leader, false)?["leader_id"] == 0).then_some(())
     });
     assert_eq!(cluster.metric(leader, "haltgate_raft_has_leader"), Some(0.0));

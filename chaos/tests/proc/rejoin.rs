@@ -1,4 +1,5 @@
-//! A follower that lost its data comes back under load by snapshot, and once more after a restart.
+//! Tests snapshots: rejoining after data loss, purging an idle log, and replacing a missing
+//! snapshot.
 
 use std::fs::{self, File, read_dir};
 use std::time::{Duration, SystemTime};
@@ -10,27 +11,27 @@ use client::request_id;
 use wire::proto::haltgate::admin::v1 as admin;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_follower_comes_back_by_snapshot_and_serves() {
+async fn wiped_follower_rejoins_from_snapshot() {
     let mut cluster = Cluster::form(3, "[raft]\nsnapshot_every = 500\nretained_entries = 200\n");
     cluster.fund("org/acme", "1000.00");
-    let pace = LoadConfig {
+    let load_config = LoadConfig {
         agents: 8,
         pause: Duration::from_millis(5),
         cost_nanos: 1_000,
         repeat: true,
         settle: true,
     };
-    let load = Load::start(&cluster, pace);
+    let load = Load::start(&cluster, load_config);
     let leader = cluster.leader();
-    cluster.wait_for("a purged log", || {
+    cluster.wait_for("the log to be purged", || {
         (cluster.status(leader, false)?["purged_index"].as_u64()? > 0).then_some(())
     });
 
     let wiped = (leader + 1) % 3;
-    let before = cluster.status(wiped, false).expect("a status")["raft_id"].clone();
+    let before = cluster.status(wiped, false).expect("the node should return its status")["raft_id"].clone();
     cluster.wipe(wiped);
     cluster.start(wiped);
-    let status = cluster.wait_for("the wiped node votes again", || {
+    let status = cluster.wait_for("the wiped node to become a voter", || {
         let status = cluster.status(wiped, false)?;
         let members = status["members"].as_array()?;
         let votes = members
@@ -38,24 +39,24 @@ async fn a_wiped_follower_comes_back_by_snapshot_and_serves() {
             .any(|member| member["raft_id"] == status["raft_id"] && member["voter"] == true);
         (votes && members.len() == 3).then_some(status)
     });
-    assert_ne!(status["raft_id"], before, "a new directory is a new node");
+    assert_ne!(status["raft_id"], before, "a wiped node should have a new Raft ID");
     assert!(
         status["snapshot_index"].as_u64() > Some(0),
-        "it came by snapshot: {status}"
+        "the node should have installed a snapshot: {status}"
     );
 
-    // A second start, on what it has now.
+    // Restart the node from the installed snapshot.
     cluster.kill(wiped);
     cluster.start(wiped);
-    cluster.wait_for("it applies again", || cluster.status(wiped, false));
-    let asked = load.stop().await;
+    cluster.wait_for("the restarted node to respond", || cluster.status(wiped, false));
+    let calls = load.stop().await;
     let chains = cluster.converged_chains();
     checks::assert_chains_equal(&chains);
-    assert!(checks::assert_responses_audited(&asked, &chains[wiped]) > 500);
-    cluster.wait_for("a leader that knows how far each member is", || {
+    assert!(checks::assert_responses_audited(&calls, &chains[wiped]) > 500);
+    cluster.wait_for("the leader to report that every member has caught up", || {
         let status = cluster.status(cluster.leader(), false)?;
-        let known = |member: &serde_json::Value| member["matched_index"] == status["last_log_index"];
-        status["members"].as_array()?.iter().all(known).then_some(())
+        let is_caught_up = |member: &serde_json::Value| member["matched_index"] == status["last_log_index"];
+        status["members"].as_array()?.iter().all(is_caught_up).then_some(())
     });
 
     let client = cluster.client_on(wiped, "agent").deadline(Duration::from_secs(5));
@@ -67,54 +68,55 @@ async fn a_wiped_follower_comes_back_by_snapshot_and_serves() {
     client
         .register(&registration)
         .await
-        .expect("the node that was wiped serves");
+        .expect("the wiped node should serve requests");
 }
 
-/// What nobody needs any more is not kept for long, however little a cluster has to do: half of `raft.log_hours` after a
-/// snapshot the next one is due, and the log begins with the one before.
+/// Old log entries are purged even if the cluster is idle. A new snapshot is due after half of
+/// `raft.log_hours`, and the log is then purged up to the previous snapshot.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_log_loses_its_old_entries() {
+async fn idle_log_is_purged_by_age() {
     let cluster = Cluster::form(1, "[raft]\nlog_hours = 1\n");
     cluster.fund("org/acme", "1.00");
-    let order = admin::ClusterSnapshotRequest {
+    let request = admin::ClusterSnapshotRequest {
         request_id: request_id(),
     };
     let admin = cluster.pool_on(0, "admin");
-    let patience = Duration::from_secs(10);
-    admin.call(&order, patience).await.expect("a snapshot");
+    let timeout = Duration::from_secs(10);
+    admin.call(&request, timeout).await.expect("the snapshot should be built");
     cluster.fund("org/acme", "2.00");
     let purged = || cluster.status(0, false)?["purged_index"].as_u64();
     assert_eq!(purged(), Some(0));
-    // A snapshot is as old as its file.
-    let files = read_dir(cluster.dir().join("data-1/snapshot")).expect("a folder");
-    for file in files.map(|file| file.expect("the file should be writable").path()) {
+    // A snapshot's age is the modification time of its file.
+    let files = read_dir(cluster.dir().join("data-1/snapshot")).expect("the snapshot directory should be readable");
+    for file in files.map(|file| file.expect("the directory entry should be readable").path()) {
         let file = File::options().write(true).open(file).expect("the file should be writable");
         let earlier = SystemTime::now() - Duration::from_secs(3_000);
-        file.set_modified(earlier).expect("another time");
+        file.set_modified(earlier).expect("the modification time should be set");
     }
-    cluster.wait_for("a log without its old entries", || (purged()? > 0).then_some(()));
+    cluster.wait_for("the old entries to be purged", || (purged()? > 0).then_some(()));
 }
 
-/// A start builds none: there may be no room for it, and orders must not wait.
+/// The snapshot is not built during startup, because there may be no disk space for it and admin
+/// commands must not wait.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_does_not_reach_the_log_is_built_anew_after_the_start() {
+async fn missing_or_outdated_snapshot_is_rebuilt_after_startup() {
     let mut cluster = Cluster::form(1, "[raft]\nretained_entries = 100\n");
-    let (folder, older) = (cluster.dir().join("data-1/snapshot"), cluster.dir().join("older"));
+    let (snapshot_dir, older) = (cluster.dir().join("data-1/snapshot"), cluster.dir().join("older"));
     let snapshots = || {
-        let files = read_dir(&folder).expect("a folder");
-        let names = files.map(|file| file.expect("the file should be writable").file_name());
+        let files = read_dir(&snapshot_dir).expect("the snapshot directory should be readable");
+        let names = files.map(|file| file.expect("the directory entry should be readable").file_name());
         Vec::from_iter(names.filter(|name| !name.to_string_lossy().ends_with(".part")))
     };
     let snapshot = async |cluster: &Cluster| {
-        let order = admin::ClusterSnapshotRequest {
+        let request = admin::ClusterSnapshotRequest {
             request_id: request_id(),
         };
-        let (admin, patience) = (cluster.pool_on(0, "admin"), Duration::from_secs(10));
-        admin.call(&order, patience).await.expect("a snapshot");
+        let (admin, timeout) = (cluster.pool_on(0, "admin"), Duration::from_secs(10));
+        admin.call(&request, timeout).await.expect("the snapshot should be built");
     };
     snapshot(&cluster).await;
     let first = snapshots().remove(0);
-    fs::copy(folder.join(&first), &older).expect("a copy");
+    fs::copy(snapshot_dir.join(&first), &older).expect("the file should be copied");
     let operator = cluster.pool_on(0, "cluster_operator");
     for number in 0..120 {
         let halt = admin::HaltsEngageRequest {
@@ -125,19 +127,19 @@ async fn a_snapshot_that_does_not_reach_the_log_is_built_anew_after_the_start() 
             ..Default::default()
         };
         let engaged = operator.call(&halt, Duration::from_secs(10)).await;
-        engaged.expect("engaged");
+        engaged.expect("the halt should be engaged");
     }
     snapshot(&cluster).await;
-    cluster.wait_for("a purged log", || {
+    cluster.wait_for("the log to be purged", || {
         (cluster.status(0, false)?["purged_index"].as_u64()? > 0).then_some(())
     });
     for has_older in [false, true] {
         cluster.terminate(0);
         for name in snapshots() {
-            fs::remove_file(folder.join(name)).expect("it is gone");
+            fs::remove_file(snapshot_dir.join(name)).expect("the snapshot should be removed");
         }
         if has_older {
-            fs::copy(&older, folder.join(&first)).expect("a copy");
+            fs::copy(&older, snapshot_dir.join(&first)).expect("the file should be copied");
         }
         cluster.start(0);
         cluster.wait_for("another snapshot", || {

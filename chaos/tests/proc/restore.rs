@@ -1,9 +1,10 @@
-//! A new cluster from a backup, and from the last node of one: by the commands of the runbooks, as they are written.
+//! Tests restoring a cluster from a backup and from its last surviving node, by running the
+//! commands in the runbooks.
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::fs;
@@ -17,12 +18,12 @@ use client::request_id;
 use serde_json::Value;
 use wire::proto::shackle::v1 as sp;
 
-use crate::runbook::{follow, said, shell};
+use crate::runbook::{follow, run_expecting, shell};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A cluster with money and tickets, whose keys an auditor has kept.
-async fn in_use() -> Cluster {
+/// Starts a funded cluster that issues tickets, and saves its public keys as an auditor would.
+async fn start_cluster() -> Cluster {
     let mut cluster = Cluster::form(3, "");
     cluster.issue("eve", "cluster/admin/eve");
     cluster.fund("org/acme", "100.00");
@@ -32,7 +33,7 @@ async fn in_use() -> Cluster {
     };
     put_guard(&cluster, "org/acme", tickets).await;
     cluster.wait_idle();
-    said(
+    run_expecting(
         &cluster,
         "haltgate audit key list --output json > old-keys.json",
         0,
@@ -40,7 +41,7 @@ async fn in_use() -> Cluster {
     cluster
 }
 
-/// A call of one dollar in a new session.
+/// Makes a call that costs one dollar in a new session.
 async fn call(cluster: &Cluster) -> (sp::PreExecRequest, sp::PreExecResponse) {
     let request = sp::PreExecRequest {
         estimated_cost_nanos: Some(1_000_000_000),
@@ -52,16 +53,17 @@ async fn call(cluster: &Cluster) -> (sp::PreExecRequest, sp::PreExecResponse) {
     (request, response)
 }
 
-fn money(cluster: &Cluster) -> [Value; 2] {
+fn spent_and_held(cluster: &Cluster) -> [Value; 2] {
     let account = cluster.json("admin", &["budget", "show", "org/acme"]);
     ["spent_nanos", "held_nanos"].map(|name| account[name].clone())
 }
 
-/// The new chain, which is one on all nodes and names the end of the old one.
+/// Returns the new audit chain, after checking that it is identical on all nodes and refers to the
+/// head of the old chain.
 fn new_chain(cluster: &Cluster) -> Vec<Line> {
     let chains = cluster.converged_chains();
     checks::assert_chains_equal(&chains);
-    let backup: Value = serde_json::from_str(&said(
+    let backup: Value = serde_json::from_str(&run_expecting(
         cluster,
         "haltgate restore /backups/last --check --output json",
         0,
@@ -81,45 +83,45 @@ fn new_chain(cluster: &Cluster) -> Vec<Line> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_becomes_a_halted_cluster_that_no_old_node_joins() {
-    let mut cluster = in_use().await;
+async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
+    let mut cluster = start_cluster().await;
     let (request, allowed) = call(&cluster).await;
     assert_eq!(allowed.verdict(), sp::Verdict::Allow);
     let age = |node| cluster.metric(node, "haltgate_backup_age_seconds").unwrap();
     assert!((0..3).map(age).all(f64::is_nan));
-    said(&cluster, "haltgate backup /backups/last", 0);
-    cluster.wait_for("a backup's age", || (0..3).map(age).find(|age| *age >= 0.0));
-    assert!(said(&cluster, "haltgate backup /backups/last", 2).contains("already contains a backup"));
+    run_expecting(&cluster, "haltgate backup /backups/last", 0);
+    cluster.wait_for("the backup age metric", || (0..3).map(age).find(|age| *age >= 0.0));
+    assert!(run_expecting(&cluster, "haltgate backup /backups/last", 2).contains("already contains a backup"));
     let restore = "haltgate restore /backups/last --config /etc/haltgate/node.toml --justification why";
-    assert!(said(&cluster, restore, 1).contains("stop every node"));
-    assert!(said(&cluster, &format!("{restore} --digest 00"), 1).contains("does not match --digest"));
+    assert!(run_expecting(&cluster, restore, 1).contains("stop every node"));
+    assert!(run_expecting(&cluster, &format!("{restore} --digest 00"), 1).contains("does not match --digest"));
 
-    // What no backup knows.
+    // These changes happen after the backup.
     call(&cluster).await;
-    said(
+    run_expecting(
         &cluster,
         "haltgate identity revoke cluster/admin/eve --reason stolen",
         0,
     );
-    said(&cluster, "haltgate audit export --to later.jsonl", 0);
+    run_expecting(&cluster, "haltgate audit export --to later.jsonl", 0);
 
     let mut was_halted = false;
     follow(&mut cluster, "docs/runbooks/restore.md", |cluster, line| {
         if line.starts_with("haltgate budget show") {
-            assert_eq!(money(cluster), [1_000_000_000, 0], "the hold is charged");
+            assert_eq!(spent_and_held(cluster), [1_000_000_000, 0], "the open hold should be charged");
             let (_, denied) =
                 tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(call(cluster)));
             assert_eq!(denied.reason, "run_halted:global");
-            assert!(said(cluster, "haltgate identity list", 0).contains("cluster/admin/eve"));
+            assert!(run_expecting(cluster, "haltgate identity list", 0).contains("cluster/admin/eve"));
             let release = ["kill", "release", "global", "--reason", "mine", "--timeout", "2s"];
-            let thief = cluster.cli("eve", &release);
-            assert!(matches!(thief.status.code(), Some(1 | 4)), "{thief:?}");
+            let revoked_admin = cluster.cli("eve", &release);
+            assert!(matches!(revoked_admin.status.code(), Some(1 | 4)), "{revoked_admin:?}");
             was_halted = true;
         }
     });
     assert!(was_halted);
 
-    // Released, it allows; but nothing of before.
+    // After the release, new calls are allowed, but old sessions and tickets are invalid.
     assert_eq!(call(&cluster).await.1.verdict(), sp::Verdict::Allow);
     let agent = cluster.client("agent").deadline(WAIT_TIMEOUT).within(WAIT_TIMEOUT);
     let redeem = sp::RedeemRequest {
@@ -139,20 +141,20 @@ async fn a_backup_becomes_a_halted_cluster_that_no_old_node_joins() {
     new_chain(&cluster);
 
     let verify = "haltgate audit verify later.jsonl --keys old-keys.json --restored-as";
-    let unknown = said(&cluster, &format!("{verify} new.jsonl"), 0);
+    let unknown = run_expecting(&cluster, &format!("{verify} new.jsonl"), 0);
     assert!(
         unknown.contains("LOST: 1 identity_revoked, 1 session_registered, 1 verdict"),
         "{unknown}"
     );
-    assert!(said(&cluster, &format!("{verify} later.jsonl"), 1).contains("not the audit log of a restored cluster"));
+    assert!(run_expecting(&cluster, &format!("{verify} later.jsonl"), 1).contains("not the audit log of a restored cluster"));
     let other = "haltgate audit verify new.jsonl --keys keys.json --restored-as new.jsonl";
-    assert!(said(&cluster, other, 1).contains("does not contain"));
+    assert!(run_expecting(&cluster, other, 1).contains("does not contain"));
 
-    // An old disk comes back.
+    // Start a node with its disk from before the restore.
     cluster.wipe(2);
     fs::rename(cluster.dir().join("data-3.aside"), cluster.dir().join("data-3")).unwrap();
     cluster.start(2);
-    let status = cluster.wait_for("the old node knows that it is", || {
+    let status = cluster.wait_for("the old node to detect that it belongs to another cluster", || {
         let status = cluster.status(2, false)?;
         status["not_ready"]
             .to_string()
@@ -179,12 +181,12 @@ async fn a_backup_becomes_a_halted_cluster_that_no_old_node_joins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_node_of_a_cluster_becomes_a_new_one() {
-    let mut cluster = in_use().await;
+async fn cluster_is_restored_from_last_surviving_node() {
+    let mut cluster = start_cluster().await;
     for _ in 0..3 {
         call(&cluster).await;
     }
-    said(
+    run_expecting(
         &cluster,
         "haltgate kill engage org/acme/agent/bot-2 --reason loop || [ $? = 6 ]",
         0,
@@ -196,7 +198,7 @@ async fn the_last_node_of_a_cluster_becomes_a_new_one() {
         fs::create_dir(cluster.dir().join(format!("data-{}", node + 1))).unwrap();
     }
     cluster.start(2);
-    let with_others = cluster.cli(
+    let quorum_backup = cluster.cli(
         "admin",
         &[
             "backup",
@@ -205,10 +207,10 @@ async fn the_last_node_of_a_cluster_becomes_a_new_one() {
             "1s",
         ],
     );
-    assert_eq!(with_others.status.code(), Some(4), "{with_others:?}");
+    assert_eq!(quorum_backup.status.code(), Some(4), "{quorum_backup:?}");
 
     follow(&mut cluster, "docs/runbooks/quorum-lost.md", |_, _| ());
-    said(&cluster, "mv /backups/alone /backups/last", 0);
+    run_expecting(&cluster, "mv /backups/alone /backups/last", 0);
     follow(&mut cluster, "docs/runbooks/restore.md", |_, _| ());
     let chain = new_chain(&cluster);
     assert!(
@@ -218,10 +220,10 @@ async fn the_last_node_of_a_cluster_becomes_a_new_one() {
             .contains(&format!(" entry {head} "))
     );
     assert_eq!(
-        money(&cluster),
+        spent_and_held(&cluster),
         [15_500_000_000_i64, 0],
-        "three holds, and the runbook's correction"
+        "the total should be three holds plus the runbook's adjustment"
     );
-    assert!(said(&cluster, "haltgate kill list", 0).contains("org/acme/agent/bot-2"));
+    assert!(run_expecting(&cluster, "haltgate kill list", 0).contains("org/acme/agent/bot-2"));
     assert_eq!(call(&cluster).await.1.verdict(), sp::Verdict::Allow);
 }

@@ -1,9 +1,9 @@
-//! A retried PreExec over failover: the same answer while its hold is open, a denial once it is settled, or
-//! once a kill or a trip forbids it.
+//! Tests retries of PreExec across failovers. A retry receives the original ALLOW while its hold is
+//! open. It is denied after settlement, during a halt and while the circuit breaker is open.
 
 #![expect(
     clippy::expect_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::time::Duration;
@@ -52,19 +52,19 @@ impl Agent {
         }
     }
 
-    async fn ask(&self, request: &sp::PreExecRequest) -> sp::PreExecResponse {
-        self.client.pre_exec(request.clone()).await.expect("a verdict")
+    async fn send(&self, request: &sp::PreExecRequest) -> sp::PreExecResponse {
+        self.client.pre_exec(request.clone()).await.expect("the call should receive a verdict")
     }
 
     async fn allowed(&mut self, params: &str) -> (sp::PreExecRequest, sp::PreExecResponse) {
         let request = self.request(params);
-        let response = self.ask(&request).await;
+        let response = self.send(&request).await;
         assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
         (request, response)
     }
 }
 
-/// Kills the leader and starts it again when another leads.
+/// Kills the leader, and restarts it after another node has been elected.
 fn fail_over(cluster: &mut Cluster) {
     let leader = cluster.leader();
     cluster.kill(leader);
@@ -73,33 +73,33 @@ fn fail_over(cluster: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_retry_over_failover_gets_its_answer_while_that_still_holds() {
+async fn retry_after_failover_returns_allow_only_while_valid() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     let mut agent = Agent::open(&cluster).await;
 
-    // Its hold is open: the same answer, nothing written again.
+    // While the hold is open, the retry returns the same response and writes nothing.
     let (request, first) = agent.allowed("{\"to\":1}").await;
     fail_over(&mut cluster);
-    let again = agent.ask(&request).await;
+    let again = agent.send(&request).await;
     assert!(again.replayed);
     assert_eq!(
         (again.verdict(), again.audit_sequence),
         (sp::Verdict::Allow, first.audit_sequence)
     );
 
-    // Another payload under the same id is a conflict, and no verdict.
+    // A different payload with the same request ID is a conflict.
     let other = sp::PreExecRequest {
         params_json: b"{\"to\":2}".to_vec(),
         ..request.clone()
     };
-    let conflict = agent.client.pre_exec(other).await.expect_err("a conflict");
+    let conflict = agent.client.pre_exec(other).await.expect_err("the request should conflict");
     assert_eq!(
-        client::error_detail(&conflict).expect("a detail").code,
+        client::error_detail(&conflict).expect("the status should have an error detail").code,
         "REQUEST_CONFLICT"
     );
 
-    // Settled: denied.
+    // After settlement, the retry is denied.
     let report = sp::PostExecNotification {
         session_id: agent.session.clone(),
         call_number: request.call_number,
@@ -107,37 +107,38 @@ async fn a_retry_over_failover_gets_its_answer_while_that_still_holds() {
         success: true,
         ..sp::PostExecNotification::default()
     };
-    agent.client.post_exec(&report).await.expect("a settlement");
+    agent.client.post_exec(&report).await.expect("the report should be accepted");
     fail_over(&mut cluster);
-    let settled = agent.ask(&request).await;
+    let settled = agent.send(&request).await;
     assert_eq!(settled.reason, "policy_violation:duplicate_nonce");
     agent
         .client
         .post_exec(&report)
         .await
-        .expect("the same report again is the same");
+        .expect("a repeated report should be accepted");
 
-    // Stopped: denied; released: the hold is still open.
+    // During a halt, the retry is denied. After the release, the hold is still open.
     let (request, first) = agent.allowed("{\"to\":3}").await;
     let scope = format!("session/{}", agent.session);
     cluster.json("operator", &["kill", "engage", &scope, "--reason", "test"]);
     fail_over(&mut cluster);
-    assert_eq!(agent.ask(&request).await.reason, "run_halted:session");
+    assert_eq!(agent.send(&request).await.reason, "run_halted:session");
     cluster.json(
         "admin",
         &["kill", "release", &scope, "--justification", "test over"],
     );
-    assert_eq!(agent.ask(&request).await.audit_sequence, first.audit_sequence);
+    assert_eq!(agent.send(&request).await.audit_sequence, first.audit_sequence);
 
-    // Tripped by a loop: denied.
+    // After a loop trips the circuit breaker, the retry is denied.
     let (earlier, _) = agent.allowed("{\"to\":4}").await;
     for attempt in 0..4 {
-        // A tool of its own: with the calls before, it would be a retry storm first.
+        // Use a different tool. Otherwise, the earlier calls would trip the retry storm detector
+        // first.
         let request = sp::PreExecRequest {
             tool_name: "poll".to_owned(),
             ..agent.request("{\"loop\":true}")
         };
-        let response = agent.ask(&request).await;
+        let response = agent.send(&request).await;
         assert_eq!(
             response.verdict() == sp::Verdict::Allow,
             attempt < 3,
@@ -145,7 +146,7 @@ async fn a_retry_over_failover_gets_its_answer_while_that_still_holds() {
         );
     }
     fail_over(&mut cluster);
-    assert_eq!(agent.ask(&earlier).await.reason, "circuit_open");
+    assert_eq!(agent.send(&earlier).await.reason, "circuit_open");
     cluster.json(
         "operator",
         &[
@@ -153,14 +154,14 @@ async fn a_retry_over_failover_gets_its_answer_while_that_still_holds() {
             "reset",
             &agent.session,
             "--justification",
-            "looked at it",
+            "test",
         ],
     );
-    assert_eq!(agent.ask(&earlier).await.verdict(), sp::Verdict::Allow);
+    assert_eq!(agent.send(&earlier).await.verdict(), sp::Verdict::Allow);
 
-    // Ended: denied.
-    agent.client.end_session(&agent.session).await.expect("the end");
-    let ended = agent.ask(&earlier).await;
+    // After the session has ended, the retry is denied.
+    agent.client.end_session(&agent.session).await.expect("the session should end");
+    let ended = agent.send(&earlier).await;
     assert_eq!(ended.reason, "session_terminated");
     cluster.wait_converged();
 }

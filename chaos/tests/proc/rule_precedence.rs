@@ -1,8 +1,9 @@
-//! Every rule answers over gRPC, whichever of three nodes is asked, with the reason that clients depend on.
+//! Tests that every built-in rule returns its documented reason string over gRPC, on any of three
+//! nodes.
 
 #![expect(
     clippy::expect_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::time::Duration;
@@ -12,8 +13,9 @@ use chaos::grpc_ops::{put_guard, register};
 use client::{nonce, request_id};
 use wire::proto::shackle::v1 as sp;
 
-/// A reason, the guard that gives it, and calls (tool, parameters) of which the last gets it.
-type Row = (&'static str, sp::GuardConfig, Vec<(&'static str, &'static str)>);
+/// An expected reason, a guard, and a sequence of calls (tool and parameters) whose last call gets
+/// that reason.
+type Case = (&'static str, sp::GuardConfig, Vec<(&'static str, &'static str)>);
 
 fn tools(names: &[&str]) -> Option<sp::ToolList> {
     Some(sp::ToolList {
@@ -35,7 +37,7 @@ fn rule(id: &str, effect: sp::RuleEffect) -> Vec<sp::Rule> {
     }]
 }
 
-fn rows() -> Vec<Row> {
+fn cases() -> Vec<Case> {
     let guard = sp::GuardConfig::default;
     let breakers = |breakers| sp::GuardConfig {
         breakers: Some(breakers),
@@ -213,18 +215,18 @@ fn call(session: &str, number: u64, tool: &str, params: &str) -> sp::PreExecRequ
     }
 }
 
-async fn ask(cluster: &Cluster, node: usize, request: sp::PreExecRequest) -> sp::PreExecResponse {
+async fn pre_exec(cluster: &Cluster, node: usize, request: sp::PreExecRequest) -> sp::PreExecResponse {
     let client = cluster
         .client_on(node % 3, "agent")
         .within(Duration::from_secs(10));
-    client.pre_exec(request).await.expect("a verdict")
+    client.pre_exec(request).await.expect("the call should receive a verdict")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_rule_answers_with_its_reason_on_three_nodes() {
+async fn guard_rules_return_documented_reasons() {
     let cluster = Cluster::form(3, "[limits]\nregisters_per_second_per_address = 0\n");
     cluster.fund("org/acme", "1000.00");
-    // The agent's own guard limits nothing, so that each row's own guard decides.
+    // The organization's guard has no limits, so only each case's guard applies.
     put_guard(
         &cluster,
         "org/acme",
@@ -234,57 +236,58 @@ async fn every_rule_answers_with_its_reason_on_three_nodes() {
         },
     )
     .await;
-    for (place, (reason, guard, calls)) in rows().into_iter().enumerate() {
-        let name = format!("g{place}");
+    for (index, (reason, guard, calls)) in cases().into_iter().enumerate() {
+        let name = format!("g{index}");
         let guard = sp::GuardConfig {
             agents: vec!["bot-1".to_owned()],
             breakers: Some(guard.breakers.unwrap_or_default()),
             ..guard
         };
         put_guard(&cluster, &format!("org/acme/guard/{name}"), guard).await;
-        let session = register(&cluster, place % 3, "agent", "bot-1", Some(&name)).await;
+        let session = register(&cluster, index % 3, "agent", "bot-1", Some(&name)).await;
         let mut response = sp::PreExecResponse::default();
         for (node, ((tool, params), number)) in calls.iter().zip(1..).enumerate() {
-            response = ask(&cluster, place + node, call(&session, number, tool, params)).await;
+            response = pre_exec(&cluster, index + node, call(&session, number, tool, params)).await;
         }
-        assert_eq!(response.reason, reason, "row {place}: {response:?}");
+        assert_eq!(response.reason, reason, "case {index}: {response:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_needs_more_than_a_guard_answers_on_three_nodes_too() {
+async fn stateful_rules_return_documented_reasons() {
     let cluster = Cluster::form(3, "");
-    // Q2: nobody gave it money yet.
+    // Rule Q2: the organization has no budget yet.
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let response = ask(&cluster, 1, call(&session, 1, "read", "{}")).await;
+    let response = pre_exec(&cluster, 1, call(&session, 1, "read", "{}")).await;
     assert_eq!(response.reason, "organization_quota_exceeded");
     cluster.fund("org/acme", "1000.00");
 
-    // R3, K1, K2.
+    // Rules R3, K1 and K2: a reused nonce, a halt and a terminated session.
     let first = call(&session, 2, "read", "{}");
-    let spent = first.nonce;
-    assert_eq!(ask(&cluster, 0, first).await.verdict(), sp::Verdict::Allow);
+    let used_nonce = first.nonce;
+    assert_eq!(pre_exec(&cluster, 0, first).await.verdict(), sp::Verdict::Allow);
     let again = sp::PreExecRequest {
-        nonce: spent,
+        nonce: used_nonce,
         ..call(&session, 3, "read", "{\"other\":1}")
     };
     assert_eq!(
-        ask(&cluster, 1, again).await.reason,
+        pre_exec(&cluster, 1, again).await.reason,
         "policy_violation:duplicate_nonce"
     );
     let scope = format!("session/{session}");
     cluster.json("operator", &["kill", "engage", &scope, "--reason", "test"]);
-    let response = ask(&cluster, 2, call(&session, 4, "read", "{}")).await;
+    let response = pre_exec(&cluster, 2, call(&session, 4, "read", "{}")).await;
     assert_eq!(response.reason, "run_halted:session");
     cluster.json(
         "operator",
         &["session", "terminate", &session, "--justification", "test"],
     );
     cluster.json("admin", &["kill", "release", &scope, "--justification", "test"]);
-    let response = ask(&cluster, 0, call(&session, 5, "read", "{}")).await;
+    let response = pre_exec(&cluster, 0, call(&session, 5, "read", "{}")).await;
     assert_eq!(response.reason, "session_terminated");
 
-    // R5, R5b, R8: the session's own account; Q3: a second after its first call.
+    // Rules R5, R5b and R8 apply to the session's budget. Rule Q3 applies one second after its
+    // first call.
     let guard = |timeout_seconds, hitl_mode: sp::HitlMode| sp::GuardConfig {
         budget_usd: 0.02,
         timeout_seconds,
@@ -294,17 +297,17 @@ async fn what_needs_more_than_a_guard_answers_on_three_nodes_too() {
     };
     put_guard(&cluster, "org/acme", guard(0, sp::HitlMode::HitlNever)).await;
     let session = register(&cluster, 1, "agent", "bot-1", None).await;
-    let dear = sp::PreExecRequest {
+    let expensive = sp::PreExecRequest {
         estimated_cost_nanos: Some(30_000_000),
         ..call(&session, 1, "read", "{}")
     };
-    assert_eq!(ask(&cluster, 0, dear).await.reason, "budget_overrun");
+    assert_eq!(pre_exec(&cluster, 0, expensive).await.reason, "budget_overrun");
     for number in 2..4 {
         let page = format!("{{\"page\":{number}}}");
-        let response = ask(&cluster, 1, call(&session, number, "read", &page)).await;
+        let response = pre_exec(&cluster, 1, call(&session, number, "read", &page)).await;
         assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     }
-    let response = ask(&cluster, 2, call(&session, 4, "read", "{}")).await;
+    let response = pre_exec(&cluster, 2, call(&session, 4, "read", "{}")).await;
     assert_eq!(response.reason, "budget_exhausted");
 
     put_guard(
@@ -314,25 +317,25 @@ async fn what_needs_more_than_a_guard_answers_on_three_nodes_too() {
     )
     .await;
     let session = register(&cluster, 2, "agent", "bot-1", None).await;
-    let response = ask(&cluster, 0, call(&session, 1, "read", "{}")).await;
+    let response = pre_exec(&cluster, 0, call(&session, 1, "read", "{}")).await;
     assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
-    let held = call(&session, 2, "read", "{\"page\":2}");
-    assert_eq!(ask(&cluster, 1, held.clone()).await.reason, "budget_threshold");
-    assert_eq!(ask(&cluster, 2, held).await.reason, "hitl_pending");
+    let pending = call(&session, 2, "read", "{\"page\":2}");
+    assert_eq!(pre_exec(&cluster, 1, pending.clone()).await.reason, "budget_threshold");
+    assert_eq!(pre_exec(&cluster, 2, pending).await.reason, "hitl_pending");
 
     put_guard(&cluster, "org/acme", guard(1, sp::HitlMode::HitlNever)).await;
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let response = ask(&cluster, 1, call(&session, 1, "read", "{}")).await;
+    let response = pre_exec(&cluster, 1, call(&session, 1, "read", "{}")).await;
     assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
     let started = std::time::Instant::now();
     for number in 2.. {
-        assert!(started.elapsed() < Duration::from_secs(20), "it never ran out");
+        assert!(started.elapsed() < Duration::from_secs(20), "the session did not time out");
         let page = format!("{{\"page\":{number}}}");
         let free = sp::PreExecRequest {
             estimated_cost_nanos: Some(0),
             ..call(&session, number, "read", &page)
         };
-        let response = ask(&cluster, 2, free).await;
+        let response = pre_exec(&cluster, 2, free).await;
         if response.reason == "timeout" {
             break;
         }

@@ -1,4 +1,5 @@
-//! Rules on three processes: what one node puts, another decides by, though it may not have it yet.
+//! Tests that a policy rule stored through one node applies immediately on the others, even if they
+//! have not applied that log entry yet.
 
 use std::time::Duration;
 
@@ -8,11 +9,11 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 
 const ROUNDS: u64 = 60;
-/// This machine may be busy.
+/// Generous, because the machine may be busy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_call_is_decided_by_rules_that_were_replaced_before_it_was_asked() {
+async fn calls_never_use_replaced_policy_rules() {
     let cluster = Cluster::form(
         3,
         "[limits]\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\n",
@@ -31,41 +32,41 @@ async fn no_call_is_decided_by_rules_that_were_replaced_before_it_was_asked() {
     let operators: Vec<_> = (0..3).map(|node| cluster.pool_on(node, "admin")).collect();
 
     for round in 1..=ROUNDS {
-        let putting = usize::try_from(round % 3).expect("a node");
-        // Each round is a rule of its own: a call that an older one decided would say so.
+        let put_node = usize::try_from(round % 3).expect("the node index should fit in usize");
+        // The rule's ID contains the round, so the denial reason reveals a stale rule.
         let put = admin::GuardsPutRequest {
             request_id: format!("put-{round}"),
             scope: "org/acme".to_owned(),
-            config: Some(denying(round)),
+            config: Some(denying_guard(round)),
             justification: "test".to_owned(),
             signature: Vec::new(),
         };
-        operators[putting].call(&put, WAIT_TIMEOUT).await.expect("a put");
-        for (offset, asked) in [(1, round * 2 - 1), (2, round * 2)] {
+        operators[put_node].call(&put, WAIT_TIMEOUT).await.expect("the guard should be stored");
+        for (offset, number) in [(1, round * 2 - 1), (2, round * 2)] {
             let call = sp::PreExecRequest {
                 session_id: session.clone(),
-                call_number: asked,
+                call_number: number,
                 tool_name: "search".to_owned(),
-                params_json: format!("{{\"amount\":{asked}}}").into_bytes(),
+                params_json: format!("{{\"amount\":{number}}}").into_bytes(),
                 nonce: nonce(),
                 ..sp::PreExecRequest::default()
             };
-            let asking = (putting + offset) % 3;
-            let response = agents[asking].pre_exec(call).await.expect("a verdict");
+            let call_node = (put_node + offset) % 3;
+            let response = agents[call_node].pre_exec(call).await.expect("the call should receive a verdict");
             assert_eq!(
                 response.reason,
                 format!("policy:round-{round}"),
-                "put by node {}, asked by node {}",
-                putting + 1,
-                asking + 1
+                "guard stored through node {}, call sent to node {}",
+                put_node + 1,
+                call_node + 1
             );
         }
     }
     cluster.wait_converged();
 }
 
-/// A guard whose one rule looks at an argument and is called after the round.
-fn denying(round: u64) -> sp::GuardConfig {
+/// Returns a guard with one rule that inspects an argument and is named after the round.
+fn denying_guard(round: u64) -> sp::GuardConfig {
     sp::GuardConfig {
         rules: vec![sp::Rule {
             id: format!("round-{round}"),

@@ -1,8 +1,8 @@
-//! The commands of a runbook, as they are written.
+//! Helpers that run the commands of a runbook exactly as they are written.
 
 #![expect(
     clippy::unwrap_used,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::fs;
@@ -11,14 +11,14 @@ use std::process::{Command, Output};
 
 use chaos::cluster::{Cluster, binary};
 
-/// Runs a line as the admin, on a node's machine.
+/// Runs a shell command as the admin, as if on the given node's machine.
 pub fn shell(cluster: &Cluster, node: usize, line: &str) -> Output {
-    let here = |name: &str| cluster.dir().join(name).display().to_string();
+    let in_cluster_dir = |name: &str| cluster.dir().join(name).display().to_string();
     let line = line
         .replace("/etc/haltgate/node.toml", cluster.config(node).to_str().unwrap())
-        .replace("/etc/haltgate/ca.crt", &here("ca.crt"))
-        .replace("/var/lib/haltgate", &here(&format!("data-{}", node + 1)))
-        .replace("/backups", &here("backups"))
+        .replace("/etc/haltgate/ca.crt", &in_cluster_dir("ca.crt"))
+        .replace("/var/lib/haltgate", &in_cluster_dir(&format!("data-{}", node + 1)))
+        .replace("/backups", &in_cluster_dir("backups"))
         .replace("10.0.0.3:9000", &cluster.endpoint(cluster.len() - 1));
     let script = format!(
         ". ./env; PATH={}:$PATH; {line}",
@@ -27,22 +27,23 @@ pub fn shell(cluster: &Cluster, node: usize, line: &str) -> Output {
     let mut bash = Command::new("bash");
     bash.args(["-euo", "pipefail", "-c", &script])
         .current_dir(cluster.dir());
-    // 4 means that the cluster could not answer just now, and that one repeats it.
+    // Exit status 4 means that the cluster is temporarily unavailable, so retry.
     cluster.wait_for(&line, || {
         Some(bash.output().unwrap()).filter(|ran| ran.status.code() != Some(4))
     })
 }
 
-/// The line must end so; gives all that it said.
+/// Runs a shell command, asserts its exit status and returns its combined output.
 #[track_caller]
-pub fn said(cluster: &Cluster, line: &str, code: i32) -> String {
+pub fn run_expecting(cluster: &Cluster, line: &str, code: i32) -> String {
     let ran = shell(cluster, 0, line);
-    let said = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
-    assert_eq!(ran.status.code(), Some(code), "{line}\n{said}");
-    said
+    let output = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
+    assert_eq!(ran.status.code(), Some(code), "{line}\n{output}");
+    output
 }
 
-/// Runs the commands of a runbook in their order, and calls `before` ahead of each. Those after "Verify" may take a while to hold.
+/// Runs the commands of a runbook in order, and calls `before` ahead of each. The commands in the
+/// "Verify" section are retried until they succeed.
 pub fn follow(cluster: &mut Cluster, page: &str, mut before: impl FnMut(&Cluster, &str)) {
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).unwrap();
     let (mut is_code, mut verifies) = (false, false);
@@ -57,7 +58,7 @@ pub fn follow(cluster: &mut Cluster, page: &str, mut before: impl FnMut(&Cluster
             Some((line, "the first")) => (line, 0..1),
             Some((line, "the others")) => (line, 1..cluster.len()),
             Some((line, "every machine")) => (line, 0..cluster.len()),
-            Some((_, other)) => unreachable!("{page}: which machines are {other}?"),
+            Some((_, other)) => unreachable!("{page}: unknown set of machines: {other}"),
         };
         before(cluster, line);
         for node in machines {

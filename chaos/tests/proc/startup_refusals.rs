@@ -1,11 +1,12 @@
-//! What a node must refuse to run on.
+//! Tests that a node does not serve from a data directory that is in use or belongs to another
+//! cluster.
 
 use std::process::Command;
 
 use chaos::cluster::{Cluster, haltgate};
 
 #[test]
-fn a_data_directory_is_used_by_one_process_and_by_its_own_node() {
+fn locked_or_foreign_data_directory_is_not_served() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "5.00");
     cluster.wait_converged();
@@ -15,35 +16,35 @@ fn a_data_directory_is_used_by_one_process_and_by_its_own_node() {
         .output()
         .expect("haltgate should run");
     assert!(!second.status.success());
-    let said = String::from_utf8_lossy(&second.stderr).into_owned();
-    assert!(said.contains("is in use by process"), "{said}");
+    let stderr = String::from_utf8_lossy(&second.stderr).into_owned();
+    assert!(stderr.contains("is in use by process"), "{stderr}");
 
-    // Its files are its owner's alone.
-    let open = Command::new("find")
+    // Only the owner can access the node's files.
+    let accessible = Command::new("find")
         .arg(cluster.dir().join("data-1"))
         .args(["-perm", "/077"])
         .output()
-        .expect("find runs");
-    assert_eq!(String::from_utf8_lossy(&open.stdout), "");
+        .expect("find should run");
+    assert_eq!(String::from_utf8_lossy(&accessible.stdout), "");
 
-    // A volume of another cluster under a running cluster's node: it is refused by its peers, and serves nobody.
+    // Give the node another cluster's volume. Its peers reject it, and it stops serving.
     let mut other = Cluster::form(1, "");
     other.fund("org/globex", "1.00");
     other.kill(0);
     cluster.kill(0);
     let (own, foreign) = (cluster.dir().join("data-1"), other.dir().join("data-1"));
     std::fs::remove_dir_all(&own).expect("the data directory should be removed");
-    std::fs::rename(foreign, &own).expect("another's data");
+    std::fs::rename(foreign, &own).expect("the other cluster's data should be moved");
     cluster.start(0);
-    let status = cluster.wait_for("its status", || cluster.status(0, false));
-    let others = cluster.wait_for("the others' status", || cluster.status(1, false));
+    let status = cluster.wait_for("the node's status", || cluster.status(0, false));
+    let others = cluster.wait_for("the second node's status", || cluster.status(1, false));
     assert_ne!(status["cluster_id"], others["cluster_id"]);
-    cluster.wait_for("it serves nobody", || {
+    cluster.wait_for("the node to stop serving", || {
         let status = cluster.status(0, false)?;
         let reason = status["not_ready"].as_array()?.first()?.as_str()?;
         reason.starts_with("other_cluster").then_some(())
     });
-    cluster.wait_for("a leader of the other two", || {
+    cluster.wait_for("a leader among the other two nodes", || {
         (1..3).find(|node| {
             cluster
                 .status(*node, false)
@@ -54,6 +55,6 @@ fn a_data_directory_is_used_by_one_process_and_by_its_own_node() {
     let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).expect("the output should be JSON");
     assert_eq!(
         shown["limit"], "5.00",
-        "the cluster of the other two is unchanged"
+        "the other two nodes should be unaffected"
     );
 }

@@ -1,12 +1,12 @@
-//! Full disks under load: no process ends, agents' calls are refused with the word storage, the kill switch still
-//! answers, and with room made all serve by themselves.
+//! Tests full disks under load. No process exits, agents' calls are rejected with a storage error,
+//! and the kill switch still works. The nodes recover automatically when space is freed.
 //!
-//! The disks are memory of 130 MB, mounted here: that needs root.
+//! The disks are 130 MB tmpfs mounts, so these tests need root.
 
 #![expect(
     clippy::expect_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::path::Path;
@@ -17,24 +17,24 @@ use chaos::cluster::Cluster;
 use chaos::load::{Load, LoadConfig};
 use rustix::fs::FallocateFlags;
 
-const DISK: &str = "size=130m";
-/// What somebody else has on such a disk; the load fills the rest.
+const MOUNT_OPTIONS: &str = "size=130m";
+/// The space that another program is assumed to use on each disk. The load fills the rest.
 const BALLAST_BYTES: u64 = 60 << 20;
 
-/// A disk of memory; it goes with its value.
+/// A tmpfs mount that is unmounted when it is dropped.
 struct Mounted<'p>(&'p Path);
 
 impl<'p> Mounted<'p> {
     fn at(path: &'p Path) -> Self {
         std::fs::create_dir_all(path).expect("the directory should be created");
         let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", DISK, "haltgate-test"])
+            .args(["-t", "tmpfs", "-o", MOUNT_OPTIONS, "haltgate-test"])
             .arg(path)
             .output()
-            .expect("mount runs");
+            .expect("mount should run");
         assert!(
             mounted.status.success(),
-            "this test mounts disks of memory, as root: {}",
+            "this test needs root to mount a tmpfs: {}",
             String::from_utf8_lossy(&mounted.stderr)
         );
         Self(path)
@@ -42,40 +42,40 @@ impl<'p> Mounted<'p> {
 
     fn ballast(&self) {
         let file = std::fs::File::create(self.0.join("ballast")).expect("the file should be writable");
-        rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, BALLAST_BYTES).expect("room for it");
+        rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, BALLAST_BYTES).expect("the ballast should fit on the disk");
     }
 
-    /// Takes all that is free now, and not what is given back because of it.
+    /// Takes all space that is free now, but not the space that the nodes release in response.
     fn fill(&self) {
         let file = std::fs::File::create(self.0.join("filling")).expect("the file should be writable");
         let take_all = || {
-            let found = rustix::fs::statvfs(self.0).expect("its figures");
-            rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, found.f_bavail * found.f_frsize)
+            let stats = rustix::fs::statvfs(self.0).expect("statvfs should succeed");
+            rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, stats.f_bavail * stats.f_frsize)
         };
-        // The nodes write meanwhile.
+        // Retry, because the nodes are writing concurrently.
         assert!(
             (0..1_000).any(|_| take_all().is_ok()),
             "the disk cannot be filled"
         );
     }
 
-    /// Removes what is not the node's.
+    /// Removes the files that this test created.
     fn empty(&self) {
         for name in ["ballast", "filling"] {
-            std::fs::remove_file(self.0.join(name)).expect("what was put there");
+            std::fs::remove_file(self.0.join(name)).expect("the file should be removed");
         }
     }
 }
 
 impl Drop for Mounted<'_> {
     fn drop(&mut self) {
-        // Also where a node still has files open: the directory must be free to be removed.
-        let _gone = Command::new("umount").arg("--lazy").arg(self.0).status();
+        // Unmount lazily, so that the directory can be removed even if a node still has open files.
+        let _ignored = Command::new("umount").arg("--lazy").arg(self.0).status();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_on_full_disks_of_their_own_go_on() {
+async fn nodes_survive_separate_full_disks() {
     let mut cluster = Cluster::configure(3, "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n");
     let dir = cluster.dir().to_owned();
     let paths: Vec<_> = (1..=3).map(|node| dir.join(format!("data-{node}"))).collect();
@@ -91,18 +91,18 @@ async fn nodes_on_full_disks_of_their_own_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_on_one_full_disk_go_on() {
+async fn nodes_survive_shared_full_disk() {
     let mut cluster = Cluster::configure(3, "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n");
     let shared = cluster.dir().join("disk");
     let disk = Mounted::at(&shared);
     for node in 0..3 {
         let path = cluster.config(node);
-        let text = std::fs::read_to_string(&path).expect("a configuration");
+        let text = std::fs::read_to_string(&path).expect("the configuration should be readable");
         std::fs::write(
             &path,
             text.replace("data_dir = \"data-", "data_dir = \"disk/data-"),
         )
-        .expect("it is written");
+        .expect("the write should succeed");
     }
     cluster.start_and_init();
     full_disks(
@@ -113,13 +113,13 @@ async fn nodes_on_one_full_disk_go_on() {
                 .args(["-o", "remount,size=400m"])
                 .arg(disk.0)
                 .status();
-            assert!(grown.expect("mount runs").success());
+            assert!(grown.expect("mount should run").success());
         },
     )
     .await;
 }
 
-async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), make_room: impl FnOnce()) {
+async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), free_space: impl FnOnce()) {
     cluster.fund("org/acme", "1000000.00");
     let load = Load::start(
         cluster,
@@ -131,30 +131,30 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), make_room: im
             settle: true,
         },
     );
-    let began = Instant::now();
-    let says_storage = |cluster: &Cluster, node| {
+    let started = Instant::now();
+    let storage_failure = |cluster: &Cluster, node| {
         let not_ready = cluster.status(node, false)?["not_ready"].clone();
         let first = not_ready.as_array()?.first()?.as_str()?.to_owned();
         first.starts_with("storage: ").then_some(first)
     };
-    // In two steps: on a busy machine it takes longer than one may.
+    // Wait in two steps, because filling the disk can exceed one timeout on a busy machine.
     cluster.wait_for("a disk to be half full", || {
         (cluster.metric(0, "haltgate_disk_free_bytes")? < 60e6).then_some(())
     });
     for node in 0..3 {
-        let reason = cluster.wait_for("its disk to be full", || says_storage(cluster, node));
-        println!("node {}, after {:?}: {reason}", node + 1, began.elapsed());
+        let reason = cluster.wait_for("the node to report a full disk", || storage_failure(cluster, node));
+        println!("node {}, after {:?}: {reason}", node + 1, started.elapsed());
     }
     for number in 0..20 {
-        let asked = Instant::now();
+        let started = Instant::now();
         let scope = format!("org/org-{number}");
         cluster.json(
             "cluster_operator",
             &["kill", "engage", &scope, "--reason", "full disks"],
         );
-        assert!(asked.elapsed() < Duration::from_secs(2), "{:?}", asked.elapsed());
+        assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
     }
-    // Somebody else takes all that is left: orders go on in the room that was kept for them.
+    // Another program takes all remaining space. Admin commands still succeed by using the reserve.
     fill_up();
     for number in 0..20 {
         let scope = format!("org/late-{number}");
@@ -165,28 +165,29 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), make_room: im
                 "engage",
                 &scope,
                 "--reason",
-                "no room at all",
+                "no space left",
                 "--timeout",
                 "20s",
             ],
         );
     }
-    // What purged logs give back goes to somebody else's file: agents are refused for as long as that is so.
-    let asked = Instant::now();
+    // Purging the logs can free enough space to admit agents briefly, so poll until they are
+    // rejected.
+    let started = Instant::now();
     loop {
-        let refused = refusal(cluster).await;
-        if refused.as_ref().is_some_and(|said| said.contains("storage")) {
+        let refused = registration_error(cluster).await;
+        if refused.as_ref().is_some_and(|message| message.contains("storage")) {
             break;
         }
-        assert!(asked.elapsed() < Duration::from_secs(20), "{refused:?}");
-        // An address may register ten times a second.
+        assert!(started.elapsed() < Duration::from_secs(20), "{refused:?}");
+        // Stay below the limit of ten registrations per second per address.
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    // A node that dies now comes back.
+    // A node can restart on a full disk.
     let leader = cluster.leader();
     cluster.kill(leader);
     cluster.start(leader);
-    cluster.wait_for("the restarted node", || says_storage(cluster, leader));
+    cluster.wait_for("the restarted node", || storage_failure(cluster, leader));
     cluster.json(
         "cluster_operator",
         &["kill", "engage", "org/late", "--reason", "full disks"],
@@ -195,22 +196,22 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), make_room: im
         assert!(!cluster.has_exited(node), "{}", cluster.log_tail(node));
     }
 
-    make_room();
-    let made = Instant::now();
+    free_space();
+    let freed_at = Instant::now();
     for node in 0..3 {
         cluster.wait_for("every node to serve again", || {
             (cluster.status(node, false)?["ready"] == true).then_some(())
         });
     }
-    println!("all serve {:?} after room was made", made.elapsed());
-    let asked = load.stop().await;
-    let last = asked
+    println!("all nodes were ready {:?} after space was freed", freed_at.elapsed());
+    let calls = load.stop().await;
+    let last = calls
         .iter()
         .flat_map(|call| &call.responses)
-        .map(|answered| answered.returned);
+        .map(|record| record.returned);
     assert!(
-        last.max() > Some(made),
-        "no call was answered after room was made"
+        last.max() > Some(freed_at),
+        "no call received a verdict after space was freed"
     );
     for node in 0..3 {
         assert!(!cluster.has_exited(node), "{}", cluster.log_tail(node));
@@ -218,8 +219,8 @@ async fn full_disks(cluster: &mut Cluster, fill_up: impl FnOnce(), make_room: im
     cluster.wait_converged();
 }
 
-/// What an agent hears that asks now, if it is not served.
-async fn refusal(cluster: &Cluster) -> Option<String> {
+/// Tries to register a session, and returns the error message if that fails.
+async fn registration_error(cluster: &Cluster) -> Option<String> {
     let registration = client::Registration {
         organization: "acme".to_owned(),
         agent: "bot-1".to_owned(),

@@ -1,4 +1,5 @@
-//! Tickets: of all who try, on whatever node, one may run the call; a halt voids what is left.
+//! Tests that a ticket can be redeemed only once across all nodes, and that a halt voids unredeemed
+//! tickets.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::shackle::v1 as sp;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ticket_has_one_winner_on_any_node_and_through_failover() {
+async fn ticket_is_redeemed_once_across_nodes_and_failover() {
     let mut cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
     let config = sp::GuardConfig {
@@ -35,24 +36,24 @@ async fn a_ticket_has_one_winner_on_any_node_and_through_failover() {
         let allowed = client(&cluster, 0)
             .pre_exec(call(number))
             .await
-            .expect("a verdict");
+            .expect("the call should receive a verdict");
         assert_eq!(allowed.verdict(), sp::Verdict::Allow, "{allowed:?}");
         assert!(!allowed.authorization.is_empty());
         tickets.push(allowed.authorization);
     }
-    // Read offline it says where it comes from, and nothing more.
+    // Offline verification proves only the ticket's origin.
     cluster.wait_idle();
     let listed = cluster
         .pool_on(0, "cluster_auditor")
         .call(&audit::AuditListKeysRequest {}, Duration::from_secs(10))
         .await
-        .expect("keys");
+        .expect("the keys should be listed");
     let public: Vec<[u8; 32]> = listed
         .keys
         .iter()
-        .map(|key| key.public_key.as_slice().try_into().expect("32 bytes"))
+        .map(|key| key.public_key.as_slice().try_into().expect("a public key should have 32 bytes"))
         .collect();
-    let ticket = ticket_origin(&tickets[0], &public).expect("signed by a node");
+    let ticket = ticket_origin(&tickets[0], &public).expect("the ticket should be signed by a node");
     assert_eq!(
         (ticket.session.as_str(), ticket.call_number),
         (session.as_str(), 1)
@@ -62,11 +63,11 @@ async fn a_ticket_has_one_winner_on_any_node_and_through_failover() {
     let verified = client(&cluster, 1)
         .verify_authorization(&tickets[0])
         .await
-        .expect("an answer");
+        .expect("the request should succeed");
     assert!(verified.redeemable, "{verified:?}");
-    let tries = (0..9).map(|place| {
-        let (client, ticket) = (client(&cluster, place % 3), tickets[0].clone());
-        async move { client.redeem(&ticket, &request_id()).await.expect("an answer") }
+    let tries = (0..9).map(|attempt| {
+        let (client, ticket) = (client(&cluster, attempt % 3), tickets[0].clone());
+        async move { client.redeem(&ticket, &request_id()).await.expect("the request should succeed") }
     });
     let responses = futures::future::join_all(tries).await;
     let won: Vec<_> = responses.iter().filter(|response| response.redeemed).collect();
@@ -77,36 +78,37 @@ async fn a_ticket_has_one_winner_on_any_node_and_through_failover() {
     let verified = client(&cluster, 2)
         .verify_authorization(&tickets[0])
         .await
-        .expect("an answer");
+        .expect("the request should succeed");
     assert_eq!(
         (verified.redeemable, verified.reason.as_str()),
         (false, "delegation:ticket_redeemed")
     );
 
-    // The leader dies: the same request finds out, another is too late.
+    // After a failover, a retry with the same request ID succeeds, and any other request is
+    // rejected.
     let leader = cluster.leader();
-    let asked = request_id();
+    let redeem_id = request_id();
     let first = client(&cluster, (leader + 1) % 3)
-        .redeem(&tickets[1], &asked)
+        .redeem(&tickets[1], &redeem_id)
         .await
-        .expect("an answer");
+        .expect("the request should succeed");
     assert!(first.redeemed);
     cluster.kill(leader);
     cluster.leader();
     let other = (leader + 2) % 3;
     let again = client(&cluster, other)
-        .redeem(&tickets[1], &asked)
+        .redeem(&tickets[1], &redeem_id)
         .await
-        .expect("an answer");
+        .expect("the request should succeed");
     assert!(again.redeemed, "{again:?}");
     let late = client(&cluster, other)
         .redeem(&tickets[1], &request_id())
         .await
-        .expect("an answer");
+        .expect("the request should succeed");
     assert_eq!(late.reason, "delegation:ticket_redeemed");
     cluster.start(leader);
 
-    // A halt voids what is left, also once it is released.
+    // A halt voids the remaining tickets, even after it is released.
     cluster.json_on(
         other,
         "operator",
@@ -115,7 +117,7 @@ async fn a_ticket_has_one_winner_on_any_node_and_through_failover() {
     let halted = client(&cluster, other)
         .redeem(&tickets[2], &request_id())
         .await
-        .expect("an answer");
+        .expect("the request should succeed");
     assert_eq!(halted.reason, "run_halted:organization");
     cluster.json_on(
         other,
@@ -125,9 +127,9 @@ async fn a_ticket_has_one_winner_on_any_node_and_through_failover() {
     let void = client(&cluster, other)
         .redeem(&tickets[2], &request_id())
         .await
-        .expect("an answer");
+        .expect("the request should succeed");
     assert_eq!(void.reason, "delegation:ticket_void");
-    // One bit of it changed is no ticket.
+    // A ticket with one flipped bit is invalid.
     let mut forged = tickets[3].clone();
     forged[30] ^= 1;
     assert!(

@@ -1,9 +1,10 @@
-//! A call that its caller traces is one trace through the nodes that it passes, and nothing waits for the collector.
+//! Tests that a traced call produces one trace across nodes, and that calls never wait for the
+//! trace collector.
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -23,14 +24,14 @@ use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
-/// A span as far as it is looked at.
+/// The fields of an exported span that the test checks.
 #[derive(Debug)]
 struct Span {
     node: String,
     name: String,
     id: Vec<u8>,
     parent: Vec<u8>,
-    says: String,
+    attributes: String,
 }
 
 struct Collector(Sender<Span>);
@@ -41,16 +42,16 @@ impl TraceService for Collector {
         &self,
         request: Request<collector::ExportTraceServiceRequest>,
     ) -> Result<Response<collector::ExportTraceServiceResponse>, Status> {
-        for of_node in request.into_inner().resource_spans {
-            let node = format!("{:?}", of_node.resource);
-            for span in of_node.scope_spans.into_iter().flat_map(|scope| scope.spans) {
+        for resource_spans in request.into_inner().resource_spans {
+            let node = format!("{:?}", resource_spans.resource);
+            for span in resource_spans.scope_spans.into_iter().flat_map(|scope| scope.spans) {
                 if decision::hex(&span.trace_id) == TRACE {
-                    let _test_is_over = self.0.send(Span {
+                    let _ignored = self.0.send(Span {
                         node: node.clone(),
                         name: span.name,
                         id: span.span_id,
                         parent: span.parent_span_id,
-                        says: format!("{:?}", span.attributes),
+                        attributes: format!("{:?}", span.attributes),
                     });
                 }
             }
@@ -59,27 +60,27 @@ impl TraceService for Collector {
     }
 }
 
-/// Waits for the spans of these names, each below the one before.
-fn spans(sent: &Receiver<Span>, names: &[&str]) -> Vec<Span> {
-    let mut heard = Vec::new();
+/// Waits for spans with the given names, and asserts that each is a child of the previous one.
+fn spans(exported: &Receiver<Span>, names: &[&str]) -> Vec<Span> {
+    let mut received = Vec::new();
     loop {
-        heard.push(sent.recv_timeout(Duration::from_secs(20)).unwrap());
-        if heard.len() == names.len() {
+        received.push(exported.recv_timeout(Duration::from_secs(20)).unwrap());
+        if received.len() == names.len() {
             break;
         }
     }
-    let place = |span: &Span| names.iter().position(|name| span.name.ends_with(name));
-    heard.sort_by_key(place);
-    for (span, name) in heard.iter().zip(names) {
-        assert!(span.name.ends_with(name), "{heard:?}");
+    let position = |span: &Span| names.iter().position(|name| span.name.ends_with(name));
+    received.sort_by_key(position);
+    for (span, name) in received.iter().zip(names) {
+        assert!(span.name.ends_with(name), "{received:?}");
     }
-    for pair in heard.windows(2) {
-        assert_eq!(pair[0].id, pair[1].parent, "{heard:?}");
+    for pair in received.windows(2) {
+        assert_eq!(pair[0].id, pair[1].parent, "{received:?}");
     }
-    heard
+    received
 }
 
-async fn ask(cluster: &Cluster, node: usize, session: &str, number: u64, traceparent: &str) {
+async fn traced_call(cluster: &Cluster, node: usize, session: &str, number: u64, traceparent: &str) {
     let mut request = Request::new(search(session, number));
     request
         .metadata_mut()
@@ -90,10 +91,10 @@ async fn ask(cluster: &Cluster, node: usize, session: &str, number: u64, tracepa
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_traced_call_is_one_trace_over_two_nodes() {
+async fn forwarded_call_produces_one_trace() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let (sender, sent) = channel();
+    let (sender, exported) = channel();
     let collecting = tonic::transport::Server::builder()
         .add_service(TraceServiceServer::new(Collector(sender)))
         .serve_with_incoming(TcpListenerStream::new(listener));
@@ -104,28 +105,28 @@ async fn a_traced_call_is_one_trace_over_two_nodes() {
     let follower = (leader + 1) % 3;
     let session = register(&cluster, follower, "agent", "bot-1", None).await;
 
-    let caller = format!("00-{TRACE}-00f067aa0ba902b7-01");
-    ask(&cluster, follower, &session, 1, &caller).await;
-    let passed = tokio::task::spawn_blocking(move || {
-        let passed = spans(&sent, &["/PreExec", "forward", "propose", "commit", "apply"]);
-        (sent, passed)
+    let parent_header = format!("00-{TRACE}-00f067aa0ba902b7-01");
+    traced_call(&cluster, follower, &session, 1, &parent_header).await;
+    let trace = tokio::task::spawn_blocking(move || {
+        let trace = spans(&exported, &["/PreExec", "forward", "propose", "commit", "apply"]);
+        (exported, trace)
     });
-    let (sent, passed) = passed.await.unwrap();
-    assert_eq!(decision::hex(&passed[0].parent), "00f067aa0ba902b7");
-    assert!(passed[0].says.contains("ALLOW"), "{passed:?}");
-    assert_eq!(passed[0].node, passed[1].node);
-    assert_ne!(passed[1].node, passed[2].node);
+    let (exported, trace) = trace.await.unwrap();
+    assert_eq!(decision::hex(&trace[0].parent), "00f067aa0ba902b7");
+    assert!(trace[0].attributes.contains("ALLOW"), "{trace:?}");
+    assert_eq!(trace[0].node, trace[1].node);
+    assert_ne!(trace[1].node, trace[2].node);
 
-    // Headers that are none, and a collector that is gone, change nothing.
+    // Invalid headers and an unreachable collector do not affect calls.
     collecting.abort();
-    let odd = [
+    let headers = [
         "",
         "00-x",
         "00-00000000000000000000000000000000-0000000000000000-01",
-        &caller,
+        &parent_header,
     ];
-    for (number, traceparent) in (2..).zip(odd.into_iter().cycle().take(12)) {
-        ask(&cluster, follower, &session, number, traceparent).await;
+    for (number, traceparent) in (2..).zip(headers.into_iter().cycle().take(12)) {
+        traced_call(&cluster, follower, &session, number, traceparent).await;
     }
-    drop(sent);
+    drop(exported);
 }

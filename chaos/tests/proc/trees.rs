@@ -1,4 +1,5 @@
-//! A tree of 1 + 4 + 16 sub-agents: they share what the root has, to the last cent, and the root's halt stops them all.
+//! Tests a tree of 21 agents (1 + 4 + 16). They share the root guard's budget exactly, and a halt
+//! on the root stops all of them.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ fn guard(parent: &str) -> sp::GuardConfig {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn twenty_one_agents_share_one_dollar_and_one_halt() {
+async fn guard_tree_shares_root_budget_and_halt() {
     let cluster = Cluster::form(3, "");
     cluster.fund("org/acme", "1000.00");
     let mut names = vec!["root".to_owned()];
@@ -36,26 +37,27 @@ async fn twenty_one_agents_share_one_dollar_and_one_halt() {
     }
     assert_eq!(names.len(), 21);
     let mut sessions = Vec::new();
-    for (place, name) in names.iter().enumerate() {
-        // Ten registrations a second may come from one address: through all three nodes in turn.
-        sessions.push(register(&cluster, place % 3, "agent", "bot-1", Some(name)).await);
+    for (index, name) in names.iter().enumerate() {
+        // Each node allows ten registrations per second per address, so use all three nodes in
+        // turn.
+        sessions.push(register(&cluster, index % 3, "agent", "bot-1", Some(name)).await);
     }
 
-    // Each draws cents until it is told that there are none, all at once and through every node.
-    let drawing = sessions.iter().enumerate().map(|(place, session)| {
+    // All agents concurrently spend one cent per call, through all nodes, until they are denied.
+    let spenders = sessions.iter().enumerate().map(|(index, session)| {
         let cluster = &cluster;
         async move {
             let client = cluster
-                .client_on(place % 3, "agent")
+                .client_on(index % 3, "agent")
                 .within(Duration::from_secs(20));
-            let mut drawn = 0_i64;
+            let mut spent = 0_i64;
             for number in 1.. {
                 let response = client
-                    .pre_exec(question(session, number))
+                    .pre_exec(one_cent_call(session, number))
                     .await
-                    .expect("a verdict");
+                    .expect("the call should receive a verdict");
                 match response.verdict() {
-                    sp::Verdict::Allow => drawn += CENT,
+                    sp::Verdict::Allow => spent += CENT,
                     _ => {
                         assert_eq!(response.reason, "parent_guard_denied:root");
                         assert_eq!(response.blocked_by_scope, "org/acme/guard/root");
@@ -63,23 +65,24 @@ async fn twenty_one_agents_share_one_dollar_and_one_halt() {
                     }
                 }
             }
-            drawn
+            spent
         }
     });
-    let drawn: i64 = futures::future::join_all(drawing).await.into_iter().sum();
-    assert_eq!(drawn, 100 * CENT, "exactly one dollar");
+    let spent: i64 = futures::future::join_all(spenders).await.into_iter().sum();
+    assert_eq!(spent, 100 * CENT, "the agents should spend exactly one dollar");
     let account = cluster.json("operator", &["budget", "show", "org/acme/guard/root"]);
     assert_eq!(account["available"], "0.00", "{account}");
 
-    // With more money all go on, until the root is halted: then none does, on no node.
+    // With more budget, all agents are allowed again. After the root is halted, every node denies
+    // them.
     cluster.json("operator", &["budget", "set", "org/acme/guard/root", "100.00"]);
-    let one = |place: usize, node: usize, number: u64| {
+    let call = |index: usize, node: usize, number: u64| {
         let client = cluster.client_on(node, "agent").within(Duration::from_secs(10));
-        let request = question(&sessions[place], number);
-        async move { client.pre_exec(request).await.expect("a verdict") }
+        let request = one_cent_call(&sessions[index], number);
+        async move { client.pre_exec(request).await.expect("the call should receive a verdict") }
     };
-    for (place, name) in names.iter().enumerate() {
-        let response = one(place, place % 3, 1_000).await;
+    for (index, name) in names.iter().enumerate() {
+        let response = call(index, index % 3, 1_000).await;
         assert_eq!(response.verdict(), sp::Verdict::Allow, "{name}: {response:?}");
     }
     let engaged = cluster.json(
@@ -87,9 +90,9 @@ async fn twenty_one_agents_share_one_dollar_and_one_halt() {
         &["kill", "engage", "org/acme/guard/root", "--reason", "stray"],
     );
     assert_eq!(engaged["confirmed_by_all"], true, "{engaged}");
-    for (place, name) in names.iter().enumerate() {
+    for (index, name) in names.iter().enumerate() {
         for (node, number) in (0..3).zip(2_000..) {
-            let response = one(place, node, number).await;
+            let response = call(index, node, number).await;
             assert_eq!(response.reason, "run_halted:guard:root", "{name}");
         }
     }
@@ -97,7 +100,7 @@ async fn twenty_one_agents_share_one_dollar_and_one_halt() {
     assert_eq!(listed[0]["state"], "stopped", "{listed}");
 }
 
-fn question(session: &str, number: u64) -> sp::PreExecRequest {
+fn one_cent_call(session: &str, number: u64) -> sp::PreExecRequest {
     sp::PreExecRequest {
         session_id: session.to_owned(),
         call_number: number,

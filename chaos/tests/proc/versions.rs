@@ -1,9 +1,10 @@
-//! Two builds in one cluster, one of them with a version of the rules more: what a rolling upgrade is.
+//! Tests rolling upgrades with two binaries, one of which supports an additional state machine
+//! version.
 
 #![expect(
     clippy::expect_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::path::Path;
@@ -20,9 +21,9 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Moves leadership to a node.
-async fn lead(cluster: &Cluster, node: usize) {
-    let raft_id = cluster.wait_for("its status", || cluster.status(node, false)?["raft_id"].as_u64());
+/// Transfers leadership to a node.
+async fn make_leader(cluster: &Cluster, node: usize) {
+    let raft_id = cluster.wait_for("the node's status", || cluster.status(node, false)?["raft_id"].as_u64());
     let request = admin::ClusterTransferLeaderRequest {
         request_id: request_id(),
         to_raft_id: raft_id,
@@ -30,17 +31,17 @@ async fn lead(cluster: &Cluster, node: usize) {
     let leader = cluster.leader();
     if leader != node {
         let pool = cluster.pool_on(leader, "admin");
-        pool.call(&request, WAIT_TIMEOUT).await.expect("leadership moves");
+        pool.call(&request, WAIT_TIMEOUT).await.expect("the leadership transfer should succeed");
     }
-    cluster.wait_for("it leads", || cluster.find_leader(&[node]));
+    cluster.wait_for("the node to become leader", || cluster.find_leader(&[node]));
 }
 
-/// Ends a session through every node: the two versions record that in other words.
+/// Ends a session through every node. The two versions record different reasons for this.
 async fn end_sessions(cluster: &Cluster) {
     for node in 0..cluster.len() {
         let session = register(cluster, node, "agent", "bot-1", None).await;
         let agent = cluster.client_on(node, "agent").within(WAIT_TIMEOUT);
-        agent.end_session(&session).await.expect("a session ends");
+        agent.end_session(&session).await.expect("the session should end");
     }
 }
 
@@ -52,67 +53,68 @@ fn upgrade(cluster: &mut Cluster, node: usize) {
 
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-r").args([from, to]).status();
-    assert!(copied.expect("cp runs").success());
+    assert!(copied.expect("cp should run").success());
 }
 
-/// A cluster under load with one node of another build, for so long at least. Each build has led it, and died.
-async fn mixed(other: &Path, at_least: Duration) -> (Cluster, Load) {
+/// Starts a cluster under load in which one node runs another binary. For at least `at_least`, each
+/// binary in turn becomes the leader and is killed.
+async fn start_mixed_cluster(other: &Path, at_least: Duration) -> (Cluster, Load) {
     let mut cluster = Cluster::configure(3, "");
     cluster.set_binary(2, other);
     cluster.start_and_init();
-    // Until its key is under a seal, a node hands leadership back.
+    // A node gives up leadership until the registration of its signing key is sealed.
     cluster.wait_idle();
     cluster.fund("org/acme", "1000.00");
-    let pace = LoadConfig {
+    let load_config = LoadConfig {
         agents: 8,
         pause: Duration::from_millis(10),
         cost_nanos: 1_000,
         repeat: true,
         settle: true,
     };
-    let load = Load::start(&cluster, pace);
-    let began = Instant::now();
+    let load = Load::start(&cluster, load_config);
+    let started = Instant::now();
     loop {
         for leader in [2, 0] {
-            lead(&cluster, leader).await;
+            make_leader(&cluster, leader).await;
             end_sessions(&cluster).await;
             cluster.kill(leader);
             cluster.leader();
             cluster.start(leader);
             end_sessions(&cluster).await;
         }
-        if began.elapsed() >= at_least {
+        if started.elapsed() >= at_least {
             return (cluster, load);
         }
     }
 }
 
-/// For the day of a release: the binary of the one before beside this one.
+/// Checks compatibility with the previous release. Run it before publishing a new one.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the binary of the release before, named by HALTGATE_BEFORE"]
-async fn the_release_before_has_the_same_chain_and_state() {
-    let before = std::env::var_os("HALTGATE_BEFORE").expect("HALTGATE_BEFORE names a binary");
-    let (cluster, load) = mixed(Path::new(&before), Duration::ZERO).await;
-    let asked = load.stop().await;
+#[ignore = "needs the previous release; set HALTGATE_BEFORE to its binary"]
+async fn previous_release_produces_same_chain_and_state() {
+    let before = std::env::var_os("HALTGATE_BEFORE").expect("HALTGATE_BEFORE should be set to the path of a binary");
+    let (cluster, load) = start_mixed_cluster(Path::new(&before), Duration::ZERO).await;
+    let calls = load.stop().await;
     let chains = cluster.converged_chains();
     checks::assert_chains_equal(&chains);
-    println!("{} answers stand", checks::assert_responses_audited(&asked, &chains[0]));
+    println!("checked {} responses", checks::assert_responses_audited(&calls, &chains[0]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rolling_upgrade_keeps_one_chain_and_one_state() {
+async fn rolling_upgrade_keeps_nodes_consistent() {
     upgrade_all(Duration::ZERO).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "over a minute; make storm"]
-async fn storm_of_two_builds_for_a_minute() {
+#[ignore = "takes more than a minute"]
+async fn mixed_versions_stay_consistent_for_a_minute() {
     upgrade_all(Duration::from_secs(60)).await;
 }
 
 async fn upgrade_all(mixed_for: Duration) {
-    let (mut cluster, load) = mixed(&next_binary(), mixed_for).await;
-    let status = cluster.wait_for("a status", || cluster.status(2, false));
+    let (mut cluster, load) = start_mixed_cluster(&next_binary(), mixed_for).await;
+    let status = cluster.wait_for("the node's status", || cluster.status(2, false));
     let (active, newest) = (&status["active_version"], &status["newest_version"]);
     assert_eq!(
         newest.as_u64(),
@@ -121,7 +123,7 @@ async fn upgrade_all(mixed_for: Duration) {
     );
     let newest = newest.to_string();
 
-    // Not before everyone can.
+    // Activation is rejected until every node supports the new version.
     let activate = ["activate-version", newest.as_str()];
     let refused = cluster.cli_on(2, "admin", &activate);
     let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
@@ -142,43 +144,43 @@ async fn upgrade_all(mixed_for: Duration) {
     cluster.json("admin", &activate);
     end_sessions(&cluster).await;
 
-    // The old build has no business here any more, and says why; nothing is wrong with its data.
+    // The old binary now refuses to start and explains why. Its data is not damaged.
     cluster.kill(0);
     cluster.set_binary(0, &binary());
-    let said = cluster.start_expecting_failure(0);
+    let log = cluster.start_expecting_failure(0);
     assert!(
-        said.contains(&format!("runs version {newest} of the rules")),
-        "{said}"
+        log.contains(&format!("runs version {newest} of the rules")),
+        "{log}"
     );
     cluster.set_binary(0, &next_binary());
-    // Another comes from a state of before: it replays what both versions decided.
+    // Start another node from an older state, so that it replays entries from both versions.
     cluster.kill(1);
-    std::fs::remove_dir_all(&state).expect("its state");
+    std::fs::remove_dir_all(&state).expect("the state directory should be removed");
     copy(&earlier, &state);
     for node in [0, 1] {
         cluster.start(node);
     }
-    let asked = load.stop().await;
+    let calls = load.stop().await;
 
     let chains = cluster.converged_chains();
     checks::assert_chains_equal(&chains);
-    let stood = checks::assert_responses_audited(&asked, &chains[0]);
-    let ended = |words: &str| {
-        let said = |entry: &&Line| entry["kind"] == "session_ended" && entry["reason"] == words;
-        chains[0].iter().filter(said).count()
+    let checked = checks::assert_responses_audited(&calls, &chains[0]);
+    let count_ended = |reason: &str| {
+        let matches = |entry: &&Line| entry["kind"] == "session_ended" && entry["reason"] == reason;
+        chains[0].iter().filter(matches).count()
     };
     let (before, after) = (
-        ended("ended by its agent"),
-        ended("ended by its agent, in a version that is made up"),
+        count_ended("ended by its agent"),
+        count_ended("ended by its agent, in a version that is made up"),
     );
-    println!("{stood} answers stand; {before} sessions ended in one version's words, {after} in the other's");
+    println!("checked {checked} responses; {before} sessions ended under the old version and {after} under the new one");
     assert!(before >= 15 && before % 3 == 0 && after == 3, "{before}, {after}");
     for node in 0..3 {
         let log = std::fs::read_to_string(cluster.dir().join(format!("node-{}.log", node + 1)));
-        let log = log.expect("its log");
+        let log = log.expect("the node's log should be readable");
         assert!(
             !log.contains("empty"),
-            "somebody is told to wipe something: {log}"
+            "the log should not advise wiping the data directory: {log}"
         );
     }
 }

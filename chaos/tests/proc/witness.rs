@@ -1,9 +1,10 @@
-//! Whoever runs a cluster has its keys and its disks, and can make two histories that both verify. Witnesses tell.
+//! Tests external witnesses. A cluster operator has the signing keys and disks, and can therefore
+//! create two histories that both verify. Witnesses detect this.
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "what goes wrong in a test's helper fails the test"
+    reason = "a failure in a test helper should fail the test"
 )]
 
 use std::fs;
@@ -15,24 +16,25 @@ use serde_json::Value;
 
 const AUDITOR: &str = "cluster_auditor";
 
-/// The words of a command line, in which `~` is the cluster's folder.
-fn words(cluster: &Cluster, line: &str) -> Vec<String> {
+/// Splits a command line into arguments, replacing `~` with the cluster's directory.
+fn arguments(cluster: &Cluster, line: &str) -> Vec<String> {
     line.split(' ')
         .map(|word| word.replace('~', cluster.dir().to_str().unwrap()))
         .collect()
 }
 
-/// Runs a line that may end in `> FILE`; it must end so, and say this.
+/// Runs a command line, which may end with `> FILE`, and asserts its exit status and that its
+/// output contains `expected`.
 #[track_caller]
-fn run(cluster: &Cluster, line: &str, code: i32, says: &str) {
+fn run(cluster: &Cluster, line: &str, code: i32, expected: &str) {
     let (line, file) = line.split_once(" > ").unwrap_or((line, "out"));
-    let words = words(cluster, line);
-    let ran = cluster.cli(AUDITOR, &Vec::from_iter(words.iter().map(String::as_str)));
+    let arguments = arguments(cluster, line);
+    let ran = cluster.cli(AUDITOR, &Vec::from_iter(arguments.iter().map(String::as_str)));
     fs::write(cluster.dir().join(file), &ran.stdout).unwrap();
-    let said = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
+    let output = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
     assert!(
-        ran.status.code() == Some(code) && said.contains(says),
-        "{line}: {}\n{said}",
+        ran.status.code() == Some(code) && output.contains(expected),
+        "{line}: {}\n{output}",
         ran.status
     );
 }
@@ -45,9 +47,9 @@ fn grow(cluster: &Cluster, entries: u64) {
     (1..=entries).for_each(|dollars| cluster.fund("org/acme", &dollars.to_string()));
 }
 
-/// Keeps the keys, once every node has one; gives the chain's id.
-fn keep_keys(cluster: &Cluster) -> String {
-    let keys = cluster.wait_for("a key of each node", || {
+/// Waits until every node has a signing key, saves the public keys and returns the chain ID.
+fn save_keys(cluster: &Cluster) -> String {
+    let keys = cluster.wait_for("a signing key for every node", || {
         let keys = cluster.json(AUDITOR, &["audit", "key", "list", "--timeout", "30s"]);
         (keys.as_array()?.len() == cluster.len()).then_some(keys)
     });
@@ -62,14 +64,14 @@ struct Witness {
 }
 
 impl Witness {
-    /// None where it refuses to.
+    /// Starts a witness. Returns `None` if it refuses to start.
     fn start(cluster: &Cluster, chain: &str, name: &str) -> Option<Self> {
         let signers = cluster.len() / 2 + 1;
         let line = format!(
             "witness serve ~/{name} --name {name} --chain {chain} --keys ~/keys --signers {signers} --listen 127.0.0.1:0"
         );
         let process = haltgate()
-            .args(words(cluster, &line))
+            .args(arguments(cluster, &line))
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
@@ -82,8 +84,8 @@ impl Witness {
             .lines()
             .next()?
             .unwrap();
-        let said: Vec<_> = ready.split(' ').collect();
-        (witness.url, witness.key) = (said[2].to_owned(), said[3].to_owned());
+        let output: Vec<_> = ready.split(' ').collect();
+        (witness.url, witness.key) = (output[2].to_owned(), output[3].to_owned());
         Some(witness)
     }
 
@@ -99,18 +101,18 @@ impl Drop for Witness {
 }
 
 #[test]
-fn a_rollback_a_fork_and_a_split_view_are_found() {
+fn rollback_fork_and_split_view_are_detected() {
     let mut cluster = Cluster::form(1, "");
-    let chain = keep_keys(&cluster);
+    let chain = save_keys(&cluster);
     let show = |to: &Witness| format!("audit checkpoint {} --cache ~/cache --timeout 30s", to.flag());
     let witness = Witness::start(&cluster, &chain, "w").unwrap();
     assert!(
         Witness::start(&cluster, &chain, "w").is_none(),
-        "its folder is in use"
+        "a second witness should not start in the same directory"
     );
     run(&cluster, &format!("{} > early", show(&witness)), 0, "— w ");
 
-    // The same disk, keys and certificates, at other ports.
+    // Clone the cluster with the same data, keys and certificates, on different ports.
     let mut copy = Cluster::configure(1, "");
     let ports = fs::read(copy.config(0)).unwrap();
     cluster.kill(0);
@@ -126,7 +128,7 @@ fn a_rollback_a_fork_and_a_split_view_are_found() {
     cluster.start(0);
     copy.start(0);
 
-    // Without a cache, with one, and with one that is wrong.
+    // Request a cosignature with no cache, a valid cache and a corrupted cache.
     for round in 0..3 {
         grow(&cluster, 3);
         if round == 2 {
@@ -140,40 +142,40 @@ fn a_rollback_a_fork_and_a_split_view_are_found() {
     let witness = Witness::start(&cluster, &chain, "w").unwrap();
     let key = format!("--witness-key {}", witness.key);
     let verify = |file: &str| format!("audit verify ~/export-1.jsonl --checkpoint ~/{file} {key}");
-    let audit = |of: &Cluster, code, says| {
+    let audit = |target: &Cluster, code, expected| {
         run(
-            of,
+            target,
             &format!("witness latest {} --chain {chain} {key} > latest", witness.url),
             0,
             "— w ",
         );
-        // By the nodes' keys alone it verifies.
-        of.chain(0);
-        run(of, &verify("latest --allow-unwitnessed"), code, says);
+        // With only the nodes' keys, the export verifies.
+        target.chain(0);
+        run(target, &verify("latest --allow-unwitnessed"), code, expected);
     };
     audit(&cluster, 0, "witnessed by w at 2");
 
     run(&copy, &show(&witness), 1, "rolled back");
-    let beside = |other: &str| {
+    let cosign_with = |other: &str| {
         format!(
             "audit checkpoint --cosigned --endpoints {},{other}",
             copy.endpoint(0)
         )
     };
-    run(&copy, &beside(&cluster.endpoint(0)), 1, &copy.endpoint(0));
-    run(&copy, &beside("127.0.0.1:1 --timeout 200ms"), 4, "");
+    run(&copy, &cosign_with(&cluster.endpoint(0)), 1, &copy.endpoint(0));
+    run(&copy, &cosign_with("127.0.0.1:1 --timeout 200ms"), 4, "");
     audit(&copy, 1, "the tail was cut");
 
-    let size = |of| checkpoint(of, 0)["size"].as_u64().unwrap();
+    let size = |target| checkpoint(target, 0)["size"].as_u64().unwrap();
     grow(&copy, size(&cluster) + 3 - size(&copy));
     run(&copy, &format!("{} > forked", show(&witness)), 1, "has forked");
     audit(&copy, 1, "another head hash");
-    // An auditor who asks no witness, and takes the checkpoint that comes with the export.
+    // An auditor does not query the witness, and uses the checkpoint that comes with the export.
     run(&copy, &verify("forked"), 1, "no cosignature of witness w");
     run(&copy, &verify("early"), 5, "are not witnessed");
     run(
         &copy,
-        &beside(&cluster.endpoint(0)),
+        &cosign_with(&cluster.endpoint(0)),
         1,
         "signed different checkpoints",
     );
@@ -184,20 +186,20 @@ fn a_rollback_a_fork_and_a_split_view_are_found() {
     fs::remove_file(cluster.dir().join("w/checkpoint")).unwrap();
     assert!(
         Witness::start(&cluster, &chain, "w").is_none(),
-        "it has forgotten"
+        "a witness that lost its checkpoint should not start"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_node_signs_from_its_own_copy_and_one_entry_is_proven() {
+async fn nodes_cosign_checkpoint_and_entry_proof_verifies() {
     let mut cluster = Cluster::form(3, "");
     cluster.issue("tenant", "org/acme/auditor/tom");
-    let chain = keep_keys(&cluster);
+    let chain = save_keys(&cluster);
     let earlier = [(); 4].map(|()| {
         grow(&cluster, 1);
         checkpoint(&cluster, 0)
     });
-    let ask = async |caller, size| {
+    let get_checkpoint = async |caller, size| {
         let request = wire::proto::haltgate::audit::v1::AuditGetCheckpointRequest { size };
         cluster
             .pool_on(1, caller)
@@ -206,18 +208,18 @@ async fn each_node_signs_from_its_own_copy_and_one_entry_is_proven() {
             .map_err(|status| status.code())
     };
     for first in earlier {
-        let second = ask(AUDITOR, first["size"].as_u64().unwrap())
+        let second = get_checkpoint(AUDITOR, first["size"].as_u64().unwrap())
             .await
             .unwrap()
             .checkpoint
             .unwrap()
             .note;
         let [first, second] =
-            [first["note"].as_str().unwrap(), &second].map(|it| it.split_once("\n\n").unwrap());
+            [first["note"].as_str().unwrap(), &second].map(|note| note.split_once("\n\n").unwrap());
         assert_eq!(first.0, second.0);
     }
-    assert_eq!(ask(AUDITOR, 1_000).await, Err(tonic::Code::NotFound));
-    assert_eq!(ask("tenant", 1).await, Err(tonic::Code::PermissionDenied));
+    assert_eq!(get_checkpoint(AUDITOR, 1_000).await, Err(tonic::Code::NotFound));
+    assert_eq!(get_checkpoint("tenant", 1).await, Err(tonic::Code::PermissionDenied));
 
     let [v, w] = ["v", "w"].map(|name| Witness::start(&cluster, &chain, name).unwrap());
     let show = format!("audit checkpoint --timeout 30s {}", v.flag());
@@ -233,7 +235,7 @@ async fn each_node_signs_from_its_own_copy_and_one_entry_is_proven() {
         4,
         "— v ",
     );
-    cluster.wait_for("three nodes and two witnesses have signed", || {
+    cluster.wait_for("signatures from three nodes and two witnesses", || {
         run(&cluster, &format!("{show} {} > whole", w.flag()), 0, "— w ");
         (fs::read_to_string(cluster.dir().join("whole"))
             .unwrap()
@@ -244,17 +246,17 @@ async fn each_node_signs_from_its_own_copy_and_one_entry_is_proven() {
     });
 
     cluster.chain(0);
-    let prove = |of| format!("audit prove 1 --file ~/export-1.jsonl --checkpoint ~/{of} > proof");
+    let prove = |checkpoint_file| format!("audit prove 1 --file ~/export-1.jsonl --checkpoint ~/{checkpoint_file} > proof");
     let verify = format!(
         "audit verify-proof ~/proof --keys ~/keys --witness-key {} --witness-key {}",
         v.key, w.key
     );
-    for (of, code, says) in [
+    for (checkpoint_file, code, expected) in [
         ("half", 1, "no cosignature of witness w"),
         ("whole", 0, "genesis"),
     ] {
-        run(&cluster, &prove(of), 0, "index 0");
-        run(&cluster, &verify, code, says);
+        run(&cluster, &prove(checkpoint_file), 0, "index 0");
+        run(&cluster, &verify, code, expected);
     }
     fs::write(cluster.dir().join("keys"), "[]").unwrap();
     run(&cluster, &verify, 1, "no signature by a known key");

@@ -1,5 +1,8 @@
-//! Handshakes from the operator's own address, at the only node there is, by somebody who has no certificate and is no nicer
-//! than the node. Nothing tells the operator's from theirs, and the node cannot answer all.
+//! Tests TLS handshake floods against a single node.
+//!
+//! The attacker has no certificate, uses the operator's source address and has the same CPU
+//! priority as the node. The node cannot complete every handshake, and cannot distinguish the
+//! operator's handshakes from the attacker's.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,120 +23,123 @@ use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use super::attacks::{client_hello, client_hello_for};
-use super::operate;
+use super::engage_halts;
 use crate::hostile::channel;
 
 #[derive(Debug, Clone, Copy)]
 enum Flood {
-    /// So many under way; each is given up at its answer, or refusal, and the next follows at once.
-    AtOnce(usize),
-    /// So many a second, or as many as can be sent. Each is left open until `open` newer ones are.
-    Rate { a_second: u32, open: usize },
-    /// So many under way, each carried on to a made-up certificate. It is followed by `circle` that have all issued each other,
-    /// and by `others`.
+    /// Keeps this many handshakes in flight. Each is abandoned when the node responds, and a new
+    /// one starts immediately.
+    Concurrent(usize),
+    /// Starts handshakes at a fixed rate, or as fast as possible. Each stays open until there are
+    /// `open` newer ones.
+    Rate { per_second: u32, open: usize },
+    /// Keeps `concurrency` handshakes in flight that present a forged certificate chain. The leaf
+    /// is followed by `cyclic` CA certificates with the same name, and by `unrelated` others.
     Chains {
-        at_once: usize,
-        circle: usize,
-        others: usize,
+        concurrency: usize,
+        cyclic: usize,
+        unrelated: usize,
     },
 }
 
-/// Of a dozen halts each.
+/// Each round engages about a dozen halts.
 const ROUNDS: usize = 3;
-/// From the first round to the last.
+/// The allowed memory growth from the first round to the last.
 const GROWTH_MIB: u64 = 16;
 
-macro_rules! rows {
+macro_rules! flood_tests {
     ($($name:ident: $flood:expr;)*) => {$(
         #[test]
-        #[ignore = "the figures need a quiet machine: `make room`"]
+        #[ignore = "needs an idle machine; run `make test-load`"]
         fn $name() {
-            each_halt_takes_a_second_at_most(stringify!($name), $flood);
+            assert_halts_stay_fast(stringify!($name), $flood);
         }
     )*};
 }
 
-rows! {
-    at_once_200: Flood::AtOnce(200);
-    at_once_400: Flood::AtOnce(400);
-    given_up_1500: Flood::Rate { a_second: 1_500, open: 50 };
-    given_up_4000: Flood::Rate { a_second: 4_000, open: 50 };
-    given_up_most: Flood::Rate { a_second: u32::MAX, open: 50 };
-    left_open_1500: Flood::Rate { a_second: 1_500, open: 2_000 };
-    left_open_4000: Flood::Rate { a_second: 4_000, open: 2_000 };
-    left_open_most: Flood::Rate { a_second: u32::MAX, open: 2_000 };
-    chains_long: Flood::Chains { at_once: 16, circle: 9, others: 150 };
-    chains_short: Flood::Chains { at_once: 300, circle: 4, others: 0 };
+flood_tests! {
+    concurrent_200: Flood::Concurrent(200);
+    concurrent_400: Flood::Concurrent(400);
+    abandoned_1500: Flood::Rate { per_second: 1_500, open: 50 };
+    abandoned_4000: Flood::Rate { per_second: 4_000, open: 50 };
+    abandoned_max_rate: Flood::Rate { per_second: u32::MAX, open: 50 };
+    left_open_1500: Flood::Rate { per_second: 1_500, open: 2_000 };
+    left_open_4000: Flood::Rate { per_second: 4_000, open: 2_000 };
+    left_open_max_rate: Flood::Rate { per_second: u32::MAX, open: 2_000 };
+    chains_long: Flood::Chains { concurrency: 16, cyclic: 9, unrelated: 150 };
+    chains_short: Flood::Chains { concurrency: 300, cyclic: 4, unrelated: 0 };
 }
 
-/// Else the attacker would choose it, and others would wait 2.4 times as long beside `greetings`.
+/// If P-384 were accepted, an attacker would choose it. That would make the `client_hellos` attack
+/// delay other clients 2.4 times as much.
 #[tokio::test]
-async fn a_key_exchange_that_costs_more_is_not_taken() {
+async fn expensive_key_exchange_is_rejected() {
     const ALERT: u8 = 21;
     const HANDSHAKE: u8 = 22;
     let cluster = Cluster::form(1, "");
-    for (key_exchange, response) in [(X25519, HANDSHAKE), (SECP256R1, HANDSHAKE), (SECP384R1, ALERT)] {
+    for (key_exchange, record_type) in [(X25519, HANDSHAKE), (SECP256R1, HANDSHAKE), (SECP384R1, ALERT)] {
         for port in [cluster.endpoint(0), cluster.peer(0)] {
-            let mut stream = TcpStream::connect(port).await.expect("a connection");
+            let mut stream = TcpStream::connect(port).await.expect("the connection should open");
             let hello = client_hello_for(key_exchange);
-            stream.write_all(&hello).await.expect("it is sent");
-            assert_eq!(stream.read_u8().await.ok(), Some(response), "{key_exchange:?}");
+            stream.write_all(&hello).await.expect("the ClientHello should be sent");
+            assert_eq!(stream.read_u8().await.ok(), Some(record_type), "{key_exchange:?}");
         }
     }
 }
 
-fn each_halt_takes_a_second_at_most(name: &str, flood: Flood) {
+fn assert_halts_stay_fast(name: &str, flood: Flood) {
     let cluster = Cluster::form(1, "");
-    let honest = Runtime::new().expect("a runtime");
+    let operator = Runtime::new().expect("the Tokio runtime should start");
     let attacker = Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let attacker = attacker.expect("a runtime");
-    let greeter = Arc::new(Greeter {
+    let attacker = attacker.expect("the Tokio runtime should start");
+    let flooder = Arc::new(Flooder {
         address: cluster.endpoint(0),
         hello: client_hello(),
-        made_up: Credentials {
+        forged: Credentials {
             cert: cluster.dir().join("made-up.crt"),
             key: cluster.dir().join("made-up.key"),
             ..cluster.credentials("agent")
         },
         sent: AtomicU32::new(0),
     });
-    let (began, flooding) = (Instant::now(), attacker.spawn(Arc::clone(&greeter).flood(flood)));
-    let round = |_| (honest.block_on(operate(&cluster)), memory_mib(cluster.pid(0)));
-    let (longest, taken): (Vec<_>, Vec<_>) = (0..ROUNDS).map(round).unzip();
-    let rate = f64::from(greeter.sent.load(Ordering::Relaxed)) / began.elapsed().as_secs_f64();
-    println!("| {name} | {rate:.0} a second | engage {longest:.0?} | MiB {taken:?} |");
-    assert!(!flooding.is_finished() && rate >= 100.0, "that was no flood");
+    let (started, flooding) = (Instant::now(), attacker.spawn(Arc::clone(&flooder).flood(flood)));
+    let round = |_| (operator.block_on(engage_halts(&cluster)), memory_mib(cluster.pid(0)));
+    let (longest, memory_by_round): (Vec<_>, Vec<_>) = (0..ROUNDS).map(round).unzip();
+    let rate = f64::from(flooder.sent.load(Ordering::Relaxed)) / started.elapsed().as_secs_f64();
+    println!("| {name} | {rate:.0} per second | engage {longest:.0?} | MiB {memory_by_round:?} |");
+    assert!(!flooding.is_finished() && rate >= 100.0, "the flood stopped or was too slow");
     assert!(longest.iter().all(|longest| *longest <= Duration::from_secs(1)));
-    assert!(taken[ROUNDS - 1] <= taken[0] + GROWTH_MIB);
+    assert!(memory_by_round[ROUNDS - 1] <= memory_by_round[0] + GROWTH_MIB);
 }
 
-struct Greeter {
+struct Flooder {
     address: String,
     hello: Vec<u8>,
-    made_up: Credentials,
+    forged: Credentials,
     sent: AtomicU32,
 }
 
-impl Greeter {
+impl Flooder {
     async fn flood(self: Arc<Self>, flood: Flood) {
         match flood {
-            Flood::AtOnce(so_many) => {
-                let each = (0..so_many).map(async |_| {
+            Flood::Concurrent(concurrency) => {
+                let each = (0..concurrency).map(async |_| {
                     loop {
-                        let _answer = async { self.greet().await?.read_u8().await }.await;
+                        let _response = async { self.send_hello().await?.read_u8().await }.await;
                     }
                 });
                 join_all(each).await;
             }
             Flood::Chains {
-                at_once,
-                circle,
-                others,
+                concurrency,
+                cyclic,
+                unrelated,
             } => {
-                make_up(&self.made_up, circle, others);
-                let each = (0..at_once).map(async |_| {
+                write_forged_chain(&self.forged, cyclic, unrelated);
+                let each = (0..concurrency).map(async |_| {
                     loop {
-                        let mut client = ShackleDaemonClient::new(channel(&self.address, &self.made_up));
+                        let mut client = ShackleDaemonClient::new(channel(&self.address, &self.forged));
                         let _refused = client
                             .get_session_state(sp::GetSessionStateRequest::default())
                             .await;
@@ -142,19 +148,20 @@ impl Greeter {
                 });
                 join_all(each).await;
             }
-            Flood::Rate { a_second, open } => {
-                let (began, mut held) = (tokio::time::Instant::now(), VecDeque::new());
+            Flood::Rate { per_second, open } => {
+                let (started, mut connections) = (tokio::time::Instant::now(), VecDeque::new());
                 for number in 0.. {
-                    let due = began + Duration::from_secs(number) / a_second;
-                    // A timer takes a millisecond at least.
+                    let due = started + Duration::from_secs(number) / per_second;
+                    // Sleep only if necessary, because a timer takes at least one millisecond.
                     if due > tokio::time::Instant::now() {
                         tokio::time::sleep_until(due).await;
                     }
-                    // One whose SYN was dropped holds up no other.
-                    let greeter = Arc::clone(&self);
-                    held.push_back(tokio::spawn(async move { greeter.greet().await }));
-                    if held.len() > open {
-                        held.pop_front().inspect(tokio::task::JoinHandle::abort);
+                    // Use a separate task, so that a dropped SYN does not delay the other
+                    // connections.
+                    let flooder = Arc::clone(&self);
+                    connections.push_back(tokio::spawn(async move { flooder.send_hello().await }));
+                    if connections.len() > open {
+                        connections.pop_front().inspect(tokio::task::JoinHandle::abort);
                     }
                     tokio::task::yield_now().await;
                 }
@@ -162,8 +169,9 @@ impl Greeter {
         }
     }
 
-    /// It ends with a reset: no port of this machine stays taken.
-    async fn greet(&self) -> io::Result<TcpStream> {
+    /// Connects and sends a ClientHello. The connection closes with a reset, so its port does not
+    /// stay in TIME_WAIT.
+    async fn send_hello(&self) -> io::Result<TcpStream> {
         let mut stream = TcpStream::connect(&self.address).await?;
         stream.set_zero_linger()?;
         stream.write_all(&self.hello).await?;
@@ -172,15 +180,15 @@ impl Greeter {
     }
 }
 
-fn make_up(files: &Credentials, circle: usize, others: usize) {
+fn write_forged_chain(files: &Credentials, cyclic: usize, unrelated: usize) {
     let issue = |name: &str, is_ca| {
-        let (key, mut params) = (KeyPair::generate().expect("a key"), CertificateParams::default());
+        let (key, mut params) = (KeyPair::generate().expect("the key should be generated"), CertificateParams::default());
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = is_ca;
-        (params.self_signed(&key).expect("a certificate").pem(), key)
+        (params.self_signed(&key).expect("the certificate should be signed").pem(), key)
     };
     let (mut chain, key) = issue("circle", IsCa::NoCa);
-    let names = repeat_n("circle", circle).chain(repeat_n("other", others));
+    let names = repeat_n("circle", cyclic).chain(repeat_n("other", unrelated));
     chain.extend(names.map(|name| issue(name, IsCa::Ca(BasicConstraints::Unconstrained)).0));
     std::fs::write(&files.cert, chain).expect("the file should be writable");
     std::fs::write(&files.key, key.serialize_pem()).expect("the file should be writable");
