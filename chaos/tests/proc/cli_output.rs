@@ -366,7 +366,6 @@ fn doctor_prints_only_problems() {
             .all(|text| found.1.contains(text))
             .then_some(found)
     });
-    // The output starts with the most severe problem.
-    let summary = |output: &Output| Vec::from_iter(combined_output(output).lines().take(2)).join("\n");
-    let status = cluster.cli_on(0, "admin", &["status"]);
+    // Each problem is followed by a line with its fix.
+    assert_eq!((code, output.lines().count()), (Some(1), 2 * expected.len()), "{output}");
 }

@@ -84,7 +84,7 @@ async fn daily_period_closes_once_despite_failover_and_clock_skew() {
     }
     let ahead = (cluster.leader() + 1) % 3;
     cluster.kill(ahead);
-    crate::clock::start_ahead(&mut cluster, ahead, crate::clock::HOUR);
+    crate::clock_skew::start_ahead(&mut cluster, ahead, crate::clock_skew::HOUR);
     // Choose a UTC offset at which an upcoming full minute is midnight.
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap();
     let minute = (now().as_secs() + 10) / 60 + 1;

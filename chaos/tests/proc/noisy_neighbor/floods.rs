@@ -24,7 +24,7 @@ use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
 use super::attacks::{client_hello, client_hello_for};
 use super::engage_halts;
-use crate::hostile::channel;
+use crate::hostile_clients::channel;
 
 #[derive(Debug, Clone, Copy)]
 enum Flood {

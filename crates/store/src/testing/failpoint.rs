@@ -1,6 +1,6 @@
 //! The places between two writes that belong together, by name. A build with the feature `fault-injection` dies at the one that
 //! `HALTGATE_CRASH` names, as by `kill -9`: `BatchWritten`, or `BatchWritten:20` for its twentieth time. Every other build has
-//! none of this code. `chaos/tests/proc/crash.rs` dies at each.
+//! none of this code. `chaos/tests/proc/crash_recovery.rs` dies at each.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

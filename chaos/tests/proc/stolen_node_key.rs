@@ -23,7 +23,7 @@ use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::peer_client::PeerClient;
 use wire::proto::shackle::v1 as sp;
 
-use crate::hostile::channel;
+use crate::hostile_clients::channel;
 
 const ROOT: &str = "cluster/admin/root";
 
@@ -119,7 +119,7 @@ fn forgeries(approval_id: &str, info_digest: &str, authorities: audit::signed_co
             by: ada,
             approval: decision::ApprovalId::parse(approval_id).unwrap(),
             decision: ApprovalDecision::Approve,
-            info_digest: Digest::from_slice(&shown).unwrap(),
+            info_digest: Digest::from_slice(&info_digest).unwrap(),
             note: reason(),
             request: request(),
         }),

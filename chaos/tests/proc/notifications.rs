@@ -40,7 +40,7 @@ fn new_leader_resends_unrecorded_notification() {
                 *counts.entry(message["id"].to_string()).or_default() += 1;
             }
         }
-        deliveries
+        counts
     };
     // A new channel receives only later events, so generate events until one arrives.
     cluster.wait_for("the channel to deliver a message", || {
