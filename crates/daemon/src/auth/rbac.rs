@@ -35,7 +35,7 @@ pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
     } = allowed_roles(rpc);
     let inside = |own: &OrganizationId| match target {
         Target::Cluster => false,
-        Target::Organization(named) => named == own,
+        Target::Organization(target) => target == own,
         Target::InState => true,
     };
     match identity {

@@ -106,20 +106,20 @@ async fn decide(
     mut parts: Parts,
     pressed: &ButtonAction,
 ) -> Result<String, RpcError> {
-    let person = pressed.person.as_ref().ok_or_else(|| {
+    let user = pressed.person.as_ref().ok_or_else(|| {
         let reason = format!(
             "the Slack user {} is not mapped to a Haltgate user; add the user to the channel's decide.users",
             pressed.user
         );
         RpcError::new(Code::PermissionDenied, reason)
     })?;
-    let identity = Identity::parse_user(person);
+    let identity = Identity::parse_user(user);
     let identity = identity.map_err(|reason| RpcError::new(Code::Unauthenticated, reason.to_string()))?;
     parts.extensions.insert(Arc::new(Caller {
         address: connection.address,
         quota_key: quota_key::for_identity(&identity),
         credential: PresentedCredential::Absent,
-        revocation_keys: vec![person.clone()],
+        revocation_keys: vec![user.clone()],
         identity: Ok(identity),
     }));
     let Ok(meta) = RequestMeta::from_request_parts(&mut parts, &()).await;
@@ -144,11 +144,11 @@ async fn decide(
     // message names the right user.
     let after = last_decision(cluster, &meta, &pressed.approval).await;
     match &after {
-        Some((by, _)) if by != person || after == before => {
+        Some((by, _)) if by != user || after == before => {
             let reason = format!("approval {} was already decided by {by}", pressed.approval);
             Err(RpcError::new(Code::RequestConflict, reason))
         }
-        _ => Ok(format!("{person} {summary}")),
+        _ => Ok(format!("{user} {summary}")),
     }
 }
 

@@ -100,6 +100,16 @@ pub fn incoming(
     receiver
 }
 
+/// The reason why a connection was closed before its first request.
+#[derive(Clone, Copy)]
+enum Rejection {
+    Timeout,
+    Tls,
+    Revoked,
+    NoIdentity,
+    Full,
+}
+
 /// The accept loop of one port.
 struct Acceptor {
     quotas: ConnectionQuotas,
@@ -137,38 +147,37 @@ impl Acceptor {
                     // If the queue is full, drop the connection. The client will reconnect.
                     Ok(connection) => {
                         if sender.try_send(connection).is_err() {
-                            acceptor.count_failure("full");
+                            acceptor.count_failure(Rejection::Full);
                         }
                     }
                     Err(reason) => acceptor.count_failure(reason),
                 }
             };
             if handshakes.start(address.ip(), handshake).await {
-                self.count_failure("full");
+                self.count_failure(Rejection::Full);
             }
         }
     }
 
-    /// Performs the handshake and acquires a connection permit. The error is the `reason` label of
-    /// the handshake failure metric.
+    /// Performs the handshake and acquires a connection permit.
     async fn establish(
         &self,
         tcp: TcpStream,
         from: SocketAddr,
         handshake_permit: HandshakePermit,
-    ) -> Result<Connection, &'static str> {
+    ) -> Result<Connection, Rejection> {
         let result =
             tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(tcp, from.ip(), &self.tls, self.port, &handshake_permit)).await;
         drop(handshake_permit);
-        let (stream, caller) = result.map_err(|_elapsed| "timeout")?.map_err(|error| {
+        let (stream, caller) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
             tracing::debug!(%error, peer = %from, "TLS handshake failed");
-            "tls"
+            Rejection::Tls
         })?;
         // A revoked certificate, or one without an identity, cannot call any RPC and gets no
         // permit.
         let permit = match (&caller.identity, &caller.credential) {
             (Ok(identity), _) => {
-                self.revocation.check(&caller).map_err(|_| "revoked")?;
+                self.revocation.check(&caller).map_err(|_| Rejection::Revoked)?;
                 self.warn_about_server_auth(identity, &caller.credential);
                 self.quotas.permit(identity)
             }
@@ -176,9 +185,9 @@ impl Acceptor {
             (Err(_), PresentedCredential::Absent) if self.port == Port::Https => {
                 self.quotas.agents.try_acquire(&caller.quota_key, 1)
             }
-            (Err(_), _) => return Err("nameless"),
+            (Err(_), _) => return Err(Rejection::NoIdentity),
         };
-        let permit = permit.ok_or("full")?;
+        let permit = permit.ok_or(Rejection::Full)?;
         Ok(Connection {
             stream,
             caller,
@@ -203,7 +212,14 @@ impl Acceptor {
         self.warned.insert(name);
     }
 
-    fn count_failure(&self, reason: &str) {
+    fn count_failure(&self, rejection: Rejection) {
+        let reason = match rejection {
+            Rejection::Timeout => "timeout",
+            Rejection::Tls => "tls",
+            Rejection::Revoked => "revoked",
+            Rejection::NoIdentity => "nameless",
+            Rejection::Full => "full",
+        };
         let failures = &self.metrics.handshake_failures_total;
         failures.with_label_values(&[self.port.as_str(), reason]).inc();
     }

@@ -178,9 +178,9 @@ impl Metrics {
 }
 
 impl gateway::AdapterMetrics for Metrics {
-    fn mapped(&self, mapper: &str, answer: &str) {
+    fn mapped(&self, adapter: &str, verdict: &str) {
         self.adapter_verdicts_total
-            .with_label_values(&[mapper, answer])
+            .with_label_values(&[adapter, verdict])
             .inc();
     }
 }

@@ -43,7 +43,7 @@ pub async fn wait_approval(
     let id = approval::approval_id(&message.approval_id)?;
     let session = match message.session_id.as_str() {
         "" => None,
-        named => Some(wire::agent::session_id(named)?),
+        id => Some(wire::agent::session_id(id)?),
     };
     let subscription = Subscription::new(state, ctx);
     if let Some(session) = &session {

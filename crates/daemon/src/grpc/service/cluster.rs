@@ -246,11 +246,11 @@ pub async fn retire_key(
     ctx: &RequestContext,
     message: proto::ClusterRetireKeyRequest,
 ) -> Result<proto::ClusterRetireKeyResponse, RpcError> {
-    let place = state
+    let position = state
         .propose(ctx, admin::retire_key(&message, ctx.principal())?)
         .await?;
     Ok(proto::ClusterRetireKeyResponse {
-        log_index: place.log_index,
+        log_index: position.log_index,
     })
 }
 

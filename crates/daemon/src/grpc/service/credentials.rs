@@ -70,9 +70,9 @@ pub async fn revoke(
     message: proto::CredentialsRevokeRequest,
 ) -> Result<proto::CredentialsRevokeResponse, RpcError> {
     let command = admin::revoke_credential(&message, ctx.principal())?;
-    let place = state.propose(ctx, command).await?;
+    let position = state.propose(ctx, command).await?;
     Ok(proto::CredentialsRevokeResponse {
-        log_index: place.log_index,
+        log_index: position.log_index,
     })
 }
 
@@ -135,11 +135,11 @@ pub async fn leave_console(
         only: ctx.principal().credential,
         reason: "signed out".to_owned(),
     };
-    let place = state.propose(ctx, command).await?;
-    state.cluster.wait_applied(ctx, place.log_index).await;
+    let position = state.propose(ctx, command).await?;
+    state.cluster.wait_applied(ctx, position.log_index).await;
     Ok(proto::CredentialsLeaveConsoleResponse {
-        log_index: place.log_index,
-        ended: place.sequence > 0,
+        log_index: position.log_index,
+        ended: position.sequence > 0,
     })
 }
 
@@ -148,12 +148,12 @@ pub async fn end_console(
     ctx: &RequestContext,
     message: proto::CredentialsEndConsoleRequest,
 ) -> Result<proto::CredentialsEndConsoleResponse, RpcError> {
-    let person = Identity::parse_user(&message.identity)
+    let user = Identity::parse_user(&message.identity)
         .map_err(|error| ValidationError::new("identity", error.to_string()))?;
-    let command = admin::end_console(&message, ctx.principal(), person.principal())?;
-    let place = state.propose(ctx, command).await?;
+    let command = admin::end_console(&message, ctx.principal(), user.principal())?;
+    let position = state.propose(ctx, command).await?;
     Ok(proto::CredentialsEndConsoleResponse {
-        log_index: place.log_index,
-        ended: place.sequence > 0,
+        log_index: position.log_index,
+        ended: position.sequence > 0,
     })
 }

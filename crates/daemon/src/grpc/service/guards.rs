@@ -39,11 +39,11 @@ pub async fn put(
         });
     }
     let scope = put.scope.clone();
-    let (guard, place) = state.propose(ctx, put).await?;
-    state.cluster.wait_applied(ctx, place.log_index).await;
+    let (guard, position) = state.propose(ctx, put).await?;
+    state.cluster.wait_applied(ctx, position.log_index).await;
     Ok(proto::GuardsPutResponse {
         guard: Some(admin::stored_guard(&scope, &guard)),
-        log_index: place.log_index,
+        log_index: position.log_index,
         lint_warnings: state.cluster.read_local(|view| lint_warnings(view, &scope, &guard))?,
     })
 }
@@ -58,10 +58,10 @@ pub async fn put_bundle(
     for (scope, _) in &guards {
         state.admission.check_role(ctx, rbac::guard_write_target(scope))?;
     }
-    let (versions, place) = state.propose(ctx, bundle).await?;
-    state.cluster.wait_applied(ctx, place.log_index).await;
+    let (versions, position) = state.propose(ctx, bundle).await?;
+    state.cluster.wait_applied(ctx, position.log_index).await;
     let mut response = proto::GuardsPutBundleResponse {
-        log_index: place.log_index,
+        log_index: position.log_index,
         ..Default::default()
     };
     for ((scope, guard), version) in guards.into_iter().zip(versions) {

@@ -34,11 +34,11 @@ pub async fn revoke(
         ..admin::revoke(&message, ctx.principal())?
     };
     check_revocation_key(&command.mark)?;
-    let (place, _) = commit_revocation(state, ctx, command).await?;
-    let nodes = confirm(&state.node, ctx, ctx.arrived, place.halt_epoch).await;
+    let (position, _) = commit_revocation(state, ctx, command).await?;
+    let nodes = confirm(&state.node, ctx, ctx.arrived, position.halt_epoch).await;
     Ok(proto::IdentitiesRevokeResponse {
-        log_index: place.log_index,
-        halt_epoch: place.halt_epoch,
+        log_index: position.log_index,
+        halt_epoch: position.halt_epoch,
         nodes: nodes.iter().map(node_epoch).collect(),
     })
 }
@@ -132,12 +132,12 @@ pub async fn reinstate(
         own: ctx.caller.revocation_keys.clone(),
         ..admin::reinstate(&message, ctx.principal())?
     };
-    let (place, needs_second_approver) = state.propose(ctx, command).await?;
-    let nodes = confirm(&state.node, ctx, ctx.arrived, place.halt_epoch).await;
+    let (position, needs_second_approver) = state.propose(ctx, command).await?;
+    let nodes = confirm(&state.node, ctx, ctx.arrived, position.halt_epoch).await;
     Ok(proto::IdentitiesReinstateResponse {
         needs_second_approver,
-        log_index: place.log_index,
-        halt_epoch: place.halt_epoch,
+        log_index: position.log_index,
+        halt_epoch: position.halt_epoch,
         nodes: nodes.iter().map(node_epoch).collect(),
     })
 }
