@@ -1,10 +1,15 @@
-//! With every extension unset and the facts in the rows, PreExec answers as the certified core does (docs/internals/specification.md 7): on
-//! those of the reference's 10,000 cases that an edge lets in and rows can hold, and on the project's own.
+//! Differential test of PreExec against the SP/1.0 decision core (docs/internals/specification.md,
+//! section 7).
+//!
+//! Each case is converted into rows and a PreExec command. With all extensions disabled, the state
+//! machine must return the same verdict and reason as the core. The test uses the project's own
+//! cases and those of the reference implementation's 10,000 cases that pass API validation and can
+//! be represented as rows.
 
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "a test that breaks says where"
+    reason = "a panic fails the test and reports its location"
 )]
 
 use std::collections::BTreeMap;
@@ -26,16 +31,16 @@ use machine::{Change, Overlay};
 
 type Rows = BTreeMap<Key, Row>;
 
-/// Why a case cannot be brought before the machine: what no edge lets in, or no row holds.
+/// The reason for skipping a case: the API would reject it, or rows cannot represent it.
 type Kind = &'static str;
 
-/// The numbers that a fresh nonce and the asking call have; a fixture has no such nonces.
+/// A nonce that no case uses, and the number of the call under test.
 const FRESH: u64 = 1 << 40;
 const ASKING: u64 = 2;
 
 #[test]
-#[ignore = "needs the published files: HALTGATE_CONFORMANCE names their folder"]
-fn published_cases_are_answered_by_pre_exec_as_the_core_answers_them() {
+#[ignore = "needs the published conformance files; set HALTGATE_CONFORMANCE to their directory"]
+fn pre_exec_matches_the_core_on_published_cases() {
     let text = published();
     let mut left_out = BTreeMap::<Kind, usize>::new();
     let mut answered = BTreeMap::<String, usize>::new();
@@ -47,35 +52,35 @@ fn published_cases_are_answered_by_pre_exec_as_the_core_answers_them() {
         }
     }
     let through: usize = answered.values().sum();
-    println!("{through} answered alike: {answered:#?}\nleft out: {left_out:#?}");
+    println!("{through} cases matched: {answered:#?}\nskipped: {left_out:#?}");
     assert_eq!(through, 7_523);
     assert_eq!(text.lines().count(), 10_000);
-    assert_eq!(answered.len(), 20, "every reason but the unknown decision's");
+    assert_eq!(answered.len(), 20, "every reason must occur, except the one for an unknown decision");
     assert_eq!(left_out, BTreeMap::from(LEFT_OUT));
 }
 
-/// What is left out of the 10,000, and how often.
+/// The number of published cases that are skipped for each reason.
 const LEFT_OUT: [(Kind, usize); 9] = [
-    ("a call that waits though its nonce is spent", 12),
-    ("a decision that binds less than nonce and digest", 378),
-    ("a decision that is over, of a kind that no approval has", 2),
-    ("a decision that is unknown", 519),
+    ("a pending call with a spent nonce", 12),
+    ("a decision that does not bind both the nonce and the digest", 378),
+    ("a terminal state that this kind of decision cannot have", 2),
+    ("an unknown decision", 519),
     ("a negative estimate", 711),
-    ("a threshold of a budget that is off", 194),
-    ("a threshold of a budget with more left than it had", 157),
+    ("a threshold on a disabled budget", 194),
+    ("a threshold on a budget whose remainder exceeds its initial amount", 157),
     (
-        "an attempt to resume what is over, which no call declares itself",
+        "a declared attempt to resume a finished approval, which a call cannot express",
         185,
     ),
     (
-        "parameters that the reference takes for {}, and the edge for malformed",
+        "parameters that the reference treats as {} and the API treats as malformed",
         319,
     ),
 ];
 
-/// One case of the project's own for each answer.
+/// Runs one of the project's own cases for each reason.
 #[test]
-fn one_case_of_each_answer_is_answered_as_the_core_answers_it() {
+fn pre_exec_matches_the_core_for_every_reason() {
     let cluster = cluster();
     let mut reasons = Vec::new();
     for line in OWN_CASES.lines().map(str::trim).filter(|line| !line.is_empty()) {
@@ -107,22 +112,24 @@ const OWN_CASES: &str = r#"
 {"config":{},"state":{},"call":{"tool_name":"t","params":{"context":"opaque"},"nonce":1},"expected_verdict":"HITL","expected_reason":"fail_closed:opaque_context"}
 "#;
 
-/// Brings one case before the machine; the answer's reason, or why it cannot be brought.
+/// Runs one case and checks the reply. Returns the verdict's reason, or the reason for skipping the
+/// case.
 fn ask(cluster: &Rows, line: &str) -> Result<String, Kind> {
     let case = Value::parse(line.as_bytes(), 256).expect(line);
     let asked = case.field("call");
     let params = asked.and_then(|call| call.field("params"));
     if params.is_some_and(is_falsy) {
-        return Err("parameters that the reference takes for {}, and the edge for malformed");
+        return Err("parameters that the reference treats as {} and the API treats as malformed");
     }
     let tool = asked
         .and_then(|call| call.field("tool_name"))
         .and_then(Value::as_str);
-    // The reference takes a call without a name; the edge does not. Which name it is decides nothing.
+    // The reference accepts an empty tool name, but the API does not. The name does not affect the
+    // verdict.
     let tool = ToolName::parse(tool.filter(|name| !name.is_empty()).unwrap_or("unnamed")).expect(line);
     let (rows, call, core) = with_facts(&case, |facts| -> Result<_, Kind> {
         let (rows, call) = inject(cluster, facts, &tool)?;
-        // What is malformed is not looked into.
+        // Malformed parameters are not inspected, so they cannot be opaque.
         let opaque = facts.opaque && !facts.malformed;
         let core = decide(&Facts {
             opaque,
@@ -138,7 +145,8 @@ fn ask(cluster: &Rows, line: &str) -> Result<String, Kind> {
     Ok(reason)
 }
 
-/// A held call that is put off is asked about people only, not about its limits once more.
+/// Compares the secondary reasons. A retry of a deferred call is exempt, because only its approval
+/// is checked again and not its limits.
 fn assert_also(answer: &VerdictReply, core: &Decision, line: &str) {
     if answer.call_number == ASKING {
         assert_eq!(answer.also, core.also, "{line}");
@@ -156,13 +164,14 @@ fn is_falsy(params: &Value<'_>) -> bool {
     }
 }
 
-/// The facts as rows of one session, and the call that meets them.
+/// Converts the facts into the rows of one session and the call to send.
 fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, PreExec), Kind> {
     if facts.estimate.is_negative() {
         return Err("a negative estimate");
     }
     let mut rows = cluster.clone();
-    // A missing nonce was seen by nobody and is bound by nothing: like a fresh one.
+    // A missing nonce is equivalent to a fresh one: it has not been seen, and no approval is bound
+    // to it.
     let nonce = facts.nonce.unwrap_or(FRESH);
     if facts.nonce_seen {
         see(&mut rows, nonce);
@@ -200,7 +209,7 @@ fn inject(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(Rows, P
     if let Some(transition) = &facts.transition {
         call.approval = ApprovalId::parse("apr_1").ok();
         let unbound = effect(&nothing_bound(), facts) == effect(transition, facts);
-        // Of an approval that is not there nothing is bound.
+        // An approval that binds nothing is represented by an approval ID without a row.
         if !unbound {
             let approval = approval(transition, facts, &call)?;
             if approval.status.is_open() {
@@ -241,13 +250,14 @@ fn session(facts: &Facts<'_>, tool: &ToolName) -> Session {
     }
 }
 
-/// The account that has these facts; its first amount matters to a threshold only.
+/// Returns an account that matches the budget facts. The initial amount matters only for a
+/// threshold.
 fn account(facts: &Facts<'_>) -> Result<Option<Account>, Kind> {
     let BudgetFacts { initial, available } = facts.budget.unwrap();
     let threshold = matches!(facts.hitl, HitlRule::OnThreshold(_));
     if facts.budget_off {
         return match threshold && initial > NanoUsd::ZERO {
-            true => Err("a threshold of a budget that is off"),
+            true => Err("a threshold on a disabled budget"),
             false => Ok(None),
         };
     }
@@ -259,12 +269,12 @@ fn account(facts: &Facts<'_>) -> Result<Option<Account>, Kind> {
     let limit = match granted {
         amount if amount > NanoUsd::ZERO => Limit::Amount(amount),
         NanoUsd::ZERO => Limit::Suspended,
-        _ if threshold => return Err("a threshold of a negative budget"),
+        _ if threshold => return Err("a threshold on a negative budget"),
         _ => Limit::Suspended,
     };
     let spent = granted.max(NanoUsd::ZERO).checked_sub(available).unwrap();
     if spent.is_negative() {
-        return Err("a threshold of a budget with more left than it had");
+        return Err("a threshold on a budget whose remainder exceeds its initial amount");
     }
     Ok(Some(Account {
         spent,
@@ -272,15 +282,15 @@ fn account(facts: &Facts<'_>) -> Result<Option<Account>, Kind> {
     }))
 }
 
-/// The approval that has this transition, as far as it has any effect.
+/// Returns an approval that has the same effect on the verdict as `transition`.
 fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Result<Approval, Kind> {
     let status = match (transition.decision, transition.terminal) {
-        (HumanDecision::Unknown, _) => return Err("a decision that is unknown"),
+        (HumanDecision::Unknown, _) => return Err("an unknown decision"),
         (HumanDecision::Defer, _) if facts.nonce_seen => {
-            return Err("a call that waits though its nonce is spent");
+            return Err("a pending call with a spent nonce");
         }
         (HumanDecision::Escalate, _) if facts.nonce_seen => {
-            return Err("a call that waits though its nonce is spent");
+            return Err("a pending call with a spent nonce");
         }
         (HumanDecision::Defer, _) => ApprovalStatus::Deferred,
         (HumanDecision::Escalate, _) => ApprovalStatus::Escalated,
@@ -334,24 +344,24 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
     if effect(&held, facts) == effect(transition, facts) {
         Ok(approval)
     } else if transition.resume_attempt && transition.terminal.is_some() {
-        Err("an attempt to resume what is over, which no call declares itself")
+        Err("a declared attempt to resume a finished approval, which a call cannot express")
     } else {
         Err(match transition.decision {
-            HumanDecision::Approve if transition.terminal.is_some() => "an end that no approval has",
+            HumanDecision::Approve if transition.terminal.is_some() => "a terminal state that an approval cannot have",
             HumanDecision::Approve | HumanDecision::Modify => {
-                "a decision that binds less than nonce and digest"
+                "a decision that does not bind both the nonce and the digest"
             }
-            _ => "a decision that is over, of a kind that no approval has",
+            _ => "a terminal state that this kind of decision cannot have",
         })
     }
 }
 
-/// A transition without what has no effect on the answer.
+/// Normalizes a transition by clearing the fields that do not affect the verdict.
 fn effect(transition: &Transition, facts: &Facts<'_>) -> Transition {
     let over = transition.terminal.is_some();
     let terminal_counts =
         facts.nonce_seen || transition.resume_attempt || transition.decision == HumanDecision::Approve;
-    // Which end it was is told to nobody.
+    // The reply does not distinguish between terminal states.
     let terminal = transition
         .terminal
         .filter(|_| terminal_counts)
@@ -374,7 +384,7 @@ fn effect(transition: &Transition, facts: &Facts<'_>) -> Transition {
             effect.successor_nonce = transition.successor_nonce;
             effect.successor_digest = transition.successor_digest;
         }
-        // Both wait for people still.
+        // Both decisions leave the call waiting for approval.
         HumanDecision::Escalate => effect.decision = HumanDecision::Defer,
         HumanDecision::Approve | HumanDecision::Defer | HumanDecision::Reject | HumanDecision::Unknown => {}
     }
@@ -393,7 +403,7 @@ fn nothing_bound() -> Transition {
     }
 }
 
-/// The rows of the call that was asked about, number 1, and of its approval.
+/// Inserts the rows for an approval and for call 1, which requested it.
 fn hold_for(rows: &mut Rows, session: &mut Session, call: &PreExec, approval: Approval) {
     let approval_id = ApprovalId::parse("apr_1").unwrap();
     let over = approval.status.is_over();
@@ -467,7 +477,7 @@ fn run(rows: &Rows, command: Command) -> (Reply, Vec<Change>) {
     (applied.replies.pop().unwrap(), working.into_changes())
 }
 
-/// A cluster in which an organization needs no account.
+/// Returns the rows of a new cluster that allows organizations without a budget.
 fn cluster() -> Rows {
     let init = Command::Init(Init {
         chain_id: "chain".into(),
@@ -506,19 +516,20 @@ fn agent() -> AgentId {
     AgentId::parse("bot-1").unwrap()
 }
 
-/// The reference's cases live outside the project: `HALTGATE_CONFORMANCE` names their folder.
+/// Reads the reference cases, which are stored outside the repository, in the directory
+/// `HALTGATE_CONFORMANCE`.
 fn published() -> String {
     let beside = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
     #[expect(
         clippy::disallowed_methods,
-        reason = "the test looks for files outside the project"
+        reason = "an environment variable locates the conformance files"
     )]
     let folder = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| beside.to_owned());
     let packed =
-        std::fs::File::open(PathBuf::from(folder).join("decide_vectors.jsonl.gz")).expect("the random cases");
+        std::fs::File::open(PathBuf::from(folder).join("decide_vectors.jsonl.gz")).expect("cannot open the reference cases");
     let mut text = String::new();
     flate2::read::GzDecoder::new(packed)
         .read_to_string(&mut text)
-        .expect("gzip");
+        .expect("cannot decompress the reference cases");
     text
 }

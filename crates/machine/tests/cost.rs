@@ -1,10 +1,11 @@
-//! What one plain call costs: rows read, rows encoded, instructions, allocations. Counts, so that a busy machine changes
-//! nothing in them.
+//! Regression tests for the cost of one simple call: rows read, rows encoded, instructions and
+//! allocations. The tests compare counts instead of times, so load on the machine does not affect
+//! them.
 
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "a test that breaks says where"
+    reason = "a panic fails the test and reports its location"
 )]
 
 use std::cell::Cell;
@@ -18,7 +19,7 @@ use machine::command::{AgentPattern, Init, Limit, Params, PreExec, Principal, Re
 use machine::row::{Fault, Key, Row, Rows, bytes};
 use machine::{AccountId, Batch, Change, Command, Guard, Overlay, Position, Reply, VERSION, apply};
 
-/// Rows that count how often they are read.
+/// In-memory rows that count reads and scans.
 #[derive(Default)]
 struct Counted {
     rows: BTreeMap<Key, Row>,
@@ -57,7 +58,7 @@ impl Counted {
         (at, batch)
     }
 
-    /// What a node does with a batch, but for its disk.
+    /// Applies a batch as a node would, but returns the changes instead of storing them.
     fn carry_out(&self, at: Position, batch: &Batch) -> (Vec<Reply>, Vec<Change>) {
         let mut working = Overlay::over(self);
         let applied = apply(&mut working, at, batch).unwrap();
@@ -74,7 +75,8 @@ impl Counted {
         }
     }
 
-    /// Applies one batch; gives the last reply, the rows read and the rows encoded.
+    /// Applies one batch. Returns the last reply, the number of rows read and the number of rows
+    /// encoded.
     fn apply(&mut self, commands: Vec<Command>) -> (Reply, usize, usize) {
         let (at, batch) = self.batch(commands);
         self.reads.set(0);
@@ -88,7 +90,7 @@ impl Counted {
         (replies.pop().unwrap(), self.reads.get(), encoded)
     }
 
-    /// A session of acme's bot.
+    /// Opens a session and gives it a budget.
     fn register(&mut self) -> SessionId {
         let (reply, ..) = self.apply(vec![Command::Register(Register {
             by: bot(),
@@ -185,21 +187,22 @@ fn ready() -> Counted {
 }
 
 #[test]
-fn a_call_reads_each_row_once_and_writes_each_row_once() {
+fn call_reads_and_writes_each_row_once() {
     let mut rows = ready();
     let session = rows.register();
     let (_, reads, encoded) = rows.apply(vec![call(&session, 1)]);
-    println!("one call alone: {reads} reads, {encoded} encoded");
+    println!("one call: {reads} reads, {encoded} rows encoded");
     assert!(reads <= READS, "{reads}");
     assert_eq!(encoded, ENCODED);
     let many = 100;
     let (_, reads, encoded) = rows.apply((2..2 + many).map(|number| call(&session, number)).collect());
-    println!("{many} calls together: {reads} reads, {encoded} encoded");
+    println!("{many} calls in one batch: {reads} reads, {encoded} rows encoded");
 }
 
-/// Old calls are forgotten by their numbers: looking for them would cost each call a search through what was deleted.
+/// Old calls are deleted by number. A range scan would make every call iterate over the tombstones
+/// of deleted rows.
 #[test]
-fn the_calls_of_a_long_session_look_for_no_old_ones() {
+fn long_session_does_not_scan_for_old_calls() {
     let mut rows = ready();
     let session = rows.register();
     for number in [1, 4_097, 4_098, 4_099] {
@@ -208,29 +211,30 @@ fn the_calls_of_a_long_session_look_for_no_old_ones() {
     assert_eq!(rows.scans.get(), 0);
 }
 
-/// Cluster, chain, session, the call's number, three places of guards and the ceiling, three accounts, four halts, the nonces, what the
-/// agent has latched and left.
+/// The rows that a call reads: the cluster, the chain, the session, the call, three guard scopes
+/// and the ceiling, three accounts, four halts, the nonces, and the agent's scope state.
 const READS: usize = 17;
-/// Cluster, chain, session, call, hold, three accounts, nonces.
+/// The rows that a call writes: the cluster, the chain, the session, the call, the hold, three
+/// accounts, and the nonces.
 const ENCODED: usize = 9;
 
-/// Sessions whose calls come in one batch, and how many such batches are counted.
+/// The number of sessions that send a call in each batch, and the number of measured batches.
 const SESSIONS: u64 = 16;
 const BATCHES: u64 = 32;
 
-/// Instructions and allocations a call, as they were when this line was last changed: more than a twentieth above fails.
+/// The baseline for instructions and allocations per call. The test fails at more than 5% above it.
 const INSTRUCTIONS: u64 = 131_680;
 const ALLOCATIONS: u64 = 115;
 
-/// What is counted: all that runs below this function.
+/// Marks the measured region. Callgrind counts only the work done inside this function.
 #[inline(never)]
 fn counted_below(work: &mut dyn FnMut()) {
     work();
 }
 
-/// Calls of many sessions together, as under load: applied, and every changed row encoded.
+/// Applies batches of calls from many sessions, as under load, and encodes every changed row.
 #[test]
-#[ignore = "runs under valgrind, as the next test starts it"]
+#[ignore = "another test in this file runs it under Valgrind"]
 fn under_valgrind() {
     let mut rows = ready();
     let sessions: Vec<SessionId> = (0..SESSIONS).map(|_| rows.register()).collect();
@@ -239,7 +243,7 @@ fn under_valgrind() {
         let (at, batch) = rows.batch(calls);
         let mut done = None;
         let mut work = || done = Some(rows.carry_out(at, &batch));
-        // The first half makes the sessions what they are for most of their lives.
+        // The first half of the batches brings the sessions to a steady state.
         if number <= BATCHES {
             work();
         } else {
@@ -249,17 +253,17 @@ fn under_valgrind() {
     }
 }
 
-/// Batches that are timed, after so many that are not.
+/// The number of timed batches, which follow `BATCHES` warm-up batches.
 const TIMED: u64 = 1_000;
 
-/// The same in time, and the decision alone. Without criterion: every build here would get its dependencies and
-/// features, for figures that guard nothing, as the counts of the next test do.
+/// Prints the time that deciding, applying and encoding take. This does not use Criterion, which
+/// would add dependencies and features to every build for figures that no test asserts.
 #[test]
-#[ignore = "prints times; of them it asserts nothing"]
+#[ignore = "prints timings and does not assert them"]
 #[expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "the clock is beside the rules, not in them"
+    reason = "the clock measures the state machine and is not an input to it"
 )]
 fn measure_decide_apply_encode() {
     use std::hint::black_box;
@@ -309,14 +313,15 @@ fn measure_decide_apply_encode() {
     }
     let calls = u32::try_from(SESSIONS * TIMED).unwrap();
     println!(
-        "apply, {SESSIONS} calls a batch, rows in memory: {:?} a call; of that, to encode its {:.1} rows: {:?}",
+        "apply ({SESSIONS} calls per batch, rows in memory): {:?} per call, of which encoding {:.1} rows takes {:?}",
         applying / calls,
         f64::from(u32::try_from(encoded).unwrap()) / f64::from(calls),
         encoding / calls
     );
 }
 
-/// No tool twice in a row: many calls of one that nobody reports on are a loop.
+/// Returns a call that rotates through eight tools, because many unreported calls to one tool are
+/// detected as a loop.
 fn another_call(session: &SessionId, number: u64) -> Command {
     let Command::PreExec(call) = call(session, number) else {
         unreachable!()
@@ -330,14 +335,14 @@ fn is_allowed(reply: &Reply) -> bool {
 }
 
 #[test]
-fn a_call_takes_no_more_instructions_and_allocations_than_before() {
+fn instructions_and_allocations_stay_within_the_baseline() {
     let (instructions, allocations) = counts_of("under_valgrind");
-    println!("{instructions} instructions, {allocations} allocations a call");
+    println!("{instructions} instructions and {allocations} allocations per call");
     assert!(instructions * 20 <= INSTRUCTIONS * 21, "{instructions}");
     assert!(allocations * 20 <= ALLOCATIONS * 21, "{allocations}");
 }
 
-/// Instructions and allocations a call.
+/// Runs `test` under Callgrind and returns the instructions and allocations per call.
 fn counts_of(test: &str) -> (u64, u64) {
     let out = format!("{}/callgrind.{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
     let run = std::process::Command::new("valgrind")
@@ -346,7 +351,7 @@ fn counts_of(test: &str) -> (u64, u64) {
         .arg(std::env::current_exe().unwrap())
         .args(["--ignored", "--exact", test])
         .output()
-        .expect("valgrind: `make setup` installs it");
+        .expect("cannot run valgrind; install it with `make setup`");
     assert!(run.status.success(), "{run:?}");
     let counted = std::fs::read_to_string(&out).unwrap();
     std::fs::remove_file(&out).unwrap();
@@ -357,8 +362,10 @@ fn counts_of(test: &str) -> (u64, u64) {
     (instructions, allocations)
 }
 
-/// How often memory was asked for. The file names a function once, `fn=(id) name` or `cfn=(id) name`, and then by its id. A
-/// call is `cfn=(id)`, and in the next line `calls=count …`.
+/// Counts the allocator calls in a Callgrind output file.
+///
+/// The file names each function once, as `fn=(id) name` or `cfn=(id) name`, and then refers to it
+/// by ID. A call is a `cfn=(id)` line followed by a `calls=count …` line.
 fn allocations(counted: &str) -> u64 {
     let mut ids = Vec::new();
     let mut sum = 0;

@@ -1,11 +1,12 @@
-//! The loop breakers on 300 short sequences: which detector speaks at each step, and when the circuit trips. `loops.json`
-//! says how a line is read.
+//! Runs the loop breakers on 300 short call sequences, and checks which detectors match at each
+//! step and when the circuit breaker trips. The `notes` in `loops.json` describe the format of the
+//! cases.
 
 #![expect(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that breaks says where"
+    reason = "a panic fails the test and reports its location"
 )]
 
 use decision::params::json::Value;
@@ -13,7 +14,7 @@ use decision::{Breakers, Digest, Loops, Reason, ToolName, ToolPattern};
 use machine::{Guard, Replay};
 
 #[test]
-fn every_detector_speaks_where_the_table_says() {
+fn loop_detectors_match_the_table() {
     let text = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/loops.json")).unwrap();
     let table = Value::parse(&text, 16).unwrap();
     let cases = table.field("cases").and_then(Value::as_array).unwrap();
@@ -24,18 +25,18 @@ fn every_detector_speaks_where_the_table_says() {
         let said = run(&guard, text("steps"));
         if said != text("expect") {
             wrong.push(format!(
-                "{}:\n  expected {}\n  was      {said}",
+                "{}:\n  expected {}\n  actual   {said}",
                 text("name"),
                 text("expect")
             ));
         }
     }
     assert!(cases.len() >= 300);
-    assert!(wrong.is_empty(), "{} differ\n{}", wrong.len(), wrong.join("\n"));
+    assert!(wrong.is_empty(), "{} cases failed:\n{}", wrong.len(), wrong.join("\n"));
 }
 
 #[test]
-fn the_shipped_guard_is_the_tables() {
+fn default_guard_matches_the_table_settings() {
     let text = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/loops.json")).unwrap();
     let table = Value::parse(&text, 16).unwrap();
     let shipped = guard("off", table.field("shipped").unwrap());
@@ -57,7 +58,7 @@ fn guard(from: &str, set: &Value<'_>) -> Guard {
             },
             ..Guard::default()
         },
-        other => panic!("from {other}"),
+        other => panic!("unknown base settings: {other}"),
     };
     let Value::Object(fields) = set else {
         panic!("{set:?}")
@@ -87,7 +88,7 @@ fn guard(from: &str, set: &Value<'_>) -> Guard {
             "max_polling_repeats" => loops.max_polling_repeats = limit(),
             "unreported_streak_threshold" => loops.unreported_streak_threshold = limit(),
             "failure_excess_threshold" => loops.failure_excess_threshold = limit(),
-            other => panic!("no setting {other}"),
+            other => panic!("unknown setting: {other}"),
         }
     }
     guard.breakers.loops = Some(loops).filter(|loops| *loops != Loops::default());

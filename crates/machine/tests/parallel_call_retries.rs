@@ -1,7 +1,9 @@
-//! A turn of calls, two of them asked for, sent again and again in any order while people decide, as frameworks do: each
-//! runs once.
+//! Checks that each of the parallel calls in a model turn is allowed exactly once.
+//!
+//! Two of the calls require approval. The test resends all calls repeatedly and in random order
+//! while the approvals are decided, as agent frameworks do.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test and reports its location")]
 
 #[path = "properties/log.rs"]
 mod log;
@@ -20,13 +22,13 @@ use proptest::prelude::*;
 use log::{batch, run};
 
 const CALLS: u64 = 8;
-/// The calls that people are asked for.
+/// The numbers of the calls that require approval.
 const ASKED: [u64; 2] = [3, 6];
 
 struct World {
     rows: BTreeMap<Key, Row>,
     index: usize,
-    /// How often each call was allowed anew.
+    /// The number of ALLOW entries in the audit log for each call number.
     runs: BTreeMap<u64, u32>,
 }
 
@@ -43,7 +45,7 @@ impl World {
         applied.replies.pop().unwrap()
     }
 
-    /// Decides the oldest question that is open; says whether there was one.
+    /// Approves one pending approval. Returns `false` if there is none.
     fn approve(&mut self) -> bool {
         let open = self.rows.iter().find_map(|(key, row)| match (key, row) {
             (Key::Approval(id), Row::Approval(approval)) if approval.status == ApprovalStatus::Pending => {
@@ -155,7 +157,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_call_of_a_turn_runs_once(
+    fn each_parallel_call_is_allowed_exactly_once(
         order in Just((0..3 * CALLS).map(|place| place % CALLS + 1).collect::<Vec<_>>()).prop_shuffle(),
         decided_at in proptest::collection::vec(0..24_usize, 2),
         with_ids: bool,
@@ -167,7 +169,7 @@ proptest! {
             }
             world.apply(call(&session, *number, with_ids));
         }
-        // People answer in the end, and the framework goes on sending the turn.
+        // Eventually all approvals are granted, and the framework keeps resending the calls.
         for _ in 0..4 {
             while world.approve() {}
             for number in 1..=CALLS {

@@ -1,9 +1,10 @@
-//! What holds whatever is asked, in any order, with few names so that they collide.
+//! Property tests that apply random sequences of commands and check the state machine's guarantees
+//! after each batch. The commands use a small set of names so that they often affect the same rows.
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "a test that breaks says where"
+    reason = "a panic fails the test and reports its location"
 )]
 
 #[path = "properties/generator.rs"]
@@ -39,7 +40,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, rng_seed: RngSeed::Fixed(seed()), ..ProptestConfig::default() })]
 
     #[test]
-    fn every_command_keeps_every_promise(guard in 0..GUARDS, steps in vec(step(), 1..150)) {
+    fn single_commands_preserve_all_invariants(guard in 0..GUARDS, steps in vec(step(), 1..150)) {
         let mut world = World::formed(guard);
         for step in &steps {
             world.take(std::slice::from_ref(step)).map_err(TestCaseError::fail)?;
@@ -48,7 +49,7 @@ proptest! {
     }
 
     #[test]
-    fn commands_that_travel_together_keep_them_too(guard in 0..GUARDS, batches in vec(vec(step(), 1..12), 1..12)) {
+    fn batched_commands_preserve_all_invariants(guard in 0..GUARDS, batches in vec(vec(step(), 1..12), 1..12)) {
         let mut world = World::formed(guard);
         for batch in &batches {
             world.take(batch).map_err(TestCaseError::fail)?;
@@ -57,7 +58,7 @@ proptest! {
     }
 
     #[test]
-    fn a_restore_leaves_nothing_under_way_and_gives_no_money_back(guard in 0..GUARDS, batches in vec(vec(step(), 1..12), 1..12)) {
+    fn restore_ends_all_activity_and_refunds_nothing(guard in 0..GUARDS, batches in vec(vec(step(), 1..12), 1..12)) {
         let mut world = World::formed(guard);
         for batch in &batches {
             world.take(batch).map_err(TestCaseError::fail)?;
@@ -87,7 +88,7 @@ proptest! {
     }
 
     #[test]
-    fn the_same_log_gives_the_same_rows_and_entries(guard in 0..GUARDS, batches in vec(vec(step(), 1..6), 1..12)) {
+    fn replaying_a_log_is_deterministic(guard in 0..GUARDS, batches in vec(vec(step(), 1..6), 1..12)) {
         let mut world = World::formed(guard);
         for batch in &batches {
             world.take(batch).map_err(TestCaseError::fail)?;
@@ -98,7 +99,7 @@ proptest! {
     }
 }
 
-/// Reasons of verdicts, and kinds of other entries.
+/// The verdict reasons and audit entry kinds that the random steps must produce.
 const EXPECTED: [&str; 52] = [
     "within_thresholds",
     "run_halted",
@@ -154,9 +155,9 @@ const EXPECTED: [&str; 52] = [
     "key_registered ",
 ];
 
-/// A script that a person wrote: it touches all kinds, so that the properties above are about something.
+/// Checks the coverage of the generator, so that the properties above do not pass vacuously.
 #[test]
-fn the_steps_reach_every_kind_of_answer() {
+fn random_steps_cover_the_expected_reasons_and_entries() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let steps = vec(step(), 100..150);
     let mut seen = std::collections::BTreeSet::new();
@@ -183,5 +184,5 @@ fn the_steps_reach_every_kind_of_answer() {
         }));
     }
     let missing: Vec<_> = EXPECTED.iter().filter(|name| !seen.contains(**name)).collect();
-    assert!(missing.is_empty(), "{missing:?} not among {seen:?}");
+    assert!(missing.is_empty(), "the random steps never produced {missing:?}; they produced {seen:?}");
 }

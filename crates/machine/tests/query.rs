@@ -1,6 +1,6 @@
-//! What is asked of the state: pages, reach, what is stopped.
+//! Tests the read-only queries: pagination, tenant isolation, and the lookup of halts and guards.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "a panic fails the test and reports its location")]
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -76,7 +76,8 @@ fn halt(engaged: bool) -> Row {
     })
 }
 
-/// Two organizations: acme with two agents and three sessions, globex with one of each.
+/// Returns rows for two organizations: acme has two agents and three sessions, and globex has one
+/// of each.
 fn table() -> Table {
     let mut rows = Table::new();
     rows.insert(
@@ -125,7 +126,7 @@ fn table() -> Table {
 }
 
 #[test]
-fn lists_hold_what_is_of_the_callers_organization() {
+fn lists_are_limited_to_the_callers_organization() {
     let rows = table();
     let halts_of = |by| {
         let listed = halts(&rows, &of(by), page(10, None)).unwrap();
@@ -188,7 +189,7 @@ fn lists_hold_what_is_of_the_callers_organization() {
 }
 
 #[test]
-fn pages_follow_each_other_and_the_last_has_no_token() {
+fn pages_are_contiguous_and_the_last_has_no_token() {
     let rows = table();
     let mut wanted = SessionFilter {
         of: None,
@@ -213,7 +214,7 @@ fn pages_follow_each_other_and_the_last_has_no_token() {
             .after
             .as_ref()
             .is_some_and(|place| place.session == id("s3")),
-        "two pages of two, and no third"
+        "expected exactly two pages of two sessions"
     );
 
     let mut theirs = SessionFilter {
@@ -229,7 +230,7 @@ fn pages_follow_each_other_and_the_last_has_no_token() {
 }
 
 #[test]
-fn what_a_session_that_is_gone_has_latched_is_told_to_its_own() {
+fn latches_of_removed_sessions_are_listed_per_organization() {
     let mut rows = table();
     let latch = Some(Latch {
         reason: Reason::Timeout,
@@ -245,7 +246,7 @@ fn what_a_session_that_is_gone_has_latched_is_told_to_its_own() {
     };
     for (place, latch) in [
         ("org/acme/agent/bot-1", latch.clone()),
-        // Its session is there, and listed as tripped.
+        // This session still exists, so the session list reports its trip.
         ("org/acme/agent/bot-2", None),
         ("org/acme/guard/team", latch.clone()),
         ("org/globex/agent/bot-1", latch),
@@ -271,7 +272,7 @@ fn what_a_session_that_is_gone_has_latched_is_told_to_its_own() {
     );
 }
 
-/// Every list as one tenant pages through it: what it is told, tokens included.
+/// Pages through every list as `by`, and returns all items and page tokens.
 fn told(rows: &Table, by: &Principal, limit: usize) -> Vec<String> {
     fn walk<T, P: Display + FromStr>(
         told: &mut Vec<String>,
@@ -366,9 +367,9 @@ fn asked(organization: &str) -> Row {
 }
 
 #[test]
-fn what_meters_count_is_shown_as_these_bytes() {
+fn approval_metering_encoding_is_stable() {
     let Row::Approval(mut approval) = asked("acme") else {
-        panic!("an approval")
+        panic!("expected an approval row")
     };
     let id = decision::ApprovalId::parse("a").unwrap();
     let before = approval.shown(&id);
@@ -385,7 +386,7 @@ fn what_meters_count_is_shown_as_these_bytes() {
 }
 
 #[test]
-fn no_byte_of_a_list_changes_when_others_rows_do() {
+fn lists_are_unaffected_by_other_tenants_rows() {
     let own = |key: &Key| match key {
         Key::Session(id) | Key::Account(AccountId::Session(id)) | Key::Halt(Scope::Session(id)) => {
             !["s4"].contains(&id.as_str())
@@ -419,7 +420,7 @@ fn no_byte_of_a_list_changes_when_others_rows_do() {
         shared.insert(Key::Approval(name), asked(organization));
     }
     let alone: Table = shared.clone().into_iter().filter(|(key, _)| own(key)).collect();
-    // More than a page looks at, before, between and behind what is the tenant's.
+    // Add more rows than one page scans, sorted before, between and after the tenant's rows.
     for number in 0..8_000_u32 {
         for other in ["aaa", "acme-2", "zzz"] {
             let (other, name) = (org(other), id(&format!("s{number:04}")));
@@ -446,7 +447,7 @@ fn no_byte_of_a_list_changes_when_others_rows_do() {
 }
 
 #[test]
-fn a_long_list_is_read_in_chunks_without_a_gap() {
+fn long_list_is_paginated_without_gaps() {
     let mut rows = Table::new();
     for number in 0..1_234_u32 {
         let key = Key::Account(AccountId::Session(id(&format!("s{number:04}"))));
@@ -474,7 +475,7 @@ fn a_long_list_is_read_in_chunks_without_a_gap() {
 }
 
 #[test]
-fn the_outermost_halt_in_force_is_the_one_that_is_told() {
+fn outermost_engaged_halt_is_reported() {
     let mut rows = table();
     let bot = session("acme", "bot-1");
     let level = |rows: &Table| {
@@ -492,7 +493,7 @@ fn the_outermost_halt_in_force_is_the_one_that_is_told() {
 }
 
 #[test]
-fn the_guard_in_force_is_the_most_specific_one() {
+fn effective_guard_is_the_most_specific_one() {
     let rows = table();
     let found = |scope: &str, effective| {
         guard(&rows, &scope.parse().unwrap(), effective)

@@ -1,14 +1,16 @@
-//! A log that an earlier release wrote gives the same state here, byte for byte: under its version of the rules this
-//! binary behaves as that one did. One row that is written where it was not, or in other bytes, splits a cluster in
-//! the middle of its upgrade.
+//! Checks that replaying a log written by an earlier release produces the same state, byte for
+//! byte.
 //!
-//! `cargo nextest run --workspace --run-ignored only -E "test(writes_a_log)"` writes `releases/N.cbor` for the newest version of this
-//! release: once, when it is made.
+//! Under a given state machine version, every binary must behave identically. A single extra or
+//! differently encoded row would make the replicas diverge during a rolling upgrade.
+//!
+//! When making a release, write `releases/N.cbor` for its newest state machine version with `cargo
+//! nextest run --workspace --run-ignored only -E "test(writes_a_log)"`.
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "a test that breaks says where"
+    reason = "a panic fails the test and reports its location"
 )]
 
 #[path = "properties/generator.rs"]
@@ -40,11 +42,12 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases")
 }
 
-/// The batches of a log, and what they came to: the chain's head and the digest of all changes.
+/// The batches of a log and the fingerprint of the resulting state, which covers the head of the
+/// audit chain and the digest of all changes.
 type Log = (Vec<Batch>, Vec<u8>);
 
 #[test]
-fn logs_of_earlier_releases_give_the_state_that_they_gave() {
+fn logs_of_earlier_releases_replay_to_the_same_state() {
     let mut read = 0;
     for file in std::fs::read_dir(folder()).unwrap() {
         let path = file.unwrap().path();
@@ -58,11 +61,11 @@ fn logs_of_earlier_releases_give_the_state_that_they_gave() {
         assert_eq!(came_to.to_vec(), expected, "{}", path.display());
         read += 1;
     }
-    assert!(read > 0, "no log of an earlier release");
+    assert!(read > 0, "tests/releases contains no logs");
 }
 
 #[test]
-#[ignore = "writes a file of the repository"]
+#[ignore = "writes a file in the repository"]
 fn writes_a_log() {
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[11; 32]);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
@@ -80,7 +83,7 @@ fn writes_a_log() {
         log.push(batch);
         let next = steps.new_tree(&mut runner).unwrap().current();
         commands = cast.commands(&rows, &chain, &mut now, &next);
-        // The next release has to read every command of this one.
+        // Include the rare commands, because the next release must be able to decode every command.
         commands.extend((log.len() % 4 == 0).then(|| rare_commands::seldom(log.len().try_into().unwrap())));
     }
     let came_to = rows.chain().unwrap().unwrap().fingerprint().to_vec();

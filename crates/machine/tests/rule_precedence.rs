@@ -1,7 +1,8 @@
-//! The order of the rules, through real commands: whichever two match, the upper one answers and the lower one
-//! is listed (docs/internals/specification.md 7).
+//! Tests the precedence of the built-in rules with real commands (docs/internals/specification.md,
+//! section 7). If two rules match, the higher one determines the verdict and the lower one is
+//! listed as a secondary reason.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test and reports its location")]
 
 #[path = "properties/log.rs"]
 mod log;
@@ -19,14 +20,15 @@ use machine::row::HaltMode;
 use machine::{Guard, PauseScope, Window};
 use world::{ASKED, World, wide};
 
-/// What lets one rule match: what is done before, what the guard says then, how the call differs.
+/// Describes how to make one rule match: the commands to apply first, and the changes to the guard,
+/// the call and the policy rule results.
 struct Cause {
     name: &'static str,
     word: &'static str,
     verdict: Verdict,
-    /// What an approval of the call skips.
+    /// Whether an approval of the call overrides this rule.
     own: bool,
-    /// What `on_deny` may turn into a question.
+    /// Whether `on_deny` can turn this denial into an approval request.
     liftable: bool,
     before: fn(&mut World),
     guard: fn(&mut Guard),
@@ -45,7 +47,7 @@ const DENY: Cause = Cause {
     call: |_| {},
     matched: |_| {},
 };
-/// A ceiling of the session's own.
+/// The defaults for one of the session's own limits.
 const OWN: Cause = Cause {
     own: true,
     liftable: true,
@@ -57,7 +59,7 @@ const ASK: Cause = Cause {
     ..DENY
 };
 
-/// The whole order, from the top.
+/// The rules in order of precedence, highest first.
 #[rustfmt::skip]
 const ORDER: [Cause; 28] = [
     Cause { name: "K1", word: "run_halted:global", before: |world| world.engage("global", HaltMode::Halt), ..DENY },
@@ -90,7 +92,7 @@ const ORDER: [Cause; 28] = [
     Cause { name: "K1 pause", word: "run_halted:organization", own: false, before: |world| world.engage("org/acme", HaltMode::Pause), ..ASK },
 ];
 
-/// Below all of these: a draw that is sure to deny.
+/// Random denial, which has the lowest precedence. This setup makes it certain.
 #[rustfmt::skip]
 const X: Cause = Cause {
     name: "X",
@@ -105,25 +107,25 @@ const X: Cause = Cause {
     ..OWN
 };
 
-/// Two that cannot match together, and why.
+/// The pairs of rules that cannot match together, with the reason.
 const EXCLUSIVE: [(&str, &str, &str); 6] = [
-    ("R5", "R5b", "an account has nothing left, or too little"),
+    ("R5", "R5b", "an account is either exhausted or has too little left"),
     ("R7", "R8", "a guard has one HITL mode"),
     (
         "R1",
         "P3 params",
-        "parameters that did not come are not malformed",
+        "missing parameters cannot be malformed",
     ),
-    ("R1", "R9", "what cannot be read is not looked into"),
+    ("R1", "R9", "malformed parameters are not inspected"),
     (
         "P3 params",
         "P3 policy",
-        "a rule that denies without parameters misses none",
+        "a rule that denies without reading parameters does not require them",
     ),
     (
         "P3 params",
         "R9",
-        "parameters that did not come are not looked into",
+        "missing parameters are not inspected",
     ),
 ];
 
@@ -133,9 +135,9 @@ fn exclude_each_other(upper: &Cause, lower: &Cause) -> bool {
         .any(|(one, two, _)| (*one, *two) == (upper.name, lower.name))
 }
 
-/// Lets causes work on a world, and asks.
+/// Applies the causes, sends the call under test and returns the reply.
 fn answer(world: &mut World, causes: &[&Cause], guard: Guard) -> VerdictReply {
-    // From below: what is above may end the session or stop everything.
+    // Start with the lowest rule, because higher causes may end the session or engage a halt.
     for cause in causes.iter().rev() {
         (cause.before)(world);
     }
@@ -143,7 +145,7 @@ fn answer(world: &mut World, causes: &[&Cause], guard: Guard) -> VerdictReply {
     for cause in causes {
         (cause.guard)(&mut guard);
     }
-    // One rule, so that the call has to say what the rules found.
+    // Add a policy rule, so that the call must carry rule results.
     guard.rules = vec![PolicyRule::new(RuleId::parse("a-rule").unwrap(), Effect::Ask)];
     world.put(guard);
     let (mut call, mut matched) = (world.asked(), Matched::default());
@@ -163,7 +165,7 @@ fn words(answer: &VerdictReply) -> Vec<String> {
 }
 
 #[test]
-fn each_rule_answers_alone() {
+fn each_rule_matches_on_its_own() {
     for cause in ORDER.iter().chain([&X]) {
         let answer = answer(&mut World::under(Guard::unlimited()), &[cause], wide());
         assert_eq!(words(&answer), [cause.word], "{}", cause.name);
@@ -174,7 +176,7 @@ fn each_rule_answers_alone() {
 }
 
 #[test]
-fn of_any_two_rules_the_upper_one_answers_and_the_lower_one_is_listed() {
+fn higher_rule_decides_and_lower_rule_is_listed() {
     let mut pairs = 0;
     for (place, upper) in ORDER.iter().enumerate() {
         for lower in ORDER.iter().skip(place + 1) {
@@ -192,10 +194,12 @@ fn of_any_two_rules_the_upper_one_answers_and_the_lower_one_is_listed() {
     assert_eq!(pairs, ORDER.len() * (ORDER.len() - 1) / 2 - EXCLUSIVE.len());
 }
 
-/// X is drawn only where the answer would be ALLOW: no rule above lists it, and it hides nothing but R10.
+/// Rule X is evaluated only if the verdict would otherwise be ALLOW. It is never listed as a
+/// secondary reason and overrides only R10.
 #[test]
-fn chance_denies_only_what_nothing_else_stops() {
-    // With nothing left, or too little, there is no odds to speak of; and the call that X denies costs nothing.
+fn random_denial_applies_only_if_no_other_rule_matches() {
+    // These rules cannot be combined with X, whose setup needs some remaining budget and a free
+    // call.
     let apart = |cause: &&Cause| !matches!(cause.name, "P3 price" | "R5" | "R5b");
     for upper in ORDER.iter().filter(apart) {
         let answer = answer(&mut World::under(Guard::unlimited()), &[upper, &X], wide());
@@ -204,7 +208,7 @@ fn chance_denies_only_what_nothing_else_stops() {
 }
 
 #[test]
-fn where_all_match_the_whole_order_is_listed() {
+fn all_matching_rules_are_listed_in_order() {
     let kept = |cause: &&Cause| !matches!(cause.name, "R5b" | "R8" | "P3 params" | "R9");
     let causes: Vec<_> = ORDER.iter().filter(kept).collect();
     let answer = answer(&mut World::under(Guard::unlimited()), &causes, wide());
@@ -212,7 +216,7 @@ fn where_all_match_the_whole_order_is_listed() {
     assert_eq!(words(&answer), order);
 }
 
-/// A world in which a person let the call run that is looked at.
+/// Returns a world in which the call under test has been approved.
 fn released() -> World {
     let mut world = World::under(Guard {
         pause_scope: PauseScope::Call,
@@ -229,13 +233,13 @@ fn released() -> World {
 }
 
 #[test]
-fn a_release_skips_the_sessions_own_ceilings_and_nothing_above_them() {
+fn approval_overrides_only_the_sessions_own_limits() {
     for cause in ORDER.iter().chain([&X]) {
         let mut world = released();
         match cause.name {
-            // The approval is what R4 looks at.
+            // R4 checks the approval itself.
             "R4" => continue,
-            // Of the call itself: another one ran with its nonce meanwhile.
+            // To make R3 match, allow another call with the same nonce first.
             "R3" => {
                 world.put(wide());
                 let other = PreExec {
@@ -260,11 +264,11 @@ fn a_release_skips_the_sessions_own_ceilings_and_nothing_above_them() {
             "{}",
             cause.name
         );
-        // An end cancels what waits.
+        // Ending the session also cancels the approval.
         let also = Vec::from_iter((cause.name == "K2").then_some("hitl_transition:terminal_no_effect"));
         assert_eq!(words(&answer).split_off(1), also, "{}", cause.name);
     }
-    // All of its own ceilings at once.
+    // The approval also overrides all of the session's own limits at once.
     let own: Vec<_> = ORDER
         .iter()
         .filter(|cause| cause.own && !matches!(cause.name, "R5b" | "R8"))
@@ -274,7 +278,7 @@ fn a_release_skips_the_sessions_own_ceilings_and_nothing_above_them() {
 }
 
 #[test]
-fn on_deny_asks_instead_of_the_rules_it_may_and_of_no_other() {
+fn on_deny_requires_approval_only_for_eligible_rules() {
     let every_rule = [
         Rule::K1,
         Rule::K2,
@@ -324,9 +328,9 @@ fn on_deny_asks_instead_of_the_rules_it_may_and_of_no_other() {
     }
 }
 
-/// A question never hides a denial that nobody may lift.
+/// An approval request from `on_deny` must never hide a denial that cannot be approved.
 #[test]
-fn a_denial_below_answers_before_a_question_above_that_stands_for_one() {
+fn lower_denial_overrides_an_on_deny_approval_request() {
     let on_deny = |guard: Guard| Guard {
         hitl: HitlRule::OnDeny,
         ..guard
@@ -341,9 +345,10 @@ fn a_denial_below_answers_before_a_question_above_that_stands_for_one() {
     }
 }
 
-/// A whole session waits: another call is denied by R4, the held one is asked again.
+/// While a session is paused for an approval, R4 denies other calls, and the pending call stays
+/// pending.
 #[test]
-fn while_a_session_waits_other_calls_are_denied_and_the_held_one_stays_a_question() {
+fn paused_session_denies_other_calls_and_keeps_the_pending_one() {
     let mut world = World::under(Guard::unlimited());
     world.put(Guard {
         hitl: HitlRule::Always,

@@ -1,11 +1,12 @@
-//! Scripts of commands and what the machine made of them, kept under `scripts/`.
+//! Runs the golden scripts in `scripts/`. Each script lists commands and the replies and audit
+//! entries that the state machine is expected to produce. `README.md` describes the script language
+//! and how to regenerate the expected output.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p machine --test scripts` writes the outputs anew: read the difference.
-//!
-//! After every command the invariants of `machine::invariants` hold, the audit entries follow each other and from their facts, and log
-//! time has not gone back; a script fails where they do not.
+//! After every command, the runner also checks that the invariants in `machine::invariants` hold,
+//! that the audit entries form a valid chain and can be replayed, and that log time has not moved
+//! backward.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "a panic fails the test and reports its location")]
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -60,7 +61,7 @@ struct Script {
     head: Option<ChainHead>,
     entries: Vec<Entry>,
     replayer: audit::replay::Replayer,
-    /// The sessions and approvals that were minted, in order: scripts call them by their number.
+    /// The IDs of sessions and approvals, in creation order. Scripts refer to them by number.
     sessions: Vec<SessionId>,
     approvals: Vec<ApprovalId>,
 }
@@ -89,16 +90,16 @@ impl goldenscript::Runner for Script {
         let mut args = line.consume_args();
         let mut output = match line.name.as_str() {
             "at" => {
-                self.now = Timestamp::ZERO.plus(span(args.next_pos().ok_or("at what time?")?)?);
+                self.now = Timestamp::ZERO.plus(span(args.next_pos().ok_or("missing time")?)?);
                 String::new()
             }
-            // Another leader.
+            // Simulates the election of a new leader.
             "elect" => {
                 self.term += 1;
                 String::new()
             }
             "dump" => self.dump(args.next_pos().unwrap_or("accounts")),
-            "from-backup" => self.restored(args.take_key("key").ok_or("whose key?")?.parse()?)?,
+            "missing argument `key`" => self.restored(args.take_key("key").ok_or("whose key?")?.parse()?)?,
             "fill" => self.fill(&mut args)?,
             "parts" => self.parts(&mut args)?,
             "seal" => self.seal(&mut args)?,
@@ -118,7 +119,7 @@ impl goldenscript::Runner for Script {
     }
 }
 
-// What a line says.
+// Parsing script lines into commands.
 impl Script {
     fn command(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
         Ok(match name {
@@ -163,7 +164,7 @@ impl Script {
             "budget" | "grant" | "adjust" | "meter" | "allocate" | "return" => self.money(name, args)?,
             "guard" => {
                 let by = operator(args)?;
-                let scope = args.next_pos().ok_or("which guard?")?.parse()?;
+                let scope = args.next_pos().ok_or("missing guard scope")?.parse()?;
                 let request = required(request(args)?, &format!("guard{}", self.index));
                 let guard = guard(args)?;
                 Command::PutGuard(PutGuard {
@@ -176,7 +177,7 @@ impl Script {
             }
             "redeem" => {
                 let session = self.session(args.take_key("session").unwrap_or("1"))?;
-                let call_number = args.take_key("n").ok_or("n=?")?.parse()?;
+                let call_number = args.take_key("n").ok_or("missing argument `n`")?.parse()?;
                 let issued = match self.rows.get(&Key::Call(session.clone(), call_number)) {
                     Some(Row::Call(call)) => call.ticket.as_ref().map(|ticket| ticket.id.clone()),
                     _ => None,
@@ -209,13 +210,13 @@ impl Script {
             }),
             "unlatch" => Command::ResetLatch(ResetLatch {
                 by: operator(args)?,
-                scope: args.next_pos().ok_or("which agent or guard?")?.parse()?,
+                scope: args.next_pos().ok_or("missing agent or guard scope")?.parse()?,
                 justification: "looked at".to_owned(),
                 request: required(request(args)?, &format!("unlatch{}", self.index)),
             }),
             "revoke" | "reinstate" => Command::SetRevocation(SetRevocation {
                 by: operator(args)?,
-                mark: args.next_pos().ok_or("which identity?")?.to_owned(),
+                mark: args.next_pos().ok_or("missing identity")?.to_owned(),
                 revoke: name == "revoke",
                 reason: "looked at".to_owned(),
                 request: required(request(args)?, &format!("{name}{}", self.index)),
@@ -227,7 +228,7 @@ impl Script {
                 let holder = args.take_key("to").unwrap_or("org/acme/agent/bot-1");
                 Command::IssueCredential(IssueCredential {
                     by: operator(args)?,
-                    id: CredentialId::parse(args.next_pos().ok_or("which key?")?)?,
+                    id: CredentialId::parse(args.next_pos().ok_or("missing API key ID")?)?,
                     holder: self.agent_named(holder)?,
                     secret: Digest::of(b"secret"),
                     valid_for: args.take_key("ttl").map_or(Ok(CREDENTIAL_LEAST), span)?,
@@ -236,12 +237,12 @@ impl Script {
             }
             "link" | "open" | "used" | "leave" => person_at_console(name, args)?,
             "told" => Command::AdvanceChannelCursor(AdvanceChannelCursor {
-                channel: args.next_pos().ok_or("which channel?")?.to_owned(),
-                to: args.take_key("to").ok_or("to=?")?.parse()?,
+                channel: args.next_pos().ok_or("missing channel name")?.to_owned(),
+                to: args.take_key("to").ok_or("missing argument `to`")?.parse()?,
             }),
             "revoke_key" => Command::RevokeCredential(RevokeCredential {
                 by: operator(args)?,
-                id: CredentialId::parse(args.next_pos().ok_or("which key?")?)?,
+                id: CredentialId::parse(args.next_pos().ok_or("missing API key ID")?)?,
                 reason: "lost".to_owned(),
                 request: required(request(args)?, &format!("revoke_key{}", self.index)),
             }),
@@ -263,22 +264,22 @@ impl Script {
                 rpc: "Halts.Release".to_owned(),
                 why: "needs role admin".to_owned(),
             }),
-            other => return Err(format!("no command {other}").into()),
+            other => return Err(format!("unknown command: {other}").into()),
         })
     }
 
     fn pre_exec(&self, args: &mut ArgumentConsumer<'_>) -> Result<PreExec, Failed> {
         let session = self.session(args.take_key("session").unwrap_or("1"))?;
         let by = self.owner(args, &session)?;
-        let call_number = args.take_key("n").ok_or("n=?")?.parse()?;
+        let call_number = args.take_key("n").ok_or("missing argument `n`")?.parse()?;
         let params = match args.take_key("params").unwrap_or("clear") {
             "clear" => Params::Clear,
             "hash" => Params::HashOnly,
             "opaque" => Params::Opaque,
             "malformed" => Params::Malformed,
-            other => return Err(format!("params are {other}?").into()),
+            other => return Err(format!("unknown `params` value: {other}").into()),
         };
-        // `args={…}` are the parameters themselves; `digest=a` stands for some.
+        // `args={…}` gives the parameters as JSON. `digest=a` is shorthand for some parameters.
         let digest = match args.take_key("args") {
             Some(json) => decision::params::inspect(json.as_bytes())
                 .digest
@@ -339,7 +340,7 @@ impl Script {
 
     fn halt(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
         let by = operator(args)?;
-        let scope = args.next_pos().ok_or("which scope?")?;
+        let scope = args.next_pos().ok_or("missing halt scope")?;
         let scope = match scope.strip_prefix("session/") {
             Some(session) => machine::Scope::Session(self.session(session)?),
             None => scope.parse()?,
@@ -358,7 +359,7 @@ impl Script {
                     "halt" => HaltMode::Halt,
                     "pause" => HaltMode::Pause,
                     "drain" => HaltMode::Drain,
-                    other => return Err(format!("no mode {other}").into()),
+                    other => return Err(format!("unknown halt mode: {other}").into()),
                 },
                 ttl: args.take_key("ttl").map(span).transpose()?,
                 two_person: flag(args, "two_person")?,
@@ -382,10 +383,10 @@ impl Script {
         let minted = number.checked_sub(1).and_then(|place| self.sessions.get(place));
         minted
             .cloned()
-            .ok_or_else(|| format!("no session {number}").into())
+            .ok_or_else(|| format!("session {number} does not exist").into())
     }
 
-    /// The session's own agent, unless the line says `by=`.
+    /// Returns the agent that owns the session, unless the line specifies `by=`.
     fn owner(&self, args: &mut ArgumentConsumer<'_>, session: &SessionId) -> Result<Principal, Failed> {
         match self.rows.get(&Key::Session(session.clone())) {
             Some(Row::Session(row)) => self.agent(args, row.organization.as_str(), row.agent.as_str()),
@@ -403,7 +404,7 @@ impl Script {
 
     fn agent_named(&self, name: &str) -> Result<Principal, Failed> {
         let machine::Scope::Agent(organization, agent) = name.parse()? else {
-            return Err(format!("{name} is no agent").into());
+            return Err(format!("{name} is not an agent").into());
         };
         Ok(Principal {
             name: name.to_owned(),
@@ -415,7 +416,7 @@ impl Script {
     }
 }
 
-// What the machine makes of it.
+// Applying commands and formatting the results.
 impl Script {
     fn apply(&mut self, commands: Vec<Command>) -> Result<String, Failed> {
         let applied = self.step(commands)?;
@@ -423,7 +424,7 @@ impl Script {
         for reply in &applied.replies {
             writeln!(output, "{}", told(reply))?;
         }
-        // Of a long run of one kind its ends are enough.
+        // Abbreviate six or more consecutive entries of one kind to the first two and the last.
         for run in applied.entries.chunk_by(|one, next| one.kind == next.kind) {
             for (place, entry) in run.iter().enumerate() {
                 match run.len() - place {
@@ -438,13 +439,13 @@ impl Script {
         Ok(output)
     }
 
-    /// The rows as they are become those of a new cluster.
+    /// Restores a new cluster from the current rows, as if they were a backup.
     fn restored(&mut self, key: u8) -> Result<String, Failed> {
         let chain = match restore::restore(&mut self.rows, self.now, key) {
             Ok(chain) => chain,
             Err(refusal) => return Ok(told(&Reply::Refused(refusal))),
         };
-        let old = self.head.take().ok_or("of which chain?")?;
+        let old = self.head.take().ok_or("cannot restore before `init`")?;
         self.replayer = Default::default();
         chain.iter().try_for_each(|entry| self.replayer.push(entry))?;
         self.head = chain.last().map(ChainHead::at);
@@ -456,7 +457,7 @@ impl Script {
         Ok(told)
     }
 
-    /// Applies one batch; what changed of the accounts is told with its replies.
+    /// Applies one batch, and checks the audit chain and the invariants.
     fn step(&mut self, commands: Vec<Command>) -> Result<Applied, Failed> {
         self.index += 1;
         let batch = Batch {
@@ -490,7 +491,7 @@ impl Script {
         let mut head = self.head.take().unwrap_or_else(|| ChainHead::empty("chain"));
         for entry in &applied.entries {
             if !follows(&head, entry) || entry.timestamp < self.last_entry_at {
-                return Err(format!("entry {} does not follow", entry.sequence).into());
+                return Err(format!("entry {} does not continue the audit chain", entry.sequence).into());
             }
             self.last_entry_at = entry.timestamp;
             self.replayer.push(entry)?;
@@ -499,7 +500,7 @@ impl Script {
         if let Some(Row::Chain(Chain { head: told, .. })) = self.rows.get(&Key::Chain)
             && *told != head
         {
-            return Err("the chain's row is not its head".into());
+            return Err("the stored chain head does not match the last audit entry".into());
         }
         self.head = Some(head);
         self.entries.extend(applied.entries.iter().cloned());
@@ -526,7 +527,7 @@ impl Script {
         }
     }
 
-    /// Many allowed calls with different parameters, in one batch a call: `fill from=1 to=300`.
+    /// Sends many calls with distinct parameters, one per batch: `fill from=1 to=300`.
     fn fill(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, Failed> {
         let (from, to) = (number(args, "from", 1)?, number(args, "to", 1)?);
         let cost = args.take_key("cost").map(str::parse).transpose()?;
@@ -585,7 +586,7 @@ impl Script {
             .collect())
     }
 
-    /// Many partial reports of one call, with the requests `part1` to `part<to>`.
+    /// Sends many partial reports for one call, with the request IDs `part1` to `part<to>`.
     fn parts(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, Failed> {
         let to = number(args, "to", 1)?;
         let report = self.post_exec(args)?;
@@ -613,14 +614,14 @@ impl Script {
             .collect())
     }
 
-    /// Seals the entries from one to another with a key of this seed.
+    /// Seals the entries `from` to `to`, using the signing key derived from the seed `key`.
     fn seal(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<String, Failed> {
         let signer = signer(args.take_key("key").unwrap_or("1"))?;
         let (from, to) = (number(args, "from", 1)?, number(args, "to", 1)?);
         let within = |entry: &&Entry| (from..=to).contains(&entry.sequence);
         let mut range: Vec<Entry> = self.entries.iter().filter(within).cloned().collect();
         if range.is_empty() {
-            // Beyond the head there is nothing to sign: the head instead.
+            // The range is past the head of the chain, so sign the last entry instead.
             range.extend(self.entries.last().cloned());
         }
         let mut made = seal(&signer, &range)?;

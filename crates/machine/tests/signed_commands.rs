@@ -1,9 +1,10 @@
-//! Signed orders (docs/internals/specification.md 23): what a node that lies can make of them, in `apply` and in an export.
+//! Tests that a compromised node cannot forge or alter signed admin commands, either when they are
+//! applied or in an audit export (docs/internals/specification.md, section 23).
 
 #![expect(
     clippy::unwrap_used,
     clippy::indexing_slicing,
-    reason = "a test that breaks says where"
+    reason = "a panic fails the test and reports its location"
 )]
 
 #[path = "signed_commands/authority.rs"]
@@ -61,7 +62,7 @@ impl World {
         world
     }
 
-    /// By whom it names, where it is something to sign.
+    /// Signs the command as the principal that it names, if this kind of command is signed.
     fn signed(&self, authority: &Authority, command: Command) -> Command {
         match signed_command::of(&command) {
             Some(_) => self.by(&authority.issue(&command.by().unwrap().name), command),
@@ -92,7 +93,7 @@ impl World {
     #[track_caller]
     fn refuses(&mut self, command: Command, because: &str) {
         let why = self.refusal(command).unwrap_or_default();
-        assert!(why.contains(because), "{why:?} is not for {because:?}");
+        assert!(why.contains(because), "expected a rejection containing {because:?}, got {why:?}");
     }
 }
 
@@ -129,7 +130,8 @@ fn set(authorities: TrustStore, id: &str) -> Command {
     })
 }
 
-/// Random commands, signed by whom they name; and of each verb the first that was carried out, with the world before it.
+/// Applies random, correctly signed commands. Returns the final state and, for each kind of
+/// command, the first successful one with the state before it.
 fn signed_at_random(authority: &Authority) -> (World, BTreeMap<CommandKind, (World, Command)>) {
     let (mut runner, steps) = (TestRunner::deterministic(), vec(step::step(), 1..9));
     let (mut world, mut cast, mut firsts) = (
@@ -162,13 +164,13 @@ fn signed_at_random(authority: &Authority) -> (World, BTreeMap<CommandKind, (Wor
 }
 
 #[test]
-fn what_people_sign_is_carried_out_and_no_bit_of_it_can_be_changed_on_the_way() {
+fn signed_commands_are_applied_and_cannot_be_altered() {
     let (world, firsts) = signed_at_random(&Authority::new());
     let (signed, vouched) = checked(&world.chain).unwrap();
     assert!(signed > 500 && vouched == 0, "{signed}, {vouched}");
     assert!(firsts.len() >= 14, "{:?}", firsts.keys());
     for (verb, (mut before, honest)) in firsts {
-        // No seal is among these, and nothing else reads entries.
+        // Only seals read earlier entries, and none of these commands is a seal.
         before.chain.clear();
         let entries = |command: Command| {
             let mut world = before.clone();
@@ -184,7 +186,7 @@ fn what_people_sign_is_carried_out_and_no_bit_of_it_can_be_changed_on_the_way() 
             let mut bytes = bytes.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
             let changed = minicbor::decode::<Command>(&bytes).ok();
-            // What only stops is anybody's.
+            // Commands that only stop something need no signature.
             let Some(mut changed) = changed.filter(|changed| signed_command::of(changed).is_some()) else {
                 continue;
             };
@@ -196,7 +198,7 @@ fn what_people_sign_is_carried_out_and_no_bit_of_it_can_be_changed_on_the_way() 
 }
 
 #[test]
-fn whoever_has_all_signing_keys_changes_no_order_in_an_export() {
+fn forged_commands_in_an_export_are_detected() {
     let (world, firsts) = signed_at_random(&Authority::new());
     let forgeries: [fn(&mut Entry); 6] = [
         |entry| entry.signed_command = None,
@@ -209,7 +211,7 @@ fn whoever_has_all_signing_keys_changes_no_order_in_an_export() {
                 .as_ref()
                 .map(|text| text.replacen("\nat ", "\nat 1", 1))
         },
-        // What it is about.
+        // Change the target of the command.
         |entry| {
             entry.detail.insert_str(0, "org/other ");
             entry.session_id.push('x');
@@ -237,7 +239,7 @@ fn whoever_has_all_signing_keys_changes_no_order_in_an_export() {
 }
 
 #[test]
-fn a_signature_counts_of_that_person_in_that_role_here_and_now() {
+fn signature_is_bound_to_user_role_cluster_and_time() {
     let (authority, another) = (Authority::new(), Authority::new());
     let mut world = World::under(&authority, Some(authority.alone()));
     let (root, now, order) = (authority.issue(ROOT), world.now, |name| grant(named(name), "g"));
@@ -291,7 +293,7 @@ fn a_signature_counts_of_that_person_in_that_role_here_and_now() {
     assert_eq!(
         world.chain.len(),
         before + 1,
-        "brought out again, it does nothing"
+        "a replayed command must have no effect"
     );
 
     let mark = marks(&root.certificate).remove(1);
@@ -305,10 +307,10 @@ fn a_signature_counts_of_that_person_in_that_role_here_and_now() {
         two_person: None,
         judged_at: None,
     });
-    assert_eq!(world.refusal(revoke), None, "what stops needs no signature");
+    assert_eq!(world.refusal(revoke), None, "a revocation needs no signature");
     world.refuses(world.by(&root, grant(named(ROOT), "h")), "revoked, by spki/");
 
-    // Log time ran two years ahead, and the clocks are right again.
+    // Move log time two years ahead. The signature is accepted once the clocks are correct again.
     let root = authority.issue(ROOT);
     world.now += 730 * 86_400 * SECOND;
     world.refuses(world.by(&root, grant(named(ROOT), "i")), "not valid then");
@@ -321,7 +323,7 @@ fn a_signature_counts_of_that_person_in_that_role_here_and_now() {
 }
 
 #[test]
-fn authorities_change_by_who_counts_before_and_after() {
+fn ca_change_needs_a_signer_trusted_before_and_after() {
     let (old, new) = (Authority::new(), Authority::new());
     let mut world = World::under(&old, None);
     world.refuses(set(old.alone(), "a"), "not signed");
@@ -337,7 +339,7 @@ fn authorities_change_by_who_counts_before_and_after() {
     both.signing_exempt = vec!["cluster/admin/r*".into(), "org/acme/approver/*".into()];
     assert_eq!(world.refusal(world.signed(&old, set(both, "b"))), None);
 
-    assert_eq!(world.refusal(grant(named(ROOT), "c")), None, "who need not sign");
+    assert_eq!(world.refusal(grant(named(ROOT), "c")), None, "an exempt user needs no signature");
     world.refuses(grant(named("cluster/admin/eve"), "d"), "not signed");
     world.refuses(grant(named("org/acme/approver/ada"), "d"), "not for its role");
     world.refuses(set(new.alone(), "e"), "not signed");
@@ -351,7 +353,7 @@ fn authorities_change_by_who_counts_before_and_after() {
 }
 
 #[test]
-fn a_browser_signs_with_the_key_that_its_person_signed_for_while_it_is_signed_in() {
+fn browser_key_signs_only_during_a_signed_console_session() {
     let authority = Authority::new();
     let mut world = World::under(&authority, Some(authority.alone()));
     let id = |secret: &str| CredentialId::parse(&secret.repeat(32)).unwrap();
@@ -375,7 +377,8 @@ fn a_browser_signs_with_the_key_that_its_person_signed_for_while_it_is_signed_in
         command.by_mut().unwrap().signature = Some(Box::new(signature));
         command
     };
-    // The person's link a opens the session b; a node's own link c opens d.
+    // The user's signed link `a` opens session `b`. A link `c` that a node created opens session
+    // `d`.
     let opened = [
         world.signed(&authority, open(named(ROOT), "a")),
         with("a", open(shows("a"), "b")),
@@ -402,9 +405,9 @@ fn a_browser_signs_with_the_key_that_its_person_signed_for_while_it_is_signed_in
     assert_eq!(checked(&world.chain), Ok((6, 1)));
 }
 
-/// What needs no signature is anybody's who has a node's key.
+/// An attacker who has a node's key can send any command that needs no signature.
 #[test]
-fn no_unsigned_command_spoils_the_export_or_takes_a_second_person_away() {
+fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
     let authority = Authority::new();
     let mut world = World::under(&authority, Some(authority.alone()));
     let open = OpenConsole {

@@ -1,6 +1,7 @@
-//! Tables: what each rule trips, which call numbers are taken, who may speak for whom, how scopes are written.
+//! Table-driven tests for trip policies, the call number window, agent permissions, scope syntax
+//! and default limits.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test and reports its location")]
 
 #[path = "properties/log.rs"]
 mod log;
@@ -18,7 +19,7 @@ use machine::{AccountId, BudgetScope, Command, Guard, GuardScope, Scope, TripPol
 
 use log::{batch, run};
 
-/// A cluster with one session of acme's bot-1, under the guard given.
+/// A cluster with one session of `acme/bot-1`.
 struct World {
     rows: BTreeMap<Key, Row>,
     index: usize,
@@ -84,7 +85,7 @@ impl World {
         }
     }
 
-    /// That a call ran, and cost what was held for it.
+    /// Returns a report that the call succeeded. It has no cost, so the hold is charged.
     fn report(&self, number: u64) -> Command {
         Command::PostExec(PostExec {
             by: bot(),
@@ -113,7 +114,7 @@ impl World {
     }
 }
 
-/// A call holds all that a session has.
+/// Makes a call that reserves the session's entire budget.
 fn hold_all(world: &mut World) {
     let all = PreExec {
         estimate: Some(NanoUsd::new(2)),
@@ -168,7 +169,8 @@ fn request(id: &str) -> Request {
     }
 }
 
-/// A guard, what is done before, and the call that is then denied.
+/// A test case: the rule, the reason, whether it trips under `Behaviour` and under `EveryDenial`,
+/// the guard, the setup, and the call that is denied.
 type Case = (
     &'static str,
     &'static str,
@@ -180,7 +182,7 @@ type Case = (
 );
 
 #[test]
-fn each_policy_trips_on_the_rules_it_names_and_on_no_other() {
+fn each_trip_policy_trips_only_on_its_rules() {
     let guard = || Guard {
         max_repeat_calls: None,
         ..Guard::default()
@@ -199,7 +201,7 @@ fn each_policy_trips_on_the_rules_it_names_and_on_no_other() {
         estimate: Some(NanoUsd::new(3)),
         ..world.plain(2)
     };
-    // rule, reason, trips under BEHAVIOUR, under SEED (under NEVER nothing does)
+    // No rule trips under `TripPolicy::Never`.
     let cases: Vec<Case> = vec![
         ("K1", "run_halted:global", false, false, guard(), halted, again),
         ("K2", "session_terminated", false, false, guard(), ended, again),
@@ -413,7 +415,7 @@ fn suspend(world: &mut World, account: &str) {
 }
 
 #[test]
-fn a_question_and_a_denial_by_chance_never_trip() {
+fn approval_requests_and_random_denials_never_trip() {
     for policy in [TripPolicy::Behaviour, TripPolicy::EveryDenial, TripPolicy::Never] {
         let mut world = World::under(Guard {
             hitl: HitlRule::Always,
@@ -446,7 +448,7 @@ fn a_question_and_a_denial_by_chance_never_trip() {
 }
 
 #[test]
-fn call_numbers_are_taken_within_the_window_and_no_other() {
+fn call_numbers_are_accepted_only_within_the_window() {
     let (highest, behind, beyond) = (500_000_u64, 4_096, 1_000_000);
     let rows = [
         (highest + 1, true),
@@ -472,7 +474,7 @@ fn call_numbers_are_taken_within_the_window_and_no_other() {
 }
 
 #[test]
-fn at_most_256_tools_are_counted_and_further_names_are_full() {
+fn window_tracks_256_tools_and_denies_additional_ones() {
     let mut world = World::under(Guard {
         max_repeat_calls: None,
         window: Some(Window {
@@ -502,7 +504,7 @@ fn at_most_256_tools_are_counted_and_further_names_are_full() {
 }
 
 #[test]
-fn a_principal_speaks_for_the_agents_that_it_lists_in_its_own_organization() {
+fn principal_acts_only_as_listed_agents_of_its_organization() {
     let exact = |name: &str| AgentPattern::Exact(AgentId::parse(name).unwrap());
     let prefix = |text: &str| AgentPattern::Prefix(text.to_owned());
     let rows = [
@@ -514,7 +516,7 @@ fn a_principal_speaks_for_the_agents_that_it_lists_in_its_own_organization() {
         (Some("acme"), vec![prefix("bot-")], "globex", "bot-1", false),
         (Some("acme"), vec![exact("a"), prefix("b")], "acme", "bot", true),
         (Some("acme"), vec![], "acme", "bot-1", false),
-        // A cluster-wide role is no agent of anybody.
+        // A cluster-wide role cannot act as any agent.
         (None, vec![], "acme", "bot-1", false),
         (None, vec![prefix("")], "acme", "bot-1", false),
     ];
@@ -545,8 +547,8 @@ fn a_principal_speaks_for_the_agents_that_it_lists_in_its_own_organization() {
 }
 
 #[test]
-fn scopes_accounts_and_guards_are_read_as_they_are_written() {
-    // text, and whether it names a scope, an account, a guard
+fn scope_account_and_guard_names_round_trip() {
+    // Each row has a string and whether it is a valid scope, account and guard scope.
     let rows = [
         ("global", true, false, false),
         ("default", false, false, true),
@@ -579,7 +581,7 @@ fn scopes_accounts_and_guards_are_read_as_they_are_written() {
 }
 
 #[test]
-fn a_reset_clears_the_counter_that_tripped_and_no_other() {
+fn reset_clears_only_the_counter_that_tripped() {
     let mut world = World::under(Guard {
         budget: None,
         budget_scope: BudgetScope::Session,
@@ -594,7 +596,7 @@ fn a_reset_clears_the_counter_that_tripped_and_no_other() {
     act(&mut world, SessionAction::ResetCircuit);
     let third = world.plain(3);
     assert_eq!(world.call(third), Ok(Reason::WithinThresholds));
-    // Two calls in all, as before the reset.
+    // The reset did not clear the total, which is now two calls.
     let fourth = PreExec {
         digest: Some(Digest::of(b"b")),
         ..world.plain(4)
@@ -603,7 +605,7 @@ fn a_reset_clears_the_counter_that_tripped_and_no_other() {
 }
 
 #[test]
-fn a_guard_that_would_lift_limits_is_refused() {
+fn guard_with_a_negative_cost_or_nonpositive_budget_is_rejected() {
     let mut world = World::under(Guard::default());
     for guard in [
         Guard {
@@ -634,7 +636,7 @@ fn a_guard_that_would_lift_limits_is_refused() {
 }
 
 #[test]
-fn a_guard_that_says_nothing_of_sessions_has_the_shipped_bounds() {
+fn default_session_limits_apply_if_the_guard_sets_none() {
     for (place, most) in [("org/acme/agent/bot-1", 1_000), ("org/acme", 100_000)] {
         for (open, opens) in [(most - 1, true), (most, false)] {
             let mut world = World::under(Guard::default());
@@ -642,7 +644,7 @@ fn a_guard_that_says_nothing_of_sessions_has_the_shipped_bounds() {
             let Some(Row::ScopeState(tally)) = world.rows.get_mut(&place) else {
                 panic!("{place:?}")
             };
-            // Instead of so many registrations.
+            // Set the counter directly instead of registering that many sessions.
             tally.open = open;
             let reply = run(&mut world.rows, &[], 9, &batch(9, 1, vec![register()]))
                 .replies

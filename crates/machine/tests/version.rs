@@ -1,7 +1,8 @@
-//! Which version of the rules holds: raised by a command that every member can follow, asked by nobody else; and what
-//! else a batch brings besides its commands: who vouches for them, and the digest of what they changed.
+//! Tests state machine version activation, which requires every member to support the new version.
+//! Also tests batch metadata (the authenticating node and the state digest), seals, and guard
+//! digests.
 
-#![expect(clippy::unwrap_used, reason = "a test that breaks says where")]
+#![expect(clippy::unwrap_used, reason = "a panic fails the test and reports its location")]
 
 #[path = "script/restore.rs"]
 mod restore;
@@ -26,7 +27,7 @@ struct World {
 }
 
 impl World {
-    /// Founded with the oldest version.
+    /// Returns a cluster that was initialized with the oldest supported version.
     fn founded() -> Self {
         let mut world = Self::default();
         world.send(OLDEST, vec![init()]).unwrap();
@@ -113,7 +114,7 @@ fn members(change: &str) -> Command {
 }
 
 #[test]
-fn a_cluster_begins_with_its_founders_version() {
+fn cluster_starts_with_the_version_of_its_first_batch() {
     assert_eq!(World::founded().version(), OLDEST);
     let mut world = World::default();
     world.send(VERSION, vec![init()]).unwrap();
@@ -121,7 +122,7 @@ fn a_cluster_begins_with_its_founders_version() {
 }
 
 #[test]
-fn under_another_version_nothing_is_decided() {
+fn batch_with_another_version_is_not_applied() {
     let mut world = World::founded();
     let (rows, entries) = (world.rows.clone(), world.entries.clone());
     for version in [OLDEST - 1, OLDEST + 1] {
@@ -132,13 +133,13 @@ fn under_another_version_nothing_is_decided() {
         );
     }
     let cluster = |rows: &BTreeMap<Key, Row>| rows.cluster().unwrap();
-    assert_eq!(cluster(&world.rows), cluster(&rows), "time did not move either");
+    assert_eq!(cluster(&world.rows), cluster(&rows), "log time must not advance");
     assert_eq!(world.entries, entries);
     assert_eq!(world.rows.len(), rows.len());
 }
 
 #[test]
-fn a_version_is_raised_where_all_members_have_it_and_never_lowered() {
+fn invalid_version_activations_are_rejected() {
     let mut world = World::founded();
     let other = Principal {
         organization: Some(decision::OrganizationId::parse("acme").unwrap()),
@@ -169,7 +170,7 @@ fn a_version_is_raised_where_all_members_have_it_and_never_lowered() {
 
 #[test]
 #[cfg_attr(not(feature = "next-version"), ignore = "needs the `next-version` feature")]
-fn activation_names_exactly_the_members_and_holds_from_the_next_command_on() {
+fn activation_needs_the_exact_members_and_applies_immediately() {
     const NEXT: u32 = OLDEST + 1;
     let mut world = World::founded();
     for some in [&MEMBERS[..2], &[3, 5, 8, 9], &[8, 5, 3], &[]] {
@@ -201,7 +202,7 @@ fn activation_names_exactly_the_members_and_holds_from_the_next_command_on() {
 }
 
 #[test]
-fn a_binary_that_lacks_the_active_version_stops_and_does_not_speak_of_damage() {
+fn unsupported_version_is_a_version_fault_not_corruption() {
     let mut world = World::founded();
     let mut cluster = world.rows.cluster().unwrap().unwrap();
     cluster.version = VERSION + 1;
@@ -215,7 +216,7 @@ fn a_binary_that_lacks_the_active_version_stops_and_does_not_speak_of_damage() {
     let said = fault.to_string();
     assert!(said.contains(&format!("version {needs}")), "{said}");
     assert!(!said.contains("damaged"), "{said}");
-    // Nor does it refuse what the others may carry out.
+    // The binary must also stop instead of rejecting an activation that newer nodes may apply.
     let fault = World::founded().send(OLDEST, vec![activate(OLDEST + 1, &MEMBERS)]);
     assert_eq!(fault.is_err(), OLDEST == VERSION, "{fault:?}");
     let mut empty = World::default();
@@ -223,7 +224,7 @@ fn a_binary_that_lacks_the_active_version_stops_and_does_not_speak_of_damage() {
 }
 
 #[test]
-fn entries_name_the_node_that_vouches_for_their_command() {
+fn audit_entries_record_the_authenticating_node() {
     let mut world = World::founded();
     let vouched = vec![Some("n2".to_owned()), None];
     let commands = vec![members("a"), members("b"), members("c")];
@@ -237,7 +238,7 @@ fn entries_name_the_node_that_vouches_for_their_command() {
 }
 
 #[test]
-fn a_seal_that_does_not_verify_is_refused() {
+fn seal_with_an_invalid_signature_is_rejected() {
     let mut world = World::founded();
     let signer = Signer::from_seed(&[7; 32]);
     let key = Command::RegisterKey(RegisterKey {
@@ -257,19 +258,19 @@ fn a_seal_that_does_not_verify_is_refused() {
             "{replies:?}"
         );
     }
-    // Of entries of its own batch, too.
+    // The unmodified seal is accepted.
     let replies = world.send(OLDEST, vec![Command::Seal(good)]).unwrap();
     assert!(matches!(replies[0], Reply::Done(_)), "{replies:?}");
 }
 
 #[test]
-fn the_digest_of_changes_is_of_batches_however_they_are_run() {
+fn state_digest_is_independent_of_batch_grouping() {
     let states = |together: bool| {
         let mut world = World::founded();
         let digest = |world: &World| world.rows.chain().unwrap().unwrap().state;
         let before = digest(&world);
         if together {
-            // Two batches over one working set, as a run of log entries is applied.
+            // Apply two batches to one overlay, as the store does for a group of log entries.
             let mut working = Overlay::over(&world.rows);
             for (index, change) in [(2, "a"), (3, "b")] {
                 let batch = Batch {
@@ -305,7 +306,7 @@ fn register(seed: u64) -> Command {
 }
 
 #[test]
-fn an_engagement_brings_its_halt_and_the_retry_memory_keeps_none() {
+fn engage_reply_includes_the_halt_but_the_stored_reply_does_not() {
     let engage = |id: &str| {
         Command::Engage(Engage {
             by: root(),
@@ -322,7 +323,7 @@ fn an_engagement_brings_its_halt_and_the_retry_memory_keeps_none() {
         })
     };
     let mut world = World::founded();
-    // The second comes again after the third.
+    // The last two requests are retries.
     for (id, before, changes) in [
         ("a", false, 1),
         ("b", true, 2),
@@ -346,9 +347,9 @@ fn an_engagement_brings_its_halt_and_the_retry_memory_keeps_none() {
     assert_eq!(world.rows.values().filter(|row| kept(row)).count(), 3);
 }
 
-/// A guard's digest stands in entries and tickets: these bytes are a promise to everyone who keeps a chain.
+/// Guard digests are stored in audit entries and tickets, so they must never change.
 #[test]
-fn digests_of_guards_are_golden() {
+fn guard_digests_are_stable() {
     let older = || Guard {
         breakers: decision::Breakers {
             storm: Some(Default::default()),
@@ -375,7 +376,7 @@ fn digests_of_guards_are_golden() {
     );
 }
 
-/// Whichever guard a verdict cites after a restore, its body is in the new audit log.
+/// After a restore, the new audit log must contain the body of every guard that a verdict can cite.
 #[test]
 fn restore_records_each_guard_once_even_if_it_is_replaced_meanwhile() {
     let put = |scope: &str, calls: u32| {

@@ -1,4 +1,4 @@
-//! What there is to be named, and the command that a step is among it.
+//! Converts random steps into commands that refer to existing sessions, approvals and holds.
 
 use std::collections::BTreeMap;
 
@@ -24,18 +24,20 @@ use super::step::{Call, Report, SESSIONS, Step};
 
 pub type Rows = BTreeMap<Key, Row>;
 
-/// The sessions that steps may name, and the commands that may come again.
+/// A command generator. It tracks the sessions that steps can refer to and the recent commands that
+/// they can resend.
 #[derive(Default)]
 pub struct Cast {
     sessions: Vec<(SessionId, usize)>,
     sent: Vec<Command>,
 }
 
-/// Commands that may come again.
+/// The number of recent commands that are kept for resending.
 const SENT_MAX: usize = 64;
 
 impl Cast {
-    /// The commands that form a cluster with money for two organizations and a tree of guards, under one guard.
+    /// Returns the commands that initialize a cluster with the given default guard, budgets for two
+    /// organizations, a guard tree and three sessions.
     pub fn form(guard: usize) -> Vec<Command> {
         let fund = |account: &str, limit| {
             Command::SetBudget(SetBudget {
@@ -89,7 +91,7 @@ impl Cast {
         ]
     }
 
-    /// Takes in what was sent, and the sessions that were opened.
+    /// Records a command that was sent, and the session that it opened, if any.
     pub fn learn(&mut self, rows: &Rows, command: &Command, reply: &Reply) {
         self.sent.push(command.clone());
         if self.sent.len() > SENT_MAX {
@@ -116,7 +118,8 @@ impl Cast {
         }
     }
 
-    /// Where another session finds room: steps name few, and one that has ended makes room.
+    /// Returns the slot for a new session. There are `SESSIONS` slots, and an ended session's slot
+    /// is reused.
     fn free_place(&self, rows: &Rows) -> Option<usize> {
         let ended = |(id, _): &(SessionId, usize)| {
             rows.session(id)
@@ -127,7 +130,7 @@ impl Cast {
         self.sessions.iter().position(ended).or(room)
     }
 
-    /// The commands of some steps, which travel together; waiting moves the clock.
+    /// Converts steps into the commands of one batch. A `Wait` step advances `now` instead.
     pub fn commands(&self, rows: &Rows, chain: &[Entry], now: &mut u64, steps: &[Step]) -> Vec<Command> {
         let mut commands = Vec::new();
         for step in steps {
@@ -140,12 +143,13 @@ impl Cast {
         commands
     }
 
-    /// Places count round and round.
+    /// Returns the session in a slot and the index of its agent. The slot index wraps around.
     fn session_at(&self, place: usize) -> Option<&(SessionId, usize)> {
         self.sessions.get(place.checked_rem(self.sessions.len())?)
     }
 
-    /// The command that a step is now; none where what it names is not there.
+    /// Converts a step into a command. Returns `None` if the step refers to something that does not
+    /// exist.
     fn command(&self, rows: &Rows, chain: &[Entry], step: &Step) -> Option<Command> {
         Some(match step {
             Step::Wait(_) => return None,
@@ -339,7 +343,8 @@ impl Cast {
         Some(asked)
     }
 
-    /// The held call as it was, or its successor; now and then with other arguments.
+    /// Returns the original call of an approval, or its successor. If `changed` is set, the call
+    /// has different arguments.
     fn follow(
         &self,
         rows: &Rows,
@@ -435,7 +440,8 @@ impl Cast {
                 let limit = match (limit, &account) {
                     (0, _) => Limit::Suspended,
                     (1, _) => Limit::Unlimited,
-                    // As much as was used, and some more; an organization's has to last.
+                    // Set the limit near the amount in use. An organization gets more, so that its
+                    // budget lasts through the test.
                     (_, AccountId::Organization(_)) => {
                         Limit::Amount(used.saturating_add(NanoUsd::new(more * 50)))
                     }
@@ -557,7 +563,7 @@ impl Cast {
     }
 }
 
-/// The retry key of a call, with all that it must agree with.
+/// Returns a call's idempotency key, with a digest of the fields that a retry must match.
 fn called(call: &PreExec, id: u8) -> machine::command::Request {
     let PreExec {
         call_number,

@@ -1,4 +1,4 @@
-//! A log, batch by batch, and the rows in memory that it makes.
+//! Builds log batches and applies them to in-memory rows.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use decision::Timestamp;
 use machine::row::{Key, Row};
 use machine::{Applied, ApplyInput, Batch, Change, Command, Overlay, Position, VERSION, apply};
 
-/// The batch at a place of the log.
+/// Builds the batch for a zero-based log position.
 pub fn batch(place: usize, now: u64, commands: Vec<Command>) -> Batch {
     Batch {
         proposed: Timestamp::from_nanos(now),
@@ -19,7 +19,7 @@ pub fn batch(place: usize, now: u64, commands: Vec<Command>) -> Batch {
     }
 }
 
-/// Applies one batch to rows in memory, after the entries of those before it.
+/// Applies one batch to `rows`. `chain` contains the audit entries of all earlier batches.
 pub fn run(rows: &mut BTreeMap<Key, Row>, chain: &[Entry], place: usize, batch: &Batch) -> Applied {
     let context = ApplyInput {
         at: Position {

@@ -1,4 +1,4 @@
-//! What steps name, looked up in the rows: approvals, holds, stops; and the commands about them.
+//! Looks up the approvals, holds and halts that steps refer to, and builds commands for them.
 
 use audit::{Entry, Seal, Signer};
 use decision::params::json::Value;
@@ -12,7 +12,7 @@ use super::generator::Rows;
 use super::names::{arguments, digest, operators, person};
 use super::step::{Said, Step};
 
-/// What the rules of the guards above the session find, where any has rules.
+/// Evaluates the policy rules on the session's guard path. Returns `None` if there are no rules.
 pub fn facts(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<RuleFacts> {
     let session = rows.session(&call.session).unwrap()?;
     let leash = GuardPath::of(rows, &session).unwrap();
@@ -32,7 +32,7 @@ pub fn facts(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Option<Rul
     })
 }
 
-/// The newest approvals that are not over come first.
+/// Returns the Nth approval. Unfinished approvals come first, from newest to oldest.
 pub fn approval_at(rows: &Rows, place: usize) -> Option<(ApprovalId, Approval)> {
     let range = Key::Approval(ApprovalId::below_all())..Key::Approval(ApprovalId::above_all());
     let mut all: Vec<_> = rows
@@ -46,7 +46,7 @@ pub fn approval_at(rows: &Rows, place: usize) -> Option<(ApprovalId, Approval)> 
     all.into_iter().nth(place)
 }
 
-/// The number of a call with a hold, newest first.
+/// Returns the call number of the session's Nth hold, counting from the newest.
 pub fn hold_at(rows: &Rows, session: &SessionId, place: usize) -> Option<u64> {
     let range = Key::Hold(session.clone(), 0)..Key::Hold(session.clone(), u64::MAX);
     let mut numbers = rows.range(range).rev().filter_map(|(key, _)| match key {
@@ -56,7 +56,7 @@ pub fn hold_at(rows: &Rows, session: &SessionId, place: usize) -> Option<u64> {
     numbers.nth(place)
 }
 
-/// A scope that stands stopped.
+/// Returns the Nth scope that has an engaged halt. The index wraps around.
 pub fn stopped(rows: &Rows, place: usize) -> Option<Scope> {
     let stands = |(key, row): (&Key, &Row)| match (key, row) {
         (Key::Halt(scope), Row::Halt(halt)) if halt.engaged => Some(scope.clone()),
@@ -73,7 +73,7 @@ pub fn used(rows: &Rows, account: &AccountId) -> NanoUsd {
     })
 }
 
-/// What a person does about a held call.
+/// Converts a `Decide` step into an approver's command.
 pub fn person_about(rows: &Rows, step: &Step) -> Option<Command> {
     Some(match step {
         Step::Decide {
@@ -114,7 +114,7 @@ pub fn person_about(rows: &Rows, step: &Step) -> Option<Command> {
     })
 }
 
-/// A seal over the next so many entries; a wrong one leaves the first of them out.
+/// Seals the next `count` entries. If `wrong` is set, the seal skips the first one and is invalid.
 pub fn seal(rows: &Rows, entries: &[Entry], count: u64, wrong: bool) -> Option<Seal> {
     let chain = rows.chain().unwrap()?;
     let from = chain.sealed_to + if wrong { 2 } else { 1 };

@@ -1,4 +1,5 @@
-//! Who asks, under which guards, with what arguments, and how requests are told apart.
+//! The fixed sets of principals, scopes, guards, arguments and request IDs that random steps choose
+//! from.
 
 use decision::RuleSet;
 use decision::Word;
@@ -20,9 +21,9 @@ use machine::{
     Unsettled, Window,
 };
 
-/// Two organizations, one of them with two agents.
+/// The agents, as pairs of organization and agent ID.
 pub const AGENTS: [(&str, &str); 3] = [("acme", "bot-1"), ("acme", "bot-2"), ("globex", "bot-1")];
-/// Where guards are put; `team` is above `left`.
+/// The scopes at which steps write guards. `team` is the parent of `left`.
 pub const GUARD_SCOPES: [&str; 5] = [
     "org/acme/guard/left",
     "org/acme/guard/team",
@@ -30,7 +31,7 @@ pub const GUARD_SCOPES: [&str; 5] = [
     "org/acme/agent/bot-1",
     "default",
 ];
-/// Where the kill switch is engaged, besides sessions.
+/// The scopes at which steps engage the kill switch, in addition to sessions.
 pub const SCOPES: [&str; 6] = [
     "org/acme/guard/left",
     "org/acme/guard/team",
@@ -39,7 +40,7 @@ pub const SCOPES: [&str; 6] = [
     "org/acme",
     "global",
 ];
-/// Whose accounts are changed, besides sessions'.
+/// The accounts that steps change, in addition to session accounts.
 pub const ACCOUNTS: [&str; 7] = [
     "org/acme",
     "org/globex",
@@ -64,7 +65,7 @@ fn principal(name: &str, organization: Option<&str>) -> Principal {
     }
 }
 
-/// People: two of acme, one of globex, and two of the whole cluster.
+/// The number of users: two admins of acme, one of globex, and two cluster admins.
 pub const PEOPLE: usize = 5;
 
 pub fn person(place: usize) -> Principal {
@@ -104,13 +105,13 @@ pub fn digest(number: u8) -> Digest {
     decision::params::inspect(&arguments(number)).digest.unwrap()
 }
 
-/// A guard as it stands at a scope.
+/// Returns the Nth test guard, with a parent and an agent list that suit `scope`.
 pub fn guard_at(scope: &GuardScope, place: usize) -> Guard {
     let mut guard = guards(place);
     match scope {
         GuardScope::Named(_, id) => {
             guard.parent = (id.as_str() == "left").then(|| GuardId::parse("team").unwrap());
-            // Now and then it is for nobody any more.
+            // Guard 9 lists no agents, which denies the sessions that already use the scope.
             if place != 9 {
                 guard.agents = vec![AgentPattern::Prefix("bot".into())];
             }
@@ -124,7 +125,7 @@ pub fn guard_at(scope: &GuardScope, place: usize) -> Guard {
 
 pub const GUARDS: usize = 22;
 
-/// Guards that differ in what they limit.
+/// Returns the Nth test guard. Each one enables different limits.
 pub fn guards(place: usize) -> Guard {
     let tool_1 = || ToolPattern::parse("tool-1").unwrap();
     let guard = Guard {
@@ -271,7 +272,8 @@ pub fn guards(place: usize) -> Guard {
     }
 }
 
-/// One tool is denied with some arguments and trips, another is asked for, and some are dear.
+/// Returns three policy rules: one denies a call and trips the circuit breaker, one requires
+/// approval, and one sets the cost of all tools.
 fn rules() -> Vec<policy::Rule> {
     let rule = |id: &str, tool: &str, when: Vec<Predicate>, effect| policy::Rule {
         tools: vec![ToolPattern::parse(tool).unwrap()],
@@ -296,7 +298,7 @@ pub fn set_meter(account: AccountId, place: usize, amount: i64, id: u16) -> Comm
         name: name.clone(),
         unit: [Unit::Usd, Unit::Tokens, Unit::Calls, Unit::Usd][place],
         period: [Period::Hour, Period::Hour, Period::Day, Period::Week][place],
-        // An hour ends a minute after log time begins.
+        // With this offset, the first hourly period ends one minute after log time starts.
         offset_minutes: -1,
         tools: only(2, "*-1"),
         models: only(3, "model-*"),
@@ -338,7 +340,8 @@ pub fn allocation(kind: usize, amount: Option<i64>, id: u16) -> Command {
     }
 }
 
-/// One tool brings a label; after two of its calls some arguments are denied, which brings another.
+/// Adds label rules to a guard. `tool-0` adds the label `untrusted`. Once its count reaches two,
+/// some calls are denied, which adds the label `blocked`.
 fn with_labels(guard: Guard) -> Guard {
     let word = |word| Word::parse(word).unwrap();
     let reads = ToolFact {

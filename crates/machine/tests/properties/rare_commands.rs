@@ -1,4 +1,5 @@
-//! The commands that no step is: keys, identities, browsers, bundles.
+//! Generates the commands that `Step` does not cover: API keys, revocations, console sessions,
+//! channel cursors, key retirement and bundles.
 
 use decision::{AgentId, CredentialId, Digest, DurationNs, OrganizationId};
 use machine::Command;
@@ -9,7 +10,7 @@ use machine::command::{
 
 use super::names::{GUARDS, guards, person, request, root};
 
-/// About few things, so that they meet each other.
+/// Derives a command from `number`. The commands share a few IDs so that they interact.
 pub fn seldom(number: u32) -> Command {
     let drawn = Digest::of(&number.to_be_bytes());
     let dice = |which: usize, sides: usize| usize::from(drawn.as_bytes()[which]) % sides;

@@ -1,4 +1,4 @@
-//! The seed of what a run draws at random: a fresh one each time, printed. `HALTGATE_SEED` repeats it.
+//! Chooses and prints a new random seed for each test run. Set `HALTGATE_SEED` to repeat a run.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 

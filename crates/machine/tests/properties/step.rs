@@ -1,4 +1,5 @@
-//! One random step: few names, small amounts, edges of time and of call numbers.
+//! Proptest strategies for random steps. They use few names, small amounts, and boundary values for
+//! times and call numbers.
 
 use machine::command::SessionAction;
 use machine::row::HaltMode;
@@ -6,24 +7,25 @@ use proptest::prelude::*;
 
 use super::names::{ACCOUNTS, GUARD_SCOPES, GUARDS, PEOPLE, SCOPES};
 
-/// A command in terms of what there is: places count from the first, and say nothing where there is none.
+/// An abstract command that refers to sessions, approvals and other objects by index. A step is
+/// skipped if its object does not exist.
 #[derive(Debug, Clone)]
 pub enum Step {
-    /// Log time goes on by so many seconds.
+    /// Advances log time by this many seconds.
     Wait(u64),
-    /// A command of before comes again, counted backwards.
+    /// Resends an earlier command. Zero is the most recent one.
     Again(usize),
     Register {
         agent: usize,
         resume: Option<usize>,
         request: Option<u8>,
-        /// A named guard.
+        /// The index of a named guard.
         guard: Option<usize>,
-        /// The agent's own name of the run.
+        /// The session key, which is the agent's own name for the run.
         key: Option<u8>,
     },
     Call(Call),
-    /// The held call of an approval, or what a person put in its place, is sent.
+    /// Sends the original call of an approval, or its successor.
     Follow {
         approval: usize,
         successor: bool,
@@ -44,20 +46,21 @@ pub enum Step {
         amount: i64,
         request: u16,
     },
-    /// Nothing gives back all that was spent.
+    /// Adjusts an account's spending. If `amount` is `None`, all spending is refunded.
     Adjust {
         account: usize,
         amount: Option<i64>,
         request: u16,
     },
-    /// One of a few meters; 0 removes it.
+    /// Sets one of four meters. An amount of zero removes it.
     Meter {
         account: usize,
         meter: usize,
         amount: i64,
         request: u16,
     },
-    /// A slice for `team`, or for `left` from the organization or from `team`; no amount returns it.
+    /// Allocates budget to `team` from the organization, or to `left` from the organization or from
+    /// `team`. If `amount` is `None`, the allocation is returned.
     Allocation {
         kind: usize,
         amount: Option<i64>,
@@ -92,7 +95,7 @@ pub enum Step {
         by: usize,
         approval: usize,
         decision: Said,
-        /// The approver saw something else.
+        /// Whether the approver saw outdated information.
         stale: bool,
         request: u16,
     },
@@ -112,12 +115,12 @@ pub enum Step {
     Init,
 }
 
-/// What a person says.
+/// An approver's decision.
 #[derive(Debug, Clone, Copy)]
 pub enum Said {
     Approve,
     Reject,
-    /// Other arguments, and a nonce; 0 lets the cluster draw it.
+    /// Replaces the arguments and the nonce. If the nonce is zero, the cluster generates one.
     Modify(u8, u64),
     Defer,
     Escalate,
@@ -126,12 +129,13 @@ pub enum Said {
 #[derive(Debug, Clone)]
 pub struct Call {
     pub session: usize,
+    /// Whether an agent other than the session's owner sends the call.
     pub stranger: bool,
-    /// 0 is the next one.
+    /// The call number. Zero selects the next unused number.
     pub number: u64,
-    /// 0 is one that is not used yet.
+    /// The nonce. Zero derives it from the call number.
     pub nonce: u64,
-    /// The cluster gives both, where the call has a request.
+    /// Whether the cluster assigns the number and the nonce. This requires a request ID.
     pub unnumbered: bool,
     pub tool: u8,
     pub digest: u8,
@@ -139,7 +143,7 @@ pub struct Call {
     pub cost: Option<i64>,
     pub request: Option<u8>,
     pub approval: Option<usize>,
-    /// The rules' facts are of other guards than those that are current.
+    /// Whether the policy rules were evaluated against outdated guards.
     pub stale: bool,
     pub parent: bool,
 }
@@ -147,7 +151,7 @@ pub struct Call {
 #[derive(Debug, Clone)]
 pub struct Report {
     pub session: usize,
-    /// An open hold, or none of them.
+    /// The index of the hold to settle. If this is `None`, the report uses `number`.
     pub hold: Option<usize>,
     pub number: u64,
     pub cost: Option<i64>,
@@ -183,7 +187,7 @@ pub fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Sessions that steps may name.
+/// The number of sessions that steps can refer to.
 pub const SESSIONS: usize = 3;
 
 fn session() -> impl Strategy<Value = usize> {
@@ -194,7 +198,7 @@ fn flag(odds: f64) -> impl Strategy<Value = bool> {
     proptest::bool::weighted(odds)
 }
 
-/// Operators' requests: most are new, some come again.
+/// Generates the request ID of an admin command. Most IDs are new, but some repeat.
 fn request() -> impl Strategy<Value = u16> {
     prop_oneof![1 => 0..60_u16, 4 => 60..u16::MAX]
 }
@@ -317,7 +321,8 @@ fn follows() -> impl Strategy<Value = Step> {
     })
 }
 
-/// Keys and seals, and what only leaves an entry.
+/// Generates key registrations, seals, a repeated `Init`, and commands that only write an audit
+/// entry.
 fn rare() -> impl Strategy<Value = Step> {
     prop_oneof![
         1 => (0..3_u8).prop_map(Step::Key),

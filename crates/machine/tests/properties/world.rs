@@ -1,4 +1,5 @@
-//! A machine that is told steps; what it promised is checked after every batch.
+//! An in-memory state machine that applies steps and checks the invariants and the oracle after
+//! every batch.
 
 use audit::Entry;
 use decision::{NanoUsd, SessionId};
@@ -24,7 +25,7 @@ pub struct World {
 }
 
 impl World {
-    /// A formed cluster, under one of the guards.
+    /// Returns an initialized cluster whose default guard is the Nth test guard.
     pub fn formed(guard: usize) -> Self {
         let mut world = Self {
             now: 1_000_000_000,
@@ -34,7 +35,7 @@ impl World {
         world
     }
 
-    /// Applies steps as one batch, and checks everything.
+    /// Applies the steps as one batch and runs all checks.
     pub fn take(&mut self, steps: &[Step]) -> Checked {
         let commands = self
             .cast
@@ -42,9 +43,10 @@ impl World {
         self.commit(commands)
     }
 
-    /// After everything, all that is due is done in the end: money is free of holds, and no session is left.
+    /// Ends all activity, fires all timers, and checks that no holds, sessions or other temporary
+    /// rows remain.
     pub fn wind_up(&mut self) -> Checked {
-        // The benchmark's sessions do not end by themselves.
+        // Terminate the sessions, because some of them never end by themselves.
         let going_on = |(key, row): (&Key, &Row)| match (key, row) {
             (Key::Session(id), Row::Session(session)) if session.ended_at.is_none() => Some(id.clone()),
             _ => None,
@@ -60,7 +62,8 @@ impl World {
                 request,
             })])?;
         }
-        // Who was under a tree's halt is remembered until it is released, by two people where two have to.
+        // An agent's membership in a halted tree is stored until the halt is released. Two users
+        // release each halt, in case the two-person rule applies.
         let engaged = |(key, row): (&Key, &Row)| match (key, row) {
             (Key::Halt(scope), Row::Halt(halt)) if halt.engaged => Some(scope.clone()),
             _ => None,
@@ -78,7 +81,7 @@ impl World {
                 incident_id: String::new(),
             })])?;
         }
-        // So is what a tripped session latched, until somebody resets it.
+        // A latch is also stored until it is reset.
         let latched = |(key, row): (&Key, &Row)| match (key, row) {
             (Key::Tally(scope), Row::ScopeState(_)) => Some(scope.clone()),
             _ => None,
@@ -107,7 +110,7 @@ impl World {
                 | (Key::Session(_) | Key::SessionOf(..) | Key::Call(..) | Key::Hold(..), _)
                 | (Key::Nonces(..) | Key::Request(..) | Key::Due(..) | Key::Tally(_), _)
                 | (Key::Approval(_) | Key::ApprovalOf(..), _) => {
-                    return Err(format!("{key:?} is left"));
+                    return Err(format!("row {key:?} was never deleted"));
                 }
                 _ => {}
             }
@@ -115,7 +118,7 @@ impl World {
         Ok(())
     }
 
-    /// The log applied again from nothing.
+    /// Replays the log on an empty state and returns the resulting rows and audit entries.
     pub fn replayed(&self) -> (Rows, Vec<Entry>) {
         let (mut rows, mut entries) = (Rows::new(), Vec::new());
         for (place, batch) in self.log.iter().enumerate() {
@@ -142,10 +145,10 @@ impl World {
         let broken = invariants::broken(&self.rows);
         ensure(broken.is_empty(), || broken.join("; "))?;
         ensure(applied.replies.len() == batch.commands.len(), || {
-            "an answer is missing".into()
+            "the number of replies differs from the number of commands".into()
         })?;
         self.promises.check(before, &self.rows, batch, applied)?;
-        // Of one command alone it is known what was before it.
+        // The state immediately before a command is known only if it is alone in its batch.
         if let ([command], [reply]) = (batch.commands.as_slice(), applied.replies.as_slice()) {
             self.check_alone(before, command, reply)?;
         }
@@ -166,7 +169,8 @@ impl World {
         }
     }
 
-    /// An answer that was given before, or a refusal, leaves everything but time and chain as it was.
+    /// Checks that a replayed reply or a rejection changed nothing except log time and the audit
+    /// chain.
     fn check_untouched(&self, before: &Rows, command: &Command) -> Checked {
         let still = |rows: &Rows| -> Rows {
             let own = |key: &Key| !matches!(key, Key::Cluster | Key::Chain);
@@ -176,7 +180,7 @@ impl World {
                 .collect()
         };
         ensure(still(before) == still(&self.rows), || {
-            format!("{command:?} changed something")
+            format!("{command:?} changed the state, although it was replayed or rejected")
         })
     }
 }

@@ -1,4 +1,5 @@
-//! One session of acme's bot-1 under the guard `g`, below which three calls have run: A, B, A.
+//! A fixture with one session of `acme/bot-1` under the guard `g`. The session has made three
+//! calls, with the arguments A, B and A.
 
 use std::collections::BTreeMap;
 
@@ -21,11 +22,11 @@ pub struct World {
     pub session: SessionId,
 }
 
-/// The number and the nonce of the call that is looked at; those before it have 1, 2 and 3.
+/// The number and nonce of the call under test. The earlier calls use 1, 2 and 3.
 pub const ASKED: u64 = 10;
 
 impl World {
-    /// After three calls, with enough money everywhere.
+    /// Creates the fixture, with enough money in every account.
     pub fn under(default_guard: Guard) -> Self {
         let mut world = Self {
             rows: BTreeMap::new(),
@@ -89,7 +90,7 @@ impl World {
         }
     }
 
-    /// The call that is looked at, before a cause changes it: A once more.
+    /// Returns the call under test, before any cause changes it. It repeats the arguments A.
     pub fn asked(&self) -> PreExec {
         PreExec {
             by: bot(),
@@ -111,10 +112,11 @@ impl World {
         }
     }
 
-    /// What the rules of the guard `g` found, under the guards that are current.
+    /// Returns policy rule results for the current guard path, with `matched` as the result for
+    /// `g`.
     pub fn facts(&self, matched: decision::policy::Matched) -> RuleFacts {
         let Some(Row::Session(session)) = self.rows.get(&Key::Session(self.session.clone())) else {
-            panic!("no session")
+            panic!("the session does not exist")
         };
         let session: &Session = session;
         let leash = GuardPath::of(&self.rows, session).unwrap();
@@ -151,7 +153,7 @@ impl World {
         }));
     }
 
-    /// Books on the session's account, so that less is left of it.
+    /// Charges `amount` nanodollars to the session's account.
     pub fn adjust(&mut self, amount: i64) {
         let request = self.request();
         self.apply(Command::AdjustSpend(AdjustSpend {
@@ -188,7 +190,7 @@ impl World {
         }));
     }
 
-    /// Opens the circuit: the first call costs more than the guard lets the session.
+    /// Trips the circuit breaker by settling the first call at the session's cost limit.
     pub fn trip(&mut self) {
         self.put(Guard {
             max_cost: Some(NanoUsd::new(1)),
@@ -214,10 +216,10 @@ impl World {
         self.put(wide());
     }
 
-    /// A person lets the held call run.
+    /// Approves a pending call.
     pub fn approve(&mut self, id: &ApprovalId) {
         let Some(Row::Approval(approval)) = self.rows.get(&Key::Approval(id.clone())) else {
-            panic!("no approval {id}")
+            panic!("approval {id} does not exist")
         };
         let info_digest = approval.info_digest;
         let request = self.request();
@@ -246,7 +248,8 @@ impl World {
     }
 }
 
-/// The guard `g` before a cause tightens it: it counts everything and stops nothing.
+/// Returns the guard `g` before any cause tightens it. Its counters are enabled, but its limits are
+/// too high to deny a call.
 pub fn wide() -> Guard {
     Guard {
         agents: vec![AgentPattern::Exact(AgentId::parse("bot-1").unwrap())],

@@ -1,4 +1,4 @@
-//! What people say of held calls, and what a node would find with rules.
+//! Script commands for approvals and console sessions, and simulated results of policy rules.
 
 use decision::policy::{Denied, Matched};
 use decision::{ApprovalId, CredentialId, Digest, OrganizationId, RuleId, SessionId};
@@ -13,7 +13,10 @@ use super::Script;
 use super::parse::{Failed, flag, number, request, required};
 
 impl Script {
-    /// What a node would find with the rules of its own guard: `rules=current deny=no-b/trips ask=big cost_rule=0.5`.
+    /// Builds the policy rule results that a node would attach to a call, from arguments such as
+    /// `rules=current deny=no-b/trips ask=big
+    /// cost_rule=0.5`. They apply to the innermost guard, except for `root_denies`, which applies
+    /// to the outermost.
     pub fn rule_facts(
         &self,
         args: &mut ArgumentConsumer<'_>,
@@ -23,7 +26,7 @@ impl Script {
             return Ok(None);
         };
         let Some(Row::Session(row)) = self.rows.get(&Key::Session(session.clone())) else {
-            return Err("rules of which session?".into());
+            return Err("`rules` requires an existing session".into());
         };
         let leash = machine::GuardPath::of(&self.rows, row)?;
         let policy_digest = match known {
@@ -38,9 +41,9 @@ impl Script {
             let rule = RuleId::parse(rule)?;
             Ok(Denied { rule, trips })
         };
-        let outermost = matched.first_mut().ok_or("a leash has guards")?;
+        let outermost = matched.first_mut().ok_or("the guard path is empty")?;
         outermost.denied = args.take_key("root_denies").map(denied).transpose()?;
-        let found = matched.last_mut().ok_or("a leash has guards")?;
+        let found = matched.last_mut().ok_or("the guard path is empty")?;
         if let Some(rule) = args.take_key("deny") {
             found.denied = Some(denied(rule)?);
         }
@@ -54,7 +57,8 @@ impl Script {
         }))
     }
 
-    /// `approve 1`, with the digest of what is shown unless the line says `info=`.
+    /// Parses an approver's decision, such as `approve 1`. The command carries the approval's
+    /// current info digest, unless the line specifies `info=`.
     pub fn decide(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
         let approval = self.approval(args.next_pos().unwrap_or("1"))?;
         let shown = match self.rows.get(&Key::Approval(approval.clone())) {
@@ -108,11 +112,12 @@ impl Script {
         let minted = number.checked_sub(1).and_then(|place| self.approvals.get(place));
         minted
             .cloned()
-            .ok_or_else(|| format!("no approval {number}").into())
+            .ok_or_else(|| format!("approval {number} does not exist").into())
     }
 }
 
-/// `link l1`, `open b1 with=l1`, `used b1`, `leave with=b1`, `leave of=acme by=globex`.
+/// Parses a console command: `link l1`, `open b1 with=l1`, `used b1`, `leave with=b1` or
+/// `leave of=acme by=globex`.
 pub fn person_at_console(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
     let operator = |organization: &str| -> Result<Principal, Failed> {
         Ok(Principal {
@@ -129,7 +134,7 @@ pub fn person_at_console(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<
         ..operator(args.take_key("by").unwrap_or(of))?
     };
     let mut id = || -> Result<CredentialId, Failed> {
-        Ok(CredentialId::parse(args.next_pos().ok_or("which session?")?)?)
+        Ok(CredentialId::parse(args.next_pos().ok_or("missing console session ID")?)?)
     };
     Ok(match name {
         "used" => Command::ConsoleUsed(ConsoleUsed { id: id()? }),

@@ -1,4 +1,4 @@
-//! Lines about catalogues, signals, labels and bundles.
+//! Script commands and guard settings for tool catalogs, signals, labels and bundles.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,13 +20,13 @@ impl Script {
         let labels: BTreeSet<Word> = words(args.take_key("labels").unwrap_or_default())?;
         let own_request = format!("{name}{}", self.index);
         Ok(match name {
-            // A call as a node proposes it; its one argument is `text`.
+            // A call whose policy rules are evaluated as a node would. Its only argument is `text`.
             "judged" => {
                 let times = args.take_key("times").map_or(Ok(1), str::parse)?;
                 let text = args.take_key("text").unwrap_or_default().repeat(times);
                 let params = Value::Object(vec![("text".into(), Value::String(text.into()))]);
                 let mut call = self.pre_exec(args)?;
-                let session = self.rows.session(&call.session)?.ok_or("no session")?;
+                let session = self.rows.session(&call.session)?.ok_or("the session does not exist")?;
                 let looked_at = (
                     &BTreeMap::new(),
                     (call.params == Params::Clear).then_some(&params),
@@ -51,7 +51,7 @@ impl Script {
                 justification: "looked at".to_owned(),
                 request: required(request(args)?, &own_request),
             }),
-            // `bundle SCOPE "SCOPE<PARENT" signed=1`, each with the settings of the line.
+            // `bundle SCOPE "SCOPE<PARENT" signed=1`. Every guard gets the settings on the line.
             _ => {
                 let (by, request) = (operator(args)?, required(request(args)?, &own_request));
                 let signer = args.take_key("signed").map(signer).transpose()?;
@@ -82,7 +82,8 @@ impl Script {
     }
 }
 
-/// `fact="send; sinks egress; mail *@acme"`, `denies="id; signals shell.*; given blocked/3; labels a,b"`, and so on.
+/// Applies a catalog or policy setting, such as `fact="send; sinks egress; mail *@acme"` or
+/// `denies="id; signals shell.*; given blocked/3; labels a,b"`.
 pub fn setting(guard: &mut Guard, key: &str, value: &str) -> Result<(), Failed> {
     let (name, rest) = value.split_once("; ").unwrap_or((value, ""));
     let parts = rest

@@ -1,4 +1,4 @@
-//! How answers and entries are written.
+//! Formats replies, audit entries and rows as script output.
 
 use std::collections::BTreeMap;
 
@@ -148,7 +148,7 @@ pub fn seconds(time: Timestamp) -> String {
     }
 }
 
-/// How many rows each table has, but for those that are always there.
+/// Formats the number of rows in each nonempty table.
 pub fn tables(rows: &BTreeMap<Key, Row>) -> String {
     let mut counts = BTreeMap::<String, u64>::new();
     for key in rows.keys() {
@@ -229,7 +229,7 @@ impl super::Script {
             output.push_str(&line);
             output.push('\n');
         }
-        // Of the newest entry that has any.
+        // Print the facts of the newest entry that has any.
         if let ("facts", Some(entry)) = (what, self.entries.iter().rfind(|entry| entry.facts.is_some())) {
             let lines = audit::facts::lines(entry).unwrap().into_iter();
             output = lines.map(|(name, value)| format!("{name}: {value}\n")).collect();

@@ -1,4 +1,4 @@
-//! Operators' lines about accounts.
+//! Script commands for budgets, allocations and meters.
 
 use decision::{GuardId, MeterName, NanoUsd, Pattern, Period};
 use goldenscript::ArgumentConsumer;
@@ -14,14 +14,14 @@ use super::parse::{Failed, operator, request, required};
 impl Script {
     pub fn money(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
         let by = operator(args)?;
-        let account = args.next_pos().ok_or("which account?")?;
+        let account = args.next_pos().ok_or("missing account")?;
         let account = match account.strip_prefix("session/") {
             Some(session) => AccountId::Session(self.session(session)?),
             None => account.parse()?,
         };
         let request = required(request(args)?, &format!("{name}{}", self.index));
         let justification = if name == "adjust" { "looked at" } else { "" }.to_owned();
-        let mut word = || args.next_pos().ok_or("a word is missing");
+        let mut word = || args.next_pos().ok_or("missing positional argument");
         macro_rules! order {
             ($order:ident $(, $field:ident = $value:expr)*) => {
                 Command::$order($order { by, account, request, justification $(, $field: $value)* })
@@ -50,19 +50,19 @@ fn limit(word: &str) -> Result<Limit, Failed> {
     })
 }
 
-/// `daily 1.00 unit=usd period=day tool=… model=… alert=80`, or `daily off`.
+/// Parses `daily 1.00 unit=usd period=day tool=… model=… alert=80`, or `daily off`.
 fn meter(args: &mut ArgumentConsumer<'_>) -> Result<MeterChange, Failed> {
-    let name = MeterName::parse(args.next_pos().ok_or("which meter?")?)?;
-    let unit = Unit::from_word(args.take_key("unit").unwrap_or("usd")).ok_or("unit?")?;
+    let name = MeterName::parse(args.next_pos().ok_or("missing meter name")?)?;
+    let unit = Unit::from_word(args.take_key("unit").unwrap_or("usd")).ok_or("unknown unit")?;
     Ok(MeterChange::Put(Meter {
-        amount: match args.next_pos().ok_or("how much?")? {
+        amount: match args.next_pos().ok_or("missing meter limit")? {
             "off" => return Ok(MeterChange::Remove(name)),
             dollars if unit == Unit::Usd => dollars.parse::<NanoUsd>()?.nanos(),
             number => number.parse()?,
         },
         name,
         unit,
-        period: Period::from_word(args.take_key("period").unwrap_or("day")).ok_or("period?")?,
+        period: Period::from_word(args.take_key("period").unwrap_or("day")).ok_or("unknown period")?,
         offset_minutes: args.take_key("offset").unwrap_or("0").parse()?,
         tools: Vec::from_iter(args.take_key("tool").map(Pattern::parse).transpose()?),
         models: Vec::from_iter(args.take_key("model").map(Pattern::parse).transpose()?),

@@ -1,4 +1,4 @@
-//! How lines are read.
+//! Parsers for the arguments of script commands.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -26,7 +26,7 @@ pub fn span(text: &str) -> Result<DurationNs, Failed> {
         "ns" => DurationNs::from_nanos(count),
         "s" => DurationNs::from_secs(count),
         "h" => DurationNs::from_secs(count * 3600),
-        other => return Err(format!("no unit {other}").into()),
+        other => return Err(format!("unknown duration unit: {other}").into()),
     })
 }
 
@@ -55,7 +55,7 @@ pub fn id<T, E: Error + 'static>(
     Ok(parse(args.take_key(key).unwrap_or(default))?)
 }
 
-/// `req=r1`, and `payload=other` where the same id comes with something else.
+/// Parses the request ID (`req=r1`). Add `payload=other` to reuse an ID with a different payload.
 pub fn request(args: &mut ArgumentConsumer<'_>) -> Result<Option<Request>, Failed> {
     let payload = Digest::of(args.take_key("payload").unwrap_or("the same").as_bytes());
     let id = args.take_key("req").map(RequestId::parse).transpose()?;
@@ -79,7 +79,7 @@ pub fn root() -> Principal {
     }
 }
 
-/// `by=acme` is that organization's operator; without it, the cluster's administrator.
+/// Returns the operator of the organization in `by=`, or the cluster admin if `by` is absent.
 pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, Failed> {
     Ok(match args.take_key("by") {
         None => root(),
@@ -97,7 +97,8 @@ pub fn signer(seed: &str) -> Result<Signer, Failed> {
     Ok(Signer::from_seed(&[seed.parse()?; 32]))
 }
 
-/// The shipped default with what the line changes of it; `off` unsets.
+/// Returns the default guard with the settings on the line applied. The value `off` disables a
+/// setting.
 pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
     let mut guard = Guard::default();
     while let Some((key, value)) = args.next_key() {
@@ -111,7 +112,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                     other => return Err(unknown(other)),
                 }
             }
-            // Off is all that looks at repetition.
+            // `repeats=off` also disables all breakers.
             "repeats" if value == "off" => {
                 guard.max_repeat_calls = None;
                 guard.breakers = Breakers::off();
@@ -120,7 +121,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             "amplify" => guard.error_amplification = value.parse()?,
             "timeout" => guard.timeout = Some(span(value)?),
             "window" => {
-                let (calls, duration) = value.split_once('/').ok_or("calls/span")?;
+                let (calls, duration) = value.split_once('/').ok_or("expected CALLS/DURATION")?;
                 let (max_calls, duration) = (calls.parse()?, span(duration)?);
                 guard.window = Some(Window { duration, max_calls });
             }
@@ -132,7 +133,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                     "always" => HitlRule::Always,
                     "on_deny" => HitlRule::OnDeny,
                     percent => {
-                        HitlRule::OnThreshold(PerBillion::from_percent(percent.parse()?).ok_or("percent")?)
+                        HitlRule::OnThreshold(PerBillion::from_percent(percent.parse()?).ok_or("invalid percentage")?)
                     }
                 }
             }
@@ -174,20 +175,20 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             "result_aware" => guard.breakers.result_aware = value.parse()?,
             "streak" => guard.breakers.name_streak = Some(value.parse()?),
             "loops" if value == "off" => guard.breakers.loops = None,
-            // Those that were shipped before loops were looked for, beside which they may be set.
+            // Replaces the default loop detector with the retry storm and cycle breakers.
             "breakers" if value == "older" => guard.breakers = Breakers { storm: Some(Default::default()), cycle: Some(Default::default()), result_aware: true, ..Breakers::off() },
             "storm" if value == "off" => guard.breakers.storm = None,
             "cycle" if value == "off" => guard.breakers.cycle = None,
             "denials" => guard.breakers.denials = Some(value.parse()?),
             "errors" => {
-                let (ratio, outcomes) = value.split_once('/').ok_or("percent/outcomes")?;
+                let (ratio, outcomes) = value.split_once('/').ok_or("expected PERCENT/OUTCOMES")?;
                 guard.breakers.error_rate = Some(ErrorRate {
                     outcomes: outcomes.parse()?,
-                    ratio: PerBillion::from_percent(ratio.parse()?).ok_or("percent")?,
+                    ratio: PerBillion::from_percent(ratio.parse()?).ok_or("invalid percentage")?,
                 });
             }
             "rate" => {
-                let (calls, span_text) = value.split_once('/').ok_or("calls/span")?;
+                let (calls, span_text) = value.split_once('/').ok_or("expected CALLS/DURATION")?;
                 guard.rate = Some(Rate {
                     calls: calls.parse()?,
                     span: span(span_text)?,
@@ -197,7 +198,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             "max_tokens" => guard.max_tokens = Some(value.parse()?),
             "max_cost" => guard.max_cost = Some(value.parse()?),
             "price" => {
-                let (tool, cost) = value.split_once('/').ok_or("tool/cost")?;
+                let (tool, cost) = value.split_once('/').ok_or("expected TOOL/COST")?;
                 let tool = ToolPattern::parse(tool)?;
                 guard.prices.tools.push(ToolPrice {
                     tool,
@@ -206,7 +207,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             }
             "model" => {
                 let mut words = value.split('/');
-                let mut word = || words.next().ok_or("model/input/output");
+                let mut word = || words.next().ok_or("expected MODEL/INPUT/OUTPUT");
                 guard.prices.models.push(ModelPrice {
                     model: Pattern::parse(word()?)?,
                     price: TokenPrice {
@@ -224,8 +225,8 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
                 ask: true,
             }),
             "tool_window" => {
-                let (tool, window) = value.split_once('/').ok_or("tool/calls/span")?;
-                let (calls, duration) = window.split_once('/').ok_or("tool/calls/span")?;
+                let (tool, window) = value.split_once('/').ok_or("expected TOOL/CALLS/DURATION")?;
+                let (calls, duration) = window.split_once('/').ok_or("expected TOOL/CALLS/DURATION")?;
                 guard.tool_limits.push(ToolLimit {
                     tool: ToolPattern::parse(tool)?,
                     max_repeat_calls: None,
@@ -241,7 +242,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             "follow" => guard.follow_approvals = Some(value.parse()?),
             "many" => guard.shared_session = Some(value.parse()?),
             "tool_repeats" => {
-                let (tool, most) = value.split_once('/').ok_or("tool/repeats")?;
+                let (tool, most) = value.split_once('/').ok_or("expected TOOL/REPEATS")?;
                 guard.tool_limits.push(ToolLimit {
                     tool: ToolPattern::parse(tool)?,
                     max_repeat_calls: Some(most.parse()?),
@@ -271,7 +272,8 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, Failed> {
             "warn" => guard.warn_at = PerBillion::from_percent(value.parse()?),
             "max_overdraft" => guard.max_overdraft = Some(value.parse()?),
             "version" => guard.version = value.parse()?,
-            // The rules' facts come with the calls; here it only counts that there are rules.
+            // A placeholder rule. The calls carry the rule results, so the guard only needs to have
+            // a rule.
             "rule" => guard
                 .rules
                 .push(policy::Rule::new(RuleId::parse(value)?, policy::Effect::Ask)),
@@ -295,5 +297,5 @@ fn patterns(list: &str) -> Result<Vec<ToolPattern>, Failed> {
 }
 
 pub fn unknown(word: impl Display) -> Failed {
-    format!("unknown: {word}").into()
+    format!("unknown setting or value: {word}").into()
 }

@@ -1,4 +1,4 @@
-//! A restore over rows in memory.
+//! Runs a restore on in-memory rows.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,8 @@ use machine::restore::Restore;
 use machine::row::{Key, Row};
 use machine::{Change, Overlay, Position, Refusal};
 
-/// Gives the new chain. Its founder's key is that of this seed.
+/// Restores a cluster from `rows` and returns the new audit chain. The signing key of the first
+/// node is derived from `seed`.
 pub fn restore(rows: &mut BTreeMap<Key, Row>, now: Timestamp, seed: u8) -> Result<Vec<Entry>, Refusal> {
     let order = Restore {
         chain_id: format!("chain-{seed}"),

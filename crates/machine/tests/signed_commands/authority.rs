@@ -1,4 +1,4 @@
-//! A certificate authority, and people who sign with what it gave them.
+//! A test CA, and users who sign commands with the certificates that it issues.
 
 use audit::signed_command::{Signature, Statement, TrustStore};
 use decision::Timestamp;
@@ -26,7 +26,7 @@ impl Authority {
         Self { issuer, certificate }
     }
 
-    /// Good through 1970, where the logs of these tests begin.
+    /// Issues a certificate that is valid for the year 1970, when log time starts in these tests.
     pub fn issue(&self, name: &str) -> Person {
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
         (params.not_before, params.not_after) = (date_time_ymd(1970, 1, 1), date_time_ymd(1971, 1, 1));
@@ -35,6 +35,7 @@ impl Authority {
         Person { key, certificate }
     }
 
+    /// Returns a trust store that contains only this CA and requires signatures.
     pub fn alone(&self) -> TrustStore {
         TrustStore {
             trust_domain: "test".into(),
@@ -55,7 +56,7 @@ pub fn statement(command: &Command, cluster: &str, at: u64) -> Statement {
 }
 
 impl Person {
-    /// In whatever name the command has.
+    /// Signs the command with this user's key, regardless of the principal that the command names.
     pub fn signs(&self, mut command: Command, cluster: &str, at: u64) -> Command {
         let statement = statement(&command, cluster, at);
         command.by_mut().unwrap().signature = Some(Box::new(Signature {
