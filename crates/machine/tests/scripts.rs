@@ -99,7 +99,7 @@ impl goldenscript::Runner for Script {
                 String::new()
             }
             "dump" => self.dump(args.next_pos().unwrap_or("accounts")),
-            "missing argument `key`" => self.restored(args.take_key("key").ok_or("whose key?")?.parse()?)?,
+            "from-backup" => self.restored(args.take_key("key").ok_or("missing argument `key`")?.parse()?)?,
             "fill" => self.fill(&mut args)?,
             "parts" => self.parts(&mut args)?,
             "seal" => self.seal(&mut args)?,

@@ -1,4 +1,7 @@
-//! What was promised, as the chain and the answers say it: nothing of it is read from what is checked.
+//! A test oracle for the state machine's guarantees.
+//!
+//! The oracle builds its own model of halts, nonces, approvals and spending from the audit entries
+//! and replies, and checks the state machine's verdicts and rows against that model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,32 +22,32 @@ pub fn ensure(holds: bool, what: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(what()) }
 }
 
-/// A call of a session, by its number.
+/// A session ID and a call number.
 type Called = (String, u64);
 
 #[derive(Default)]
 pub struct Promises {
     head: Option<ChainHead>,
-    /// Scopes that stand stopped, and how hard.
+    /// The scopes that have an engaged halt, with its mode.
     stopped: BTreeMap<String, HaltMode>,
-    /// Nonces of each session that were allowed.
+    /// The session IDs and nonces of allowed calls.
     allowed: BTreeSet<(String, u64)>,
-    /// Nonces of calls that never run.
+    /// The session IDs and nonces of calls that must never be allowed.
     dead: BTreeSet<(String, u64)>,
     asked: BTreeMap<String, Asked>,
     redeemed: BTreeSet<Called>,
-    /// What each call was charged, and which accounts its hold was taken from.
+    /// The amount charged for each call, and its hold, which lists the accounts to charge.
     charged: BTreeMap<Called, NanoUsd>,
     paths: BTreeMap<Called, Hold>,
-    /// Accounts that were slices at some time.
+    /// The accounts that have been allocations at any time.
     allocated: BTreeSet<AccountId>,
-    /// Periods of meters that were closed.
+    /// The meter periods that have been closed.
     closed: BTreeSet<(String, String)>,
-    /// What was booked by corrections.
+    /// The sum of the adjustments to each account.
     booked: BTreeMap<AccountId, i128>,
 }
 
-/// A question to people.
+/// The oracle's model of an approval request.
 struct Asked {
     session: String,
     nonce: u64,
@@ -59,12 +62,12 @@ enum Said {
     Nothing,
     Approve,
     Modify,
-    /// Nothing can become of it any more.
+    /// The approval is finished and can no longer authorize a call.
     Over,
 }
 
 impl Promises {
-    /// Follows the chain through one batch, and checks what was told.
+    /// Updates the model with the audit entries of one batch, and checks the entries and replies.
     pub fn check(&mut self, before: &Rows, rows: &Rows, batch: &Batch, applied: &Applied) -> Checked {
         let stopped = self.stopped.clone();
         self.book(batch, applied);
@@ -90,7 +93,7 @@ impl Promises {
         let head = self.head.take().unwrap_or_else(|| ChainHead::empty("chain"));
         let follows = follows(&head, entry);
         self.head = Some(audit::link(&head, entry.clone()).head);
-        ensure(follows, || format!("entry {} does not follow", entry.sequence))
+        ensure(follows, || format!("entry {} does not continue the audit chain", entry.sequence))
     }
 
     fn check_entry(&mut self, rows: &Rows, entry: &Entry, scopes: &[String]) -> Checked {
@@ -114,14 +117,15 @@ impl Promises {
             Kind::SessionRegistered => {
                 let drained = self.stops(scopes, HaltMode::Drain);
                 ensure(drained != Some(HaltMode::Drain), || {
-                    "opened though drained".into()
+                    "a session was opened during a drain".into()
                 })?;
             }
             Kind::SessionUnpaused | Kind::SessionEnded => {
                 let is_paused = self.stops(scopes, HaltMode::Pause).is_some();
                 self.cancel(&entry.session_id, is_paused);
             }
-            // What a pause alone had asked nobody has answered: its call is decided anew.
+            // If an undecided approval that only a pause required expires, its call is decided
+            // again.
             Kind::ApprovalExpired
                 if self
                     .asked
@@ -136,8 +140,8 @@ impl Promises {
             },
             Kind::TicketRedeemed if entry.reason == "redeemed" => {
                 let stopped = self.stops(scopes, HaltMode::Pause);
-                ensure(stopped.is_none(), || "redeemed though stopped".into())?;
-                ensure(self.redeemed.insert(called), || "redeemed twice".into())?;
+                ensure(stopped.is_none(), || "a ticket was redeemed during a halt or pause".into())?;
+                ensure(self.redeemed.insert(called), || "a ticket was redeemed twice".into())?;
             }
             Kind::Allocation => drop(
                 self.allocated
@@ -148,7 +152,7 @@ impl Promises {
                 ensure(
                     self.closed
                         .insert((words[0].clone(), words[words.len() - 1].clone())),
-                    || "closed twice".into(),
+                    || "a meter period was closed twice".into(),
                 )?;
             }
             Kind::Verdict => self.check_verdict(rows, entry, scopes)?,
@@ -175,11 +179,11 @@ impl Promises {
             Some(Verdict::Deny) | None => return Ok(()),
         }
         ensure(self.stops(scopes, HaltMode::Pause).is_none(), || {
-            "allowed though stopped".into()
+            "a call was allowed during a halt or pause".into()
         })?;
-        ensure(!self.dead.contains(&nonce), || "its nonce never runs".into())?;
+        ensure(!self.dead.contains(&nonce), || "a call was allowed after its approval had finished".into())?;
         ensure(self.allowed.insert(nonce), || {
-            "its nonce was allowed before".into()
+            "a nonce was allowed twice".into()
         })?;
         if entry.approval_id.is_empty() {
             return Ok(());
@@ -187,36 +191,37 @@ impl Promises {
         self.check_release(rows, entry)
     }
 
-    /// An approval releases what was decided, once, in its time.
+    /// Checks that an approval authorizes only the approved call, only once, and only before it
+    /// expires.
     fn check_release(&mut self, rows: &Rows, entry: &Entry) -> Checked {
         let id = &entry.approval_id;
-        let asked = self.asked.get(id).ok_or("released by what nobody was asked")?;
+        let asked = self.asked.get(id).ok_or("the call was allowed by an approval that was never requested")?;
         let key = Key::Approval(decision::ApprovalId::parse(id).unwrap());
         let Some(Row::Approval(approval)) = rows.get(&key) else {
-            return Err("released by an approval that is not there".into());
+            return Err("the call was allowed by an approval that has no row".into());
         };
         let approval: &Approval = approval;
         ensure(entry.timestamp < approval.expires_at, || {
-            "released after its time".into()
+            "the call was allowed by an expired approval".into()
         })?;
         ensure(
             entry.tool_name == asked.tool && entry.session_id == asked.session,
-            || "released another tool, or in another session".into(),
+            || "the approval was for another tool or session".into(),
         )?;
         let same = entry.nonce == Some(asked.nonce) && entry.tool_params_hash == asked.arguments;
         match (asked.said, &approval.successor) {
-            (Said::Approve, None) => ensure(same, || "released what was not asked about".into())?,
+            (Said::Approve, None) => ensure(same, || "the allowed call differs from the approved call".into())?,
             (Said::Modify, Some(next)) => {
                 ensure(entry.nonce != Some(asked.nonce), || {
-                    "the modified original runs".into()
+                    "the original call was allowed after it had been modified".into()
                 })?;
                 let is_next = entry.nonce == Some(next.nonce)
                     && entry.tool_params_hash == next.digest.as_bytes().as_slice();
-                ensure(is_next, || "released another successor".into())?;
+                ensure(is_next, || "the allowed call is not the approved successor".into())?;
             }
-            (said, _) => return Err(format!("released, and what was said is {said:?}")),
+            (said, _) => return Err(format!("the call was allowed although the approval's state is {said:?}")),
         }
-        // The successor ran: the original never does.
+        // The approval is consumed. If the successor was allowed, the original must never be.
         self.finish(id);
         Ok(())
     }
@@ -227,7 +232,7 @@ impl Promises {
         }
     }
 
-    /// It is over: its call never runs, unless it just did.
+    /// Marks an approval as finished. Its call must not be allowed from now on.
     fn finish(&mut self, id: &str) {
         if let Some(asked) = self.asked.get_mut(id) {
             asked.said = Said::Over;
@@ -235,7 +240,8 @@ impl Promises {
         }
     }
 
-    /// What a pause alone had asked was taken back with it.
+    /// Cancels a session's open approvals, except those that were withdrawn when their pause was
+    /// released.
     fn cancel(&mut self, session: &str, is_paused: bool) {
         let passed = |asked: &Asked| asked.by_pause && asked.said == Said::Nothing && !is_paused;
         let open = |(_, asked): &(&String, &Asked)| {
@@ -247,7 +253,8 @@ impl Promises {
         }
     }
 
-    /// The mode of a stop above, of those that are at least so hard; a drain is asked for alone.
+    /// Returns the mode of a halt in `scopes` that is at least as strong as `least`. If `least` is
+    /// `Drain`, only a drain matches.
     fn stops(&self, scopes: &[String], least: HaltMode) -> Option<HaltMode> {
         let mut modes = scopes.iter().filter_map(|scope| self.stopped.get(scope));
         if least == HaltMode::Drain {
@@ -256,8 +263,8 @@ impl Promises {
         modes.find(|mode| **mode >= least).copied()
     }
 
-    /// Whatever the answer is made of, new or remembered: it is no ALLOW in a session that was tripped, or below
-    /// what was stopped, all the time.
+    /// Checks an ALLOW reply, whether new or replayed. The session must not have been tripped,
+    /// halted or paused for the entire batch.
     fn check_told(
         &self,
         before: &Rows,
@@ -273,7 +280,7 @@ impl Promises {
             .iter()
             .any(|entry| entry.kind == Kind::CircuitReset && entry.session_id == answer.session.as_str());
         ensure(old.trip.is_none() || reset, || {
-            "an ALLOW was told though tripped".into()
+            "a tripped session received an ALLOW".into()
         })?;
         let entry = Entry {
             session_id: answer.session.to_string(),
@@ -291,16 +298,16 @@ impl Promises {
         };
         let scope = scopes(before, &entry, guards_stay).into_iter().find(still);
         ensure(scope.is_none(), || {
-            format!("an ALLOW was told though {scope:?} is stopped")
+            format!("a session received an ALLOW while {scope:?} was halted or paused")
         })
     }
 
-    /// Notes what is booked otherwise than by calls.
+    /// Records the adjustments in a batch.
     fn book(&mut self, batch: &Batch, applied: &Applied) {
         let head = self.head.as_ref().map_or(0, |head| head.sequence);
         for (command, reply) in batch.commands.iter().zip(&applied.replies) {
             match (command, reply) {
-                // A remembered answer books nothing again; within a batch, one answer counts once.
+                // Count each adjustment once, even if it is retried in this batch or a later one.
                 (Command::AdjustSpend(adjust), Reply::Account(_, place)) if place.sequence > head => {
                     let entry = applied
                         .entries
@@ -318,12 +325,13 @@ impl Promises {
         }
     }
 
-    /// Says whether the correction of this entry was not counted yet.
+    /// Marks the adjustment in an audit entry as counted. Returns `false` if it already was.
     fn corrected(&mut self, sequence: u64) -> bool {
         self.redeemed.insert((String::from("adjustment"), sequence))
     }
 
-    /// What each account has spent is the sum of what its calls were charged, as the chain says.
+    /// Checks that each account's spending equals the charges in the audit log plus its
+    /// adjustments.
     fn check_money(&mut self, rows: &Rows) -> Checked {
         for (key, row) in rows {
             if let (Key::Hold(id, number), Row::Hold(hold)) = (key, row) {
@@ -333,12 +341,13 @@ impl Promises {
         }
         let mut spent = BTreeMap::<&AccountId, i128>::new();
         for (call, charged) in &self.charged {
-            // A call that was allowed and settled in one batch was never seen with its hold.
+            // If a call was allowed and settled in one batch, the oracle never saw its hold.
             let Some(path) = self.paths.get(call) else {
                 return Ok(());
             };
             for account in &path.accounts {
-                // What a guard's account had from before its slice, this model does not follow.
+                // The model does not track what a guard's account spent before it became an
+                // allocation.
                 let as_slice = path.allocations.iter().flatten().any(|(id, _)| id == account);
                 let source = rows
                     .account(account)
@@ -357,12 +366,12 @@ impl Promises {
             let (Key::Account(id), Row::Account(account)) = (key, row) else {
                 continue;
             };
-            // What parts have charged of a hold that is still open is in the chain as well.
+            // The sum includes partial charges against holds that are still open.
             let sum =
                 spent.get(id).copied().unwrap_or_default() + self.booked.get(id).copied().unwrap_or_default();
             ensure(sum == i128::from(account.spent.nanos()), || {
                 format!(
-                    "{id} has spent {}, its calls were charged {sum} nano",
+                    "{id} has spent {}, but its charges add up to {sum} nanodollars",
                     account.spent
                 )
             })?;
@@ -370,18 +379,18 @@ impl Promises {
         Ok(())
     }
 
-    /// At an ALLOW every account of the path had room for the hold: but the session's own at a release, and those
-    /// that are only observed.
+    /// Checks that every account and meter could cover the hold of an allowed call. The exceptions
+    /// are the session's own account if the call was approved, and accounts in observe mode.
     pub fn check_borne(&self, before: &Rows, rows: &Rows, call: &PreExec, answer: &VerdictReply) -> Checked {
         if answer.verdict != Verdict::Allow {
             return Ok(());
         }
         let Some(Row::Hold(hold)) = rows.get(&Key::Hold(call.session.clone(), answer.call_number)) else {
-            return Err("allowed without a hold".into());
+            return Err("the allowed call has no hold".into());
         };
         let leash = GuardPath::of(
             before,
-            session(before, &call.session).ok_or("allowed in no session")?,
+            session(before, &call.session).ok_or("the allowed call has no session")?,
         )
         .unwrap();
         let own = own_account(&leash, before, &call.session);
@@ -389,14 +398,14 @@ impl Promises {
         let observed = leash.enforced().is_some();
         for id in &hold.accounts {
             let Some(Row::Account(account)) = before.get(&Key::Account(id.clone())) else {
-                return Err(format!("{id} is held from, and does not exist"));
+                return Err(format!("the hold refers to account {id}, which does not exist"));
             };
             let is_own = Some(id) == own.as_ref();
             let excepted = is_own && (released || observed) || observed && matches!(id, AccountId::Guard(..));
             let room =
                 Account::available(account).is_none_or(|left| left >= hold.amount && left > NanoUsd::ZERO);
             ensure(room || excepted, || {
-                format!("{id} could not bear {}", hold.amount)
+                format!("account {id} could not cover the hold of {}", hold.amount)
             })?;
         }
         for (id, draws) in hold.metered.iter().flat_map(|metered| &metered.draws) {
@@ -406,7 +415,7 @@ impl Promises {
                 let counts = draws.iter().any(|draw| draw.meter == state.id && draw.counts);
                 let room = state.figures.available(&state.meter) >= 0;
                 ensure(room || !counts || is_lifted, || {
-                    format!("{id} could not bear it: {state:?}")
+                    format!("a meter of account {id} could not cover the hold: {state:?}")
                 })?;
             }
         }
@@ -424,7 +433,8 @@ fn own_account(leash: &GuardPath, rows: &Rows, id: &SessionId) -> Option<Account
     })
 }
 
-/// The scopes above the session of an entry; those of guards only where they did not change meanwhile.
+/// Returns the scopes that contain the entry's session. Guard scopes are included only if no guard
+/// changed in the batch.
 fn scopes(rows: &Rows, entry: &Entry, guards_stay: bool) -> Vec<String> {
     let (organization, agent) = (&entry.organization_id, &entry.agent_id);
     let mut scopes = vec![
@@ -447,7 +457,7 @@ fn scopes(rows: &Rows, entry: &Entry, guards_stay: bool) -> Vec<String> {
     scopes
 }
 
-/// I13.
+/// Checks invariant I13: a session never loses a label, except through a `labels_cleared` entry.
 fn labels_only_grow(before: &Rows, rows: &Rows, applied: &Applied) -> Checked {
     for (key, row) in before.range(Key::Session(SessionId::below_all())..Key::Session(SessionId::above_all()))
     {
