@@ -194,9 +194,9 @@ impl Detail {
             // Of a meter.
             Kind::BudgetSet if text.contains('#') => Self::Words(words.rest()),
             Kind::HaltEngaged => {
-                let (scope, mode) = (words.next()?.to_owned(), HaltMode::from_word(words.next()?)?);
+                let (scope, mode) = (words.next()?.to_owned(), HaltMode::from_name(words.next()?)?);
                 let stays = match words.after("(stays") {
-                    Some(()) => Some(HaltMode::from_word(words.next()?.strip_suffix(')')?)?),
+                    Some(()) => Some(HaltMode::from_name(words.next()?.strip_suffix(')')?)?),
                     None => None,
                 };
                 Self::Engaged {

@@ -259,7 +259,7 @@ mod tests {
     #[test]
     fn numbers_words_and_stored_bytes_of_kinds_agree_and_are_unique() {
         for (place, kind) in Kind::ALL.iter().enumerate() {
-            assert_eq!(Kind::from_word(kind.as_str()), Some(*kind));
+            assert_eq!(Kind::from_name(kind.as_str()), Some(*kind));
             assert!(
                 Kind::ALL[..place]
                     .iter()

@@ -6,7 +6,7 @@
 mod display;
 
 use decision::policy::Hits;
-use decision::{Decision, Digest, Facts, Labels, Signals, Verdict, Word, decide};
+use decision::{Decision, Digest, Facts, Labels, Signals, Verdict, Keyword, decide};
 pub use minicbor::bytes::ByteVec as Bytes;
 use minicbor::data::Type;
 use minicbor::{Decoder, Encode};
@@ -63,7 +63,7 @@ pub struct Usage<'f> {
     pub tokens_out: u64,
     pub duration_ms: u64,
     /// What the caller saw in the result.
-    pub labels: Vec<Word>,
+    pub labels: Vec<Keyword>,
     pub tokens_cached: u64,
     /// What is booked to periods that ended while the call ran.
     pub closed_periods: Vec<String>,
@@ -163,7 +163,7 @@ maps! {
         0 budget, 1 estimate, 2 max_repeat, 3 repeats, 4 same_tool, 5 last_error_signal, 6 error_amplification,
         8 mode, 9 hitl, 10 on_deny_rules, 11 draw, 12 budget_off, 13 halt, 14 pause, 15 status,
         16 malformed, 17 circuit_tripped, 18 nonce, 19 digest, 20 nonce_seen, 21 transition, 22 delegation_failed,
-        23 tool_not_allowed, 24 policy_denied, 25 too_dear, 26 params_missing, 27 ancestor_denied,
+        23 tool_not_allowed, 24 policy_denied, 25 call_limit_exceeded, 26 params_missing, 27 ancestor_denied,
         28 ancestor_observed, 29 organization_exceeded, 30 timed_out, 31 rate_exceeded, 32 window_exceeded,
         33 total_calls_reached, 34 name_repeat_exceeded, 35 retry_storm, 36 loop_detected, 37 opaque, 38 policy_hitl,
         39 type_not_allowed, 40 operation_not_allowed,

@@ -130,7 +130,7 @@ impl AdminCommand {
         let ("command", verb) = lines.next()?? else {
             return None;
         };
-        let order = Self::new(CommandKind::from_word(verb)?);
+        let order = Self::new(CommandKind::from_name(verb)?);
         let order = lines.try_fold(order, |order, line| Some(order.with(line?.0, unescaped(line?.1))))?;
         (order.to_string() == text).then_some(order)
     }

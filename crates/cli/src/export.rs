@@ -153,7 +153,7 @@ impl ExportField<String> for Kind {
     }
 
     fn read(line: String) -> Option<Self> {
-        Self::from_word(&line)
+        Self::from_name(&line)
     }
 }
 
@@ -184,7 +184,7 @@ impl ExportField<Option<String>> for Option<Verdict> {
 
     fn read(line: Option<String>) -> Option<Self> {
         match line {
-            Some(name) => Verdict::from_word(&name).map(Some),
+            Some(name) => Verdict::from_name(&name).map(Some),
             None => Some(None),
         }
     }

@@ -14,7 +14,7 @@ use std::fmt;
 use decision::billionths;
 use decision::decide::{Decision, decide};
 use decision::facts::{BudgetFacts, Facts, HitlRule, HumanDecision, Terminal, Transition};
-use decision::params::json::{InvalidJson, Value};
+use decision::params::json::{JsonError, Value};
 use decision::params::{DEPTH_MAX, SearchDepth, canonical_json, fold, is_opaque};
 use decision::value::digest::Digest;
 use decision::value::money::{NanoUsd, PerBillion};
@@ -30,7 +30,7 @@ const NONCANONICAL_MARKER: &str = "__noncanonical__";
 ///
 /// # Errors
 /// Fails if the file is neither valid JSON nor valid JSON Lines.
-pub fn run_file(text: &[u8]) -> Result<Vec<Outcome>, InvalidJson> {
+pub fn run_file(text: &[u8]) -> Result<Vec<Outcome>, JsonError> {
     match Value::parse(text, FILE_DEPTH_MAX) {
         Ok(file) => Ok(match file.field("fixtures").and_then(Value::as_array) {
             Some(fixtures) => fixtures.iter().map(run).collect(),
@@ -252,12 +252,12 @@ fn read_transition(pending: &Value<'_>, nonces: &mut Nonces) -> Transition {
         Some(Digest::from_hex(text).unwrap_or(Digest::of(text.as_bytes())))
     };
     Transition {
-        decision: HumanDecision::from_word(&folded_field("decision")).unwrap_or(HumanDecision::Unknown),
+        decision: HumanDecision::from_name(&folded_field("decision")).unwrap_or(HumanDecision::Unknown),
         original_nonce: nonces.number(pending.field("original_nonce")),
         original_digest: digest("original_args_digest"),
         successor_nonce: nonces.number(pending.field("successor_nonce")),
         successor_digest: digest("successor_args_digest"),
-        terminal: Terminal::from_word(&folded_field("terminal_status")),
+        terminal: Terminal::from_name(&folded_field("terminal_status")),
         resume_attempt: pending.field("resume_attempt").is_some_and(is_truthy),
     }
 }

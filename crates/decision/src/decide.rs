@@ -80,7 +80,7 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     if let Some(rule_id) = facts.policy_denied {
         builder.deny(Rule::P3, Reason::Policy(rule_id.to_owned()));
     }
-    if facts.too_dear {
+    if facts.call_limit_exceeded {
         builder.deny_final(Rule::P3, Reason::CallLimitExceeded);
     }
     if session_limits_apply && !facts.budget_off {

@@ -46,7 +46,7 @@ pub struct Facts<'a> {
     /// P3: the ID of the first policy rule that denies the call.
     pub policy_denied: Option<&'a str>,
     /// P3: the estimated cost exceeds the per-call limit, `max_call_usd`.
-    pub too_dear: bool,
+    pub call_limit_exceeded: bool,
     /// P3: the guard requires the arguments, but the request does not contain them.
     pub params_missing: bool,
     /// R5, R5b, R8, X: the account's balance, or `None` if there is no account.

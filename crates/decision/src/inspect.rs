@@ -29,7 +29,7 @@ mod url;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::catalogue::{Dialect, Inspect, Kind};
+use crate::catalog::{Dialect, Inspect, Kind};
 use crate::fuel::Fuel;
 use crate::params::json::{Value, is_key};
 use crate::signal::{Signal, Signals};

@@ -10,7 +10,7 @@ use std::fmt;
 use minicbor::{Decode, Encode};
 
 use crate::signal::Signals;
-use crate::value::id::Word;
+use crate::value::id::Keyword;
 
 /// The maximum number of distinct labels that are tracked individually.
 pub const LABELS_MAX: usize = 32;
@@ -22,25 +22,25 @@ pub const LABELS_MAX: usize = 32;
 /// set first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
-pub struct Labels(#[n(0)] pub BTreeMap<Word, u32>);
+pub struct Labels(#[n(0)] pub BTreeMap<Keyword, u32>);
 
 impl Labels {
     /// Returns the count of `label`, or the overflow count if the label is not in the set.
-    pub fn count(&self, label: &Word) -> u32 {
-        let count = self.0.get(label).or_else(|| self.0.get(Word::OVERFLOW));
+    pub fn count(&self, label: &Keyword) -> u32 {
+        let count = self.0.get(label).or_else(|| self.0.get(Keyword::OVERFLOW));
         count.copied().unwrap_or(0)
     }
 
     /// Increments the count of `label`, and returns the label under which it is counted.
-    pub fn add(&mut self, label: &Word) -> Word {
+    pub fn add(&mut self, label: &Keyword) -> Keyword {
         self.raise(label, self.count(label).saturating_add(1))
     }
 
     /// Raises the count of `label` to at least `count`, and returns the label under which it is
     /// counted.
-    pub fn raise(&mut self, label: &Word, count: u32) -> Word {
+    pub fn raise(&mut self, label: &Keyword, count: u32) -> Keyword {
         let has_capacity = self.0.len() < LABELS_MAX || self.0.contains_key(label);
-        let counted_as = if has_capacity { label.clone() } else { Word::overflow() };
+        let counted_as = if has_capacity { label.clone() } else { Keyword::overflow() };
         self.0.insert(counted_as.clone(), count.max(self.count(label)));
         counted_as
     }

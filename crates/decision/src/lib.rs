@@ -96,7 +96,7 @@
 
 pub mod breaker;
 pub mod builtin_rule;
-pub mod catalogue;
+pub mod catalog;
 pub mod decide;
 pub mod facts;
 pub mod fuel;
@@ -123,8 +123,8 @@ pub use params::float::billionths;
 pub use signal::{Signal, Signals};
 pub use value::digest::{Digest, hex, unhex};
 pub use value::id::{
-    AgentId, ApprovalId, CredentialId, GuardId, InvalidId, KeyId, MeterName, OrganizationId, RequestId,
-    RuleId, SessionId, SessionKey, ToolName, Word,
+    AgentId, ApprovalId, CredentialId, GuardId, IdError, KeyId, MeterName, OrganizationId, RequestId,
+    RuleId, SessionId, SessionKey, ToolName, Keyword,
 };
 pub use value::money::{Limit, NanoUsd, PerBillion};
 pub use value::pattern::{Pattern, ToolPattern};

@@ -89,7 +89,7 @@ macro_rules! string_enum {
             }
 
             /// Returns the variant with the given name, or `None` if there is none.
-            pub fn from_word(name: &str) -> Option<Self> {
+            pub fn from_name(name: &str) -> Option<Self> {
                 Self::ALL.iter().copied().find(|variant| variant.as_str() == name)
             }
         }

@@ -12,7 +12,7 @@ use std::borrow::Cow;
 
 use crate::breaker::patterns::{NUMBERS_MAX, Number};
 use crate::params::float::{canonical_float, order_image};
-use crate::params::json::{InvalidJson, Value};
+use crate::params::json::{JsonError, Value};
 use crate::value::digest::Digest;
 
 /// The maximum nesting depth below the top-level object. Deeper arguments are malformed (rule R1).
@@ -70,16 +70,16 @@ impl Inspected<'_> {
 ///
 /// # Errors
 /// Fails if the arguments are not a strict JSON object or contain a number that overflows a double.
-pub fn canonical_params(params_json: &[u8]) -> Result<String, InvalidParams> {
+pub fn canonical_params(params_json: &[u8]) -> Result<String, ParamsError> {
     canonicalize(params_json).map(|(_, canonical)| canonical)
 }
 
 /// The reason why arguments cannot be canonicalized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidParams {
+pub enum ParamsError {
     /// The arguments are not valid JSON.
     #[error(transparent)]
-    Json(#[from] InvalidJson),
+    Json(#[from] JsonError),
     /// The top-level value is not an object.
     #[error("the arguments must be a JSON object")]
     NotAnObject,
@@ -88,12 +88,12 @@ pub enum InvalidParams {
     NotFinite,
 }
 
-fn canonicalize(params_json: &[u8]) -> Result<(Value<'_>, String), InvalidParams> {
+fn canonicalize(params_json: &[u8]) -> Result<(Value<'_>, String), ParamsError> {
     let value = Value::parse(params_json, DEPTH_MAX)?;
     if !matches!(value, Value::Object(_)) {
-        return Err(InvalidParams::NotAnObject);
+        return Err(ParamsError::NotAnObject);
     }
-    let canonical = canonical_json(&value).ok_or(InvalidParams::NotFinite)?;
+    let canonical = canonical_json(&value).ok_or(ParamsError::NotFinite)?;
     Ok((value, canonical))
 }
 

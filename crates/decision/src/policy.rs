@@ -23,17 +23,17 @@ mod value;
 use std::collections::BTreeMap;
 
 pub use decimal::Decimal;
-pub use expr::{Expr, InvalidExpr};
+pub use expr::{Expr, ExprError};
 pub use input::{CallContext, CallInput};
 pub use predicate::{CHOICES_MAX, PATH_MAX, Predicate, TEXT_MAX, Test};
 pub use state_condition::{LabelTest, StateCondition};
 pub use value::Scalar;
 
-use crate::catalogue::{LEVEL_MAX, Tool};
+use crate::catalog::{LEVEL_MAX, Tool};
 use crate::fuel::Fuel;
 use crate::labels::Labels;
 use crate::signal::{Signal, Signals};
-use crate::value::id::{RuleId, Word};
+use crate::value::id::{RuleId, Keyword};
 use crate::value::money::NanoUsd;
 use crate::value::pattern::{Pattern, ToolPattern};
 
@@ -202,7 +202,7 @@ crate::stored! {
         /// The conditions on the session's labels and the tool's catalog entries.
         7 given: Option<StateCondition>,
         /// The labels that a match adds to the session.
-        8 labels: Option<Vec<Word>>,
+        8 labels: Option<Vec<Keyword>>,
         /// Risk points. The sum over all matching rules is recorded but does not affect the
         /// verdict.
         9 points: Option<u32>,
@@ -286,7 +286,7 @@ impl Rule {
     }
 
     /// Returns the labels that the rule's state conditions test.
-    pub fn asks_for(&self) -> impl Iterator<Item = &Word> {
+    pub fn asks_for(&self) -> impl Iterator<Item = &Keyword> {
         self.given
             .iter()
             .flat_map(|given| &given.labels)
@@ -324,7 +324,7 @@ impl Rule {
     ///
     /// # Errors
     /// Returns the first field that exceeds a limit or has an invalid value.
-    pub fn check(&self) -> Result<(), InvalidRule> {
+    pub fn check(&self) -> Result<(), RuleError> {
         let bounds = [
             (
                 "id",
@@ -371,8 +371,8 @@ impl Rule {
         Ok(())
     }
 
-    fn invalid(&self, field: String, must: &'static str) -> InvalidRule {
-        InvalidRule {
+    fn invalid(&self, field: String, must: &'static str) -> RuleError {
+        RuleError {
             rule: self.id.clone(),
             field,
             must,
@@ -393,15 +393,15 @@ impl TagTest {
 ///
 /// # Errors
 /// Fails if there are too many rules, a rule is invalid, or two rules have the same ID.
-pub fn check_rules(rules: &[Rule]) -> Result<(), InvalidRules> {
+pub fn check_rules(rules: &[Rule]) -> Result<(), RuleListError> {
     if rules.len() > RULES_MAX {
-        return Err(InvalidRules::TooMany);
+        return Err(RuleListError::TooMany);
     }
     let mut ids = std::collections::BTreeSet::new();
     for rule in rules {
         rule.check()?;
         if !ids.insert(&rule.id) {
-            return Err(InvalidRules::SameId(rule.id.clone()));
+            return Err(RuleListError::SameId(rule.id.clone()));
         }
     }
     Ok(())
@@ -410,7 +410,7 @@ pub fn check_rules(rules: &[Rule]) -> Result<(), InvalidRules> {
 /// A field of a policy rule is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("rule {rule}: {field} {must}")]
-pub struct InvalidRule {
+pub struct RuleError {
     /// The ID of the rule.
     pub rule: RuleId,
     /// The path of the field, such as `when[2].path`. Indexes start at 0.
@@ -421,7 +421,7 @@ pub struct InvalidRule {
 
 /// The reason why a guard's list of rules is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidRules {
+pub enum RuleListError {
     /// There are more than [`RULES_MAX`] rules.
     #[error("a guard can have at most 64 rules")]
     TooMany,
@@ -430,5 +430,5 @@ pub enum InvalidRules {
     SameId(RuleId),
     /// One of the rules is invalid.
     #[error(transparent)]
-    Rule(#[from] InvalidRule),
+    Rule(#[from] RuleError),
 }

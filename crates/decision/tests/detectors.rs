@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::panic, reason = "test helpers should panic on invalid test data")]
 
 use decision::breaker::patterns::{
-    Breakers, Candidate, Cycle, ErrorRate, InvalidBreakers, Number, Outcome, Outcomes, RecentCall, Storm,
+    Breakers, Candidate, Cycle, ErrorRate, BreakersError, Number, Outcome, Outcomes, RecentCall, Storm,
 };
 use decision::params::inspect;
 use decision::value::digest::Digest;
@@ -500,7 +500,7 @@ fn validation_names_the_out_of_range_setting() {
         ),
     ];
     for (field, breakers) in rows {
-        assert_eq!(breakers.check(), Err(InvalidBreakers { field }), "{breakers:?}");
+        assert_eq!(breakers.check(), Err(BreakersError { field }), "{breakers:?}");
     }
     assert_eq!(cycle(4, 16).check(), Ok(()));
     assert_eq!(Breakers::default().check(), Ok(()));

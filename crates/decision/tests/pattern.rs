@@ -1,7 +1,7 @@
 //! Tests wildcard patterns: matching, validation and worst-case performance.
 
 use decision::value::id::ToolName;
-use decision::value::pattern::{InvalidPattern, Pattern, ToolPattern};
+use decision::value::pattern::{PatternError, Pattern, ToolPattern};
 use proptest::prelude::*;
 
 /// Columns: pattern | tool name | whether it matches.
@@ -60,18 +60,18 @@ fn tool_patterns_match_exact_names_and_wildcards() {
 #[test]
 fn invalid_patterns_are_rejected() {
     for (text, error) in [
-        ("", InvalidPattern::Length),
-        ("a\nb", InvalidPattern::Control),
-        ("a\0", InvalidPattern::Control),
-        ("a\u{85}", InvalidPattern::Control),
+        ("", PatternError::Length),
+        ("a\nb", PatternError::Control),
+        ("a\0", PatternError::Control),
+        ("a\u{85}", PatternError::Control),
     ] {
         assert_eq!(ToolPattern::parse(text), Err(error), "{text:?}");
         assert_eq!(Pattern::parse(text), Err(error), "{text:?}");
     }
     assert!(ToolPattern::parse(&"ü".repeat(128)).is_ok());
-    assert_eq!(ToolPattern::parse(&"a".repeat(129)), Err(InvalidPattern::Length));
+    assert_eq!(ToolPattern::parse(&"a".repeat(129)), Err(PatternError::Length));
     assert!(Pattern::parse(&"a".repeat(256)).is_ok());
-    assert_eq!(Pattern::parse(&"a".repeat(257)), Err(InvalidPattern::Length));
+    assert_eq!(Pattern::parse(&"a".repeat(257)), Err(PatternError::Length));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use decision::params::json::Value;
 use decision::policy::{
-    CallInput, Decimal, Effect, InvalidRules, Matched, Predicate, Rule, Scalar, TagTest, Test, check_rules,
+    CallInput, Decimal, Effect, RuleListError, Matched, Predicate, Rule, Scalar, TagTest, Test, check_rules,
     evaluate,
 };
 use decision::value::id::{RuleId, ToolName};
@@ -458,10 +458,10 @@ fn validation_names_the_invalid_field() {
     assert_eq!(valid.check(), Ok(()));
     assert_eq!(
         check_rules(&[valid.clone(), valid.clone()]),
-        Err(InvalidRules::SameId(valid.id.clone()))
+        Err(RuleListError::SameId(valid.id.clone()))
     );
     let numbered: Vec<_> = (0..65).map(|number| deny(&format!("r{number}"), &[])).collect();
-    assert_eq!(check_rules(&numbered), Err(InvalidRules::TooMany));
+    assert_eq!(check_rules(&numbered), Err(RuleListError::TooMany));
     assert_eq!(check_rules(&numbered[..64]), Ok(()));
 }
 

@@ -241,7 +241,7 @@ impl Call {
             type_not_allowed: flag(6) && flag(19),
             operation_not_allowed: flag(6) && flag(18),
             policy_denied: flag(7).then_some("p1"),
-            too_dear: false,
+            call_limit_exceeded: false,
             params_missing: flag(8),
             budget: self.budget,
             budget_off: flag(9),

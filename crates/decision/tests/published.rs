@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use conformance::Check;
 use decision::breaker::patterns::{Breakers, Candidate, Outcome, RecentCall, Storm};
-use decision::catalogue::{Dialect, Kind};
+use decision::catalog::{Dialect, Kind};
 use decision::params::json::Value;
 use decision::params::{canonical_json, inspect};
 use decision::value::id::ToolName;
@@ -183,10 +183,10 @@ fn published_inspector_edge_cases_have_the_expected_signals() {
                 .flatten()
                 .filter_map(Value::as_str)
         };
-        let dialect = Dialect::from_word(string("dialect")).unwrap_or(Dialect::Generic);
-        let inspect = Kind::from_word(string("as")).map(|kind| signals::inspect(kind, dialect, strings("known")));
+        let dialect = Dialect::from_name(string("dialect")).unwrap_or(Dialect::Generic);
+        let inspect = Kind::from_name(string("as")).map(|kind| signals::inspect(kind, dialect, strings("known")));
         let expected: Signals = strings("signals")
-            .map(|string| Signal::from_word(string).expect("unknown signal name"))
+            .map(|string| Signal::from_name(string).expect("unknown signal name"))
             .collect();
         let found = signals::detect(inspect.as_ref(), case.field("text").expect("missing field `text`").clone());
         assert_eq!(found.to_string(), expected.to_string(), "{line}");

@@ -5,7 +5,7 @@ mod signals;
 
 use std::collections::BTreeSet;
 
-use decision::catalogue::{Dialect, Kind};
+use decision::catalog::{Dialect, Kind};
 use decision::params::json::Value;
 use decision::{DenyReason, Reason, Signal, Signals};
 
@@ -58,7 +58,7 @@ fn every_signal_is_documented_with_a_working_example() {
             continue;
         }
         let (prefix, _) = signal.as_str().split_once('.').unwrap();
-        let inspect = Kind::from_word(prefix).map(|kind| {
+        let inspect = Kind::from_name(prefix).map(|kind| {
             let allowlist: &[&str] = match kind {
                 Kind::Shell => &["git status", "git diff *"],
                 Kind::Sql => &[],

@@ -2,7 +2,7 @@
 
 use decision::value::digest::Digest;
 use decision::value::id::{AgentId, GuardId, KeyId, OrganizationId, RequestId, RuleId, SessionId, ToolName};
-use decision::value::money::{InvalidMoney, NanoUsd, PerBillion};
+use decision::value::money::{MoneyError, NanoUsd, PerBillion};
 use decision::value::time::{DurationNs, Timestamp};
 use decision::verdict::{DenyReason, HaltScope, Reason, Verdict};
 
@@ -19,29 +19,29 @@ fn dollar_amounts_are_parsed_and_formatted_exactly() {
         ("0.123", Ok(123_000_000), "0.123"),
         ("9223372036.854775807", Ok(i64::MAX), "9223372036.854775807"),
         ("-9223372036.854775808", Ok(i64::MIN), "-9223372036.854775808"),
-        ("9223372036.854775808", Err(InvalidMoney::OutOfRange), ""),
+        ("9223372036.854775808", Err(MoneyError::OutOfRange), ""),
         (
             "99999999999999999999999999999999999999999",
-            Err(InvalidMoney::OutOfRange),
+            Err(MoneyError::OutOfRange),
             "",
         ),
-        ("0.0000000001", Err(InvalidMoney::TooFine), ""),
-        ("0.0000000010", Err(InvalidMoney::TooFine), ""),
-        ("", Err(InvalidMoney::NotDecimal), ""),
-        ("-", Err(InvalidMoney::NotDecimal), ""),
-        (".5", Err(InvalidMoney::NotDecimal), ""),
-        ("5.", Err(InvalidMoney::NotDecimal), ""),
-        ("+5", Err(InvalidMoney::NotDecimal), ""),
-        ("--5", Err(InvalidMoney::NotDecimal), ""),
-        ("1e3", Err(InvalidMoney::NotDecimal), ""),
-        ("1.2.3", Err(InvalidMoney::NotDecimal), ""),
-        (" 5", Err(InvalidMoney::NotDecimal), ""),
-        ("5 USD", Err(InvalidMoney::NotDecimal), ""),
-        ("٥", Err(InvalidMoney::NotDecimal), ""),
-        ("NaN", Err(InvalidMoney::NotDecimal), ""),
+        ("0.0000000001", Err(MoneyError::TooFine), ""),
+        ("0.0000000010", Err(MoneyError::TooFine), ""),
+        ("", Err(MoneyError::NotDecimal), ""),
+        ("-", Err(MoneyError::NotDecimal), ""),
+        (".5", Err(MoneyError::NotDecimal), ""),
+        ("5.", Err(MoneyError::NotDecimal), ""),
+        ("+5", Err(MoneyError::NotDecimal), ""),
+        ("--5", Err(MoneyError::NotDecimal), ""),
+        ("1e3", Err(MoneyError::NotDecimal), ""),
+        ("1.2.3", Err(MoneyError::NotDecimal), ""),
+        (" 5", Err(MoneyError::NotDecimal), ""),
+        ("5 USD", Err(MoneyError::NotDecimal), ""),
+        ("٥", Err(MoneyError::NotDecimal), ""),
+        ("NaN", Err(MoneyError::NotDecimal), ""),
     ];
     for (text, nanos, written) in rows {
-        let parsed: Result<NanoUsd, InvalidMoney> = text.parse();
+        let parsed: Result<NanoUsd, MoneyError> = text.parse();
         assert_eq!(parsed.map(NanoUsd::nanos), nanos, "{text:?}");
         if let Ok(amount) = parsed {
             assert_eq!(amount.to_string(), written, "{text:?}");

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use decision::{
-    AgentId, DenyReason, Digest, InvalidId, OrganizationId, Reason, Rule, SessionId, Timestamp, ToolName,
+    AgentId, DenyReason, Digest, IdError, OrganizationId, Reason, Rule, SessionId, Timestamp, ToolName,
     decide,
 };
 
@@ -29,7 +29,7 @@ impl<'g> Replay<'g> {
     ///
     /// # Errors
     /// Never: the names are written here.
-    pub fn new(guard: &'g Guard) -> Result<Self, InvalidId> {
+    pub fn new(guard: &'g Guard) -> Result<Self, IdError> {
         let (organization, agent) = (OrganizationId::parse("replay")?, AgentId::parse("replay")?);
         Ok(Self {
             guard,

@@ -11,7 +11,7 @@ use audit::signed_command::TrustStore;
 use decision::policy::{Hits, Matched};
 use decision::{
     AgentId, ApprovalId, CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Number,
-    OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName, Word,
+    OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName, Keyword,
 };
 use minicbor::bytes::ByteArray;
 
@@ -279,7 +279,7 @@ decision::stored! {
         /// Names the call, in the place of its number.
         12 call: Option<RequestId>,
         /// What the caller saw in the result.
-        13 labels: Option<BTreeSet<Word>>,
+        13 labels: Option<BTreeSet<Keyword>>,
         14 usage: Option<Usage>,
     }
 
@@ -392,7 +392,7 @@ decision::stored! {
         0 by: Principal,
         1 session: SessionId,
         /// Empty for all.
-        2 labels: BTreeSet<Word>,
+        2 labels: BTreeSet<Keyword>,
         3 justification: String,
         4 request: Request,
     }

@@ -4,7 +4,7 @@
 //! byte as `00 FF`, variants are one byte in the order of their declaration.
 
 use decision::{
-    AgentId, ApprovalId, CredentialId, GuardId, InvalidId, OrganizationId, RequestId, SessionId, SessionKey,
+    AgentId, ApprovalId, CredentialId, GuardId, IdError, OrganizationId, RequestId, SessionId, SessionKey,
     Timestamp,
 };
 use machine::row::{Key, Requester, Timer};
@@ -85,7 +85,7 @@ pub(crate) enum KeyError {
     #[error("a key with malformed bytes")]
     Malformed,
     #[error("a key with an {0}")]
-    Name(#[from] InvalidId),
+    Name(#[from] IdError),
 }
 
 /// Encodes a row's key.

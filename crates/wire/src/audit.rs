@@ -110,7 +110,7 @@ pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry 
 pub fn entry(message: &shackle::AuditEntry) -> Result<Entry, ValidationError> {
     Ok(Entry {
         sequence: message.sequence,
-        kind: Kind::from_word(&message.kind)
+        kind: Kind::from_name(&message.kind)
             .ok_or_else(|| ValidationError::new("kind", "is not a known audit entry kind"))?,
         entry_id: parse_uuid(&message.entry_id)
             .ok_or_else(|| ValidationError::new("entry_id", "must be a lowercase UUID"))?,

@@ -122,7 +122,7 @@ pub(crate) fn known<E: TryFrom<i32>>(field: &'static str, value: i32) -> Result<
 pub(crate) fn optional<T>(
     field: &'static str,
     text: &str,
-    parse: impl FnOnce(&str) -> Result<T, decision::InvalidId>,
+    parse: impl FnOnce(&str) -> Result<T, decision::IdError>,
 ) -> Result<Option<T>, ValidationError> {
     match text {
         "" => Ok(None),
@@ -133,7 +133,7 @@ pub(crate) fn optional<T>(
 /// Converts the error from parsing an ID into a [`ValidationError`] for `field`.
 pub(crate) fn id<T>(
     field: &'static str,
-    parsed: Result<T, decision::InvalidId>,
+    parsed: Result<T, decision::IdError>,
 ) -> Result<T, ValidationError> {
     parsed.map_err(|error| ValidationError::new(field, format!("must be {}", error.rule)))
 }

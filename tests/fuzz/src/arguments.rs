@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use decision::catalogue::{Dialect, Inspect, Kind};
+use decision::catalog::{Dialect, Inspect, Kind};
 use decision::fuel::Fuel;
 use decision::inspect::Inspectors;
 use decision::params::json::Value;

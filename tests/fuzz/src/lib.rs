@@ -15,7 +15,7 @@ pub mod export;
 mod node;
 mod rules;
 
-use decision::catalogue::Kind;
+use decision::catalog::Kind;
 
 /// Panics at a finding; none where the input is refused.
 pub type Target = fn(&[u8]) -> Option<()>;

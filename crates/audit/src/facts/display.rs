@@ -4,7 +4,7 @@ use decision::facts::{Mode, Shortfall};
 use decision::policy::Hits;
 use decision::{
     BudgetFacts, Digest, HaltScope, HitlRule, Labels, NanoUsd, PerBillion, ProbabilisticDraw, Rule, RuleSet,
-    Signals, Status, Terminal, Transition, Word,
+    Signals, Status, Terminal, Transition, Keyword,
 };
 
 pub(super) trait Shown {
@@ -36,7 +36,7 @@ macro_rules! shown {
 }
 
 shown! {
-    &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Word => |it| it;
+    &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |it| it;
     Hits => |it| match it.unjudged {
         0 => places(it.hold),
         unjudged => format!("{} unjudged {}", places(it.hold), places(unjudged)),

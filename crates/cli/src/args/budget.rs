@@ -131,10 +131,10 @@ pub struct SetMeter {
     /// Limit per period: US dollars such as `10.00`, or a number of tokens or calls.
     pub amount: String,
     /// `hour`, `day`, `week` (starting on Monday), `month`, or `total` (which never resets).
-    #[arg(long, value_parser = |text: &str| Period::from_word(text).ok_or(FormatError("hour, day, week, month or total")))]
+    #[arg(long, value_parser = |text: &str| Period::from_name(text).ok_or(FormatError("hour, day, week, month or total")))]
     pub period: Period,
     /// `usd`, `tokens` or `calls`.
-    #[arg(long, default_value = "usd", value_parser = |text: &str| Unit::from_word(text).ok_or(FormatError("usd, tokens or calls")))]
+    #[arg(long, default_value = "usd", value_parser = |text: &str| Unit::from_name(text).ok_or(FormatError("usd, tokens or calls")))]
     pub unit: Unit,
     /// UTC offset of the period boundaries, such as `+01:00` or `-08:00`. It does not follow
     /// daylight saving time.

@@ -28,7 +28,7 @@ impl Offline {
     /// Opens a session under a guard, ignoring the guard's parent. There are no approvers, so a
     /// pending call does not block later calls.
     pub fn new(config: &proto::GuardConfig, organization: &str, agent: &str) -> Result<Self, RpcError> {
-        let invalid = |error: decision::InvalidId| ValidationError::new(error.kind, error.to_string());
+        let invalid = |error: decision::IdError| ValidationError::new(error.kind, error.to_string());
         let by = Principal::agent(
             &OrganizationId::parse(organization).map_err(invalid)?,
             &AgentId::parse(agent).map_err(invalid)?,

@@ -266,7 +266,7 @@ impl Breakers {
     /// # Errors
     /// Returns the first setting that is out of range. The ranges exclude settings that would trip
     /// on the first call or could never trip within [`RECENT_MAX`] calls.
-    pub fn check(&self) -> Result<(), InvalidBreakers> {
+    pub fn check(&self) -> Result<(), BreakersError> {
         let recent = u32::try_from(RECENT_MAX).unwrap_or(u32::MAX);
         let in_range = |number: u32, min: u32, max: u32| (min..=max).contains(&number);
         // The defaults are valid, so they can replace disabled detectors in these checks.
@@ -289,7 +289,7 @@ impl Breakers {
         ];
         let invalid = rows.into_iter().find(|(_, is_valid)| !is_valid).map(|(field, _)| field);
         match invalid.or_else(|| self.loops?.out_of_range()) {
-            Some(field) => Err(InvalidBreakers { field }),
+            Some(field) => Err(BreakersError { field }),
             None => Ok(()),
         }
     }
@@ -526,7 +526,7 @@ impl Outcomes {
 /// A circuit breaker setting is out of range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("breakers.{field} is out of range")]
-pub struct InvalidBreakers {
+pub struct BreakersError {
     /// The name of the setting.
     pub field: &'static str,
 }

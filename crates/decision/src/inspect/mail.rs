@@ -5,7 +5,7 @@
 //! arguments, and for markup that leaks data by loading a remote resource.
 
 use super::lookup::{in_word_list, is_allowlisted};
-use crate::catalogue::Inspect;
+use crate::catalog::Inspect;
 use crate::fuel::Fuel;
 use crate::params::json::{Value, is_key};
 use crate::signal::{Signal, Signals};

@@ -2,7 +2,7 @@
 //!
 //! The analysis is purely lexical. It does not access the file system or follow symbolic links.
 
-use crate::catalogue::{Dialect, Inspect};
+use crate::catalog::{Dialect, Inspect};
 use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 

@@ -16,7 +16,7 @@ use base64ct::{Base64, Encoding as _};
 use super::lookup::{in_word_list, is_allowlisted};
 use super::path::{NormalizedPath, PATH_BYTES_MAX};
 use super::{secrets, url};
-use crate::catalogue::Inspect;
+use crate::catalog::Inspect;
 use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;

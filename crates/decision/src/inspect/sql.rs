@@ -5,7 +5,7 @@
 //! parse differently are unresolved, because they could hide a second statement.
 
 use super::lookup::{in_word_list, is_allowlisted};
-use crate::catalogue::{Dialect, Inspect};
+use crate::catalog::{Dialect, Inspect};
 use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;

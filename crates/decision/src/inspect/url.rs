@@ -7,7 +7,7 @@
 use core::net::{Ipv4Addr, Ipv6Addr};
 
 use super::lookup::is_allowlisted;
-use crate::catalogue::Inspect;
+use crate::catalog::Inspect;
 use crate::fuel::Fuel;
 use crate::signal::{Signal, Signals};
 use crate::value::pattern::Pattern;

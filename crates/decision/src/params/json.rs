@@ -33,14 +33,14 @@ impl<'a> Value<'a> {
     /// # Errors
     /// Fails if `text` is not strict JSON, or if values are nested more than `depth_max` levels
     /// below the top-level value.
-    pub fn parse(text: &'a [u8], depth_max: u32) -> Result<Value<'a>, InvalidJson> {
-        let text = std::str::from_utf8(text).map_err(|_| InvalidJson::NotUtf8)?;
+    pub fn parse(text: &'a [u8], depth_max: u32) -> Result<Value<'a>, JsonError> {
+        let text = std::str::from_utf8(text).map_err(|_| JsonError::NotUtf8)?;
         let mut parser = Parser { text, at: 0 };
         let value = parser.value(depth_max)?;
         parser.skip_space();
         match parser.peek() {
             None => Ok(value),
-            Some(_) => Err(InvalidJson::Syntax { at: parser.at }),
+            Some(_) => Err(JsonError::Syntax { at: parser.at }),
         }
     }
 
@@ -87,7 +87,7 @@ pub(crate) fn is_key(name: &str, key: &str) -> bool {
 
 /// The reason why a document is not strict JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidJson {
+pub enum JsonError {
     /// The document is not valid UTF-8.
     #[error("invalid JSON: the input is not valid UTF-8")]
     NotUtf8,
@@ -118,7 +118,7 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    fn value(&mut self, depth_left: u32) -> Result<Value<'a>, InvalidJson> {
+    fn value(&mut self, depth_left: u32) -> Result<Value<'a>, JsonError> {
         self.skip_space();
         match self.peek() {
             Some(b'{') => self.object(depth_left),
@@ -132,12 +132,12 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn object(&mut self, depth_left: u32) -> Result<Value<'a>, InvalidJson> {
+    fn object(&mut self, depth_left: u32) -> Result<Value<'a>, JsonError> {
         let mut fields = Vec::new();
         self.expect("{")?;
         self.skip_space();
         if !self.take("}") {
-            let inner = depth_left.checked_sub(1).ok_or(InvalidJson::TooDeep)?;
+            let inner = depth_left.checked_sub(1).ok_or(JsonError::TooDeep)?;
             loop {
                 self.skip_space();
                 let key = self.string()?;
@@ -157,18 +157,18 @@ impl<'a> Parser<'a> {
             .zip(fields.iter().skip(1))
             .any(|((left, _), (right, _))| left == right);
         if duplicate {
-            Err(InvalidJson::DuplicateKey)
+            Err(JsonError::DuplicateKey)
         } else {
             Ok(Value::Object(fields))
         }
     }
 
-    fn array(&mut self, depth_left: u32) -> Result<Value<'a>, InvalidJson> {
+    fn array(&mut self, depth_left: u32) -> Result<Value<'a>, JsonError> {
         let mut items = Vec::new();
         self.expect("[")?;
         self.skip_space();
         if !self.take("]") {
-            let inner = depth_left.checked_sub(1).ok_or(InvalidJson::TooDeep)?;
+            let inner = depth_left.checked_sub(1).ok_or(JsonError::TooDeep)?;
             loop {
                 items.push(self.value(inner)?);
                 self.skip_space();
@@ -182,7 +182,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses a string, and borrows it from the input if it has no escape sequences.
-    fn string(&mut self) -> Result<Cow<'a, str>, InvalidJson> {
+    fn string(&mut self) -> Result<Cow<'a, str>, JsonError> {
         self.expect("\"")?;
         let mut decoded = Cow::Borrowed(self.plain());
         loop {
@@ -213,7 +213,7 @@ impl<'a> Parser<'a> {
         rest.get(..length).unwrap_or_default()
     }
 
-    fn escape(&mut self) -> Result<char, InvalidJson> {
+    fn escape(&mut self) -> Result<char, JsonError> {
         let escaped = match self.peek() {
             Some(b'"') => '"',
             Some(b'\\') => '\\',
@@ -231,22 +231,22 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses `uXXXX`, and the following escape if this one starts a surrogate pair.
-    fn unicode_escape(&mut self) -> Result<char, InvalidJson> {
+    fn unicode_escape(&mut self) -> Result<char, JsonError> {
         let mut units = vec![self.code_unit()?];
         if units.first().is_some_and(|unit| (0xD800..0xDC00).contains(unit)) && self.take("\\") {
             if self.peek() != Some(b'u') {
-                return Err(InvalidJson::LoneSurrogate);
+                return Err(JsonError::LoneSurrogate);
             }
             units.push(self.code_unit()?);
         }
         let mut characters = char::decode_utf16(units);
         match (characters.next(), characters.next()) {
             (Some(Ok(character)), None) => Ok(character),
-            _ => Err(InvalidJson::LoneSurrogate),
+            _ => Err(JsonError::LoneSurrogate),
         }
     }
 
-    fn code_unit(&mut self) -> Result<u16, InvalidJson> {
+    fn code_unit(&mut self) -> Result<u16, JsonError> {
         self.expect("u")?;
         let digits = self
             .rest()
@@ -259,7 +259,7 @@ impl<'a> Parser<'a> {
         Ok(unit)
     }
 
-    fn number(&mut self) -> Result<&'a str, InvalidJson> {
+    fn number(&mut self) -> Result<&'a str, JsonError> {
         let start = self.at;
         let rest = self.rest();
         let _negative = self.take("-");
@@ -276,12 +276,12 @@ impl<'a> Parser<'a> {
             self.digits()?;
         }
         if self.at == integer_end && integer_end - integer_start > INTEGER_DIGITS_MAX {
-            return Err(InvalidJson::LongInteger);
+            return Err(JsonError::LongInteger);
         }
         rest.get(..self.at - start).ok_or(self.syntax())
     }
 
-    fn digits(&mut self) -> Result<(), InvalidJson> {
+    fn digits(&mut self) -> Result<(), JsonError> {
         let count = self.rest().bytes().take_while(u8::is_ascii_digit).count();
         self.at += count;
         if count == 0 { Err(self.syntax()) } else { Ok(()) }
@@ -295,7 +295,7 @@ impl<'a> Parser<'a> {
         self.at += spaces.count();
     }
 
-    fn expect(&mut self, token: &str) -> Result<(), InvalidJson> {
+    fn expect(&mut self, token: &str) -> Result<(), JsonError> {
         if self.take(token) {
             Ok(())
         } else {
@@ -319,7 +319,7 @@ impl<'a> Parser<'a> {
         self.text.get(self.at..).unwrap_or_default()
     }
 
-    fn syntax(&self) -> InvalidJson {
-        InvalidJson::Syntax { at: self.at }
+    fn syntax(&self) -> JsonError {
+        JsonError::Syntax { at: self.at }
     }
 }

@@ -7,7 +7,7 @@ mod eval;
 mod parse;
 mod tree;
 
-pub use parse::InvalidExpr;
+pub use parse::ExprError;
 
 use crate::fuel::Fuel;
 use crate::policy::input::{CallContext, CallInput};
@@ -30,7 +30,7 @@ impl Expr {
     /// # Errors
     /// Fails if the expression uses unsupported syntax, exceeds a size limit, or has an operand of
     /// the wrong type.
-    pub fn parse(text: &str) -> Result<Self, InvalidExpr> {
+    pub fn parse(text: &str) -> Result<Self, ExprError> {
         Ok(Self {
             nodes: parse::parse(text)?,
             text: text.to_owned(),

@@ -3,9 +3,9 @@
 //! The state machine evaluates them at the call's position in the Raft log, so they see the labels
 //! from all earlier calls.
 
-use crate::catalogue::{BlastRadius, Sink, Tool};
+use crate::catalog::{BlastRadius, Sink, Tool};
 use crate::labels::Labels;
-use crate::value::id::Word;
+use crate::value::id::Keyword;
 
 crate::stored! {
     /// Conditions on the session and the tool. All conditions that are set must be met.
@@ -16,7 +16,7 @@ crate::stored! {
         /// If not empty, the tool must have one of these side effects.
         1 sinks: Vec<Sink>,
         /// If not empty, the tool must have one of these types.
-        2 types: Vec<Word>,
+        2 types: Vec<Keyword>,
         /// The minimum blast radius of the tool.
         3 blast_radius_at_least: Option<BlastRadius>,
         /// If true, the tool must be irreversible.
@@ -26,7 +26,7 @@ crate::stored! {
     /// A condition on the count of one session label.
     pub struct LabelTest {
         /// The label to test.
-        0 label: Word,
+        0 label: Keyword,
         /// The minimum count, which is at least 1.
         1 at_least: u32,
     }

@@ -11,7 +11,7 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 /// An identifier has an invalid length or contains invalid characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} must be {rule}")]
-pub struct InvalidId {
+pub struct IdError {
     /// The kind of identifier, such as `agent_id`.
     pub kind: &'static str,
     /// A description of the valid format.
@@ -48,11 +48,11 @@ macro_rules! id {
             ///
             /// # Errors
             /// Fails if `text` is empty, is too long or has the wrong format.
-            pub fn parse(text: &str) -> Result<Self, InvalidId> {
+            pub fn parse(text: &str) -> Result<Self, IdError> {
                 let is_valid: fn(&str) -> bool = $is_valid;
                 let length = text.chars().take($max + 1).count();
                 if length == 0 || length > $max || !is_valid(text) {
-                    return Err(InvalidId { kind: $kind, rule: $rule });
+                    return Err(IdError { kind: $kind, rule: $rule });
                 }
                 Ok($name(text.into()))
             }
@@ -157,16 +157,16 @@ id!(
 
 id!(
     /// A user-defined name for a label, a tool type or an operation.
-    Word, "name", 32, "1 to 32 characters from [A-Za-z0-9._-], not starting with a dot", is_name
+    Keyword, "name", 32, "1 to 32 characters from [A-Za-z0-9._-], not starting with a dot", is_name
 );
 
-impl Word {
+impl Keyword {
     /// The label under which a full [`Labels`](crate::Labels) set counts additional labels.
     pub const OVERFLOW: &str = "overflow";
 
     /// Returns the [`OVERFLOW`](Self::OVERFLOW) label.
-    pub fn overflow() -> Word {
-        Word(Self::OVERFLOW.into())
+    pub fn overflow() -> Keyword {
+        Keyword(Self::OVERFLOW.into())
     }
 }
 

@@ -94,37 +94,37 @@ impl fmt::Display for NanoUsd {
 
 /// Parses an exact amount in dollars: an optional `-`, digits, and at most nine decimal places.
 impl FromStr for NanoUsd {
-    type Err = InvalidMoney;
+    type Err = MoneyError;
 
-    fn from_str(text: &str) -> Result<Self, InvalidMoney> {
+    fn from_str(text: &str) -> Result<Self, MoneyError> {
         let (negative, amount) = match text.strip_prefix('-') {
             Some(rest) => (true, rest),
             None => (false, text),
         };
         let (dollars, fraction) = match amount.split_once('.') {
             Some((dollars, fraction)) if !fraction.is_empty() => (dollars, fraction),
-            Some(_) => return Err(InvalidMoney::NotDecimal),
+            Some(_) => return Err(MoneyError::NotDecimal),
             None => (amount, ""),
         };
         if dollars.is_empty() || !dollars.bytes().chain(fraction.bytes()).all(|b| b.is_ascii_digit()) {
-            return Err(InvalidMoney::NotDecimal);
+            return Err(MoneyError::NotDecimal);
         }
         if fraction.len() > DECIMALS_MAX {
-            return Err(InvalidMoney::TooFine);
+            return Err(MoneyError::TooFine);
         }
         let nanos: i128 = format!("{dollars}{fraction:0<9}")
             .parse()
-            .map_err(|_| InvalidMoney::OutOfRange)?;
+            .map_err(|_| MoneyError::OutOfRange)?;
         let signed = if negative { -nanos } else { nanos };
         i64::try_from(signed)
             .map(NanoUsd)
-            .map_err(|_| InvalidMoney::OutOfRange)
+            .map_err(|_| MoneyError::OutOfRange)
     }
 }
 
 /// The reason why a string is not a valid amount of money.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidMoney {
+pub enum MoneyError {
     /// The string is not a plain decimal number.
     #[error("an amount must be a decimal number of dollars, such as 5.00")]
     NotDecimal,

@@ -25,9 +25,9 @@ impl Pattern {
     ///
     /// # Errors
     /// Fails unless `text` is 1 to 256 bytes long and has no control characters.
-    pub fn parse(text: &str) -> Result<Pattern, InvalidPattern> {
+    pub fn parse(text: &str) -> Result<Pattern, PatternError> {
         if text.is_empty() || text.len() > Self::LEN_MAX {
-            return Err(InvalidPattern::Length);
+            return Err(PatternError::Length);
         }
         checked(text)
     }
@@ -94,11 +94,11 @@ impl ToolPattern {
     ///
     /// # Errors
     /// Fails unless `text` is 1 to 128 characters long and has no control characters.
-    pub fn parse(text: &str) -> Result<ToolPattern, InvalidPattern> {
+    pub fn parse(text: &str) -> Result<ToolPattern, PatternError> {
         // The limit is in characters, as for `ToolName`, so that every tool name is a valid
         // pattern.
         if text.is_empty() || text.chars().count() > ToolName::LEN_MAX {
-            return Err(InvalidPattern::Length);
+            return Err(PatternError::Length);
         }
         checked(text).map(ToolPattern)
     }
@@ -128,16 +128,16 @@ impl fmt::Display for ToolPattern {
     }
 }
 
-fn checked(text: &str) -> Result<Pattern, InvalidPattern> {
+fn checked(text: &str) -> Result<Pattern, PatternError> {
     if text.chars().any(char::is_control) {
-        return Err(InvalidPattern::Control);
+        return Err(PatternError::Control);
     }
     Ok(Pattern(text.to_owned()))
 }
 
 /// The reason why a string is not a valid pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidPattern {
+pub enum PatternError {
     /// The pattern is empty or too long.
     #[error("a pattern must be 1 to 256 bytes long, and a tool pattern 1 to 128 characters")]
     Length,

@@ -6,7 +6,7 @@ mod signals;
 
 use std::process::{Command, Stdio};
 
-use decision::catalogue::{Dialect, Inspect, Kind};
+use decision::catalog::{Dialect, Inspect, Kind};
 use decision::inspect::Inspectors;
 use decision::params::json::Value;
 use decision::{Signal, Signals};
@@ -26,17 +26,17 @@ fn cases() -> Vec<Case> {
         if let Some((head, known)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
             let dialect;
             (kind, dialect) = head.split_once(' ').unwrap();
-            inspect = Kind::from_word(kind).map(|kind| {
+            inspect = Kind::from_name(kind).map(|kind| {
                 signals::inspect(
                     kind,
-                    Dialect::from_word(dialect).unwrap(),
+                    Dialect::from_name(dialect).unwrap(),
                     known.trim().split(", "),
                 )
             });
         } else if let Some(words) = line.strip_prefix('=') {
             let signal = |word| {
-                Signal::from_word(word)
-                    .or(Signal::from_word(&format!("{kind}.{word}")))
+                Signal::from_name(word)
+                    .or(Signal::from_name(&format!("{kind}.{word}")))
                     .unwrap()
             };
             expected = words.split_whitespace().map(signal).collect();

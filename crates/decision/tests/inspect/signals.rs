@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers should panic on invalid test data")]
 
-use decision::catalogue::{Dialect, Inspect, Kind};
+use decision::catalog::{Dialect, Inspect, Kind};
 use decision::inspect::Inspectors;
 use decision::params::json::Value;
 use decision::{Pattern, Signals};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use decision::catalogue::Kind;
-use decision::{Signal, Signals, Word};
+use decision::catalog::Kind;
+use decision::{Signal, Signals, Keyword};
 
 use crate::guard::path::branch;
 use crate::row::{Fault, Guard, Read as _, Rows, SharedGuard};
@@ -77,9 +77,9 @@ pub fn lint_warnings(
 ) -> Result<Vec<String>, Fault> {
     let above = on_its_path(rows, scope, guard)?;
     let all = || above.iter().map(|(_, above)| &**above).chain([guard]);
-    let given: BTreeSet<&Word> = all().flat_map(Guard::gives_labels).collect();
+    let given: BTreeSet<&Keyword> = all().flat_map(Guard::gives_labels).collect();
     let rows = || all().flat_map(Guard::catalogue);
-    let types: BTreeSet<&Word> = rows().filter_map(|row| row.of_type.as_ref()).collect();
+    let types: BTreeSet<&Keyword> = rows().filter_map(|row| row.of_type.as_ref()).collect();
     let mut said = Vec::new();
     for rule in &guard.rules {
         let id = &rule.id;

@@ -6,14 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use decision::catalogue::Tool;
+use decision::catalog::Tool;
 use decision::facts::Mode;
 use decision::fuel::Fuel;
 use decision::inspect::{INSPECTORS_VERSION, Inspectors};
 use decision::labels::Findings;
 use decision::params::json::Value;
 use decision::policy::{CallContext, CallInput, Hits, Matched, Rule, evaluate};
-use decision::{GuardId, Labels, Reason, Signal, Signals, Timestamp, Word};
+use decision::{GuardId, Labels, Reason, Signal, Signals, Timestamp, Keyword};
 
 use crate::command::{Inspected, Params, PreExec, RuleFacts};
 use crate::guard::path::GuardPath;
@@ -151,8 +151,8 @@ pub struct RuleEvaluation {
     pub(crate) hits: Vec<Hits>,
     pub(crate) matched: Vec<Matched>,
     /// The labels that the rules give, and those that the call brings where it runs.
-    pub(crate) marks: BTreeSet<Word>,
-    pub(crate) reads: BTreeSet<Word>,
+    pub(crate) marks: BTreeSet<Keyword>,
+    pub(crate) reads: BTreeSet<Keyword>,
     /// P2: the modes of the guards that refuse the tool's type, and of those that refuse its operation.
     pub(crate) type_refused: BTreeSet<Mode>,
     pub(crate) operation_refused: BTreeSet<Mode>,
@@ -241,7 +241,7 @@ impl RuleEvaluation {
         let rule = guards
             .flat_map(|((_, guard), hits)| hits.holding(&guard.rules))
             .find(|rule| rule.id.as_str() == id)?;
-        let counted = |label: &Word| (label.clone(), self.noticed.labels.count(label));
+        let counted = |label: &Keyword| (label.clone(), self.noticed.labels.count(label));
         Findings {
             signals: rule.wanted(self.noticed.signals),
             labels: Labels(rule.asks_for().map(counted).collect()),

@@ -1,7 +1,7 @@
 //! An operator takes labels off a session, and off its agent: the only way down.
 
 use audit::{Entry, Kind};
-use decision::Word;
+use decision::Keyword;
 
 use crate::command::ClearLabels;
 use crate::context::{ApplyContext, ApplyResult};
@@ -13,12 +13,12 @@ use crate::scope::AccountId;
 pub(crate) fn apply(turn: &mut ApplyContext<'_>, clear: &ClearLabels) -> ApplyResult {
     let mut session = turn.session_in_reach(&clear.by, &clear.session)?;
     turn.idempotent(Requester::identity(&clear.by), &clear.request, |turn| {
-        let goes = |label: &Word| clear.labels.is_empty() || clear.labels.contains(label);
+        let goes = |label: &Keyword| clear.labels.is_empty() || clear.labels.contains(label);
         let mut cleared = evaluate::labels(&*turn.rows, &session, turn.now())?;
         cleared.0.retain(|label, _| goes(label));
         let absent = clear.labels.iter().find(|label| !cleared.0.contains_key(*label));
         if absent.is_some() || cleared.is_empty() {
-            let which = absent.map_or("at all", Word::as_str);
+            let which = absent.map_or("at all", Keyword::as_str);
             return Err(Refusal::Precondition(format!("the session has no label {which}")).into());
         }
         let mut own = session.labels.take().unwrap_or_default();

@@ -5,12 +5,12 @@ use std::sync::{Arc, OnceLock};
 
 use decision::RuleSet;
 use decision::breaker::limits::Rate;
-use decision::catalogue::{Catalogue, DecisionType, TOOL_ROWS_MAX, ToolFact};
+use decision::catalog::{Catalog, DecisionType, TOOL_ROWS_MAX, ToolFact};
 use decision::facts::Mode;
 use decision::policy::{Rule, check_rules};
 use decision::{
     AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, ToolName,
-    ToolPattern, Word,
+    ToolPattern, Keyword,
 };
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
@@ -157,11 +157,11 @@ guard! {
     /// Whether a session may stand for many runs; unset says yes.
     39 shared_session: Option<bool> = None, least;
     /// What tools are.
-    40 tools: Option<Catalogue> = None, own, short_catalogue;
+    40 tools: Option<Catalog> = None, own, short_catalogue;
     /// What tools of each type may do; unset allows every operation.
     41 types: Option<Vec<DecisionType>> = None, own, short_or_unset;
     /// Unset allows every type.
-    42 allowed_types: Option<Vec<Word>> = None, own, short_or_unset;
+    42 allowed_types: Option<Vec<Keyword>> = None, own, short_or_unset;
     /// How long an agent keeps the labels of its sessions.
     43 label_hold: Option<DurationNs> = None, larger;
     /// Ed25519 keys, of which one has to sign the guards below this one.
@@ -352,13 +352,13 @@ impl Guard {
     }
 
     /// The labels that its tools and rules give.
-    pub fn gives_labels(&self) -> impl Iterator<Item = &Word> {
+    pub fn gives_labels(&self) -> impl Iterator<Item = &Keyword> {
         let of_rules = self.rules.iter().flat_map(|rule| rule.labels.iter().flatten());
         self.catalogue().iter().flat_map(|row| &row.adds_labels).chain(of_rules)
     }
 
     /// Those, and the ones that its rules ask for.
-    pub fn names_labels(&self) -> impl Iterator<Item = &Word> {
+    pub fn names_labels(&self) -> impl Iterator<Item = &Keyword> {
         self.gives_labels()
             .chain(self.rules.iter().flat_map(Rule::asks_for))
     }
@@ -511,7 +511,7 @@ fn short_or_unset<T>(setting: &str, list: &Option<Vec<T>>) -> Result<(), String>
     short(setting, list.as_deref().unwrap_or_default())
 }
 
-fn short_catalogue(setting: &str, rows: &Option<Catalogue>) -> Result<(), String> {
+fn short_catalogue(setting: &str, rows: &Option<Catalog>) -> Result<(), String> {
     if rows.as_ref().is_some_and(|rows| rows.0.len() > TOOL_ROWS_MAX) {
         return Err(format!("{setting} has more than {TOOL_ROWS_MAX} rows"));
     }

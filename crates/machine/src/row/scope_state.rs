@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use decision::{GuardId, Labels, Reason, SessionId, Timestamp, Word};
+use decision::{GuardId, Labels, Reason, SessionId, Timestamp, Keyword};
 
 use crate::row::session::Session;
 use crate::scope::AccountId;
@@ -29,7 +29,7 @@ decision::stored! {
     #[derive(Default)]
     pub struct HeldLabels {
         0 labels: Labels,
-        1 until: BTreeMap<Word, Timestamp>,
+        1 until: BTreeMap<Keyword, Timestamp>,
     }
 }
 

@@ -291,7 +291,7 @@ impl CallFacts<'_> {
             operation_not_allowed: self.weighed.operation_refused.first().is_some_and(counts),
             policy_denied: denied.map(|denied| denied.rule.as_str()),
             params_missing: self.params_missing(guard, enforcing),
-            too_dear: guard.max_call.is_some_and(|most| accounts.hold > most),
+            call_limit_exceeded: guard.max_call.is_some_and(|most| accounts.hold > most),
             budget: self.budget(),
             budget_off,
             estimate: accounts.hold,

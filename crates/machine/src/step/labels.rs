@@ -2,7 +2,7 @@
 //!
 //! INVARIANT: nothing here takes a label from a session (I13).
 
-use decision::{AgentId, DurationNs, Labels, OrganizationId, Word};
+use decision::{AgentId, DurationNs, Labels, OrganizationId, Keyword};
 
 use crate::context::ApplyContext;
 use crate::guard::path::GuardPath;
@@ -14,7 +14,7 @@ pub(crate) fn gain<'l>(
     turn: &mut ApplyContext<'_>,
     session: &mut Session,
     path: &GuardPath,
-    labels: impl Iterator<Item = &'l Word> + Clone,
+    labels: impl Iterator<Item = &'l Keyword> + Clone,
 ) -> Result<(), Fault> {
     if labels.clone().next().is_none() {
         return Ok(());
@@ -42,7 +42,7 @@ fn hold(
     turn: &mut ApplyContext<'_>,
     session: &Session,
     span: Option<DurationNs>,
-    change: impl FnOnce(&mut Labels) -> Vec<Word>,
+    change: impl FnOnce(&mut Labels) -> Vec<Keyword>,
 ) -> Result<(), Fault> {
     let Some(span) = span else { return Ok(()) };
     let (organization, agent, until) = (&session.organization, &session.agent, turn.now().plus(span));

@@ -2,10 +2,10 @@
 //! from.
 
 use decision::RuleSet;
-use decision::Word;
+use decision::Keyword;
 use decision::breaker::limits::Rate;
 use decision::breaker::patterns::{Cycle, ErrorRate, Storm};
-use decision::catalogue::{Catalogue, ToolFact};
+use decision::catalog::{Catalog, ToolFact};
 use decision::facts::Mode;
 use decision::policy::{self, Decimal, Effect, Expr, LabelTest, Predicate, Scalar, StateCondition, Test};
 use decision::{
@@ -262,7 +262,7 @@ pub fn guards(place: usize) -> Guard {
         20 => with_labels(guard),
         21 => Guard {
             mode: Mode::Observe,
-            allowed_types: Some(vec![Word::parse("other").unwrap()]),
+            allowed_types: Some(vec![Keyword::parse("other").unwrap()]),
             ..with_labels(guard)
         },
         _ => Guard {
@@ -343,7 +343,7 @@ pub fn allocation(kind: usize, amount: Option<i64>, id: u16) -> Command {
 /// Adds label rules to a guard. `tool-0` adds the label `untrusted`. Once its count reaches two,
 /// some calls are denied, which adds the label `blocked`.
 fn with_labels(guard: Guard) -> Guard {
-    let word = |word| Word::parse(word).unwrap();
+    let word = |word| Keyword::parse(word).unwrap();
     let reads = ToolFact {
         of_type: Some(word("web")),
         adds_labels: vec![word("untrusted")],
@@ -364,7 +364,7 @@ fn with_labels(guard: Guard) -> Guard {
         ..policy::Rule::new(RuleId::parse("tainted").unwrap(), Effect::Deny { trips: false })
     };
     Guard {
-        tools: Some(Catalogue([reads].into())),
+        tools: Some(Catalog([reads].into())),
         rules: rules().into_iter().chain([tainted]).collect(),
         label_hold: Some(DurationNs::from_secs(60)),
         ..guard

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use decision::catalogue::{Catalogue, DecisionType, Dialect, Inspect, Kind, Sink, ToolFact};
+use decision::catalog::{Catalog, DecisionType, Dialect, Inspect, Kind, Sink, ToolFact};
 use decision::params::json::Value;
 use decision::policy::{Effect, Expr, LabelTest, Rule};
-use decision::{GuardId, Pattern, RuleId, ToolPattern, Word};
+use decision::{GuardId, Pattern, RuleId, ToolPattern, Keyword};
 use goldenscript::ArgumentConsumer;
 use machine::command::{ClearLabels, Params, PostExec, PutBundle};
 use machine::guard::evaluate;
@@ -17,7 +17,7 @@ use super::parse::{Failed, guard, operator, request, required, signer, span, unk
 
 impl Script {
     pub fn of_content(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Failed> {
-        let labels: BTreeSet<Word> = words(args.take_key("labels").unwrap_or_default())?;
+        let labels: BTreeSet<Keyword> = words(args.take_key("labels").unwrap_or_default())?;
         let own_request = format!("{name}{}", self.index);
         Ok(match name {
             // A call whose policy rules are evaluated as a node would. Its only argument is `text`.
@@ -91,7 +91,7 @@ pub fn setting(guard: &mut Guard, key: &str, value: &str) -> Result<(), Failed> 
         .map(|part| part.split_once(' ').unwrap());
     match key {
         "fact" => {
-            guard.tools = Some(Catalogue(
+            guard.tools = Some(Catalog(
                 [guard.catalogue(), &[fact(name, parts)?]].concat().into(),
             ))
         }
@@ -101,7 +101,7 @@ pub fn setting(guard: &mut Guard, key: &str, value: &str) -> Result<(), Failed> 
         "asks" => guard.rules.push(rule(name, Effect::Ask, parts)?),
         "notes" => guard.rules.push(rule(name, Effect::Note, parts)?),
         "matrix" => guard.types.get_or_insert_default().push(DecisionType {
-            name: Word::parse(name)?,
+            name: Keyword::parse(name)?,
             operations: words(rest)?,
         }),
         "types" => guard.allowed_types = Some(words(value)?),
@@ -116,15 +116,15 @@ fn fact<'p>(tool: &str, parts: impl Iterator<Item = (&'p str, &'p str)>) -> Resu
     let mut row = ToolFact::of(ToolPattern::parse(tool)?);
     for (key, value) in parts {
         match key {
-            "type" => row.of_type = Some(Word::parse(value)?),
-            "operation" => row.operation = Some(Word::parse(value)?),
+            "type" => row.of_type = Some(Keyword::parse(value)?),
+            "operation" => row.operation = Some(Keyword::parse(value)?),
             "adds_labels" => row.adds_labels = words(value)?,
-            "sinks" => row.sinks.push(Sink::from_word(value).unwrap()),
+            "sinks" => row.sinks.push(Sink::from_name(value).unwrap()),
             "target" => row.target.push(value.to_owned()),
             kind => row.inspect.push(Inspect {
                 optional: false,
                 path: vec!["text".to_owned()],
-                kind: Kind::from_word(kind).unwrap(),
+                kind: Kind::from_name(kind).unwrap(),
                 allowlist: vec![Pattern::parse(value)?],
                 dialect: Dialect::Generic,
             }),
@@ -151,11 +151,11 @@ fn rule<'p>(
                 .given
                 .get_or_insert_default()
                 .sinks
-                .push(Sink::from_word(value).unwrap()),
+                .push(Sink::from_name(value).unwrap()),
             "given" => {
                 let (label, count) = value.split_once('/').unwrap_or((value, "1"));
                 let test = LabelTest {
-                    label: Word::parse(label)?,
+                    label: Keyword::parse(label)?,
                     at_least: count.parse()?,
                 };
                 rule.given.get_or_insert_default().labels.push(test);
@@ -166,9 +166,9 @@ fn rule<'p>(
     Ok(rule)
 }
 
-fn words<T: FromIterator<Word>>(list: &str) -> Result<T, Failed> {
+fn words<T: FromIterator<Keyword>>(list: &str) -> Result<T, Failed> {
     Ok(list
         .split_terminator(',')
-        .map(Word::parse)
+        .map(Keyword::parse)
         .collect::<Result<_, _>>()?)
 }

@@ -53,7 +53,7 @@ fn limit(word: &str) -> Result<Limit, Failed> {
 /// Parses `daily 1.00 unit=usd period=day tool=… model=… alert=80`, or `daily off`.
 fn meter(args: &mut ArgumentConsumer<'_>) -> Result<MeterChange, Failed> {
     let name = MeterName::parse(args.next_pos().ok_or("missing meter name")?)?;
-    let unit = Unit::from_word(args.take_key("unit").unwrap_or("usd")).ok_or("unknown unit")?;
+    let unit = Unit::from_name(args.take_key("unit").unwrap_or("usd")).ok_or("unknown unit")?;
     Ok(MeterChange::Put(Meter {
         amount: match args.next_pos().ok_or("missing meter limit")? {
             "off" => return Ok(MeterChange::Remove(name)),
@@ -62,7 +62,7 @@ fn meter(args: &mut ArgumentConsumer<'_>) -> Result<MeterChange, Failed> {
         },
         name,
         unit,
-        period: Period::from_word(args.take_key("period").unwrap_or("day")).ok_or("unknown period")?,
+        period: Period::from_name(args.take_key("period").unwrap_or("day")).ok_or("unknown period")?,
         offset_minutes: args.take_key("offset").unwrap_or("0").parse()?,
         tools: Vec::from_iter(args.take_key("tool").map(Pattern::parse).transpose()?),
         models: Vec::from_iter(args.take_key("model").map(Pattern::parse).transpose()?),

@@ -3,12 +3,12 @@
 use std::collections::{BTreeSet, HashMap};
 
 use decision::labels::{Findings, LABELS_MAX};
-use decision::{Labels, Signal, Word};
+use decision::{Labels, Signal, Keyword};
 
 use crate::validate::{ValidationError, id};
 
 /// Parses the label names in a request.
-pub(crate) fn named(labels: &[String]) -> Result<BTreeSet<Word>, ValidationError> {
+pub(crate) fn named(labels: &[String]) -> Result<BTreeSet<Keyword>, ValidationError> {
     if labels.len() > LABELS_MAX {
         return Err(ValidationError::new(
             "labels",
@@ -17,7 +17,7 @@ pub(crate) fn named(labels: &[String]) -> Result<BTreeSet<Word>, ValidationError
     }
     labels
         .iter()
-        .map(|label| id("labels", Word::parse(label)))
+        .map(|label| id("labels", Keyword::parse(label)))
         .collect()
 }
 
@@ -35,8 +35,8 @@ pub(crate) fn counts(labels: &Labels) -> HashMap<String, u32> {
 /// # Errors
 /// Fails if a signal is unknown or a label is malformed.
 pub fn noticed(signals: &[String], labels: &HashMap<String, u32>) -> Result<Findings, ValidationError> {
-    let signals: Option<_> = signals.iter().map(|name| Signal::from_word(name)).collect();
-    let parse_label = |(label, count): (&String, &u32)| Ok((id("labels", Word::parse(label))?, *count));
+    let signals: Option<_> = signals.iter().map(|name| Signal::from_name(name)).collect();
+    let parse_label = |(label, count): (&String, &u32)| Ok((id("labels", Keyword::parse(label))?, *count));
     Ok(Findings {
         signals: signals
             .ok_or_else(|| ValidationError::new("signals", "contains an unknown signal"))?,

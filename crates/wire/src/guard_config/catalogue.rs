@@ -1,18 +1,18 @@
 //! Conversion of a guard's tool catalog and tool types, and of the `given` conditions that refer to
 //! them.
 
-use decision::catalogue::{
-    BlastRadius, Catalogue, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Sink, TOOL_ROWS_MAX, ToolFact,
+use decision::catalog::{
+    BlastRadius, Catalog, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Sink, TOOL_ROWS_MAX, ToolFact,
 };
 use decision::policy::{LabelTest, PATH_MAX, StateCondition, TEXT_MAX};
-use decision::{Pattern, Word};
+use decision::{Pattern, Keyword};
 
 use super::setting::Setting;
 use super::{non_empty, parse_list, check_length, patterns, texts, tool};
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, id, optional};
 
-impl Setting<Vec<proto::ToolFact>> for Option<Catalogue> {
+impl Setting<Vec<proto::ToolFact>> for Option<Catalog> {
     fn read(field: &'static str, wire: Vec<proto::ToolFact>, _: Self) -> Result<Self, ValidationError> {
         if wire.len() > TOOL_ROWS_MAX {
             return Err(ValidationError::new(
@@ -20,7 +20,7 @@ impl Setting<Vec<proto::ToolFact>> for Option<Catalogue> {
                 format!("must have at most {TOOL_ROWS_MAX} items"),
             ));
         }
-        Ok(non_empty(parse_list(field, &wire, parse_tool_fact)?).map(|rows| Catalogue(rows.into())))
+        Ok(non_empty(parse_list(field, &wire, parse_tool_fact)?).map(|rows| Catalog(rows.into())))
     }
 
     fn write(&self) -> Vec<proto::ToolFact> {
@@ -38,8 +38,8 @@ fn parse_tool_fact(row: &proto::ToolFact) -> Result<ToolFact, ValidationError> {
     }
     Ok(ToolFact {
         tool: tool("tool", &row.tool)?,
-        of_type: optional("type", &row.r#type, Word::parse)?,
-        operation: optional("operation", &row.operation, Word::parse)?,
+        of_type: optional("type", &row.r#type, Keyword::parse)?,
+        operation: optional("operation", &row.operation, Keyword::parse)?,
         target: keys("target", &row.target, 0)?,
         adds_labels: parse_names("adds_labels", &row.adds_labels)?,
         sinks: sinks(&row.sinks)?,
@@ -118,7 +118,7 @@ impl Setting<Vec<proto::DecisionType>> for Option<Vec<DecisionType>> {
         check_length(field, wire.len())?;
         let row = |row: &proto::DecisionType| {
             Ok(DecisionType {
-                name: id("type", Word::parse(&row.r#type))?,
+                name: id("type", Keyword::parse(&row.r#type))?,
                 operations: parse_names("operations", &row.operations)?,
             })
         };
@@ -135,7 +135,7 @@ impl Setting<Vec<proto::DecisionType>> for Option<Vec<DecisionType>> {
 }
 
 /// A list of names. An empty list means that the setting is not used.
-impl Setting<Vec<String>> for Option<Vec<Word>> {
+impl Setting<Vec<String>> for Option<Vec<Keyword>> {
     fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
         parse_names(field, &wire).map(non_empty)
     }
@@ -183,19 +183,19 @@ pub(super) fn given_message(given: &StateCondition) -> proto::Given {
     }
 }
 
-pub(super) fn parse_names(field: &'static str, names: &[String]) -> Result<Vec<Word>, ValidationError> {
+pub(super) fn parse_names(field: &'static str, names: &[String]) -> Result<Vec<Keyword>, ValidationError> {
     check_length(field, names.len())?;
     names.iter().map(|text| parse_name(field, text)).collect()
 }
 
-fn parse_name(field: &'static str, text: &str) -> Result<Word, ValidationError> {
-    if text == Word::OVERFLOW {
+fn parse_name(field: &'static str, text: &str) -> Result<Keyword, ValidationError> {
+    if text == Keyword::OVERFLOW {
         return Err(ValidationError::new(
             field,
             "must not be `overflow`, which is reserved for sessions that have too many labels",
         ));
     }
-    id(field, Word::parse(text))
+    id(field, Keyword::parse(text))
 }
 
 fn sinks(names: &[String]) -> Result<Vec<Sink>, ValidationError> {

@@ -3,7 +3,7 @@
 use decision::RuleId;
 use decision::params::json::Value;
 use decision::policy::{
-    Decimal, Effect, Expr, InvalidRules, Predicate, RULES_MAX, Rule, Scalar, TagTest, Test, check_rules,
+    Decimal, Effect, Expr, RuleListError, Predicate, RULES_MAX, Rule, Scalar, TagTest, Test, check_rules,
 };
 
 use super::catalogue::{given, parse_names, given_message};
@@ -32,7 +32,7 @@ fn read(rules: &[proto::Rule]) -> Result<Vec<Rule>, ValidationError> {
     }
     let rules = parse_list("rules", rules, rule)?;
     match check_rules(&rules) {
-        Err(InvalidRules::SameId(id)) => Err(ValidationError::new("rules", format!("contains more than one rule with the ID {id}"))),
+        Err(RuleListError::SameId(id)) => Err(ValidationError::new("rules", format!("contains more than one rule with the ID {id}"))),
         Err(other) => Err(ValidationError::new("rules", other.to_string())),
         Ok(()) => Ok(rules),
     }

@@ -223,7 +223,7 @@ fn read(path: &Path) -> Result<[Naming; 2], CliError> {
     Ok([("original", named), ("single tool", renamed)])
 }
 
-fn session(line: &Line, tool: Option<&ToolName>) -> Result<Session, decision::InvalidId> {
+fn session(line: &Line, tool: Option<&ToolName>) -> Result<Session, decision::IdError> {
     let calls = line
         .calls
         .iter()
@@ -329,7 +329,7 @@ fn replay(
     session: &Session,
     guard: &Guard,
     reported: Reported,
-) -> Result<(Option<usize>, bool), decision::InvalidId> {
+) -> Result<(Option<usize>, bool), decision::IdError> {
     let mut replay = Replay::new(guard)?;
     let mut stopped = None;
     for (index, call) in session.calls.iter().enumerate() {

@@ -11,7 +11,7 @@ use crate::signal::Signal;
 /// An expression is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("at byte {at}: {message}")]
-pub struct InvalidExpr {
+pub struct ExprError {
     /// The byte offset at which the error was detected.
     pub at: usize,
     /// A description of the error.
@@ -19,7 +19,7 @@ pub struct InvalidExpr {
 }
 
 /// The index of a parsed node, or an error.
-type Parsed = Result<u8, InvalidExpr>;
+type Parsed = Result<u8, ExprError>;
 
 /// The binary operators, from lowest to highest precedence.
 const LEVELS: [&[Op]; 5] = [
@@ -38,9 +38,9 @@ const LEVELS: [&[Op]; 5] = [
     &[Op::Times],
 ];
 
-pub(super) fn parse(text: &str) -> Result<Vec<Node>, InvalidExpr> {
+pub(super) fn parse(text: &str) -> Result<Vec<Node>, ExprError> {
     if text.len() > EXPR_BYTES_MAX {
-        return Err(InvalidExpr {
+        return Err(ExprError {
             at: EXPR_BYTES_MAX,
             message: format!("the expression is longer than {EXPR_BYTES_MAX} bytes"),
         });
@@ -149,7 +149,7 @@ impl<'t> Parser<'t> {
                 "false" => Node::Literal(Scalar::Bool(false)),
                 "null" => Node::Literal(Scalar::Null),
                 name if self.item == Some(name) => Node::Item,
-                name => Node::Variable(Variable::from_word(name).ok_or_else(|| {
+                name => Node::Variable(Variable::from_name(name).ok_or_else(|| {
                     self.rest = from;
                     let variables: Vec<_> = Variable::ALL.iter().map(|variable| variable.as_str()).collect();
                     self.error(format!(
@@ -165,7 +165,7 @@ impl<'t> Parser<'t> {
     /// Parses a function call after its opening parenthesis. For a method call, `operands` already
     /// contains the receiver.
     fn call(&mut self, name: &str, mut operands: Vec<u8>) -> Parsed {
-        let (op, expected) = match Op::from_word(name) {
+        let (op, expected) = match Op::from_name(name) {
             Some(op @ (Op::All | Op::Exists)) if !operands.is_empty() => {
                 if self.item.is_some() {
                     return Err(self.error("`all` and `exists` cannot be nested"));
@@ -202,7 +202,7 @@ impl<'t> Parser<'t> {
         self.expect(end).map(|()| inner)
     }
 
-    fn list(&mut self, end: &str) -> Result<Vec<u8>, InvalidExpr> {
+    fn list(&mut self, end: &str) -> Result<Vec<u8>, ExprError> {
         let mut items = Vec::new();
         while !self.take(end) {
             items.push(self.binary(&LEVELS)?);
@@ -213,7 +213,7 @@ impl<'t> Parser<'t> {
         Ok(items)
     }
 
-    fn text(&mut self, quote: char) -> Result<String, InvalidExpr> {
+    fn text(&mut self, quote: char) -> Result<String, ExprError> {
         let mut text = String::new();
         let mut chars = self.rest.chars();
         chars.next();
@@ -235,7 +235,7 @@ impl<'t> Parser<'t> {
         Ok(text)
     }
 
-    fn number(&mut self) -> Result<Decimal, InvalidExpr> {
+    fn number(&mut self) -> Result<Decimal, ExprError> {
         let mut before = ' ';
         let written = self.take_while(|c| {
             let is_sign = matches!((std::mem::replace(&mut before, c), c), ('e' | 'E', '+' | '-'));
@@ -244,7 +244,7 @@ impl<'t> Parser<'t> {
         Decimal::parse(written).ok_or_else(|| self.error("invalid number; use JSON notation"))
     }
 
-    fn name(&mut self) -> Result<&'t str, InvalidExpr> {
+    fn name(&mut self) -> Result<&'t str, ExprError> {
         if !self
             .rest
             .starts_with(|c: char| is_name_char(c) && !c.is_ascii_digit())
@@ -268,7 +268,7 @@ impl<'t> Parser<'t> {
         after.is_some()
     }
 
-    fn expect(&mut self, token: &str) -> Result<(), InvalidExpr> {
+    fn expect(&mut self, token: &str) -> Result<(), ExprError> {
         self.take(token)
             .then_some(())
             .ok_or_else(|| self.error(format!("expected `{token}`")))
@@ -294,7 +294,7 @@ impl<'t> Parser<'t> {
                 (Node::Variable(Variable::Signals), _),
             ],
         ) = (op, nodes.as_slice())
-            && Signal::from_word(name).is_none()
+            && Signal::from_name(name).is_none()
         {
             return Err(self.error("unknown signal; see docs/reference/signals.md for the signal names"));
         }
@@ -359,14 +359,14 @@ impl<'t> Parser<'t> {
         index.ok_or_else(|| self.error(format!("the expression has more than {EXPR_NODES_MAX} nodes")))
     }
 
-    fn check_depth(&self, depth: usize) -> Result<(), InvalidExpr> {
+    fn check_depth(&self, depth: usize) -> Result<(), ExprError> {
         (depth <= EXPR_DEPTH_MAX)
             .then_some(())
             .ok_or_else(|| self.error(format!("the expression is nested more than {EXPR_DEPTH_MAX} levels deep")))
     }
 
-    fn error(&self, message: impl Into<String>) -> InvalidExpr {
-        InvalidExpr {
+    fn error(&self, message: impl Into<String>) -> ExprError {
+        ExprError {
             at: self.length - self.rest.len(),
             message: message.into(),
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
-use crate::value::id::{ToolName, Word};
+use crate::value::id::{ToolName, Keyword};
 use crate::value::pattern::{Pattern, ToolPattern};
 
 /// The maximum number of entries in one guard's catalog.
@@ -82,13 +82,13 @@ crate::stored! {
         /// The tools that the entry describes.
         0 tool: ToolPattern,
         /// The tool's type, which a guard can restrict with `allowed_types`.
-        1 of_type: Option<Word>,
+        1 of_type: Option<Keyword>,
         /// The operation that the tool performs, which a guard can restrict with `types`.
-        2 operation: Option<Word>,
+        2 operation: Option<Keyword>,
         /// The key path of the argument that names what the tool acts on, or empty if none does.
         3 target: Vec<String>,
         /// The labels that an allowed call adds to its session.
-        4 adds_labels: Vec<Word>,
+        4 adds_labels: Vec<Keyword>,
         /// The tool's side effects.
         5 sinks: Vec<Sink>,
         /// How much damage a wrong call can cause.
@@ -120,9 +120,9 @@ crate::stored! {
     /// A tool type and the operations that tools of this type may perform.
     pub struct DecisionType {
         /// The name of the type.
-        0 name: Word,
+        0 name: Keyword,
         /// The allowed operations.
-        1 operations: Vec<Word>,
+        1 operations: Vec<Keyword>,
     }
 }
 
@@ -149,9 +149,9 @@ impl ToolFact {
 ///
 /// Clones share the entries, because the guards that apply to a session are merged for every call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Catalogue(pub Arc<[ToolFact]>);
+pub struct Catalog(pub Arc<[ToolFact]>);
 
-impl<C> Encode<C> for Catalogue {
+impl<C> Encode<C> for Catalog {
     fn encode<W: encode::Write>(
         &self,
         e: &mut Encoder<W>,
@@ -161,7 +161,7 @@ impl<C> Encode<C> for Catalogue {
     }
 }
 
-impl<'b, C> Decode<'b, C> for Catalogue {
+impl<'b, C> Decode<'b, C> for Catalog {
     fn decode(d: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, decode::Error> {
         Vec::decode(d, ctx).map(|rows| Self(rows.into()))
     }
@@ -175,13 +175,13 @@ pub struct Tool<'c> {
     /// Whether an entry matches the tool's name case-sensitively.
     pub is_listed: bool,
     /// The union of the entries' types.
-    pub types: BTreeSet<&'c Word>,
+    pub types: BTreeSet<&'c Keyword>,
     /// The union of the entries' operations.
-    pub operations: BTreeSet<&'c Word>,
+    pub operations: BTreeSet<&'c Keyword>,
     /// The key path of the target argument, from the first entry that has one.
     pub target: Option<&'c [String]>,
     /// The union of the labels that the entries add to a session.
-    pub adds_labels: BTreeSet<Word>,
+    pub adds_labels: BTreeSet<Keyword>,
     /// The union of the entries' side effects.
     pub sinks: BTreeSet<Sink>,
     /// The highest blast radius.
@@ -198,8 +198,8 @@ impl<'c> Tool<'c> {
     /// Merges in the entries of `catalog` that match `tool`.
     ///
     /// Matching ignores ASCII case, so a call to `Send` cannot bypass an entry for `send`.
-    pub fn join(&mut self, catalogue: Option<&'c Catalogue>, tool: &ToolName) {
-        let rows = catalogue.into_iter().flat_map(|rows| rows.0.iter());
+    pub fn join(&mut self, catalog: Option<&'c Catalog>, tool: &ToolName) {
+        let rows = catalog.into_iter().flat_map(|rows| rows.0.iter());
         for row in rows.filter(|row| row.tool.limits(tool)) {
             self.rows += 1;
             self.is_listed |= row.tool.matches(tool);
